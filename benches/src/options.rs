@@ -112,6 +112,8 @@ pub enum FailureCase {
     PacketLoss,
     /// A check fails on both nodes for 40 s.
     CheckFails,
+    /// Files are copied into a volume while the link carries only 50 Mbit/s.
+    SlowLink,
 }
 
 /// The name of a [`Profile`] of the simulated disks.

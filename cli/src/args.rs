@@ -127,6 +127,10 @@ pub enum Command {
     Restore(RestoreArgs),
     /// Reset the failure counters of a module
     Reset(ModuleNodeArgs),
+    /// Cancel a running operation, such as a restore
+    Cancel(CancelArgs),
+    /// Acknowledge a warning until it changes or ends
+    Acknowledge(AcknowledgeArgs),
     /// Make the directories of a stopped module read-only again
     Guard(ModuleNodeArgs),
     /// Make a stopped module's directories writable for offline edits
@@ -161,7 +165,7 @@ pub enum Command {
     /// Compare both copies while the application runs, or repair them
     Verify(VerifyArgs),
     /// List, export or restore data that was saved before a resync
-    Kept(KeptArgs),
+    Conflicts(ConflictsArgs),
     /// Turn this node's replicas into plain directories, permanently
     Release(ReleaseArgs),
     /// Run the cluster daemon on this node
@@ -169,6 +173,9 @@ pub enum Command {
     /// Run a module's replication engine (started by the daemon)
     #[command(hide = true)]
     Engine(EngineArgs),
+    /// Perform an operation (started by the daemon)
+    #[command(hide = true)]
+    OperationWorker(OperationWorkerArgs),
     /// Report a run of the package manager to the daemon (called by dpkg)
     #[command(hide = true)]
     PackageHook(PackageHookArgs),
@@ -180,7 +187,7 @@ pub enum Command {
     Invite(InviteArgs),
     /// Join a cluster with an invitation code
     Join(JoinArgs),
-    /// Check the configuration, compare it or push it to other nodes
+    /// Check the configuration, compare it between nodes, or apply it
     Config(ConfigArgs),
     /// Print a one-time login link for the web console
     Console(ConsoleArgs),

@@ -254,7 +254,7 @@ fn module_commands_parse_their_options() {
     let Command::Failover(args) = parse_valid_args(&["failover", "off", "db"]).command else {
         panic!("expected the failover command")
     };
-    assert_eq!((args.to, args.order.module.as_str()), (Switch::Off, "db"));
+    assert_eq!((args.to, args.module.as_str()), (Switch::Off, "db"));
     for before in [&[][..], &["--state", "/var/lib/x"]] {
         let Command::Wait(args) =
             parse_valid_args(&[before, &["wait", "db", "--state", "prim"]].concat()).command

@@ -12,7 +12,7 @@ mod replica;
 mod stream;
 
 use clap::Parser;
-use cluster::api::status as model;
+use cluster_api::status as model;
 use std::process::ExitCode;
 
 fn main() -> ExitCode {

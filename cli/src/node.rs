@@ -2,8 +2,8 @@
 
 use crate::args::Global;
 use crate::model::{ClusterStatus, ModuleStatus};
-use cluster::api::codes::FailureCode;
-use cluster::api::{Pong, Request};
+use cluster_api::codes::FailureCode;
+use cluster_api::{Pong, Request};
 use cluster_config::Problem;
 use fsrepl::engine::control;
 use fsrepl_types::report::{Cause, Failure, FailureKind};
@@ -31,6 +31,12 @@ pub fn call_daemon<A: DeserializeOwned>(
     let directory = cluster::daemon::socket_directory(&global.run);
     control::call_engine(&directory, cluster::daemon::SOCKET, request, timeout)
         .map_err(|failure| reword_connection_error_for_daemon(failure, global))
+}
+
+impl cluster_ops::Daemon for Global {
+    fn call(&self, request: Request) -> Result<serde_json::Value, Failure> {
+        call_daemon(self, &request, REQUEST_TIMEOUT)
+    }
 }
 
 /// Rewords a connection error for the daemon, because the control socket's own messages refer to
@@ -314,7 +320,7 @@ pub fn fetch_module_status(global: &Global, name: &str) -> Result<ModuleStatus, 
     let all = fetch_cluster_status(global, None)?;
     let known: Vec<String> = all.modules.into_iter().map(|module| module.name).collect();
     let hint = match known.is_empty() {
-        true => "create one with `understudy module create`, then run `understudy config push`"
+        true => "create one with `understudy module create`, then run `understudy config apply`"
             .to_owned(),
         false => format!("specify one of: {}", known.join(", ")),
     };

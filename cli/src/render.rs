@@ -7,26 +7,16 @@ use crate::engine::api::{
     ConflictCopyInfo, DataAtRisk, PendingCopy, Resync, ResyncPhase, Status, VerifyStatus,
 };
 use crate::output::to_single_line;
-use ::cluster::health::snapshot::CRASH_CONSISTENT;
+use cluster_api::health::snapshot::CRASH_CONSISTENT;
 use fsrepl::engine::control::estimate::Estimate;
 use fsrepl::engine::options::Ack;
 use fsrepl::snapshot::SnapshotStatus;
 use fsrepl::verify::{Difference, DifferenceKind};
-pub use fsrepl_types::report::format_bytes;
-use std::fmt::Display;
+pub use fsrepl_types::report::{format_bytes, format_count};
 use std::time::{Duration, SystemTime};
 
 /// The width of the label column.
 const LABEL_WIDTH: usize = 11;
-
-/// Formats a number with a regular noun in the matching form, such as "1 file" or "2 directories".
-pub fn format_count<N: Display + PartialEq + From<u8>>(count: N, noun: &str) -> String {
-    match noun.strip_suffix('y') {
-        _ if count == N::from(1) => format!("1 {noun}"),
-        Some(stem) => format!("{count} {stem}ies"),
-        None => format!("{count} {noun}s"),
-    }
-}
 
 /// Formats the names of replicated directories, such as "directories data, wal".
 pub fn format_directory_names(names: &[String]) -> String {
@@ -44,11 +34,11 @@ fn counter_label(key: &str) -> String {
         "applied" => "last operation applied",
         "objects" => "files and directories",
         "on_way_operations" => "unacknowledged operations",
-        "on_way_bytes" => "unacknowledged bytes",
-        "on_way_milliseconds" => "lag in milliseconds",
-        "dirty_log_flushes" => "activity log writes",
-        "dirty_log_hot_hits" => "activity log writes avoided",
-        "dirty_log_slots" => "activity log slots in use",
+        "lag_bytes" => "unacknowledged bytes",
+        "lag_milliseconds" => "lag in milliseconds",
+        "activity_log_flushes" => "activity log writes",
+        "activity_log_hits" => "activity log writes avoided",
+        "activity_log_slots" => "activity log slots in use",
         _ => key,
     };
     label.replace('_', " ")
@@ -99,14 +89,14 @@ pub fn render_replica(status: &Status, now: SystemTime) -> String {
             .map(|verify| format_row("verify", &format_verify_status_summary(verify))),
     );
     let is_unrepaired = |verify: &VerifyStatus| {
-        !verify.running && verify.left_count.unwrap_or(verify.difference_count) > 0
+        !verify.running && verify.remaining_count.unwrap_or(verify.difference_count) > 0
     };
     if status.verify.as_ref().is_some_and(is_unrepaired) {
         let hint = "either copy may be the damaged one; inspect both before you repair \
              (`understudy verify --help`)";
         lines.push(format_row("", hint));
     }
-    if let Some(snapshot) = &status.consistent {
+    if let Some(snapshot) = &status.snapshot {
         lines.push(format_row("snapshot", &format_snapshot_summary(snapshot)));
     }
     if status.crash_consistent {
@@ -314,11 +304,11 @@ pub fn render_conflict_copy(parts: &[&ConflictCopyInfo], directory_names: &[Stri
     }
     lines.push(format_row(
         "export",
-        &format!("`understudy kept {name} export {id} DIR` copies it to DIR{node}"),
+        &format!("`understudy conflicts {name} export {id} DIR` copies it to DIR{node}"),
     ));
     lines.push(format_row(
         "remove",
-        &format!("`understudy kept {name} remove {id}` deletes it permanently"),
+        &format!("`understudy conflicts {name} remove {id}` deletes it permanently"),
     ));
     join_lines(&lines)
 }
@@ -398,7 +388,7 @@ pub fn render_pending_conflict_copy(name: &str, node: Option<&str>, copy: &Pendi
         .error
         .as_deref()
         .unwrap_or("the conflict copy will be made before the next resync begins");
-    let command = format!("`understudy kept {name} waive --dry-run` shows the affected data");
+    let command = format!("`understudy conflicts {name} waive --dry-run` shows the affected data");
     join_lines(&[
         format!("{name}  conflict copy not made yet"),
         format_row("directory", &format!("{}{node}", copy.path.display())),
@@ -408,7 +398,7 @@ pub fn render_pending_conflict_copy(name: &str, node: Option<&str>, copy: &Pendi
 }
 
 /// Describes the data in one directory that would be lost if the resync ran without first making a
-/// conflict copy (`kept waive`).
+/// conflict copy (`conflicts waive`).
 pub fn render_data_lost_without_conflict_copy(node: &str, data: &DataAtRisk) -> String {
     let mut lines = vec![
         format!("{} on {node}", data.path.display()),
@@ -472,7 +462,9 @@ pub fn render_pre_resync_snapshot(name: &str, state: &SnapshotStatus) -> String 
         ));
         lines.push(format_row(
             "restore",
-            &format!("run `understudy kept {name} restore` if the resync can never be completed"),
+            &format!(
+                "run `understudy conflicts {name} restore` if the resync can never be completed"
+            ),
         ));
     }
     join_lines(&lines)
@@ -593,7 +585,7 @@ mod tests {
             "phase": "done", "running": false, "objects_done": 12, "bytes_done": 2048, "seconds": 1.25, "difference_count": 3,
             "differences": [
                 {"path": "/a\nb", "kind": "content", "ranges": [[4096, 8192], [1_048_576, 100]]},
-                {"path": "/c", "kind": "attributes", "what": ["mode", "xattr user.x"]},
+                {"path": "/c", "kind": "attributes", "attributes": ["mode", "xattr user.x"]},
             ],
         });
         assert_eq!(
@@ -640,7 +632,7 @@ mod tests {
 
     #[test]
     fn counters_have_readable_labels() {
-        assert_eq!(counter_label("on_way_bytes"), "unacknowledged bytes");
+        assert_eq!(counter_label("lag_bytes"), "unacknowledged bytes");
         assert_eq!(counter_label("bytes_sent"), "bytes sent");
     }
 

@@ -4,7 +4,7 @@
 use crate::args::Global;
 use crate::engine::{self, Request};
 use crate::node;
-use cluster::api::{EngineRequest, EngineResponse};
+use cluster_api::{EngineRequest, EngineResponse};
 use fsrepl::engine::mount::mountinfo::canonicalize_mount_point;
 use fsrepl_types::report::{Failure, FailureKind};
 use serde::de::DeserializeOwned;
@@ -94,7 +94,7 @@ impl Replica {
                 };
                 node::call_daemon(
                     global,
-                    &cluster::api::Request::Engine(engine_request),
+                    &cluster_api::Request::Engine(engine_request),
                     timeout,
                 )
                 .map(|response: EngineResponse<A>| response.answer)

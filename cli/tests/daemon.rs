@@ -1,12 +1,14 @@
 //! Runs commands against a scripted daemon and checks their requests, output and exit codes.
 
-use cluster::api::status::ClusterStatus;
+use cluster_api::health::Assessor;
+use cluster_api::status::ClusterStatus;
 use fsrepl::engine::control::ControlServer;
 use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::{Value, json};
 use std::path::Path;
 use std::process::{Command, Output};
 use std::sync::{Arc, Mutex};
+use std::time::SystemTime;
 
 /// A fake daemon with one two-node module. It records the requests that it receives.
 struct FakeDaemon {
@@ -45,7 +47,7 @@ fn make_fake_daemon(before: &[(&str, &str, &str)], states_after: &[(&str, &str, 
 fn make_command_accepted_response(nodes: &[&str]) -> Value {
     let nodes: Vec<Value> = nodes
         .iter()
-        .map(|node| json!({ "node": node, "follows": "it stops" }))
+        .map(|node| json!({ "node": node, "effect": "it stops" }))
         .collect();
     json!({ "schema": 1, "nodes": nodes, "failed": null })
 }
@@ -66,9 +68,12 @@ impl FakeDaemon {
                         "since": self.since.to_string(), "reachable": true, "data": "uptodate" })
             })
             .collect();
-        json!({ "schema": 1, "cluster": "c", "node": "a", "version": "1", "config_digest": "d", "nodes": [],
+        let status = json!({ "schema": 1, "cluster": "c", "node": "a", "version": "1", "config_digest": "d", "nodes": [],
                 "modules": [{ "name": "db", "kind": "mirror", "node": "a", "nodes": nodes, "failover": true, "checks_on": true,
-                              "can_fail_over": { "now": self.states[0].0 == "PRIM", "reason": "r", "reason_code": "c" } }] })
+                              "can_fail_over": { "now": self.states[0].0 == "PRIM", "reason": "r", "reason_code": "c" } }] });
+        let mut status = serde_json::from_value(status).expect("a status");
+        Assessor::default().assess(&mut status, Vec::new(), SystemTime::UNIX_EPOCH);
+        json!(status)
     }
 
     fn respond_to_request(&mut self, command_name: &str, args: &Value) -> Result<Value, Failure> {
@@ -228,8 +233,8 @@ fn refused_command_prints_reason_and_exits_with_3() {
 #[test]
 fn start_exits_with_4_on_timeout_and_with_3_if_blocked() {
     let looking = [
-        ("WAIT", "not_ready", "looking"),
-        ("WAIT", "not_ready", "looking"),
+        ("WAIT", "not_ready", "awaiting_peer"),
+        ("WAIT", "not_ready", "awaiting_peer"),
     ];
     run_and_assert_output(
         &make_fake_daemon(&STOPPED, &looking),

@@ -4,8 +4,10 @@
 //! responses. This module sends the requests over every network and waits for the result.
 
 use crate::fencer::Fencer;
+use crate::net::compute_ring_fingerprints;
 use crate::net::{Client, Message, NodeIdentity, Serials, SharedKeys};
 use crate::witness::{EtcdSettings, WitnessClient};
+use cluster_api::keys::KeyFingerprints;
 use cluster_core::NodeId;
 use cluster_core::heartbeat::Profile;
 use cluster_core::quorum::{
@@ -75,11 +77,9 @@ impl QuorumClient {
     }
 
     /// Returns the fingerprint of the witness keys, or `None` for other kinds of quorum.
-    pub fn key_fingerprint(&self) -> Option<crate::net::KeyFingerprints> {
+    pub fn key_fingerprint(&self) -> Option<KeyFingerprints> {
         match self {
-            QuorumClient::Witness { keys, .. } => {
-                Some(crate::net::KeyFingerprints::of(&keys.key_ring()))
-            }
+            QuorumClient::Witness { keys, .. } => Some(compute_ring_fingerprints(&keys.key_ring())),
             QuorumClient::None | QuorumClient::Etcd(_) | QuorumClient::Tiebreaker { .. } => None,
         }
     }
@@ -281,10 +281,10 @@ impl ClusterArbiter {
         if let Some(fencer) = &self.fencer {
             request = request.with_fencing(fencer.delay_before_fencing(), loss.since_contact);
         }
-        let tick = (self.profile.peer_timeout / 4).clamp(POLL_INTERVAL.0, POLL_INTERVAL.1);
+        let tick = (self.profile.consent_timeout / 4).clamp(POLL_INTERVAL.0, POLL_INTERVAL.1);
         let stall_threshold = self
             .profile
-            .peer_timeout
+            .consent_timeout
             .max(self.profile.heartbeat_interval * 3);
         let (mut event, mut last_iteration) = (ArbitrationEvent::Tick, Duration::ZERO);
         loop {

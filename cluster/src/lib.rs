@@ -5,26 +5,23 @@
 //!
 //! - [`net`], [`witness`], [`arbiter`]: messages between nodes, and arbitration;
 //! - [`fencer`]: runs the fence agent;
-//! - [`apply`]: changing the configuration of a running cluster;
 //! - [`invite`]: joining a machine to the cluster;
-//! - [`health`]: the health summary of a module, and notifications;
+//! - [`notify`]: the delivery of notifications;
 //! - [`engine`]: the data plane's processes;
 //! - [`module`]: a module's application, checks and log;
 //! - [`io_queue`]: file I/O that must not block its caller;
 //! - [`support`]: the files of a support bundle;
 //! - [`daemon`]: the I/O shell around all of these.
 
-pub mod api;
-pub mod apply;
 pub mod arbiter;
 pub mod daemon;
 pub mod engine;
 pub mod fencer;
-pub mod health;
 pub mod invite;
 pub mod io_queue;
 pub mod module;
 pub mod net;
+pub mod notify;
 pub mod redaction;
 mod shared_value;
 pub mod support;

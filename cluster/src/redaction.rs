@@ -13,7 +13,7 @@ use std::sync::Arc;
 const MAX_REMEMBERED_SECRETS: usize = 16 * 1024;
 
 /// The JSON keys whose text may consist of nothing but a program's output.
-const OUTPUT_KEYS: [&str; 4] = ["output", "said", "reason", "trouble"];
+const OUTPUT_KEYS: [&str; 4] = ["output", "application_output", "reason", "error"];
 
 /// The secrets of a configuration directory. It remembers those that were removed from the files,
 /// because running modules and the logs may still have them.

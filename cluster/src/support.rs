@@ -4,8 +4,8 @@
 //! failed to load. The result contains no secrets: configuration values are included only if they
 //! are on an allowlist, and all others are masked in the logs (ADR 89).
 
-use crate::api::TextFile;
 use crate::redaction::{mask_json, mask_log};
+use cluster_api::TextFile;
 use cluster_config::secrets::{SecretSources, Secrets, redact_config};
 use serde_json::Value;
 use std::fs::{self, File};

@@ -6,8 +6,6 @@
 
 mod cache_marker;
 mod file;
-mod flags;
-mod legacy;
 mod location;
 mod store;
 

@@ -177,7 +177,6 @@ pub struct Create {
     pub parent: ObjectId,
     pub name: Bytes,
     /// The mode and umask that the caller requested, so that default ACLs yield the same result.
-    #[serde(rename = "asked")]
     pub requested_mode: (u32, u32),
     /// The resulting file type and mode.
     pub mode: u32,
@@ -304,7 +303,6 @@ pub struct Query {
     /// Correlates the query with its response.
     pub number: u64,
     /// The requested information or action.
-    #[serde(rename = "question")]
     pub request: QueryRequest,
 }
 
@@ -316,7 +314,6 @@ pub enum QueryRequest {
         /// The block size: [`crate::limits::COMPARE_BLOCK`] or [`crate::limits::COMPARE_FINE`].
         block: u32,
         /// The ranges to hash, as object, offset and length.
-        #[serde(rename = "pieces")]
         ranges: Vec<(ObjectId, u64, u32)>,
     },
     /// Requests the size and modification time of these files.
@@ -325,7 +322,6 @@ pub enum QueryRequest {
     Marks(u64),
     /// Requests the objects that this session's resync has recreated on the secondary, or whose
     /// content there is unknown. Objects that were already reported are omitted.
-    #[serde(rename = "Made")]
     Created,
     /// Requests a conflict copy before the resync, because the primary was modified out of band.
     PreserveModified {
@@ -351,7 +347,6 @@ pub enum QueryRequest {
         /// The block size in bytes, as in `Digests`.
         block: u32,
         /// The ranges to hash, as object, offset and length.
-        #[serde(rename = "pieces")]
         ranges: Vec<(ObjectId, u64, u32)>,
     },
     /// Requests the offset of the first data in a file at or after the given offset, for `verify`.
@@ -385,7 +380,7 @@ impl Selection {
 /// A conflict copy that has been flushed to stable storage.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Preserved {
-    /// The ID that `understudy kept` lists.
+    /// The ID that `understudy conflicts` lists.
     pub id: String,
     /// The number of objects in the conflict copy that are not directories.
     pub files: u64,
@@ -426,7 +421,6 @@ pub struct QueryResponse {
     /// The number of the query.
     pub number: u64,
     /// The secondary's result.
-    #[serde(rename = "said")]
     pub result: QueryResult,
 }
 
@@ -456,7 +450,6 @@ pub enum QueryResult {
         /// The regions, encoded as in [`crate::activity_log::RegionKey`].
         keys: Vec<(u64, u64)>,
         /// The ID high-water mark. Objects with higher IDs count as entirely dirty.
-        #[serde(rename = "birth_floor")]
         id_high_water_mark: ObjectId,
         /// Whether more pages follow.
         more: bool,
@@ -464,7 +457,6 @@ pub enum QueryResult {
     /// The objects that the resync has recreated on the secondary, or whose content is uncertain,
     /// so that they must be sent from the beginning. The list may be partial, so the primary
     /// repeats the request until it is empty.
-    #[serde(rename = "Made")]
     Created(Vec<CreatedRange>),
     /// Success once the conflict copy is flushed, or the reason why it could not be created.
     PreservedModified(Result<(), String>),

@@ -53,3 +53,43 @@ run_query() {
         printf 'SET HEADING OFF;\n%s;\n' "$2" | run_with_timeout "$CHECK_SECONDS" "$FB_USER" "$fb_isql" -bail -quiet "localhost/$FB_PORT:$1" 2>&1
     )
 }
+
+# shellcheck disable=SC2016 # the names of system tables contain $
+forced_writes_query='SELECT MON$FORCED_WRITES FROM MON$DATABASE'
+# shellcheck disable=SC2016 # the names of system tables contain $
+secondary_files_query='SELECT TRIM(RDB$FILE_NAME) FROM RDB$FILES WHERE RDB$FILE_NAME IS NOT NULL'
+
+# Checks the databases in FB_DATABASES and in the aliases file. Aliases that start with a macro such
+# as $(dir_secDb) are Firebird's own and are skipped.
+check_data_locations() {
+    for fb_database in $FB_DATABASES; do
+        require_replicated FB_DATABASES "$(dirname "$fb_database")"
+        [ -f "$fb_database" ] || fail "there is no database $fb_database: create it, or correct FB_DATABASES"
+    done
+    [ -r "$FB_ALIASES" ] || return 0
+    read_file_for "$FB_USER" "$FB_ALIASES" | sed -n 's/^[[:space:]]*[A-Za-z0-9_.]*[[:space:]]*=[[:space:]]*\(\/.*\)$/\1/p' > "$APP_RUN/aliases.$$"
+    while IFS= read -r fb_database; do
+        check_replicated "database $fb_database" "$(dirname "$fb_database")"
+    done < "$APP_RUN/aliases.$$"
+    rm -f "$APP_RUN/aliases.$$"
+}
+
+check_settings() {
+    for fb_database in $FB_DATABASES; do
+        case $(run_query "$fb_database" "$forced_writes_query" | tr -d ' \n') in
+            0) report_dangerous_setting "forced writes of $fb_database" off "commits are acknowledged before they reach a disk, so a crash can destroy the database" "run gfix -write sync $fb_database" ;;
+        esac
+        fb_more=$(run_query "$fb_database" "$secondary_files_query" | grep '/' || :)
+        for fb_file in $fb_more; do
+            check_replicated "file $fb_file of $fb_database" "$(dirname "$fb_file")"
+        done
+    done
+}
+
+# Called by `audit` while the application is running on this node.
+audit_application() {
+    find_server
+    prepare_run_directory
+    check_data_locations
+    check_settings
+}

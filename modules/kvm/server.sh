@@ -84,3 +84,41 @@ guest_is_running() {
         [ "$guest_state" = running ]
     fi
 }
+
+unsafe() { report_dangerous_setting "$1" unsafe "the guest's flushes are ignored, so a crash or a failover can destroy its file systems" "set cache='none' or cache='writeback'"; }
+
+check_arguments() {
+    [ -r "$KVM_ARGUMENTS" ] || fail "cannot read $KVM_ARGUMENTS: it must be a file in a replicated directory, with one QEMU argument per line"
+    require_root_controlled "$KVM_ARGUMENTS"
+    ! grep -q 'cache=unsafe' "$KVM_ARGUMENTS" || unsafe "cache of a disk in $KVM_ARGUMENTS"
+    ! grep -qx -e '-snapshot' "$KVM_ARGUMENTS" || report_dangerous_setting -snapshot given "all writes of the guest are discarded" "remove -snapshot from $KVM_ARGUMENTS"
+    tr ',' '\n' < "$KVM_ARGUMENTS" | sed -n -e 's/^file=//p' -e 's/^filename=//p' > "$APP_RUN/disks.$$"
+    while IFS= read -r disk_source; do
+        check_replicated "disk $disk_source" "$(dirname "$disk_source")"
+    done < "$APP_RUN/disks.$$"
+    rm -f "$APP_RUN/disks.$$"
+}
+
+check_domain() {
+    LC_ALL=C virsh --quiet domblklist "$KVM_GUEST" --details > "$APP_RUN/disks.$$" || fail "libvirt cannot list the disks of $KVM_GUEST"
+    while read -r disk_kind disk_device _ disk_source; do
+        if [ "$disk_device" = disk ] && [ "$disk_source" != - ]; then
+            case $disk_kind in
+                file) check_replicated "disk $disk_source" "$(dirname "$disk_source")" ;;
+                *) report_unreplicated "$disk_source" "disk $disk_source of $KVM_GUEST is a $disk_kind, not a file in a replicated directory: it is not replicated" ;;
+            esac
+        fi
+    done < "$APP_RUN/disks.$$"
+    virsh --quiet dumpxml "$KVM_GUEST" > "$APP_RUN/domain.$$"
+    domain_nvram=$(sed -n 's/.*<nvram[^>]*>\([^<]*\)<.*/\1/p' "$APP_RUN/domain.$$")
+    [ -z "$domain_nvram" ] || check_replicated "the NVRAM file" "$(dirname "$domain_nvram")"
+    ! grep -q "cache=['\"]unsafe" "$APP_RUN/domain.$$" || unsafe "cache of a disk of $KVM_GUEST"
+    rm -f "$APP_RUN/disks.$$" "$APP_RUN/domain.$$"
+}
+
+# Called by `audit` while the application is running on this node.
+audit_application() {
+    find_guest
+    prepare_run_directory
+    if [ "$BACKEND" = libvirt ]; then check_domain; else check_arguments; fi
+}

@@ -77,3 +77,17 @@ for line in open(sys.argv[1]):
             print("failed to trigger a reconnect:", line.strip(), err)
 END
 }
+
+check_settings() {
+    require_replicated NFS_DIRECTORY "$NFS_DIRECTORY"
+    check_replicated "the list of clients" "$NFS_STATE"
+    require_root_controlled "$NFS_STATE"
+    case ",$NFS_OPTIONS," in
+        *,async,*) report_dangerous_setting async "in NFS_OPTIONS" "writes that were acknowledged as stable are lost in a failover" "use sync" ;;
+    esac
+}
+
+# Called by `audit` while the application is running on this node.
+audit_application() {
+    check_settings
+}

@@ -45,3 +45,47 @@ processes() {
         printf '%s\n' "$ora_pid"
     done
 }
+
+# At boot, dbstart starts the instances marked Y in oratab.
+check_oratab() {
+    [ -r "$ORATAB" ] || return 0
+    ! read_file_for "$ORACLE_USER" "$ORATAB" | grep -q "^$ORACLE_SID:.*:Y" ||
+        report_problem "$ORATAB starts $ORACLE_SID at boot, on the secondary as well: change the Y at the end of its line to N"
+}
+
+# shellcheck disable=SC2016 # the dollar sign is part of an SQL name
+check_files() {
+    run_query 'SELECT name FROM v$datafile UNION SELECT name FROM v$tempfile UNION SELECT name FROM v$controlfile UNION SELECT member FROM v$logfile' > "$APP_RUN/files.$$" 2>&1 || {
+        ora_error=$(tr '\n' ' ' < "$APP_RUN/files.$$")
+        rm -f "$APP_RUN/files.$$"
+        report_unlocated_files "cannot query the locations of the database files: $ora_error"
+        return 0
+    }
+    sed -n 's/[[:space:]]*$//; s/\/[^/]*$//p' "$APP_RUN/files.$$" | sort -u > "$APP_RUN/places.$$"
+    while IFS= read -r ora_directory; do
+        check_replicated "a database file" "$ora_directory"
+    done < "$APP_RUN/places.$$"
+    rm -f "$APP_RUN/files.$$" "$APP_RUN/places.$$"
+}
+
+check_settings() {
+    ora_settings=$(run_query "SELECT name || '=' || UPPER(value) FROM v\$parameter WHERE name IN ('commit_wait', 'commit_write', 'db_block_checksum')" 2> /dev/null) || {
+        report_unexamined "cannot query the settings of the database"
+        return 0
+    }
+    case $ora_settings in
+        *commit_wait=NOWAIT* | *commit_write=*NOWAIT*) report_dangerous_setting "commit_wait / commit_write" NOWAIT "the last acknowledged commits are lost in a failover" "run ALTER SYSTEM RESET commit_wait; ALTER SYSTEM RESET commit_write" ;;
+    esac
+    case $ora_settings in
+        *db_block_checksum=FALSE* | *db_block_checksum=OFF*) warn "db_block_checksum is off, so torn blocks are not detected: run ALTER SYSTEM SET db_block_checksum = TYPICAL" ;;
+    esac
+}
+
+# Called by `audit` while the application is running on this node.
+audit_application() {
+    find_server
+    prepare_run_directory
+    check_oratab
+    check_files
+    check_settings
+}

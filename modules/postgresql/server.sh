@@ -111,3 +111,57 @@ run_query() {
     PGCONNECT_TIMEOUT=$CHECK_SECONDS run_with_timeout "$CHECK_SECONDS" "$PG_USER" "$PG_BIN/psql" -X -q -A -t -w -v ON_ERROR_STOP=1 -v VERBOSITY=terse \
         -h "$query_host" -p "$query_port" -d "${PG_DATABASE:-postgres}" -c "SET statement_timeout = '${CHECK_SECONDS}s'" -c "$1"
 }
+
+# The WAL and tablespaces may be outside the data directory, and the other node needs them too.
+check_data_locations() {
+    require_replicated PG_DATA "$PG_DATA"
+    if [ -L "$PG_DATA/pg_wal" ]; then
+        check_replicated "the write-ahead log" "$(readlink -f "$PG_DATA/pg_wal")"
+    fi
+    for pg_space in "$PG_DATA"/pg_tblspc/*; do
+        if [ -L "$pg_space" ]; then
+            check_replicated "tablespace ${pg_space##*/}" "$(readlink -m "$pg_space")"
+        fi
+    done
+}
+
+check_directory() {
+    pg_configured=$(setting data_directory) || {
+        pg_error=$(run_as "$PG_USER" "$PG_BIN/postgres" -D "$PG_DATA" ${PG_CONFIG:+-c "config_file=$PG_CONFIG"} -C data_directory 2>&1)
+        fail "the PostgreSQL configuration is invalid: $pg_error"
+    }
+    [ "$(readlink -m "$pg_configured")" = "$pg_real_data" ] ||
+        fail "the configuration sets the data directory to $pg_configured, but PG_DATA is $PG_DATA: make them match"
+}
+
+check_settings() {
+    [ "$(setting fsync)" = on ] ||
+        report_dangerous_setting fsync off "commits are acknowledged before they reach a disk, so a power cut can destroy the database" "set fsync = on in postgresql.conf, or with ALTER SYSTEM if that has set it"
+    [ "$(setting full_page_writes)" = on ] ||
+        report_dangerous_setting full_page_writes off "a page torn by a crash or a failover cannot be repaired" "set full_page_writes = on in postgresql.conf, or with ALTER SYSTEM if that has set it"
+    if [ "$(setting synchronous_commit)" = off ]; then
+        report_dangerous_setting synchronous_commit off "the last acknowledged commits are lost in a failover" "set synchronous_commit = on in postgresql.conf, or with ALTER SYSTEM if that has set it"
+    fi
+    summarize_problems
+}
+
+# Per-user and per-database settings can only be read from a running server.
+check_settings_of_users() {
+    pg_rows=$(run_query "SELECT coalesce(d.datname, '(every database)') || ', ' || coalesce(r.rolname, '(every user)') || ': ' || c
+        FROM pg_db_role_setting s CROSS JOIN unnest(s.setconfig) c
+        LEFT JOIN pg_database d ON d.oid = s.setdatabase LEFT JOIN pg_roles r ON r.oid = s.setrole
+        WHERE c ILIKE 'synchronous_commit=off'" 2> /dev/null) || {
+        report_unexamined "cannot query the settings of the users and databases. Allow $PG_USER to log in through the socket"
+        return 0
+    }
+    [ -z "$pg_rows" ] || report_problem "DANGEROUS SETTING of a user or database (its last acknowledged commits are lost in a failover): $pg_rows"
+}
+
+# Called by `audit` while the application is running on this node.
+audit_application() {
+    find_server
+    check_data_locations
+    check_directory
+    check_settings
+    check_settings_of_users
+}

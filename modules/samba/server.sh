@@ -34,3 +34,17 @@ END
 setting() { run_with_timeout "$CHECK_SECONDS" root testparm -s --parameter-name="$1" "$SMB_CONFIG" 2> /dev/null; }
 # Uses Samba's internal messaging, because an SMB request would need an account.
 is_responding() { [ -n "$(pid_of_launched smbd)" ] && timeout -k 1 "$CHECK_SECONDS" smbcontrol --configfile="$SMB_CONFIG" smbd ping > /dev/null 2>&1; }
+
+check_settings() {
+    require_replicated SMB_DIRECTORY "$SMB_DIRECTORY"
+    for smb_parameter in "state directory" "private dir"; do
+        check_replicated "Samba's '$smb_parameter' (users, passwords, server identity)" "$(setting "$smb_parameter")"
+    done
+    [ "$(setting "strict sync")" != No ] ||
+        report_dangerous_setting "strict sync" no "a client's flush is acknowledged before the data is on disk" "set strict sync = yes in $SMB_CONFIG"
+}
+
+# Called by `audit` while the application is running on this node.
+audit_application() {
+    check_settings
+}

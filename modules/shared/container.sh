@@ -44,7 +44,7 @@ reject_escaping_mount() {
 
 # Data that the container writes outside the replicated directories is lost in a failover.
 check_mounts() {
-    mounts_of "$1" > "$APP_RUN/mounts" || fail "$ENGINE failed to list the mounts of container $1"
+    mounts_of "$1" > "$APP_RUN/mounts.$$" || fail "$ENGINE failed to list the mounts of container $1"
     while read -r mount_kind mount_writes mount_source; do
         if [ "$mount_kind" = bind ]; then reject_escaping_mount "$mount_source"; fi
         [ "$mount_writes" = true ] || continue
@@ -55,11 +55,11 @@ check_mounts() {
             bind) check_replicated "a mount of container $1" "$mount_source" ;;
             volume)
                 is_replicated "$mount_source" ||
-                    report_problem "container $1 stores data in a $ENGINE volume ($mount_source), which is not replicated: mount a replicated directory instead (--volume DIRECTORY:PATH)"
+                    report_unreplicated "$mount_source" "container $1 stores data in a $ENGINE volume ($mount_source), which is not replicated: mount a replicated directory instead (--volume DIRECTORY:PATH)"
                 ;;
         esac
-    done < "$APP_RUN/mounts"
-    rm -f "$APP_RUN/mounts"
+    done < "$APP_RUN/mounts.$$"
+    rm -f "$APP_RUN/mounts.$$"
     case $(restart_policy_of "$1") in
         "" | no) ;;
         *) report_problem "container $1 has the restart policy '$(restart_policy_of "$1")': $ENGINE would start it on the secondary at boot. Remove --restart, because understudy restarts the container" ;;
@@ -140,4 +140,17 @@ check_container() {
     if [ -n "$CHECK_COMMAND" ]; then
         run_check_command || fail "container $CONTAINER: '$CHECK_COMMAND' failed or took longer than $CHECK_SECONDS s"
     fi
+}
+
+# Called by `audit` while the application is running on this node.
+audit_application() {
+    prepare_run_directory
+    if [ -z "${COMPOSE_FILE_OF_MODULE:-}" ]; then
+        check_mounts "$CONTAINER"
+        return
+    fi
+    audit_found=$(compose_ids) || fail_engine_unresponsive
+    for audit_id in $audit_found; do
+        check_mounts "$audit_id"
+    done
 }

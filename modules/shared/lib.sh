@@ -29,6 +29,8 @@ APP_LOG=${APP_LOG:-/var/log/understudy-apps/$MODULE.log}
 # If `yes`, a dangerous setting or an unreplicated directory prevents the application from starting.
 STRICT=${STRICT:-no}
 PROBLEMS=0
+# Set to `yes` by `audit`, which prints problems as conditions instead of warnings.
+AUDITING=no
 NEWLINE='
 '
 # Seconds between polls, and between progress messages.
@@ -700,11 +702,22 @@ is_replicated() {
     }
 }
 
+# is_declared_local PATH: succeeds if PATH, with or without resolving symlinks, is in `local_paths`.
+is_declared_local() {
+    for local_path in "$1/" "$(real_path "$1")/"; do
+        case $local_path in */../*) continue ;; esac
+        while [ "$local_path" != "${local_path%/*}" ]; do
+            local_path=${local_path%/*}
+            case :${UNDERSTUDY_LOCAL_PATHS:-}: in *:"${local_path:-/}":* | *:"${local_path:-/}/":*) return 0 ;; esac
+        done
+    done
+    return 1
+}
+
 # check_replicated DESCRIPTION PATH: reports a problem if PATH is not replicated.
 check_replicated() {
-    if ! is_replicated "$2"; then
-        report_problem "$1 is in $2, which is not replicated: it will be missing after a failover. Add a [[replicate]] table with directory = \"$2\" to the module"
-    fi
+    is_replicated "$2" ||
+        report_unreplicated "$2" "$1 is in $2, which is not replicated, so a failover leaves it behind. It needs a [[replicate]] table with directory = \"$2\""
 }
 
 # require_replicated VARIABLE PATH: fails if PATH, the application's main data, is not replicated.
@@ -713,17 +726,40 @@ require_replicated() {
     is_replicated "$2" || fail "application not started: $1 places its data in $2, which is not replicated, so a failover would lose it. Correct $1, or add a [[replicate]] table with directory = \"$2\" to the module"
 }
 
-# report_problem TEXT: warns about a condition that can lose data, and counts it.
-report_problem() {
-    warn "$*"
+# report_condition CODE TEXT: warns about a condition that can lose data, and counts it.
+report_condition() {
+    if [ "$AUDITING" = yes ]; then
+        printf 'condition %s %s' "$1" "$2" | tr '\n' ' ' && echo
+    else
+        warn "$2"
+    fi
     PROBLEMS=$((PROBLEMS + 1))
 }
+
+# report_unreplicated PATH TEXT: reports data in PATH, unless the module declares it as local.
+report_unreplicated() { is_declared_local "$1" || report_condition unreplicated_data "$2"; }
+
+# report_unexamined TEXT: reports that the settings could not be examined, which `audit` must not
+# mistake for a good result.
+report_unexamined() {
+    if [ "$AUDITING" = yes ]; then report_condition status_unknown "$1"; else warn "$1"; fi
+}
+
+# report_unlocated_files TEXT: the same for the locations of the data. It fails the audit, so that
+# earlier conditions remain and a switchover needs confirmation.
+report_unlocated_files() {
+    if [ "$AUDITING" = yes ]; then fail "$1"; else warn "$1"; fi
+}
+
+# report_problem TEXT: reports a setting that can lose data.
+report_problem() { report_condition unsafe_setting "$*"; }
 
 # report_dangerous_setting SETTING VALUE CONSEQUENCE FIX
 report_dangerous_setting() { report_problem "DANGEROUS SETTING $1 = $2: $3. To fix this, $4"; }
 
 # Summarises the reported problems. With STRICT = yes, any problem fails the start.
 summarize_problems() {
+    [ "$AUDITING" = no ] || return 0
     if [ "$PROBLEMS" -gt 0 ] && [ "$STRICT" = yes ]; then
         fail "application not started: STRICT = \"yes\", and the warnings above report settings that can lose data ($PROBLEMS in total). Fix them, or set STRICT = \"no\" in [variables]"
     fi

@@ -111,15 +111,15 @@ clear_leftovers() {
 # MySQL has no .isl files; check_directories covers its external tables.
 check_data_locations() {
     require_replicated MYSQL_DATA "$MYSQL_DATA"
-    find_as "$MYSQL_USER" "$MYSQL_DATA" -type l -o -name '*.isl' > "$APP_RUN/elsewhere"
+    find_as "$MYSQL_USER" "$MYSQL_DATA" -type l -o -name '*.isl' > "$APP_RUN/elsewhere.$$"
     while IFS= read -r my_found; do
         if [ -L "$my_found" ]; then
             check_replicated "${my_found#"$MYSQL_DATA"/}" "$(readlink -m "$my_found")"
         else
             check_replicated "the table of ${my_found#"$MYSQL_DATA"/}" "$(read_line_as "$MYSQL_USER" 1 "$my_found")"
         fi
-    done < "$APP_RUN/elsewhere"
-    rm -f "$APP_RUN/elsewhere"
+    done < "$APP_RUN/elsewhere.$$"
+    rm -f "$APP_RUN/elsewhere.$$"
 }
 
 start_process() {
@@ -235,10 +235,10 @@ allow_port_checks() {
 
 check_settings() {
     my_variables=$(run_query "SHOW GLOBAL VARIABLES; SHOW GLOBAL STATUS LIKE 'Innodb_redo_log_enabled'") || {
-        warn "cannot query the settings of $PRODUCT, so durability was not checked. Allow root to log in through the socket, or set MYSQL_LOGIN to an option file with user and password"
-        return
+        report_unexamined "cannot query the settings of $PRODUCT, so durability was not checked. Allow root to log in through the socket, or set MYSQL_LOGIN to an option file with user and password"
+        return 0
     }
-    allow_port_checks
+    [ "$AUDITING" = yes ] || allow_port_checks
     check_variable innodb_flush_log_at_trx_commit 1 "the last acknowledged commits are lost in a failover"
     # In MySQL, DETECT_AND_RECOVER is another name for ON.
     [ "$(variable innodb_doublewrite)" = DETECT_AND_RECOVER ] ||
@@ -342,4 +342,11 @@ check_sql() {
             ;;
     esac
     fail "$PRODUCT: $my_output"
+}
+
+# Called by `audit` while the application is running on this node.
+audit_application() {
+    find_server
+    check_data_locations
+    check_settings
 }

@@ -47,3 +47,32 @@ run_query() {
 not_online() {
     run_query "SELECT name + ' ' + state_desc FROM sys.databases WHERE state_desc NOT IN ('ONLINE', 'OFFLINE')"
 }
+
+check_files() {
+    run_query "SELECT physical_name FROM sys.master_files" > "$APP_RUN/files.$$" || {
+        rm -f "$APP_RUN/files.$$"
+        report_unlocated_files "cannot query the locations of the database files"
+        return 0
+    }
+    sed -n 's/\/[^/]*$//p' "$APP_RUN/files.$$" | sort -u > "$APP_RUN/places.$$"
+    while IFS= read -r start_directory; do
+        check_replicated "a database file" "$start_directory"
+    done < "$APP_RUN/places.$$"
+    rm -f "$APP_RUN/files.$$" "$APP_RUN/places.$$"
+}
+
+check_settings() {
+    start_delayed=$(run_query "SELECT name FROM sys.databases WHERE delayed_durability_desc = 'FORCED'" | tr '\n' ' ') || return 0
+    [ -z "${start_delayed% }" ] ||
+        report_dangerous_setting "delayed durability of ${start_delayed% }" FORCED "the last acknowledged commits are lost in a failover" "run ALTER DATABASE ... SET DELAYED_DURABILITY = DISABLED"
+    start_unverified=$(run_query "SELECT name FROM sys.databases WHERE page_verify_option_desc <> 'CHECKSUM'" | tr '\n' ' ')
+    [ -z "${start_unverified% }" ] || warn "torn pages are not detected in ${start_unverified% }: run ALTER DATABASE ... SET PAGE_VERIFY CHECKSUM"
+}
+
+# Called by `audit` while the application is running on this node.
+audit_application() {
+    find_server
+    prepare_run_directory
+    check_files
+    check_settings
+}

@@ -56,7 +56,7 @@ groups:
 
       # Such a module has no series of its own.
       - alert: UnderstudyModuleNotLoaded
-        expr: max by (job, instance) (understudy_finding{code="module_not_loaded"})
+        expr: max by (job, instance) (understudy_condition{code="module_not_loaded"})
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -88,7 +88,7 @@ groups:
             max by (job, module) (
               understudy_module_health_level > 0
               unless on (job, instance, module)
-              understudy_module_health_info{code=~"failover_off|checks_off|maintenance|node_maintenance"}
+              understudy_module_health_info{code=~"failover_off|checks_off|maintenance|node_maintenance|backup_failed|space_low|drift"}
             )
             or max by (job, module) (understudy_module_role{role="primary"}) == 0
           )
@@ -96,7 +96,7 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.module }} is stopped or not fully protected"
+          summary: "{{ $labels.module }} is stopped, is not fully protected or has a warning"
           description: "`understudy status {{ $labels.module }}` shows the cause and the next step."
 
       - alert: UnderstudyFailoverOff
@@ -124,7 +124,7 @@ groups:
           description: "Run `understudy maintenance off {{ $labels.module }}` when the work is done."
 
       - alert: UnderstudyNodeInMaintenance
-        expr: max by (job) (understudy_finding{code="node_maintenance"})
+        expr: max by (job) (understudy_condition{code="node_maintenance"})
         for: 2h
         labels: { severity: warning }
         annotations:
@@ -150,7 +150,7 @@ groups:
       - alert: UnderstudyConfigurationDrift
         expr: |
           max by (job, module, code) (
-            understudy_finding{code=~"cluster_file_differs|files_differ|config_invalid|config_not_applied|farm_settings_pending|not_alike"}
+            understudy_condition{acknowledged!="true", code=~"config_differs|config_invalid|config_not_applied|drift"}
           )
         for: 15m
         labels: { severity: warning }
@@ -158,15 +158,15 @@ groups:
           summary: "The configuration of {{ $labels.job }} differs or is not in effect ({{ $labels.code }})"
           description: "`understudy status` and `understudy config diff` show the differences."
 
-      # A thick image is allocated in advance, so its disk may be nearly full.
       - alert: UnderstudySpaceLow
-        expr: understudy_space_free_bytes{kind!="thick_image"} / understudy_space_size_bytes < 0.1
+        expr: max by (job, module, node) (understudy_condition{acknowledged!="true", code="space_low"})
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.module }}/{{ $labels.name }} has {{ $value | humanizePercentage }} free on {{ $labels.instance }}"
-          description: "Free space, or grow the file system or the volume."
+          summary: "A file system of {{ or $labels.module $labels.job }} is nearly full on {{ $labels.node }}"
+          description: "`understudy status` names it. Free space, or grow the file system or the volume."
 
+      # A thick image is allocated in advance, so its disk may be nearly full.
       - alert: UnderstudySpaceExhausted
         expr: understudy_space_free_bytes{kind!="thick_image"} / understudy_space_size_bytes < 0.02
         for: 1m
@@ -175,18 +175,19 @@ groups:
           summary: "{{ $labels.module }}/{{ $labels.name }} has {{ $value | humanizePercentage }} free on {{ $labels.instance }}"
           description: "Free space now. Writes or replication fail when the file system is full."
 
-      # Every warning of `understudy status` that has no rule of its own, including future ones.
+      # Every warning that no other rule covers, including future ones. The warnings of a module also
+      # raise its level, for which the rules above apply.
       - alert: UnderstudyNeedsAttention
         expr: |
-          max by (job, module, code) (
-            understudy_finding{
-              level!="ok",
-              code!~"checks_off|maintenance|node_maintenance|backup_failed|backup_overdue|module_not_loaded",
-              code!~"cluster_file_differs|files_differ|config_invalid|config_not_applied|farm_settings_pending|not_alike"
+          max by (job, node, code) (
+            understudy_condition{
+              level!="ok", acknowledged!="true", module="",
+              code!~"node_maintenance|module_not_loaded|space_low",
+              code!~"config_differs|config_invalid|config_not_applied"
             }
           )
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "{{ or $labels.module $labels.job }} has a warning with the code `{{ $labels.code }}`"
+          summary: "{{ or $labels.node $labels.job }} has a warning with the code `{{ $labels.code }}`"
           description: "`understudy status` shows the details and the next step."

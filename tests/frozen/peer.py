@@ -1,4 +1,4 @@
-"""A second implementation of the handshake and the frames of protocol version 4 (docs/wire.md).
+"""A second implementation of the handshake and the frames of protocol version 5 (docs/wire.md).
 
 It shares no code with the product, and must not follow its changes.
 
@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-VERSION = 4
+VERSION = 5
 GREETING_BYTES, NOISE_BYTES, TAG_BYTES = 64, 48, 16
 HELLO, ACK, ANSWER = 1, 61, 71
 ORDERED, BULK = 1, 2

@@ -535,8 +535,10 @@ fn describe_threads(pid: i32) -> String {
         let read = |file: &str| fs::read_to_string(task.path().join(file)).unwrap_or_default();
         let frames: Vec<String> = read("stack")
             .lines()
+            .filter_map(|line| line.trim_start_matches("[<0>] ").split('+').next())
+            .take_while(|function| !function.contains("sys_"))
             .take(6)
-            .map(|line| line.trim_start_matches("[<0>] ").to_owned())
+            .map(str::to_owned)
             .collect();
         format!(
             "\n  {} ({}): {}",

@@ -63,7 +63,7 @@ impl Versions {
 /// Returns the trees of the conflict copies in the replica `root`. One without a manifest does not
 /// count, because the next start removes it.
 pub fn list_conflict_copies(root: &Path) -> Vec<PathBuf> {
-    fs::read_dir(root.join(".understudy/kept"))
+    fs::read_dir(root.join(".understudy/conflicts"))
         .into_iter()
         .flatten()
         .map(|entry| entry.expect("read a directory entry").path())
@@ -98,7 +98,7 @@ mod tests {
         missing.sort();
         assert_eq!(missing, [Path::new("a"), Path::new("d/b")]);
 
-        let copy = root.join(".understudy/kept/1");
+        let copy = root.join(".understudy/conflicts/1");
         write_files_with_unique_content(&copy.join("tree"), "old", &["a", "d/b"]);
         assert!(list_conflict_copies(root).is_empty());
         fs::write(copy.join("manifest.json"), "{}").expect("write");

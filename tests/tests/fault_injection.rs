@@ -8,6 +8,7 @@ mod farm;
 mod partial_failures;
 
 use std::time::Duration;
+use testbed::SlowSuite;
 use tests::fault_injection::check::AckMode;
 use tests::fault_injection::driver::{self, Options};
 use tests::lab::run_scenario;
@@ -15,6 +16,11 @@ use tests::slow_disk::Profile;
 
 /// The number of faults injected per `ack` mode in the full test tier.
 const FAULTS: u64 = 60;
+
+const COMMANDS: SlowSuite = SlowSuite {
+    name: "faults mixed with operator commands",
+    files: &[],
+};
 
 fn read_env_number(variable: &str) -> Option<u64> {
     let text = std::env::var(variable).ok()?;
@@ -29,6 +35,13 @@ fn read_env_list(variable: &str) -> Option<Vec<String>> {
 
 /// `UNDERSTUDY_FAULT_DIRECTORIES` overrides the number of `directories`.
 fn assert_survives_faults(ack: AckMode, directories: u64, disk_profile: Option<Profile>) {
+    let suffix = disk_profile.map_or("", |_| "-slow");
+    run_variant(ack, directories, suffix, |options| {
+        options.disk_profile = disk_profile
+    });
+}
+
+fn run_variant(ack: AckMode, directories: u64, suffix: &str, adjust: impl FnOnce(&mut Options)) {
     let name = ack.as_str();
     if let Some(modes) = read_env_list("UNDERSTUDY_FAULT_ACK") {
         assert!(
@@ -43,13 +56,12 @@ fn assert_survives_faults(ack: AckMode, directories: u64, disk_profile: Option<P
     }
     let faults = read_env_number("UNDERSTUDY_FAULTS")
         .unwrap_or(testbed::scale_case_count_to_test_tier(FAULTS));
-    let options = Options {
+    let mut options = Options {
         // Each `ack` mode starts at a different round number, so that one seed gives four different
         // fault schedules.
         first_round: read_env_number("UNDERSTUDY_FAULT_ROUND").unwrap_or(ack as u64 * 10_000 + 1),
         directories: read_env_number("UNDERSTUDY_FAULT_DIRECTORIES").unwrap_or(directories)
             as usize,
-        disk_profile,
         excluded_kinds: read_env_list("UNDERSTUDY_FAULT_EXCLUDE").unwrap_or_default(),
         ..Options::new(
             ack,
@@ -58,7 +70,7 @@ fn assert_survives_faults(ack: AckMode, directories: u64, disk_profile: Option<P
         )
     };
     let limit = Duration::from_secs(600 + 30 * faults);
-    let suffix = disk_profile.map_or("", |_| "-slow");
+    adjust(&mut options);
     run_scenario(&format!("faults-{name}{suffix}"), limit, move |lab| {
         driver::run_fault_rounds(lab, options)
     });
@@ -92,4 +104,31 @@ fn disk_ack_mode_survives_faults() {
 #[test]
 fn async_ack_mode_survives_faults() {
     assert_survives_faults(AckMode::Async, 1, None);
+}
+
+#[test]
+fn operations_survive_faults_with_ack_disk() {
+    if COMMANDS.should_run() {
+        run_variant(AckMode::Disk, 2, "-commands", |options| {
+            options.has_commands = true
+        });
+    }
+}
+
+#[test]
+fn operations_survive_faults_with_ack_fsync() {
+    if COMMANDS.should_run() {
+        run_variant(AckMode::Fsync, 3, "-commands", |options| {
+            options.has_commands = true
+        });
+    }
+}
+
+#[test]
+fn moves_survive_faults() {
+    if COMMANDS.should_run() {
+        run_variant(AckMode::Disk, 1, "-moves", |options| {
+            options.has_moves = true
+        });
+    }
 }

@@ -336,6 +336,19 @@ fn failover_decision_code_performs_no_io() {
     }
 }
 
+/// It borrows types from the engine, so its dependencies are not restricted.
+#[test]
+fn api_crate_performs_no_io() {
+    let source = read_sources()
+        .into_iter()
+        .find(|source| source.crate_name == "cluster/api");
+    for (module, text) in source.expect("the crate exists").modules {
+        let text = (text.replace("std::net::IpAddr", "")).replace("std::net::SocketAddr", "");
+        let bad: Vec<_> = IMPURE.iter().filter(|word| text.contains(**word)).collect();
+        assert!(bad.is_empty(), "{} uses {bad:?}", module.join("/"));
+    }
+}
+
 #[test]
 fn dependency_cycle_is_detected() {
     let module = |name: &str, text: &str| (vec![name.to_owned()], text.to_owned());

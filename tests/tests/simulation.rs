@@ -6,6 +6,7 @@ use std::time::Instant;
 use tests::rng;
 use tests::sim::{Defects, Plan, Rule, Simulator, Verbosity, defects};
 
+mod operations;
 mod partial_failures;
 mod restored_disks;
 mod transcripts;
@@ -174,6 +175,75 @@ fn simulator_detects_unprotected_change_of_the_arbiter() {
             "not caught: {variant:?}"
         );
     }
+}
+
+/// The number of simulated fault sequences with restores and maintenance, in the full test tier.
+const RESTORE_HISTORIES: u64 = 6_000;
+
+#[test]
+fn application_never_starts_on_partly_restored_files() {
+    let first = rng::choose_and_print_seed("restores");
+    let simulator = Simulator::new(Defects::default());
+    for n in 0..testbed::scale_case_count_to_test_tier(RESTORE_HISTORIES) {
+        let plan = Plan::with_restores(first.wrapping_add(n));
+        if let Some(failure) = &simulator.run_fault_plan(&plan, Verbosity::Off).failure {
+            panic!("{}", simulator.explain_failure(&plan, failure));
+        }
+    }
+}
+
+/// The number of simulated fault sequences with a duplicate address, in the full test tier.
+const ADDRESS_HISTORIES: u64 = 1_500;
+
+#[test]
+fn suspended_primary_withdraws_and_restores_its_addresses() {
+    let first = rng::choose_and_print_seed("address conflicts");
+    let simulator = Simulator::new(Defects::default());
+    for n in 0..testbed::scale_case_count_to_test_tier(ADDRESS_HISTORIES) {
+        let plan = Plan::with_address_conflicts(first.wrapping_add(n));
+        if let Some(failure) = &simulator.run_fault_plan(&plan, Verbosity::Off).failure {
+            panic!("{}", simulator.explain_failure(&plan, failure));
+        }
+    }
+}
+
+/// Asserts that one of the plans from `build_plan` violates `rule` once `inject` has set a defect.
+fn assert_caught_by_plans(build_plan: fn(u64) -> Plan, rule: Rule, inject: fn(&mut Defects)) {
+    let mut defects = Defects::default();
+    inject(&mut defects);
+    let simulator = Simulator::new(defects);
+    let violates = |seed: &u64| {
+        let failure = simulator
+            .run_fault_plan(&build_plan(*seed), Verbosity::Off)
+            .failure;
+        failure.is_some_and(|failure| failure.rule == rule)
+    };
+    let seed = (0..CONTROL_HISTORIES).find(violates);
+    eprintln!(
+        "caught by seed {}",
+        seed.unwrap_or_else(|| panic!("not caught: {defects:?}"))
+    );
+}
+
+#[test]
+fn simulator_detects_holds_that_end_too_early() {
+    let assert_caught =
+        |inject| assert_caught_by_plans(Plan::with_restores, Rule::PartlyRestored, inject);
+    assert_caught(|defects| defects.adopts_hold_early = true);
+    assert_caught(|defects| defects.never_adopts_hold = true);
+    assert_caught(|defects| defects.maintenance_ends_restore = true);
+}
+
+#[test]
+fn simulator_detects_duplicate_and_missing_addresses() {
+    let assert_caught =
+        |rule, inject| assert_caught_by_plans(Plan::with_address_conflicts, rule, inject);
+    assert_caught(Rule::DuplicateAddress, |defects| {
+        defects.ignores_claims = true
+    });
+    assert_caught(Rule::NotReady, |defects| {
+        defects.never_restores_addresses = true
+    });
 }
 
 /// The number of simulated fault sequences within which a deliberately injected defect must be

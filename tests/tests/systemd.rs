@@ -230,7 +230,7 @@ fn run_quick_start(lab: &Arc<Lab>, image: &Path) {
     );
     let status = pair.nodes[0].run_shell_command("understudy status pg");
     assert!(
-        status.contains("run `understudy swap pg` to complete the upgrade"),
+        status.contains("Run `understudy swap pg` to complete the upgrade"),
         "{status}"
     );
     pair.nodes[0].run_shell_command("understudy swap pg");
@@ -280,7 +280,7 @@ fn run_quick_start(lab: &Arc<Lab>, image: &Path) {
     let last = &pair.nodes[primary];
     last.run_shell_command("understudy stop pg");
     // The node that joined holds a conflict copy of its original, empty database.
-    last.run_shell_command("systemctl stop understudy; understudy release --accept kept");
+    last.run_shell_command("systemctl stop understudy; understudy release --accept conflicts");
     last.run_shell_command("apt remove -y understudy");
     last.run_shell_command("systemctl enable --now postgresql");
     let ready = || {
@@ -364,12 +364,12 @@ fn run_console_setup(lab: &Arc<Lab>, image: &Path) {
         );
     }
     (new["dry_run"], new["stop"]) = (json!(false), checked["services"].clone());
-    assert_eq!(call("modules", &token, &new)["cure"], "nothing was changed");
+    assert_eq!(call("modules", &token, &new)["hint"], "nothing was changed");
     first.run_shell_command("pg_isready");
     second.run_shell_command(&format!("groupmod -g {} postgres", group.trim()));
     let created = call("modules", &token, &new);
     assert!(
-        created["why"].is_null() && created["schema"] == 1,
+        created["reason"].is_null() && created["schema"] == 1,
         "{created}"
     );
     pair.nodes.iter().for_each(|node| {
@@ -387,7 +387,7 @@ fn run_console_setup(lab: &Arc<Lab>, image: &Path) {
         let mut edit = build_edit(key, value);
         edit["confirm"] = call("config", &token, &edit)["id"].take();
         let started = call("config", &token, &edit);
-        assert!(started["why"].is_null(), "{started}");
+        assert!(started["reason"].is_null(), "{started}");
         let task = poll_until_some(10 * REACTION_TIMEOUT, || {
             Some(call("config/task", &token, &Value::Null)["task"].take())
                 .filter(|task| task.is_object() && task["state"] != "running")

@@ -452,8 +452,9 @@ impl TestCluster {
     fn measure_secondary_loss_without_witness(&mut self, clients: &Clients) -> Duration {
         let secondary = 1 - self.primary;
         self.site.kill_witness();
-        let is_witness_away =
-            |status: &serde_json::Value| status["can_fail_over"]["reason_code"] == "quorum_away";
+        let is_witness_away = |status: &serde_json::Value| {
+            status["can_fail_over"]["reason_code"] == "quorum_unreachable"
+        };
         self.site.nodes[self.primary].wait_for_status(
             "aware that the witness is unreachable",
             LIMIT,

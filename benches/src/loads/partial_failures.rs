@@ -4,6 +4,7 @@
 //! primary. A lost write aborts the benchmark.
 
 mod postgresql;
+mod slow_link;
 
 use super::Load;
 use super::failover::{LIMIT, catch_panic};
@@ -36,6 +37,8 @@ const PACKET_LOSS_GAP: &str = "20 % loss on one link: longest gap";
 const PACKET_LOSS_RECOVERY: &str = "20 % loss on one link: until the write rate recovers";
 const CHECK_FIRST_COMMIT: &str = "check failed on both nodes: until the next commit";
 const CHECK_STATUS_OK: &str = "check failed on both nodes: until the status is OK";
+const SLOW_LINK_GAP: &str = "50 Mbit/s, copy of 150 MiB into a volume: longest gap";
+const SLOW_LINK_SWAP: &str = "50 Mbit/s, after an unflushed copy of 400 MiB: swap";
 
 const SETUP: Setup = Setup {
     witness: true,
@@ -86,6 +89,8 @@ impl Load for PartialFailures {
                 define_metric(PACKET_LOSS_RECOVERY),
                 define_metric(CHECK_FIRST_COMMIT),
                 define_metric(CHECK_STATUS_OK),
+                define_metric(SLOW_LINK_GAP),
+                define_metric(SLOW_LINK_SWAP),
             ]
         }
     }
@@ -102,6 +107,8 @@ impl Load for PartialFailures {
                 define_target(SECONDARY_DISK_HANGS, 6.0),
                 define_target(PACKET_LOSS_RECOVERY, 10.0),
                 define_target(CHECK_STATUS_OK, 60.0),
+                define_target(SLOW_LINK_GAP, 5.0),
+                define_target(SLOW_LINK_SWAP, 5.0),
             ]
         }
     }
@@ -191,6 +198,7 @@ fn measure_case(
             ..SETUP
         })
         .measure_failed_checks(),
+        FailureCase::SlowLink => slow_link::measure_backlog(lab),
     }
 }
 

@@ -389,7 +389,7 @@ fn count_activity_log_writes(rig: &Rig) -> Result<f64> {
         .as_ref()
         .context("the replicated pair is not running")?
         .query_counters(rig)?;
-    counters["dirty_log_flushes"]
+    counters["activity_log_flushes"]
         .as_f64()
         .context("the status lacks the activity log write counter")
 }

@@ -102,7 +102,7 @@ impl Load for VolumeMemory {
         let block = random.generate_bytes(BLOCK);
         // Returns the number of log flushes per 1000 writes.
         let mut write_within = |pair: &Pair, bytes: u64| -> Result<f64> {
-            let before = read_counter(pair, "dirty_log_flushes")?;
+            let before = read_counter(pair, "activity_log_flushes")?;
             let image = open_read_write(&dir.join("image"))?;
             for _ in 0..count {
                 image.write_all_at(
@@ -110,7 +110,7 @@ impl Load for VolumeMemory {
                     random.next_below(bytes / BLOCK as u64) * BLOCK as u64,
                 )?;
             }
-            Ok((read_counter(pair, "dirty_log_flushes")? - before) * 1000.0 / f64::from(count))
+            Ok((read_counter(pair, "activity_log_flushes")? - before) * 1000.0 / f64::from(count))
         };
         let flushes_local = write_within(&pair, WORKING_SET)?;
         let flushes_scattered = write_within(&pair, SIZE)?;

@@ -2,12 +2,12 @@
 
 use super::hosts::{self, command_in_host};
 use super::{Interrupt, io_error_mapper};
-use cluster::api::status::{ClusterStatus, ModuleStatus};
-use cluster::api::{
+use cluster::daemon::{SOCKET, socket_directory};
+use cluster_api::events::Entry;
+use cluster_api::status::{ClusterStatus, ModuleStatus};
+use cluster_api::{
     EngineRequest, EngineResponse, LogRequest, LogResponse, ModuleCommand, Pong, Request,
 };
-use cluster::daemon::{SOCKET, socket_directory};
-use cluster::module::events::Entry;
 use cluster_core::failover::{Readiness, State};
 use fsrepl::engine::control;
 use fsrepl::engine::control::api;

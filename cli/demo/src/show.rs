@@ -203,7 +203,7 @@ const SETUP_COMMANDS: &[(&str, &str)] = &[
         "understudy module create pg --from postgresql --set address=10.0.0.100/24 --set \
          clients=10.0.0.0/24",
     ),
-    ("node1", "understudy config push"),
+    ("node1", "understudy config apply"),
     ("node1", "understudy promote pg --accept first"),
 ];
 const NEXT_STEPS: &str = "Then power off node1. For other applications, see `understudy module \

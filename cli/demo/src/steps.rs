@@ -8,9 +8,9 @@ use crate::node::{default_module_command, is_in_sync};
 use crate::show::{DemoOutput, format_milliseconds, format_thousands, latencies_to_json};
 use crate::tree::TreeSize;
 use crate::{ensure_no_data_loss, io_error_mapper, run_and_parse_json, tree};
-use cluster::api::status::ModuleStatus;
-use cluster::api::{CommandResponse, ModuleCommand, Request};
-use cluster::module::events::{Entry, EventKind};
+use cluster_api::events::{Entry, EventKind};
+use cluster_api::status::ModuleStatus;
+use cluster_api::{CommandResponse, ModuleCommand, Request};
 use cluster_core::failover::{Accept, Readiness, ReasonCode, State};
 use fsrepl::engine::control::api;
 use fsrepl::engine::control::api::SyncResponse;
@@ -625,10 +625,10 @@ mod tests {
             event(1, ReasonCode::Fenced),
             event(2, ReasonCode::Suspended),
             event(3, ReasonCode::Fenced),
-            event(4, ReasonCode::PeerServes),
+            event(4, ReasonCode::PeerServing),
         ];
         assert_eq!(find_logged_step_down_reason(&events, 1), "fenced 3");
-        assert_eq!(find_logged_step_down_reason(&events, 3), "peer_serves 4");
+        assert_eq!(find_logged_step_down_reason(&events, 3), "peer_serving 4");
         assert_eq!(
             find_logged_step_down_reason(&events, last_event_seq(&events)),
             "nothing"

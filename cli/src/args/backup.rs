@@ -61,6 +61,12 @@ pub struct RestoreArgs {
     /// Restore only this file or directory, given by its full path (repeatable)
     #[arg(long, value_name = "PATH", conflicts_with_all = ["resume", "undo", "redo", "discard"])]
     pub path: Vec<PathBuf>,
+    /// First give this volume a new file system; its current content is not preserved
+    #[arg(long, value_name = "VOLUME", conflicts_with_all = ["resume", "undo", "redo", "discard"])]
+    pub reformat: Option<String>,
+    /// Delete the current data first, if there is no room for both, or to restore a raw volume
+    #[arg(long, conflicts_with_all = ["path", "resume", "undo", "redo", "discard"])]
+    pub no_preserve: bool,
     /// Complete an interrupted restore or undo
     #[arg(long)]
     pub resume: bool,
@@ -73,13 +79,6 @@ pub struct RestoreArgs {
     /// Delete the preserved files, after which no restore can be undone
     #[arg(long)]
     pub discard: bool,
-    /// Show the plan, but change nothing
-    #[arg(long)]
-    pub dry_run: bool,
-    /// Do not ask for confirmation
-    #[arg(long, short)]
-    pub yes: bool,
-    /// Fail if the module takes longer than this to stop or start
-    #[arg(long, value_name = "TIME", default_value = "5m", value_parser = parse_duration)]
-    pub timeout: Duration,
+    #[command(flatten)]
+    pub options: super::ApplyOptions,
 }

@@ -76,8 +76,43 @@ pub struct SwapArgs {
     /// Make this node primary, and do nothing if it already is
     #[arg(long, value_name = "NODE")]
     pub to: Option<String>,
+    /// Switch over even if unreplicated data stays behind
+    #[arg(long, short)]
+    pub yes: bool,
     #[command(flatten)]
     pub pace: OperationOptions,
+}
+
+const ACKNOWLEDGE_EXAMPLES: &str = "\
+Examples:
+  understudy acknowledge space_low db --node node2
+  understudy acknowledge network_failed --undo
+
+An acknowledged warning stays listed, but no longer affects any level or notification.
+Conditions that concern the protection of data cannot be acknowledged.";
+
+/// The arguments of `acknowledge`.
+#[derive(Clone, Debug, Args)]
+#[command(after_help = ACKNOWLEDGE_EXAMPLES)]
+pub struct AcknowledgeArgs {
+    /// Code of the warning, which `understudy status` shows in brackets
+    #[arg(value_name = "CODE")]
+    pub code: String,
+    /// Select only the warnings about this module
+    #[arg(value_name = "MODULE")]
+    pub module: Option<String>,
+    /// Select only the warnings about this node
+    #[arg(long, value_name = "NODE")]
+    pub node: Option<String>,
+    /// Withdraw the acknowledgement
+    #[arg(long)]
+    pub undo: bool,
+    /// Show the selected warnings, and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Maximum time to wait for the nodes
+    #[arg(long, value_name = "TIME", default_value = "60s", value_parser = super::parse_duration)]
+    pub timeout: std::time::Duration,
 }
 
 /// The possible data loss that an operator accepts.
@@ -116,7 +151,7 @@ and shows the --accept value that is required. The possible loss is printed befo
 At the first start, the content of both nodes is shown. A node whose directories are empty, smaller
 or older is refused as the source, unless --replace names the node whose files are to be replaced:
     understudy promote db --accept first --replace node2
-Replaced files are always saved as a conflict copy on their node; see `understudy kept db`.";
+Replaced files are always saved as a conflict copy on their node; see `understudy conflicts db`.";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = PROMOTE_EXAMPLES)]
@@ -153,8 +188,11 @@ pub struct SwitchArgs {
     /// Whether to enable or disable it
     #[arg(value_name = "on|off")]
     pub to: Switch,
+    /// Name of the module
+    #[arg(value_name = "MODULE")]
+    pub module: String,
     #[command(flatten)]
-    pub order: ModuleNodeArgs,
+    pub pace: OperationOptions,
 }
 
 const MAINTENANCE_EXAMPLES: &str = "\
@@ -184,6 +222,31 @@ pub struct MaintenanceArgs {
     pub yes: bool,
     #[command(flatten)]
     pub pace: OperationOptions,
+}
+
+const CANCEL_EXAMPLES: &str = "\
+Examples:
+  Cancel the operation that `understudy status` shows:   understudy cancel
+  Cancel the restore or repair of one module:            understudy cancel db
+
+The operation ends at its next safe point. A change of the configuration is rolled back. A restore
+leaves the files as they were, unless it is already replacing them.";
+
+#[derive(Clone, Debug, Args)]
+#[command(after_help = CANCEL_EXAMPLES)]
+pub struct CancelArgs {
+    /// Cancel the operation that concerns this module [default: the only operation]
+    #[arg(value_name = "MODULE")]
+    pub module: Option<String>,
+    #[command(flatten)]
+    pub pace: OperationOptions,
+}
+
+#[derive(Clone, Debug, Args)]
+pub struct OperationWorkerArgs {
+    /// ID of the operation
+    #[arg(value_name = "ID")]
+    pub id: uuid::Uuid,
 }
 
 /// The arguments of `package-hook`.
@@ -256,8 +319,8 @@ pub struct LogArgs {
 
 const FARM_EXAMPLES: &str = "\
 Examples:
-  Show which server handles a client:       understudy farm whose 192.0.2.7 web
-  For a rule with client-port affinity:     understudy farm whose 192.0.2.7:50123 web";
+  Show which server handles a client:       understudy farm lookup 192.0.2.7 web
+  For a rule with client-port affinity:     understudy farm lookup 192.0.2.7:50123 web";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = FARM_EXAMPLES)]
@@ -269,7 +332,7 @@ pub struct FarmArgs {
 #[derive(Clone, Debug, Subcommand)]
 pub enum FarmCommand {
     /// Show which server of a farm receives a client's connections
-    Whose {
+    Lookup {
         /// Address of the client, with its port if a rule depends on it
         #[arg(value_name = "CLIENT_IP[:PORT]")]
         client: String,

@@ -135,7 +135,7 @@ pub struct ReceiveArgs {
     pub transport: Transport,
     /// Size limit for the pre-resync snapshot, or 0 to take none [default: half of the free space]
     #[arg(long, value_name = "SIZE", value_parser = parse_size_limit)]
-    pub keep_budget: Option<u64>,
+    pub snapshot_budget: Option<u64>,
     /// Time without a response after which the primary is considered lost
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = parse_duration)]
     pub peer_timeout: Duration,
@@ -192,7 +192,7 @@ Examples:
 
 verify cannot determine which copy is correct. Inspect both versions before you repair: the
 directory is readable on both nodes. Without --source, --repair copies from the primary. A repair
-first saves everything that it overwrites as a conflict copy; see `understudy kept`.
+first saves everything that it overwrites as a conflict copy; see `understudy conflicts`.
 
 The exit code is 5 if anything differed, even if it was repaired. Without a cluster, run the command
 where the directory is mounted. Ctrl-C stops the comparison.";
@@ -263,7 +263,7 @@ pub enum ReleaseLoss {
     /// Lose the record that this copy is only partly resynchronised
     Inconsistent,
     /// Delete the conflict copies stored in the directory
-    Kept,
+    Conflicts,
 }
 
 #[derive(Clone, Debug, Args)]
@@ -280,12 +280,12 @@ pub struct ReleaseArgs {
     pub dry_run: bool,
 }
 
-const KEPT_EXAMPLES: &str = "\
+const CONFLICTS_EXAMPLES: &str = "\
 Examples:
-  List all conflict copies:         understudy kept
-  List those of one module:         understudy kept data
-  Export a conflict copy:           understudy kept data export 20260102T030405Z-0a1b2c3d /srv/old
-  Delete a conflict copy:           understudy kept data remove 20260102T030405Z-0a1b2c3d
+  List all conflict copies:         understudy conflicts
+  List those of one module:         understudy conflicts data
+  Export a conflict copy:           understudy conflicts data export 20260102T030405Z-0a1b2c3d /srv/old
+  Delete a conflict copy:           understudy conflicts data remove 20260102T030405Z-0a1b2c3d
 
 A conflict copy holds data that was replaced by the other node's: changes made during a split
 brain, or files that were in the directory before replication began. It is stored in the replicated
@@ -294,12 +294,12 @@ directory on the same node, preserving owners and times. If it is a complete cop
 can be started on the exported directory. If the module has several directories, each is exported to
 DIR/NAME.
 
-  Restore the pre-resync snapshot:  understudy kept data restore
+  Restore the pre-resync snapshot:  understudy conflicts data restore
 
 While a resync updates a consistent copy, the old data is saved in a snapshot. If the primary is
 lost before the resync completes, `restore` returns the copy to that outdated but consistent state.
 
-  Skip a copy that does not fit:    understudy kept data waive
+  Skip a copy that does not fit:    understudy conflicts data waive
 
 A resync waits until the data that only the secondary has is saved as a conflict copy. `waive`
 discards that data permanently instead. First copy what you need from the secondary's directory.
@@ -308,11 +308,11 @@ snapshot. --dry-run shows which of the two applies.";
 
 #[derive(Clone, Debug, Args)]
 #[command(
-    after_help = KEPT_EXAMPLES,
-    override_usage = "understudy kept [OPTIONS] [NAME] [export ID DIR | remove ID | restore | \
+    after_help = CONFLICTS_EXAMPLES,
+    override_usage = "understudy conflicts [OPTIONS] [NAME] [export ID DIR | remove ID | restore | \
                       waive]"
 )]
-pub struct KeptArgs {
+pub struct ConflictsArgs {
     /// Module or replica [default: all], optionally followed by `export ID DIR`, `remove ID`,
     /// `restore` or `waive`
     #[arg(value_name = "ARGUMENT", num_args = 0..=4)]

@@ -18,12 +18,14 @@ const GROUPS: &[(&str, &[&str])] = &[
         "Operate",
         &[
             "status",
+            "acknowledge",
             "log",
             "wait",
             "start",
             "stop",
             "restart",
             "swap",
+            "cancel",
             "failover",
             "checks",
             "maintenance",
@@ -39,7 +41,15 @@ const GROUPS: &[(&str, &[&str])] = &[
     (
         "Recover",
         &[
-            "restore", "promote", "reset", "resync", "verify", "kept", "fence", "node", "support",
+            "restore",
+            "promote",
+            "reset",
+            "resync",
+            "verify",
+            "conflicts",
+            "fence",
+            "node",
+            "support",
         ],
     ),
     (

@@ -1,6 +1,6 @@
 //! The arguments of the commands that create, import, check and distribute a configuration.
 
-use super::{InvalidValue, OperationOptions};
+use super::InvalidValue;
 use clap::{Args, Subcommand};
 use cluster::invite::Code;
 use std::net::{IpAddr, SocketAddr};
@@ -21,8 +21,6 @@ pub enum ConfigCommand {
     Check(ConfigCheckArgs),
     /// Show the differences between this node's configuration and the other nodes'
     Diff(ConfigDiffArgs),
-    /// Copy this node's configuration to the other nodes, which reload it immediately
-    Push(ConfigPushArgs),
 }
 
 const CONFIG_APPLY_EXAMPLES: &str = "\
@@ -33,7 +31,8 @@ Examples:
 
 The files are validated on every node before anything changes. If a step fails, or if a module works
 less well than before, the previous configuration is restored. An unreachable node catches up when it
-returns.";
+returns. The daemon performs the change, so it continues if the terminal is lost. Ctrl-C or
+`understudy cancel` rolls it back.";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = CONFIG_APPLY_EXAMPLES)]
@@ -41,14 +40,11 @@ pub struct ConfigApplyArgs {
     /// Replace this node's files with those of NODE, and apply them only here
     #[arg(long, value_name = "NODE")]
     pub from: Option<String>,
-    /// Apply the files with the edit that the web console has written to FILE
-    #[arg(long, hide = true, value_name = "FILE", conflicts_with = "from")]
-    pub edit: Option<PathBuf>,
     #[command(flatten)]
     pub options: ApplyOptions,
 }
 
-/// The options of the commands that change the configuration of a running cluster.
+/// The options of the commands that show a plan, and then run it as an operation.
 #[derive(Clone, Debug, Args)]
 pub struct ApplyOptions {
     /// Show the plan, but change nothing
@@ -57,7 +53,7 @@ pub struct ApplyOptions {
     /// Do not ask for confirmation
     #[arg(long, short)]
     pub yes: bool,
-    /// Roll back if an application takes longer than this to stop or start
+    /// Fail if an application takes longer than this to stop or start
     #[arg(long, value_name = "TIME", default_value = "5m", value_parser = super::parse_duration)]
     pub timeout: Duration,
 }
@@ -86,15 +82,6 @@ pub struct ConfigDiffArgs {
     /// Compare only with this node
     #[arg(long, value_name = "NODE")]
     pub node: Option<String>,
-}
-
-#[derive(Clone, Debug, Args)]
-pub struct ConfigPushArgs {
-    /// Push only to this node
-    #[arg(long, value_name = "NODE")]
-    pub node: Option<String>,
-    #[command(flatten)]
-    pub pace: OperationOptions,
 }
 
 #[derive(Clone, Debug, Args)]
@@ -170,7 +157,7 @@ Examples:
     understudy module create db --from mirror --set directory=/srv/db --dry-run
 
 The files are written to modules/NAME in the configuration directory; existing files are never
-overwritten. Copy them to the other nodes with `understudy config push`. Settings that you omit are
+overwritten. Copy them to the other nodes with `understudy config apply`. Settings that you omit are
 detected where possible, such as the nodes and a database's data directory.";
 
 #[derive(Clone, Debug, Args)]

@@ -11,7 +11,7 @@ Examples:
   Create the module `files` with one volume, which the primary mounts on /srv/files:
     understudy volume create files data --size 100GiB --mount /srv/files --nodes node1,node2
 
-  Move the replicated directory of the stopped module `app` into a volume:
+  Move the replicated directory of the module `app` into a volume:
     understudy volume create app data --size 100GiB --from /srv/app
 
   Grow a volume and its file system while the application runs:
@@ -28,12 +28,26 @@ pub struct VolumeArgs {
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum VolumeCommand {
-    /// Add a volume to a stopped or new module; the next start creates its image
+    /// Add a volume to a module, or move a directory into one; a running module is restarted
     Create(VolumeCreateArgs),
-    /// Show the volumes, their sizes and where they are active
+    /// Show the volumes, their sizes and where they are active, and any superseded data
     List(VolumeListArgs),
     /// Grow a volume and its file system while they are in use
     Grow(VolumeGrowArgs),
+    /// Stop the application, and check and repair the file system of a volume
+    Check(VolumeCheckArgs),
+}
+
+#[derive(Clone, Debug, Args)]
+pub struct VolumeCheckArgs {
+    /// Name of the mirror module
+    #[arg(value_name = "MODULE")]
+    pub module: String,
+    /// Name of the volume
+    #[arg(value_name = "NAME")]
+    pub name: String,
+    #[command(flatten)]
+    pub options: super::ApplyOptions,
 }
 
 #[derive(Clone, Debug, Args)]
@@ -53,7 +67,7 @@ pub struct VolumeCreateArgs {
     /// Directory on which the primary mounts the file system [default: that of --from]
     #[arg(long, value_name = "DIR")]
     pub mount: Option<PathBuf>,
-    /// Copy this directory of the first primary into the volume; its files are not changed
+    /// Copy this directory of the primary into the volume; its files are not changed
     #[arg(long, value_name = "DIR")]
     pub from: Option<PathBuf>,
     /// Allocate space on demand instead of reserving it; the volume fails if the disk fills up
@@ -66,9 +80,8 @@ pub struct VolumeCreateArgs {
     /// Create the module on these two nodes
     #[arg(long, value_name = "NODE,NODE", value_delimiter = ',')]
     pub nodes: Vec<String>,
-    /// Show what would happen, but change nothing
-    #[arg(long)]
-    pub dry_run: bool,
+    #[command(flatten)]
+    pub options: super::ApplyOptions,
 }
 
 #[derive(Clone, Debug, Args)]

@@ -1,31 +1,25 @@
 //! `understudy config apply`: shows the plan, asks for confirmation, and reports the progress.
 
+use super::operation;
 use crate::args::{ApplyOptions, ConfigApplyArgs, Global};
-use crate::{node, output};
-use cluster::api::Request;
-use cluster::api::apply::{ApplyRequest, Source, WHOLE_MODULE};
-use cluster::api::codes::FailureCode;
-use cluster::apply::plan::{Interruption, InterruptionKind, Plan, PlannedChange, Purpose};
-use cluster::apply::{Coordinator, Event, Transport};
+use crate::output;
+use cluster_api::apply::{
+    ApplyTask, Interruption, InterruptionKind, Purpose, Source, WHOLE_MODULE,
+};
+use cluster_api::codes::FailureCode;
+use cluster_api::operation::{Intent, Task};
 use cluster_config::push::{compute_revision, find_previous_dir, pack_config_dir};
-use cluster_console::change::read_edit;
+use cluster_ops::apply::plan::{Plan, PlannedChange};
 use fsrepl::engine::options::EngineResult;
 use fsrepl_types::report::{Failure, FailureKind};
-use serde_json::{Value, json};
-use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
-use signal_hook::flag;
+use serde_json::json;
 use std::io::IsTerminal;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 pub fn run_config_apply(args: &ConfigApplyArgs, global: &Global) -> EngineResult {
     let (source, purpose) = match &args.from {
         Some(node) => (Source::Node(node.clone()), Purpose::CatchUp),
-        None => match &args.edit {
-            Some(file) => (Source::Edited(read_edit(file)?), Purpose::Change),
-            None => (Source::LocalFiles, Purpose::Change),
-        },
+        None => (Source::LocalFiles, Purpose::Change),
     };
     apply_config(source, purpose, &args.options, global).map(drop)
 }
@@ -45,43 +39,44 @@ pub fn apply_config(
     global: &Global,
 ) -> Result<Applied, Failure> {
     global.leave_working_directory();
-    let terminal = Terminal {
-        global,
-        is_cancelled: Arc::default(),
-    };
     let is_edit = !matches!(source, Source::Node(_));
-    let mut coordinator = Coordinator::new(&terminal, source, purpose, options.timeout);
-    let plan = coordinator.plan()?;
+    let plan = cluster_ops::apply::plan(global, source.clone(), purpose.clone())?;
     print_plan(&plan, options, global);
     if options.dry_run {
         let started_at = None;
         return Ok(Applied { plan, started_at });
     }
-    if plan.needs_confirmation() {
-        let effect = match (plan.interruptions.is_empty(), plan.overwritten.is_empty()) {
-            (true, _) => "it discards changes to the files of a node",
-            (false, true) => "it interrupts a service",
-            (false, false) => "it interrupts a service and discards changes to the files of a node",
-        };
-        confirm(
-            "cannot apply the configuration",
-            effect,
-            options.yes,
-            global,
-        )?;
+    if let Some(effect) = plan.describe_need_for_confirmation() {
+        confirm(cluster_ops::apply::OPERATION, effect, options.yes, global)?;
     }
-    terminal.handle_signals();
     if plan.has_changes() && !global.json {
         output::print_line("Steps:");
     }
     let started_at = Instant::now();
-    let result = coordinator.execute(&plan);
-    // Any later signal terminates the process.
-    terminal.is_cancelled.store(true, Ordering::SeqCst);
+    let saved = find_previous_dir(&global.config);
+    let read_saved_revision = || {
+        pack_config_dir(&saved)
+            .ok()
+            .map(|files| compute_revision(&files))
+    };
+    let saved_before = read_saved_revision();
+    let intent = Intent {
+        task: Task::Apply(ApplyTask {
+            source,
+            purpose,
+            consent: Some(plan.to_consent()),
+        }),
+        timeout: options.timeout,
+    };
+    let result = operation::perform::<()>(intent, global, |event| {
+        operation::print_event(event, "  ", global)
+    });
     result.map_err(|mut failure| {
-        let saved = find_previous_dir(&global.config);
-        let has_rejected_files =
-            pack_config_dir(&saved).is_ok_and(|files| compute_revision(&files) == plan.revision);
+        // The rollback also sets aside any edit that was made during the change.
+        let saved_now = read_saved_revision();
+        let is_rolled_back = failure.has_code(FailureCode::RolledBack);
+        let has_rejected_files = saved_now.as_ref() == Some(&plan.revision)
+            || is_rolled_back && saved_now != saved_before;
         if is_edit && failure.kind == FailureKind::Failed && has_rejected_files {
             let saved = saved.display();
             failure.hint = format!("{}; the rejected files are in {saved}", failure.hint);
@@ -133,63 +128,10 @@ pub(super) fn confirm(
     }
 }
 
-struct Terminal<'a> {
-    global: &'a Global,
-    is_cancelled: Arc<AtomicBool>,
-}
-
-impl Terminal<'_> {
-    /// Makes the first SIGINT or SIGTERM start a rollback, and the second terminate the process.
-    /// SIGHUP is ignored, because a switchover ends an SSH session to the virtual IP.
-    fn handle_signals(&self) {
-        // Without a handler, a signal interrupts the run, from which the nodes recover too.
-        for signal in [SIGINT, SIGTERM] {
-            let _ = flag::register_conditional_default(signal, self.is_cancelled.clone());
-            let _ = flag::register(signal, self.is_cancelled.clone());
-        }
-        let _ = flag::register(SIGHUP, Arc::default());
-    }
-}
-
-impl Transport for Terminal<'_> {
-    fn send(&self, request: ApplyRequest) -> Result<Value, Failure> {
-        node::call_daemon(self.global, &Request::Apply(request), node::REQUEST_TIMEOUT)
-    }
-
-    fn report(&self, event: Event<'_>) {
-        let (mut object, text) = match event {
-            Event::Step(step) => (
-                json!({ "event": "step", "step": step }),
-                format!("  {step}"),
-            ),
-            Event::Warning(text) => (json!({ "event": "warning" }), format!("warning: {text}")),
-            Event::RollingBack(failure) => (
-                json!({ "event": "rollback" }),
-                format!("rolling back: {}", failure.reason),
-            ),
-        };
-        if self.global.json {
-            object["text"] = text.trim_start().into();
-            output::print_json(&object);
-        } else {
-            let indent = &text[..text.len() - text.trim_start().len()];
-            output::print_line(&format!(
-                "{indent}{}",
-                output::to_single_line(text.trim_start())
-            ));
-        }
-    }
-
-    fn is_cancelled(&self) -> bool {
-        self.is_cancelled.load(Ordering::SeqCst)
-    }
-}
-
 fn print_plan(plan: &Plan, options: &ApplyOptions, global: &Global) {
     if global.json {
-        let mut object = json!(plan);
+        let mut object = plan.to_json();
         object["event"] = "plan".into();
-        object["changed"] = plan.has_changes().into();
         return output::print_json(&object);
     }
     render_plan(plan, options.dry_run)

@@ -1,20 +1,19 @@
 //! The configuration commands.
 //!
-//! - `config check` validates a node's configuration and needs no daemon. `config diff` and `config
-//!   push` compare and distribute it through the daemon.
+//! - `config check` validates a node's configuration and needs no daemon. `config diff` compares
+//!   it with that of the other nodes.
 //! - `reload` makes the daemon apply changes in the files.
 //! - `notify test` needs no daemon, so that it can be used while the file is being edited.
 
 use crate::args::{
-    ConfigArgs, ConfigCheckArgs, ConfigCommand, ConfigDiffArgs, ConfigPushArgs, Global, NotifyArgs,
-    NotifyCommand, ReloadArgs,
+    ConfigArgs, ConfigCheckArgs, ConfigCommand, ConfigDiffArgs, Global, NotifyArgs, NotifyCommand,
+    ReloadArgs,
 };
 use crate::{node, output};
-use cluster::api::{
-    ConfigChange, ConfigChanges, ConfigComparison, ConfigDiffResponse, ConfigPushResponse, Diff,
-    NodePushResult, PushOutcome, Request,
+use cluster::notify;
+use cluster_api::{
+    ConfigChange, ConfigChanges, ConfigComparison, ConfigDiffResponse, Diff, Request,
 };
-use cluster::health::notify;
 use cluster_config::check::{self, ConfigFinding, Severity, check_local_node, find_local_nodes};
 use cluster_config::disks::check_disks;
 use cluster_config::load::{CLUSTER_FILE, MODULE_FILE, load_cluster_file, load_module_file};
@@ -31,7 +30,6 @@ pub fn run_config_command(args: &ConfigArgs, global: &Global) -> EngineResult {
         ConfigCommand::Apply(args) => super::apply::run_config_apply(args, global),
         ConfigCommand::Check(args) => run_config_check(args, global),
         ConfigCommand::Diff(args) => run_config_diff(args, global),
-        ConfigCommand::Push(args) => run_config_push(args, global),
     }
 }
 
@@ -156,46 +154,6 @@ fn print_diff(name: &str, diff: &str) {
         ));
         output::print_text(diff);
     }
-}
-
-fn run_config_push(args: &ConfigPushArgs, global: &Global) -> EngineResult {
-    let request = Request::ConfigPush {
-        node: args.node.clone(),
-        dry_run: args.pace.dry_run,
-    };
-    let response: ConfigPushResponse = node::call_daemon(global, &request, args.pace.timeout)?;
-    if global.json {
-        output::print_json(&response);
-        return Ok(());
-    }
-    response
-        .here
-        .iter()
-        .flat_map(|local| &local.changes)
-        .for_each(|change| output::print_line(&format!("this node: {}", format_change(change))));
-    for NodePushResult {
-        node,
-        answer: response,
-    } in &response.nodes
-    {
-        match response {
-            PushOutcome::Differs(diff) => print_diff(node, diff),
-            PushOutcome::Changed(ConfigChanges { changes, .. }) => {
-                let suffix = if changes.is_empty() {
-                    " (unchanged)"
-                } else {
-                    ""
-                };
-                output::print_line(&format!(
-                    "{node}: now has this node's configuration{suffix}"
-                ));
-                changes
-                    .iter()
-                    .for_each(|change| output::print_line(&format!("  {}", format_change(change))));
-            }
-        }
-    }
-    Ok(())
 }
 
 impl CheckReport {
@@ -406,7 +364,7 @@ pub fn run_notify_test(args: &NotifyArgs, global: &Global) -> EngineResult {
     for (channel, outcome) in &results {
         let error = outcome.as_ref().err().map(ToString::to_string);
         output::print_line(&if global.json {
-            json!({ "schema": output::SCHEMA, "event": "notified", "who": channel, "error": error })
+            json!({ "schema": output::SCHEMA, "event": "notified", "channel": channel, "error": error })
                 .to_string()
         } else {
             output::to_single_line(&format!(

@@ -112,7 +112,7 @@ fn list_skipped_scripts(dir: &Path, relative: &Path) -> Vec<Note> {
                 file: "bin".into(),
                 line: 0,
                 about: path.display().to_string(),
-                text: "hidden files and backups are neither imported nor pushed: if a script \
+                text: "hidden files and backups are neither imported nor copied to other nodes: if a script \
                        needs it, copy it on each node"
                     .into(),
             });
@@ -274,7 +274,7 @@ fn expand_include(file: &Path, pattern: &str) -> Vec<PathBuf> {
     found
 }
 
-/// Reads a module's scripts. Fails unless all of them can be pushed to the other nodes.
+/// Reads a module's scripts. Fails unless all of them can be copied to the other nodes.
 fn read_scripts(dir: &Path) -> Result<Vec<RenderedFile>, Failure> {
     let read_failure = |reason: String| {
         usage_error(
@@ -371,7 +371,7 @@ fn write_module_and_report(
                      with `understudy init`"
                 .to_owned(),
             Some([]) => format!(
-                "next: {first}run `understudy config push`; once the old system has stopped the \
+                "next: {first}run `understudy config apply`; once the old system has stopped the \
                  service, run `understudy {start}`"
             ),
             Some(problems) => problems

@@ -2,8 +2,8 @@
 
 use crate::args::{Global, KeyArgs, KeyCommand};
 use crate::{node, output};
-use cluster::api::Request;
-use cluster::api::keys::KeyRotation;
+use cluster_api::Request;
+use cluster_api::keys::KeyRotation;
 use fsrepl::engine::options::EngineResult;
 
 pub fn run_key_command(args: &KeyArgs, global: &Global) -> EngineResult {

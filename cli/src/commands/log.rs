@@ -4,8 +4,9 @@
 use crate::args::{Global, LogArgs, WaitArgs};
 use crate::model::ModuleOnNode;
 use crate::{node, output, render};
-use cluster::api::{LogRequest, LogResponse, Request};
-use cluster::module::events::{self, Entry};
+use cluster::module::events::{self};
+use cluster_api::events::Entry;
+use cluster_api::{LogRequest, LogResponse, Request};
 use cluster_core::failover::State;
 use fsrepl::engine::options::EngineResult;
 use fsrepl_types::report::{Failure, FailureKind};

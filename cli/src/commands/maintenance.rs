@@ -3,19 +3,18 @@
 use super::lifecycle::{check_all_nodes_accepted, print_dry_run};
 use crate::args::{Global, MaintenanceArgs, OperationOptions, PackageHookArgs, Switch};
 use crate::{node, output};
-use cluster::api::maintenance::{
+use cluster_api::maintenance::{
     Impact, ModuleMaintenance, NodeMaintenance, NodeMaintenanceRequest,
 };
-use cluster::api::status::{ModuleOnNode, ModuleStatus};
-use cluster::api::{CommandResponse, ModuleCommand, Request};
+use cluster_api::status::{ModuleOnNode, ModuleStatus};
+use cluster_api::{CommandResponse, ModuleCommand, Request};
 use cluster_core::failover::State;
+use cluster_ops::wait::{Progress, Wait};
 use fsrepl::engine::options::EngineResult;
 use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::{Value, json};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-/// The interval between status polls.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The time for which dpkg waits for the daemon. It exceeds the daemon's own limit.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(25);
 
@@ -54,25 +53,22 @@ fn wait_until_settled(
     if pace.no_wait {
         return Ok(());
     }
-    let started_at = Instant::now();
-    loop {
-        let pending = match find_pending() {
-            Ok(None) => return Ok(()),
-            Ok(Some(pending)) => pending,
-            // A daemon may be restarting. The operation continues regardless.
-            Err(failure) if failure.kind == FailureKind::Unreachable => failure.without_hint(),
-            Err(failure) => return Err(failure),
-        };
-        if started_at.elapsed() >= pace.timeout {
-            return Err(Failure::new(
-                FailureKind::TimedOut,
-                format!("timed out waiting for `{operation}`"),
-                pending,
-                "the operation continues; see `understudy status`",
-            ));
+    let assess = || match find_pending() {
+        Ok(pending) => Ok(pending.map_or(Progress::Done, Progress::Working)),
+        // A daemon may be restarting. The operation continues regardless.
+        Err(failure) if failure.kind == FailureKind::Unreachable => {
+            Ok(Progress::Working(failure.without_hint()))
         }
-        std::thread::sleep(POLL_INTERVAL);
-    }
+        Err(failure) => Err(failure),
+    };
+    let title = format!("`understudy {operation}` has not completed");
+    let result = Wait::new(&title, pace.timeout).poll(assess);
+    result.map(drop).map_err(|mut failure| {
+        if failure.hint.is_empty() && failure.kind == FailureKind::TimedOut {
+            failure.hint = "it continues in the background; see `understudy status`".into();
+        }
+        failure
+    })
 }
 
 fn print_result(subject: &str, is_on: bool, changed: bool) {
@@ -103,7 +99,11 @@ fn switch_module(name: &str, args: &MaintenanceArgs, global: &Global) -> EngineR
     })?;
     let changed = response.changed != Some(false);
     if global.json {
-        let event = if args.pace.no_wait { "ordered" } else { "done" };
+        let event = if args.pace.no_wait {
+            "accepted"
+        } else {
+            "done"
+        };
         output::print_json(
             &json!({ "event": event, "module": name, "verb": verb, "nodes": nodes, "changed": changed }),
         );
@@ -155,6 +155,7 @@ fn switch_node(args: &MaintenanceArgs, global: &Global) -> EngineResult {
             node: args.node.clone(),
             on,
             accepts_outage: args.yes,
+            unavailable: Vec::new(),
         });
         node::call_daemon(global, &request, node::REQUEST_TIMEOUT)
     };
@@ -174,10 +175,10 @@ fn switch_node(args: &MaintenanceArgs, global: &Global) -> EngineResult {
     if global.json {
         let event = match (args.pace.dry_run, args.pace.no_wait) {
             (true, _) => "dry_run",
-            (false, true) => "ordered",
+            (false, true) => "accepted",
             (false, false) => "done",
         };
-        let effect = |one: &ModuleMaintenance| json!({ "module": one.module, "impact": is_on.then_some(one.impact), "follows": describe_effect(one, is_on) });
+        let effect = |one: &ModuleMaintenance| json!({ "module": one.module, "impact": is_on.then_some(one.impact), "effect": describe_effect(one, is_on) });
         let modules: Vec<Value> = first.modules.iter().map(effect).collect();
         output::print_json(
             &json!({ "event": event, "node": first.node, "verb": verb, "changed": changed, "modules": modules }),

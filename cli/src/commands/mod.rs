@@ -1,18 +1,20 @@
 //! The implementations of the commands, grouped into files by topic.
 
+mod acknowledge;
 mod apply;
 mod backup;
 mod config;
+mod conflicts;
 mod declines;
 mod fence;
 mod help;
 mod import;
-mod kept;
 mod key;
 mod lifecycle;
 mod log;
 mod maintenance;
 mod module;
+mod operation;
 mod process;
 mod replica;
 mod restore;
@@ -54,6 +56,9 @@ pub fn dispatch_command(cli: &Cli) -> Result<ExitCode, Failure> {
         Command::PackageHook(args) => maintenance::run_package_hook(args, global),
         Command::Backup(args) => return backup::run_backup_command(args, global),
         Command::Restore(args) => restore::run_restore(args, global),
+        Command::Cancel(args) => operation::cancel_operation(args, global),
+        Command::OperationWorker(args) => operation::run_worker(args, global),
+        Command::Acknowledge(args) => acknowledge::acknowledge_warnings(args, global),
         Command::Reset(args) => switch::reset_failure_count(args, global),
         Command::Guard(args) => switch::set_write_protection(args, true, global),
         Command::Unguard(args) => switch::set_write_protection(args, false, global),
@@ -70,7 +75,7 @@ pub fn dispatch_command(cli: &Cli) -> Result<ExitCode, Failure> {
         Command::Sync(args) => replica::run_sync_command(args, global),
         Command::Resync(args) => replica::run_resync(args, global),
         Command::Verify(args) => return verify::run_verify_command(args, global),
-        Command::Kept(args) => kept::run_conflict_copy_command(args, global),
+        Command::Conflicts(args) => conflicts::run_conflict_copy_command(args, global),
         Command::Release(args) => replica::run_release_command(args, global),
         Command::Daemon(args) => process::run_daemon(args, global),
         Command::Engine(args) => process::run_engine(args, global),

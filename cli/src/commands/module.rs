@@ -2,8 +2,8 @@
 
 use crate::args::{CreateArgs, Global, ModuleCommand, ModuleCommandArgs, TemplatesArgs};
 use crate::output;
-use cluster::api::codes::FailureCode;
 use cluster::module::unit_inspection::propose_module_for_service;
+use cluster_api::codes::FailureCode;
 use cluster_config::create::{detect_template_values, validate_module_name, write_module};
 use cluster_config::templates::{self, RenderedFile, Template, Values};
 use cluster_config::{ModuleKind, Problem};
@@ -85,7 +85,7 @@ fn template_to_json(template: &Template) -> Value {
     let keys: Vec<Value> = template
         .keys
         .iter()
-        .map(|key| json!({ "name": key.name, "meaning": key.meaning, "default": key.default, "required": key.required, "example": key.example }))
+        .map(|key| json!({ "name": key.name, "description": key.description, "default": key.default, "required": key.required, "example": key.example }))
         .collect();
     json!({ "name": template.name, "kind": template.kind, "summary": template.summary, "proven": template.proven,
             "proven_on": template.proven_on, "keys": keys })
@@ -107,7 +107,7 @@ fn format_template_settings(template: &Template) -> String {
         };
         text += &format!(
             "  --set {}={}\n      {} ({requirement})\n",
-            key.name, key.example, key.meaning
+            key.name, key.example, key.description
         );
     }
     text
@@ -295,7 +295,7 @@ fn print_created_module(
                 _ => format!("`understudy start {}`", args.name),
             };
             output::print_line(&format!(
-                "next: `understudy config push`, then {start}; see {}/README.md for details",
+                "next: `understudy config apply`, then {start}; see {}/README.md for details",
                 module_dir.display()
             ));
         }

@@ -70,7 +70,7 @@ fn build_receive_options(args: &ReceiveArgs, global: &Global) -> Result<ReceiveO
         discard_local: args.discard_local,
         transport: args.transport,
         peer_timeout: args.peer_timeout,
-        snapshot_budget: args.keep_budget,
+        snapshot_budget: args.snapshot_budget,
 
         dirs: global.runtime_dirs(),
         clustered: None,

@@ -8,8 +8,8 @@ use crate::engine::Request;
 use crate::engine::api::{Confirmed, Status, SyncResponse};
 use crate::replica::Replica;
 use crate::{engine, node, output, render};
-use cluster::api::status::ModuleStatus;
 use cluster::module::unit_guard::DropIns;
+use cluster_api::status::ModuleStatus;
 use cluster_config::{load_cluster, load_module};
 use fsrepl::engine::control::conflict_commands;
 use fsrepl::engine::control::estimate::Estimate;
@@ -169,28 +169,19 @@ fn update_progress_bar(bar: &ProgressBar, status: &Status) {
 const APPLICATION_RECORD_SUFFIX: &str = ".app.json";
 
 pub fn run_release_command(args: &ReleaseArgs, global: &Global) -> EngineResult {
-    // Also match names of the form `MODULE:DIRECTORY`. Earlier versions ran one engine per
-    // directory and used such names, which remain until the directory is used again.
-    let name_matches =
-        |name: &str, argument: &str| name == argument || name.split(':').next() == Some(argument);
-    let is_selected = |name: &str| {
-        args.names.is_empty()
-            || args
-                .names
-                .iter()
-                .any(|argument| name_matches(name, argument))
-    };
+    let is_selected =
+        |name: &str| args.names.is_empty() || args.names.iter().any(|one| one == name);
     let managed_module = ensure_selected_replicas_stopped(&is_selected, global)?;
     let records: Vec<ReplicaRecord> = Registry::new(&global.state)
         .list()?
         .into_iter()
         .filter(|record| is_selected(&record.name))
         .collect();
-    if let Some(argument) = args.names.iter().find(|argument| {
-        !records
-            .iter()
-            .any(|record| name_matches(&record.name, argument))
-    }) {
+    if let Some(argument) = args
+        .names
+        .iter()
+        .find(|argument| !records.iter().any(|record| record.name == **argument))
+    {
         let hint = "run `understudy release --dry-run` to list the replicas";
         return Err(Failure::new(
             FailureKind::Usage,
@@ -408,11 +399,12 @@ fn refuse_unaccepted_losses(
             "inconsistent",
         );
     }
-    if !args.accept.contains(&ReleaseLoss::Kept) && conflict_commands::has_conflict_copy(dir)? {
+    if !args.accept.contains(&ReleaseLoss::Conflicts) && conflict_commands::has_conflict_copy(dir)?
+    {
         return refuse(
-            "it holds conflict copies that would be lost; `understudy kept` lists and exports \
-             them, except those that were set aside in .understudy/kept.*",
-            "kept",
+            "it holds conflict copies that would be lost; `understudy conflicts` lists and exports \
+             them, except those that were set aside in .understudy/conflicts.*",
+            "conflicts",
         );
     }
     Ok(())

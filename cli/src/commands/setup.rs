@@ -9,13 +9,13 @@ use crate::args::{
     NodeReplaceArgs, ShutdownArgs,
 };
 use crate::{engine, node, output};
-use cluster::api::codes::FailureCode;
-use cluster::api::setup::{NewCluster, Step};
-use cluster::api::{ConsoleLink, NodeReplaceResponse, Request, ShutdownResponse};
 use cluster::invite::guest::{self, JoinOptions, Joined};
 use cluster::invite::host::Host;
 use cluster::invite::{self, InvitedAs};
 use cluster::module::systemd::Systemd;
+use cluster_api::codes::FailureCode;
+use cluster_api::setup::{NewCluster, Step};
+use cluster_api::{ConsoleLink, NodeReplaceResponse, Request, ShutdownResponse};
 use cluster_config::Problem;
 use cluster_config::edit::render_cluster_template;
 use cluster_config::load::{CLUSTER_FILE, load_cluster_file};
@@ -619,7 +619,7 @@ fn format_node_replacement_result(response: &NodeReplaceResponse) -> Vec<String>
     }
     if !response.unreachable.is_empty() {
         lines.push(format!(
-            "  unreachable: {}; when these nodes are back, run `understudy config push`",
+            "  unreachable: {}; when these nodes are back, run `understudy config apply`",
             response.unreachable.join(", ")
         ));
     }
@@ -654,7 +654,7 @@ pub fn run_shutdown(args: &ShutdownArgs, global: &Global) -> EngineResult {
 
 fn print_shutdown_dry_run(global: &Global) -> EngineResult {
     let cluster = node::fetch_cluster_status(global, None)?;
-    let is_running_here = |module: &&cluster::api::status::ModuleStatus| {
+    let is_running_here = |module: &&cluster_api::status::ModuleStatus| {
         module
             .state_on_node(&cluster.node)
             .is_some_and(|node_status| node_status.state != State::Stop)
@@ -699,7 +699,7 @@ fn is_system_shutting_down() -> Result<bool, Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use cluster::api::NodeReplaceResult;
+    use cluster_api::NodeReplaceResult;
 
     #[test]
     fn replace_output_lists_results_and_next_steps() {

@@ -4,8 +4,8 @@
 use crate::args::{FarmArgs, FarmCommand, Global, StatusArgs};
 use crate::model::ClusterStatus;
 use crate::{engine, node, output, render, replica};
-use cluster::api::{ClientAssignment, ClientOwners, Request};
-use cluster::health::{self, HealthSummary};
+use cluster_api::health::{self, HealthSummary};
+use cluster_api::{ClientAssignment, ClientOwners, Request};
 use fsrepl::engine::options::EngineResult;
 use fsrepl_types::report::{Failure, FailureKind, State};
 use serde::Serialize;
@@ -76,6 +76,8 @@ impl EngineReport {
 /// The status of the daemon, if one is running, and of the engines that it does not manage.
 struct Status {
     daemon: Option<ClusterStatus>,
+    /// True if one module was requested.
+    is_detailed: bool,
     replicas: Vec<EngineReport>,
     /// The reason why the daemon is unreachable. `unsupervised` lists the modules that keep running
     /// without it.
@@ -93,6 +95,7 @@ impl Status {
                 let unsupervised = summarize_modules_without_daemon(&replicas, global);
                 return Ok(Status {
                     daemon: None,
+                    is_detailed: false,
                     replicas,
                     daemon_error: Some(failure),
                     unsupervised,
@@ -102,6 +105,7 @@ impl Status {
         };
         let fetched = |daemon, replicas| Status {
             daemon,
+            is_detailed: name.is_some(),
             replicas,
             daemon_error: None,
             unsupervised: Vec::new(),
@@ -155,7 +159,7 @@ impl Status {
                 json!({ "schema": output::SCHEMA, "modules": self.replicas })
             }
             None => {
-                json!({ "schema": output::SCHEMA, "modules": self.replicas, "verdicts": self.unsupervised })
+                json!({ "schema": output::SCHEMA, "modules": self.replicas, "summaries": self.unsupervised })
             }
             Some(cluster) => {
                 let mut value = json!(cluster);
@@ -175,10 +179,11 @@ impl Status {
             .map(|replica| replica.render_text(now))
             .collect();
         if let Some(cluster) = &self.daemon {
-            blocks.insert(
-                0,
-                render::cluster::render_cluster_status(cluster, now, colours),
-            );
+            let render = match self.is_detailed {
+                true => render::cluster::render_module_details,
+                false => render::cluster::render_cluster_status,
+            };
+            blocks.insert(0, render(cluster, now, colours));
         }
         if !self.unsupervised.is_empty() {
             let rendered = self
@@ -294,7 +299,7 @@ fn run_monitoring_check(name: Option<&str>, global: &Global) -> EngineResult {
         _ => Ok(cluster),
     });
     let (code, line) = match fetched {
-        Ok(cluster) => render::cluster::render_monitoring_output(&cluster, name, SystemTime::now()),
+        Ok(cluster) => render::cluster::render_monitoring_output(&cluster, name),
         Err(failure) if node::is_daemon_down(&failure) => {
             let remaining = query_selected_engines(name, global)
                 .map(|replicas| summarize_modules_without_daemon(&replicas, global))
@@ -339,7 +344,7 @@ fn run_monitoring_check(name: Option<&str>, global: &Global) -> EngineResult {
         format!("the result is {level}"),
         "run `understudy status` for details",
     )
-    .with_code(cluster::api::codes::FailureCode::StatusNotOk))
+    .with_code(cluster_api::codes::FailureCode::StatusNotOk))
 }
 
 /// Shows the status until interrupted. Only a failure of the first query is fatal. Later failures
@@ -430,10 +435,10 @@ fn strip_volatile_fields(mut status: Value) -> Value {
 }
 
 pub fn print_servers_assigned_to_client(args: &FarmArgs, global: &Global) -> EngineResult {
-    let FarmCommand::Whose { client, module } = &args.command;
+    let FarmCommand::Lookup { client, module } = &args.command;
     let response: ClientOwners = node::call_daemon(
         global,
-        &Request::Whose {
+        &Request::Lookup {
             client: client.clone(),
             module: module.clone(),
         },

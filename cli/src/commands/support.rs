@@ -3,9 +3,9 @@
 
 use crate::args::{Global, SupportArgs};
 use crate::{engine, node, output};
-use cluster::api::{Request, SupportBundle, TextFile};
 use cluster::redaction::SecretStore;
 use cluster::support;
+use cluster_api::{Request, SupportBundle, TextFile};
 use cluster_config::secrets::Secrets;
 use fsrepl::engine::options::EngineResult;
 use fsrepl_types::report::Failure;

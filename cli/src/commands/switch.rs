@@ -4,7 +4,7 @@
 use super::lifecycle::{check_all_nodes_accepted, print_dry_run};
 use crate::args::{Global, ModuleNodeArgs, Switch, SwitchArgs};
 use crate::{node, output};
-use cluster::api::{CommandResponse, ModuleCommand, NodeOutcome, Request};
+use cluster_api::{CommandResponse, ModuleCommand, NodeOutcome, Request};
 use cluster_config::ModuleKind;
 use fsrepl::engine::options::EngineResult;
 use fsrepl_types::report::{Failure, FailureKind};
@@ -20,7 +20,7 @@ pub fn set_automatic_failover(args: &SwitchArgs, global: &Global) -> EngineResul
     SettingCommand {
         request: Request::Failover,
         command_line: format_on_off_command("failover", args.to),
-        args: &args.order,
+        args: &address_all_nodes(args),
         on: Some(on),
         effect,
         has_daemon_dry_run: true,
@@ -38,7 +38,7 @@ pub fn set_checks_enabled(args: &SwitchArgs, global: &Global) -> EngineResult {
     SettingCommand {
         request: Request::Checks,
         command_line: format_on_off_command("checks", args.to),
-        args: &args.order,
+        args: &address_all_nodes(args),
         on: Some(on),
         effect,
         has_daemon_dry_run: false,
@@ -137,6 +137,14 @@ pub fn set_write_protection(args: &ModuleNodeArgs, guarded: bool, global: &Globa
         has_daemon_dry_run: false,
     }
     .execute(global)
+}
+
+fn address_all_nodes(args: &SwitchArgs) -> ModuleNodeArgs {
+    ModuleNodeArgs {
+        module: args.module.clone(),
+        node: None,
+        pace: args.pace.clone(),
+    }
 }
 
 fn format_on_off_command(verb: &str, to: Switch) -> String {

@@ -4,19 +4,18 @@
 use super::apply::apply_config;
 use crate::args::{ApplyOptions, Global, ModuleMoveArgs, ModuleRemoveArgs, NodeRemoveArgs};
 use crate::{node, output};
-use cluster::api::Request;
-use cluster::api::apply::{ApplyRequest, ModuleReport, NodeReport, NodeStep, Source};
-use cluster::apply::plan::{Plan, Purpose, Step};
+use cluster_api::Request;
+use cluster_api::apply::{Purpose, Source};
+use cluster_api::step::{ModuleReport, NodeReport, NodeStep, StepRequest};
 use cluster_config::ModuleKind;
 use cluster_config::topology::TopologyEdit;
 use cluster_core::failover::State;
+use cluster_ops::apply::plan::{Plan, Step};
+use cluster_ops::wait::{Progress, Wait};
 use fsrepl::engine::options::EngineResult;
-use fsrepl_types::report::{Failure, FailureKind};
+use fsrepl_types::report::Failure;
 use serde_json::json;
-use std::time::{Duration, Instant};
-
-/// The interval between queries of the new node's state.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+use std::time::Instant;
 
 pub fn remove_node(args: &NodeRemoveArgs, global: &Global) -> EngineResult {
     let node = args.node.clone();
@@ -114,7 +113,7 @@ fn inspect_module_on_new_node(
     args: &ModuleMoveArgs,
     global: &Global,
 ) -> Result<Option<ModuleReport>, Failure> {
-    let request = Request::Apply(ApplyRequest::without_lock(
+    let request = Request::Step(StepRequest::without_lock(
         Some(args.to.clone()),
         NodeStep::Inspect,
     ));
@@ -131,22 +130,17 @@ fn wait_until_protected(
     let ModuleMoveArgs {
         module, from, to, ..
     } = args;
-    let is_in_sync = || {
-        inspect_module_on_new_node(args, global)
-            .is_ok_and(|one| one.as_ref().is_some_and(is_protected))
+    let assess = || match inspect_module_on_new_node(args, global) {
+        Ok(Some(report)) if is_protected(&report) => Ok(Progress::Done),
+        _ => Ok(Progress::Working("the first copy has not finished".into())),
     };
-    let deadline = Instant::now() + args.options.timeout;
-    while !is_in_sync() {
-        if Instant::now() >= deadline {
-            return Err(Failure::new(
-                FailureKind::TimedOut,
-                format!("{module} has moved to {to}, but is not protected yet"),
-                "the first copy has not finished",
-                format!("keep the data on {from} until `understudy status {module}` shows OK"),
-            ));
-        }
-        std::thread::sleep(POLL_INTERVAL);
-    }
+    let operation = format!("{module} has moved to {to}, but is not protected yet");
+    Wait::new(&operation, args.options.timeout)
+        .poll(assess)
+        .map_err(|failure| Failure {
+            hint: format!("keep the data on {from} until `understudy status {module}` shows OK"),
+            ..failure
+        })?;
     let seconds = since.map(|since| since.elapsed().as_secs_f64());
     if global.json {
         let event =

@@ -1,5 +1,6 @@
 //! `understudy volume`: creates, lists and grows block volumes.
 
+use super::apply::apply_config;
 use crate::args::{
     Global, MountVolumeArgs, VolumeArgs, VolumeCommand, VolumeCreateArgs, VolumeGrowArgs,
     VolumeListArgs,
@@ -9,16 +10,21 @@ use crate::engine::api::{Status, VolumeStatus};
 use crate::engine::{self, Request};
 use crate::render::format_bytes;
 use crate::{node, output};
-use cluster::api::status::ModuleStatus;
-use cluster::api::{EngineRequest, EngineResponse};
+use cluster_api::apply::{Purpose, Source};
+use cluster_api::status::ModuleStatus;
+use cluster_api::{EngineRequest, EngineResponse};
 use cluster_config::add_volume::{NewVolume, VolumeAddition};
 use cluster_config::load::{MODULE_FILE, MODULES_DIR, list_module_names};
 use cluster_core::failover::State;
 use fsrepl::engine::control::call_engine;
+use fsrepl::engine::mount::has_engine_mount;
+use fsrepl::engine::mount::private::open_superseded_directory;
 use fsrepl::engine::options::EngineResult;
-use fsrepl::engine::records::registry::Registry;
+use fsrepl::engine::records::registry::{Registry, ReplicaRecord};
 use fsrepl::engine::volume::ensure_space;
-use fsrepl_types::report::{DataState, Failure, FailureKind};
+use fsrepl::identity::META_DIR;
+use fsrepl::objects::trees::measure_tree_usage;
+use fsrepl_types::report::{Failure, FailureKind};
 use fsrepl_types::volume::{Filesystem, VolumeOptions, align_size, check_size, device_path};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -35,6 +41,7 @@ pub fn run_volume_command(args: &VolumeArgs, global: &Global) -> EngineResult {
         VolumeCommand::Create(args) => create_volume(args, global),
         VolumeCommand::List(args) => list_volumes(args, global),
         VolumeCommand::Grow(args) => grow_volume(args, global),
+        VolumeCommand::Check(args) => super::restore::check_volume(args, global),
     }
 }
 
@@ -105,14 +112,6 @@ fn create_volume(args: &VolumeCreateArgs, global: &Global) -> EngineResult {
     }
     let mut addition = VolumeAddition::plan(&global.config, module, &args.nodes, &to_volume(args))
         .map_err(|err| failure(FailureKind::Usage, err.to_string(), ""))?;
-    let statuses = fetch_modules(global)?;
-    let status = statuses.iter().find(|status| status.name == *module);
-    if status.is_some_and(is_started) || engine::list_running_engines(&global.run)?.contains(module)
-    {
-        let hint = format!("stop it on both nodes first, with `understudy stop {module}`");
-        let reason = format!("module {module} is not stopped");
-        return Err(failure(FailureKind::Refused, reason, &hint));
-    }
     addition.module.resolve_volume_directories(&global.state);
     let image = addition.image_path();
     if args.from.is_some() && image.exists() {
@@ -140,18 +139,24 @@ fn create_volume(args: &VolumeCreateArgs, global: &Global) -> EngineResult {
         let hint = "restore the image, or choose another name or --directory for an empty volume";
         return Err(failure(FailureKind::Refused, reason, hint));
     }
-    let has_history = (addition.module.replicate.iter()).any(|one| is_replica(&one.directory));
-    if let Some(path) = (addition.replaced_directory.as_ref()).filter(|path| is_replica(path))
-        && !has_current_data(status)
+    let statuses = fetch_modules(global)?;
+    let status = statuses.iter().find(|status| status.name == *module);
+    if status.is_some_and(is_started) || engine::list_running_engines(&global.run)?.contains(module)
     {
-        let reason = format!("this node's copy of {} may be outdated", path.display());
-        let hint = "run the command on the last primary, while both daemons are running";
-        return Err(failure(FailureKind::Refused, reason, hint));
+        return add_to_running_module(args, &addition, global);
     }
-    if !args.dry_run {
+    let directories = addition
+        .module
+        .replicate
+        .iter()
+        .map(|table| &table.directory);
+    let has_history = directories
+        .chain(&addition.replaced_directory)
+        .any(|path| is_replica(path));
+    if !args.options.dry_run {
         (addition.write()).map_err(|err| Failure::from_io(&operation, &err, ""))?;
     }
-    let mut steps = vec!["config push".to_owned()];
+    let mut steps = vec!["config apply".to_owned()];
     steps.push(match has_history {
         true => format!("start {module}"),
         false => format!("promote {module} --accept first"),
@@ -189,18 +194,29 @@ fn is_started(module: &ModuleStatus) -> bool {
     module.primary_node().is_some() || local.is_some_and(|local| local.state != State::Stop)
 }
 
-/// Returns true if this node's replica is up to date, and no other node may have newer data.
-fn has_current_data(module: Option<&ModuleStatus>) -> bool {
-    let Some((module, local)) = module.and_then(|one| Some((one, one.state_on_node(&one.node)?)))
-    else {
-        return false;
-    };
-    let uptodate = Some(DataState::Uptodate.into());
-    local.data == uptodate
-        && module.nodes.iter().all(|other| {
-            other.state == State::Stop
-                && (other.generation == local.generation || other.data != uptodate)
-        })
+/// Applies `addition` like any other change of the configuration.
+fn add_to_running_module(
+    args: &VolumeCreateArgs,
+    addition: &VolumeAddition,
+    global: &Global,
+) -> EngineResult {
+    let applied = apply_config(
+        Source::Edited(addition.to_edit()),
+        Purpose::Change,
+        &args.options,
+        global,
+    )?;
+    if let Some(path) = addition
+        .replaced_directory
+        .as_ref()
+        .filter(|_| applied.started_at.is_some() && !global.json)
+    {
+        output::print_line(&format!(
+            "The old files in {} remain on both nodes; `understudy volume list` shows their size.",
+            path.display()
+        ));
+    }
+    Ok(())
 }
 
 fn print_addition(
@@ -212,12 +228,16 @@ fn print_addition(
     let image = addition.image_path();
     if global.json {
         return output::print_json(&json!({
-            "module": args.module, "name": args.name, "dry_run": args.dry_run,
+            "module": args.module, "name": args.name, "dry_run": args.options.dry_run,
             "file": addition.file, "image": image, "device": device_path(&args.module, &args.name),
             "replaced_directory": addition.replaced_directory, "next_steps": next_steps,
         }));
     }
-    let verb = if args.dry_run { "Would add" } else { "Added" };
+    let verb = if args.options.dry_run {
+        "Would add"
+    } else {
+        "Added"
+    };
     let (name, size, file) = (&args.name, format_bytes(args.size), addition.file.display());
     output::print_line(&format!("{verb} volume {name} ({size}) to {file}."));
     if let Some(path) = &addition.replaced_directory {
@@ -233,7 +253,7 @@ fn print_addition(
     } else {
         format!("The next start creates {image}.")
     });
-    if !args.dry_run {
+    if !args.options.dry_run {
         output::print_line(&format!("\nNext steps:\n  {}", next_steps.join("\n  ")));
     }
 }
@@ -268,14 +288,92 @@ fn list_volumes(args: &VolumeListArgs, global: &Global) -> EngineResult {
         let status = statuses.iter().find(|status| status.name == *name);
         entries.extend(collect_volumes(name, status, global)?);
     }
+    let superseded = list_superseded_data(&names, &statuses, global);
     if global.json {
-        output::print_json(&json!({ "volumes": entries }));
-    } else if entries.is_empty() {
+        output::print_json(&json!({ "volumes": entries, "superseded": superseded }));
+        return Ok(());
+    }
+    if entries.is_empty() {
         output::print_line("no volume is configured or active on this node");
     } else {
         (render_table(&entries).iter()).for_each(|line| output::print_line(line));
     }
+    if !superseded.is_empty() {
+        output::print_line("\nSuperseded data on this node, which is no longer replicated:");
+    }
+    for SupersededData {
+        module,
+        path,
+        allocated_bytes,
+    } in &superseded
+    {
+        let size = allocated_bytes.map_or("size unknown".into(), format_bytes);
+        output::print_line(&format!("  {module}: {} ({size})", path.display()));
+    }
     Ok(())
+}
+
+/// A directory or the directory of an image that a module used to replicate.
+#[derive(Serialize)]
+struct SupersededData {
+    module: String,
+    path: PathBuf,
+    /// `None` if the directory is inaccessible.
+    allocated_bytes: Option<u64>,
+}
+
+/// Returns the former directories of `modules`, except those whose files have been deleted. The operator
+/// may delete what is listed, so a change that has not taken effect supersedes nothing.
+fn list_superseded_data(
+    modules: &[String],
+    statuses: &[ModuleStatus],
+    global: &Global,
+) -> Vec<SupersededData> {
+    let describe = |record: ReplicaRecord| {
+        let (module, path) = (
+            load_module(&record.name, global)?,
+            PathBuf::from(record.dir),
+        );
+        let loaded = (statuses.iter())
+            .filter(|status| status.name == record.name)
+            .flat_map(|status| &status.directories);
+        let uncopied = (module.replicate.iter())
+            .filter(|table| !record.retired || table.is_image_missing())
+            .filter_map(|table| table.volume.as_ref()?.copy_from.as_ref());
+        let mut used = (module.replicate.iter().map(|table| &table.directory))
+            .chain(loaded)
+            .chain(uncopied);
+        // The mount of an engine may block.
+        let is_in_use = has_engine_mount(&path)
+            || used.any(|dir| {
+                !has_engine_mount(dir) && dir.canonicalize().is_ok_and(|other| other == path)
+            });
+        if is_in_use || !path.exists() {
+            return None;
+        }
+        let allocated_bytes = open_superseded_directory(&path)
+            .map(|root| measure_tree_usage(root, |path| path == Path::new(META_DIR)));
+        (allocated_bytes != Some(0)).then_some(SupersededData {
+            module: record.name,
+            path,
+            allocated_bytes,
+        })
+    };
+    let records = Registry::new(&global.state)
+        .list()
+        .unwrap_or_default()
+        .into_iter();
+    records
+        .filter(|record| modules.contains(&record.name))
+        .filter_map(describe)
+        .collect()
+}
+
+fn load_module(name: &str, global: &Global) -> Option<cluster_config::Module> {
+    let cluster = cluster_config::load_cluster(&global.config).ok()?;
+    let mut module = cluster_config::load_module(&global.config, name, &cluster).ok()?;
+    module.resolve_volume_directories(&global.state);
+    Some(module)
 }
 
 /// Returns the active volumes of `module`, followed by those that are only configured.
@@ -310,12 +408,9 @@ fn collect_volumes(
 
 /// Describes the volumes in the module's file, with the size of the local image if there is one.
 fn read_configured_volumes(name: &str, global: &Global) -> Vec<VolumeStatus> {
-    let loaded = cluster_config::load_cluster(&global.config)
-        .and_then(|cluster| cluster_config::load_module(&global.config, name, &cluster));
-    let Ok(mut module) = loaded else {
+    let Some(module) = load_module(name, global) else {
         return Vec::new();
     };
-    module.resolve_volume_directories(&global.state);
     let describe = |one: &cluster_config::ReplicateConfig| {
         let (options, device) = (one.volume.as_ref()?, device_path(name, &one.name));
         Some(VolumeStatus {
@@ -387,7 +482,7 @@ impl EngineRoute<'_> {
             let request = AddressedRequest { request, directory };
             return call_engine(&global.run, self.module, &request, timeout);
         };
-        let request = cluster::api::Request::Engine(EngineRequest {
+        let request = cluster_api::Request::Engine(EngineRequest {
             module: self.module.to_owned(),
             node: Some(node.to_owned()),
             directory,

@@ -5,10 +5,10 @@ use super::{format_age, format_bytes, format_count, format_resync_progress};
 use crate::engine::api::{ConflictCopyInfo, group_conflict_copies};
 use crate::model::{ClusterStatus, ModuleOnNode, ModuleStatus};
 use crate::output::to_single_line;
-use cluster::api::backup::BackupStatus;
-use cluster::health::snapshot::CRASH_CONSISTENT;
-use cluster::health::{self, HealthSummary, Level, evaluate_module_health};
-use cluster::module::events::{Entry, EventKind};
+use cluster_api::backup::BackupStatus;
+use cluster_api::events::{Entry, EventKind};
+use cluster_api::health::snapshot::CRASH_CONSISTENT;
+use cluster_api::health::{Cause, Condition, HealthSummary, Level, format_time, group_by_cause};
 use cluster_config::QuorumBackend;
 use cluster_core::failover::{Readiness, ReasonCode, State};
 use fsrepl::snapshot::SnapshotStatus;
@@ -17,57 +17,198 @@ use std::time::SystemTime;
 /// The column headers of a module's node table.
 const HEADERS: [&str; 6] = ["NODE", "STATE", "DATA", "READY", "SINCE", "REASON"];
 
-/// Renders all modules, followed by the problems that the daemon has detected. `colours` enables
-/// terminal colours.
+/// The width at which the descriptions of causes are wrapped.
+const WRAP_COLUMNS: usize = 100;
+
+/// Renders each cause once, and then one line per module. `colours` enables terminal colours.
 pub fn render_cluster_status(status: &ClusterStatus, now: SystemTime, colours: bool) -> String {
+    let mut lines = vec![render_heading(status)];
+    lines.extend(render_operations(status));
+    let (problems, notes): (Vec<_>, Vec<_>) =
+        (status.causes.iter()).partition(|cause| cause.level != Level::Ok && !cause.acknowledged);
+    let render = |cause: &&Cause| render_cause(cause, now, colours, WRAP_COLUMNS);
+    lines.extend(problems.iter().flat_map(render));
+    lines.push(String::new());
+    if status.modules.is_empty() {
+        lines.push(
+            "no modules: create one with `understudy module create`, then run `understudy config apply`".into(),
+        );
+    } else {
+        lines.extend(render_module_table(&status.modules, colours));
+    }
+    lines.extend(notes.iter().flat_map(render));
+    lines.join("\n") + "\n"
+}
+
+fn render_operations(status: &ClusterStatus) -> impl Iterator<Item = String> {
+    let render = |operation| crate::output::to_single_line(&format!("operation: {operation}"));
+    status.operations.iter().map(render)
+}
+
+/// Renders the modules of `status` in detail, followed by the conditions that their summaries do not
+/// describe.
+pub fn render_module_details(status: &ClusterStatus, now: SystemTime, colours: bool) -> String {
+    let mut text = render_heading(status) + "\n";
+    text.extend(render_operations(status).map(|line| line + "\n"));
+    for module in &status.modules {
+        if let Some(summary) = &module.summary {
+            text += "\n";
+            text += &render_module_block(module, summary, now, colours);
+        }
+    }
+    let mut others = status.conditions.clone();
+    let is_in_summary = |condition: &Condition| {
+        let summary = status
+            .module(&condition.module)
+            .and_then(|module| module.summary.as_ref());
+        condition.paths.is_empty()
+            && summary.is_some_and(|summary| summary.next_step.starts_with(&condition.text))
+    };
+    others.retain(|condition| !condition.is_state() && !is_in_summary(condition));
+    for cause in group_by_cause(&others) {
+        text += &(render_cause(&cause, now, colours, usize::MAX).join("\n") + "\n");
+    }
+    text
+}
+
+fn render_heading(status: &ClusterStatus) -> String {
     let quorum = if status.quorum.kind.is_empty() || status.quorum.kind == QuorumBackend::None {
         "no quorum configured".to_owned()
     } else {
         format!("quorum: {}", status.quorum.description)
     };
-    let mut text = to_single_line(&format!(
+    to_single_line(&format!(
         "cluster {}, seen from {}; {}, {quorum}",
         status.cluster,
         status.node,
         format_count(status.nodes.len(), "node")
-    )) + "\n";
-    if status.modules.is_empty() {
-        text += "\n\
-             no modules: create one with `understudy module create`, then run `understudy config \
-             push`\n";
-    }
-    for module in &status.modules {
-        text += "\n";
-        text += &render_module_block(module, &health_summary(status, module, now), now, colours);
-    }
-    let findings = status
-        .findings
-        .clone()
-        .unwrap_or_else(|| health::collect_cluster_issues(status));
-    let (notes, problems): (Vec<_>, Vec<_>) = findings
-        .iter()
-        .partition(|finding| finding.level == Level::Ok);
-    for (title, findings) in [("needs attention", problems), ("information", notes)] {
-        if !findings.is_empty() {
-            text += &format!("\n{title}:\n");
-        }
-        for finding in findings {
-            text += &(to_single_line(&format!("  {}", finding.text)) + "\n");
-        }
-    }
-    text
+    ))
 }
 
-/// Returns the daemon's health summary, or computes it if the status lacks this optional field.
-pub fn health_summary(
-    status: &ClusterStatus,
-    module: &ModuleStatus,
-    now: SystemTime,
-) -> HealthSummary {
-    module
-        .verdict
-        .clone()
-        .unwrap_or_else(|| evaluate_module_health(module, &status.quorum, now))
+fn paint(text: String, colour: Option<&str>) -> String {
+    match colour {
+        Some(colour) => format!("\x1b[{colour}m{text}\x1b[0m"),
+        None => text,
+    }
+}
+
+fn level_colour_code(level: Level) -> &'static str {
+    match level {
+        Level::Ok => "1",
+        Level::Warning => "1;33",
+        Level::Critical => "1;31",
+    }
+}
+
+/// Renders a cause as a paragraph of at most `width` columns, after an empty line.
+fn render_cause(cause: &Cause, now: SystemTime, colours: bool, width: usize) -> Vec<String> {
+    let (label, level) = match cause.level {
+        _ if cause.acknowledged => ("ACKNOWLEDGED".to_owned(), Level::Ok),
+        Level::Ok => ("NOTE".to_owned(), Level::Ok),
+        level => (level.to_string(), level),
+    };
+    let since = format_time(&cause.since, now).filter(|_| cause.level != Level::Ok);
+    let since = since.map_or_else(String::new, |time| format!(" since {time}"));
+    let head = to_single_line(&format!("{label} [{}]{since}", cause.code));
+    let paths = (!cause.paths.is_empty()).then(|| format!("Affected: {}", cause.paths.join(", ")));
+    let next_step = (!cause.next_step.is_empty()).then(|| format!("-> {}", cause.next_step));
+    let paragraphs = [&cause.text]
+        .into_iter()
+        .chain(&paths)
+        .chain(&cause.details)
+        .chain(&next_step);
+    [
+        String::new(),
+        paint(head, colours.then(|| level_colour_code(level))),
+    ]
+    .into_iter()
+    .chain(paragraphs.flat_map(|text| wrap(&to_single_line(text), width)))
+    .collect()
+}
+
+/// Indents `text` and breaks it at spaces, but never within a command in backticks.
+fn wrap(text: &str, width: usize) -> Vec<String> {
+    let mut is_quoted = false;
+    let words = text.split(|character| {
+        is_quoted ^= character == '`';
+        character == ' ' && !is_quoted
+    });
+    let mut lines: Vec<String> = Vec::new();
+    for word in words {
+        match lines.last_mut() {
+            Some(line) if line.chars().count() + word.chars().count() < width => {
+                *line += &format!(" {word}")
+            }
+            _ => lines.push(format!("  {word}")),
+        }
+    }
+    lines
+}
+
+/// Aligns `rows` below `headers`. Each row has a colour for its cell in column `coloured`.
+fn render_table<const N: usize>(
+    headers: [&str; N],
+    rows: &[([String; N], Option<&str>)],
+    coloured: usize,
+) -> Vec<String> {
+    let header = (headers.map(str::to_owned), None);
+    let all = || [&header].into_iter().chain(rows);
+    let widths: [usize; N] = std::array::from_fn(|column| {
+        all()
+            .map(|(cells, _)| cells[column].chars().count())
+            .max()
+            .unwrap_or(0)
+    });
+    let render = |(cells, colour): &([String; N], Option<&str>)| {
+        let pad = |(column, cell)| {
+            let width = if column + 1 == N {
+                0
+            } else {
+                widths[column] + 2
+            };
+            paint(
+                format!("{cell:<width$}"),
+                colour.filter(|_| column == coloured),
+            )
+        };
+        String::from_iter(cells.iter().enumerate().map(pad))
+            .trim_end()
+            .to_owned()
+    };
+    all().map(render).collect()
+}
+
+fn render_module_table(modules: &[ModuleStatus], colours: bool) -> Vec<String> {
+    let build_row = |module: &ModuleStatus| {
+        let (serving, others): (Vec<_>, Vec<_>) =
+            module.nodes.iter().partition(|on| on.is_serving());
+        let describe = |on: &&ModuleOnNode| match on.reachable {
+            true => format!("{} ({})", on.node, on.state),
+            false => format!("{} (unreachable)", on.node),
+        };
+        let join = |names: Vec<String>| {
+            if names.is_empty() {
+                "-".to_owned()
+            } else {
+                names.join(", ")
+            }
+        };
+        let summary = module.summary.as_ref();
+        let cells = [
+            module.name.clone(),
+            module.kind.to_string(),
+            summary.map_or_else(String::new, |summary| summary.level.to_string()),
+            summary.map_or_else(String::new, |summary| summary.code.to_string()),
+            join(serving.iter().map(|on| on.node.clone()).collect()),
+            join(others.iter().map(describe).collect()),
+        ];
+        let colour = summary
+            .filter(|_| colours)
+            .map(|summary| level_colour_code(summary.level));
+        (cells.map(|cell| to_single_line(&cell)), colour)
+    };
+    let headers = ["MODULE", "KIND", "HEALTH", "CODE", "SERVING", "OTHER NODES"];
+    render_table(headers, &Vec::from_iter(modules.iter().map(build_row)), 2)
 }
 
 /// Renders a health summary as up to three lines: the situation, any data loss, and the next step.
@@ -77,7 +218,11 @@ pub fn render_health_lines(health: &HealthSummary) -> Vec<String> {
     } else {
         format!("-> {}", health.next_step)
     };
-    let lines = [health.situation.clone(), health.lost.clone(), next_step];
+    let lines = [
+        health.situation.clone(),
+        health.data_loss.clone(),
+        next_step,
+    ];
     lines
         .into_iter()
         .filter(|line| !line.is_empty())
@@ -95,16 +240,10 @@ fn render_module_block(
         "{}  {}  {} [{}]",
         module.name, module.kind, health.level, health.code
     ));
-    let colour = match health.level {
-        Level::Ok => "1",
-        Level::Warning => "1;33",
-        Level::Critical => "1;31",
-    };
-    let mut lines = vec![if colours {
-        format!("\x1b[{colour}m{head}\x1b[0m")
-    } else {
-        head
-    }];
+    let mut lines = vec![paint(
+        head,
+        colours.then(|| level_colour_code(health.level)),
+    )];
     lines.extend(render_health_lines(health));
     let failed_path = module
         .primary_node()
@@ -125,37 +264,18 @@ fn render_module_block(
 }
 
 fn render_node_table(module: &ModuleStatus, now: SystemTime, colours: bool) -> Vec<String> {
-    let rows: Vec<[String; 6]> = module
-        .nodes
-        .iter()
-        .map(|on| build_node_row(on, now))
-        .collect();
-    let width = |column: usize| {
-        let cells = rows.iter().map(|row| row[column].chars().count());
-        cells.chain([HEADERS[column].len()]).max().unwrap_or(0)
+    let build_row = |on| {
+        (
+            build_node_row(on, now),
+            colours.then(|| state_colour_code(on)),
+        )
     };
-    let widths: [usize; 6] = std::array::from_fn(width);
-    let line = |cells: [&str; 6], colour: Option<&str>| {
-        let mut line = String::from("  ");
-        for (column, cell) in cells.iter().enumerate() {
-            let padded = if column == 5 {
-                (*cell).to_owned()
-            } else {
-                format!("{cell:<width$}  ", width = widths[column])
-            };
-            line += &match colour {
-                Some(colour) if column == 1 => format!("\x1b[{colour}m{padded}\x1b[0m"),
-                _ => padded,
-            };
-        }
-        line.trim_end().to_owned()
-    };
-    let mut lines = vec![line(HEADERS, None)];
-    for (row, on) in rows.iter().zip(&module.nodes) {
-        let cells: [&str; 6] = std::array::from_fn(|column| row[column].as_str());
-        lines.push(line(cells, colours.then(|| state_colour_code(on))));
-    }
-    lines
+    let lines = render_table(
+        HEADERS,
+        &Vec::from_iter(module.nodes.iter().map(build_row)),
+        1,
+    );
+    lines.iter().map(|line| format!("  {line}")).collect()
 }
 
 fn build_node_row(on: &ModuleOnNode, now: SystemTime) -> [String; 6] {
@@ -271,13 +391,13 @@ fn render_detail_lines(module: &ModuleStatus, now: SystemTime) -> Vec<String> {
             .collect();
         lines.push(format!("  checks    {}", parts.join(", ")));
     }
-    let copies = group_conflict_copies(&module.kept);
+    let copies = group_conflict_copies(&module.conflict_copies);
     lines.extend(
         copies
             .iter()
             .filter_map(|parts| format_conflict_copy(parts)),
     );
-    let snapshots = [&module.consistent, &module.peer_consistent];
+    let snapshots = [&module.snapshot, &module.peer_snapshot];
     lines.extend(snapshots.into_iter().flatten().map(format_snapshot));
     if module.crash_consistent {
         lines.push(format!(
@@ -376,7 +496,7 @@ fn format_conflict_copy(parts: &[&ConflictCopyInfo]) -> Option<String> {
         .map(|part| part.path.to_string_lossy())
         .collect();
     Some(format!(
-        "  kept      conflict copy {} from {}, {}{node}: {}",
+        "  conflict  copy {} from {}, {}{node}: {}",
         copy.id,
         copy.time,
         format_bytes(parts.iter().map(|part| part.bytes).sum()),
@@ -540,40 +660,29 @@ fn fields_for_change_detection(on: &ModuleOnNode) -> (&str, Readiness, &str, &st
 
 /// Returns the monitoring plugin's exit code (0 OK, 1 warning, 2 critical) and output line.
 ///
-/// If `only` names a module, findings about the nodes are omitted.
-pub fn render_monitoring_output(
-    status: &ClusterStatus,
-    only: Option<&str>,
-    now: SystemTime,
-) -> (u8, String) {
-    let findings = status
-        .findings
-        .clone()
-        .unwrap_or_else(|| health::collect_cluster_issues(status));
-    let findings = findings.into_iter().filter(|finding| {
-        finding.level != Level::Ok && (only.is_none() || !finding.module.is_empty())
+/// If `only` names a module, the conditions of the nodes are omitted.
+pub fn render_monitoring_output(status: &ClusterStatus, only: Option<&str>) -> (u8, String) {
+    let mut conditions = status.conditions.clone();
+    conditions.retain(|one| {
+        !one.acknowledged && one.level != Level::Ok && only.is_none_or(|name| one.module == name)
     });
-    let summaries: Vec<HealthSummary> = status
-        .modules
-        .iter()
-        .map(|module| health_summary(status, module, now))
-        .collect();
-    // A finding that a module's summary reports is counted only once.
-    let findings = findings.filter(|finding| {
-        !status
-            .modules
-            .iter()
-            .zip(&summaries)
-            .any(|(module, health)| {
-                module.name == finding.module && health.code.as_str() == finding.code.as_str()
-            })
-    });
-    let bad = summaries
-        .iter()
-        .filter(|health| health.level != Level::Ok)
-        .map(|health| (health.level, health.to_string()));
-    let found = bad
-        .chain(findings.map(|finding| (finding.level, finding.text)))
+    let describe = |cause: Cause| {
+        let parts = [cause.text]
+            .into_iter()
+            .chain(cause.details)
+            .chain([cause.next_step]);
+        (
+            cause.level,
+            format!(
+                "{} [{}]",
+                Vec::from_iter(parts).join(" ").trim_end(),
+                cause.code
+            ),
+        )
+    };
+    let found = group_by_cause(&conditions)
+        .into_iter()
+        .map(describe)
         .collect();
     format_monitoring_result(
         found,

@@ -2,6 +2,7 @@
 
 use super::edit::EditError;
 use super::load::{self, MODULE_FILE, MODULES_DIR};
+use super::topology::{TopologyEdit, compute_text_digest};
 use super::{Module, Problem};
 use fsrepl_types::volume::{IMAGE_FILE, VolumeOptions};
 use std::fs;
@@ -27,6 +28,8 @@ pub struct VolumeAddition {
     pub module: Module,
     /// The replicated directory whose table is removed, because the volume takes its place.
     pub replaced_directory: Option<PathBuf>,
+    /// The digest of the file before the change.
+    base: String,
     text: String,
 }
 
@@ -67,6 +70,7 @@ impl VolumeAddition {
             module: load::load_module_from_text(dir, module, &text).map_err(to_error)?,
             replaced_directory: reduced.and(source),
             file,
+            base: compute_text_digest(original.as_bytes()),
             text,
         })
     }
@@ -75,6 +79,15 @@ impl VolumeAddition {
     pub fn image_path(&self) -> PathBuf {
         let added = self.module.replicate.last();
         added.map_or_else(PathBuf::new, |one| one.directory.join(IMAGE_FILE))
+    }
+
+    /// Returns the change as an edit that an operation can apply to an existing module.
+    pub fn to_edit(&self) -> TopologyEdit {
+        TopologyEdit::ReplaceFile {
+            path: format!("{MODULES_DIR}/{}/{MODULE_FILE}", self.module.name),
+            base: self.base.clone(),
+            text: self.text.clone(),
+        }
     }
 
     /// Atomically writes the file, which keeps its mode.

@@ -190,6 +190,9 @@ pub fn list_module_changes(old: &Module, new: &Module) -> Vec<KeyChange> {
         is_dataless,
         resync_max_rate,
         verify_interval,
+        space_warning,
+        inode_warning,
+        local_paths,
         snapshot_budget,
         low_latency,
         transport,
@@ -198,7 +201,7 @@ pub fn list_module_changes(old: &Module, new: &Module) -> Vec<KeyChange> {
         virtual_ips,
         application,
         checks,
-        drift_check,
+        audit,
         backup,
         variables,
         farm,
@@ -229,7 +232,20 @@ pub fn list_module_changes(old: &Module, new: &Module) -> Vec<KeyChange> {
         &new.verify_interval,
         DaemonRestart,
     );
-    found.compare_optional("alike", drift_check, &new.drift_check, DaemonRestart);
+    found.compare_optional(
+        "space_warning",
+        space_warning,
+        &new.space_warning,
+        DaemonRestart,
+    );
+    found.compare_optional(
+        "inode_warning",
+        inode_warning,
+        &new.inode_warning,
+        DaemonRestart,
+    );
+    found.compare("local_paths", local_paths, &new.local_paths, DaemonRestart);
+    found.compare_optional("audit", audit, &new.audit, DaemonRestart);
     found.compare_optional("backup", backup, &new.backup, DaemonRestart);
     let check_key = |check: &super::Check| format!("check.{}", check.name);
     for (key, before, after) in pair_tables(checks, &new.checks, check_key) {
@@ -247,7 +263,7 @@ pub fn list_module_changes(old: &Module, new: &Module) -> Vec<KeyChange> {
     // An engine reads these keys when it starts.
     found.compare("ack", ack, &new.ack, Switchover);
     found.compare_optional(
-        "keep_budget",
+        "snapshot_budget",
         snapshot_budget,
         &new.snapshot_budget,
         Switchover,
@@ -285,7 +301,13 @@ fn compare_directories(found: &mut KeyChanges, old: &[ReplicateConfig], new: &[R
     let has_other_path = |ours: &[ReplicateConfig], theirs: &[ReplicateConfig]| {
         (ours.iter()).any(|one| theirs.iter().all(|other| other.directory != one.directory))
     };
-    let activation = match has_other_path(old, new) && has_other_path(new, old) {
+    // A volume receives the data of its source at that start.
+    let is_copied = |table: &ReplicateConfig| {
+        let mut volumes = new.iter().flat_map(|other| &other.volume);
+        volumes.any(|volume| volume.copy_from.as_ref() == Some(&table.directory))
+    };
+    let uncopied = Vec::from_iter(old.iter().filter(|table| !is_copied(table)).cloned());
+    let activation = match has_other_path(&uncopied, new) && has_other_path(new, old) {
         true => WhileStopped,
         false => ModuleRestart,
     };
@@ -580,9 +602,9 @@ pub fn compare_timings(found: &mut KeyChanges, old: &Profile, new: &Profile) {
         heartbeat_interval,
         degrade,
         promote,
-        peer_timeout,
+        consent_timeout,
         resend,
-        witness_away,
+        witness_timeout,
         witness_poll_interval,
         startup_wait,
         suspend_timeout,
@@ -591,18 +613,22 @@ pub fn compare_timings(found: &mut KeyChanges, old: &Profile, new: &Profile) {
     } = old;
     for (name, before, after) in [
         ("degrade", degrade, &new.degrade),
-        ("pulse", heartbeat_interval, &new.heartbeat_interval),
-        ("promote", promote, &new.promote),
-        ("patience", peer_timeout, &new.peer_timeout),
-        ("resend", resend, &new.resend),
-        ("witness_away", witness_away, &new.witness_away),
         (
-            "witness_pulse",
+            "heartbeat_interval",
+            heartbeat_interval,
+            &new.heartbeat_interval,
+        ),
+        ("promote", promote, &new.promote),
+        ("consent_timeout", consent_timeout, &new.consent_timeout),
+        ("resend", resend, &new.resend),
+        ("witness_timeout", witness_timeout, &new.witness_timeout),
+        (
+            "witness_poll_interval",
             witness_poll_interval,
             &new.witness_poll_interval,
         ),
-        ("look", startup_wait, &new.startup_wait),
-        ("hold", suspend_timeout, &new.suspend_timeout),
+        ("startup_wait", startup_wait, &new.startup_wait),
+        ("suspend_timeout", suspend_timeout, &new.suspend_timeout),
         ("settle", settle, &new.settle),
         ("disk_timeout", disk_timeout, &new.disk_timeout),
     ] {

@@ -43,7 +43,6 @@ pub struct ConfigFinding {
     /// The problem.
     pub text: String,
     /// The next step for the operator.
-    #[serde(rename = "cure")]
     pub hint: String,
 }
 
@@ -386,7 +385,7 @@ fn check_fence_timing(cluster: &Cluster, findings: &mut ConfigFindings<'_>) {
                 "fencing may take {needed:?}, but suspended writes fail with EIO after {:?}",
                 cluster.profile.suspend_timeout
             ),
-            "in cluster.toml, raise `hold` in [times], or lower `timeout` or `delay` in [fence]",
+            "in cluster.toml, raise `suspend_timeout` in [times], or lower `timeout` or `delay` in [fence]",
         );
     }
 }

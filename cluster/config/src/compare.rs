@@ -25,6 +25,8 @@ pub struct NodeFacts {
     pub cluster: String,
     /// The digest of each module's directory. Modules that fail to load are omitted.
     pub modules: BTreeMap<String, String>,
+    /// The names of the nodes on which each of these modules runs.
+    pub module_nodes: BTreeMap<String, Vec<String>>,
     /// Owner of each replicated directory that exists.
     pub owners: BTreeMap<String, Owner>,
     /// The local users and their UIDs.
@@ -76,6 +78,15 @@ pub fn collect_node_properties_for_comparison(
         modules: modules
             .iter()
             .map(|module| (module.name.clone(), module.digest.clone()))
+            .collect(),
+        module_nodes: (modules.iter())
+            .map(|module| {
+                let nodes = module
+                    .nodes
+                    .iter()
+                    .map(|&id| cluster.node_name(id).to_owned());
+                (module.name.clone(), nodes.collect())
+            })
             .collect(),
         owners: directories.filter_map(read_directory_owner).collect(),
         users: table("/etc/passwd"),
@@ -164,6 +175,10 @@ fn compare_config_digests(a: &NodeFacts, b: &NodeFacts, all: &mut Vec<ConfigFind
             .modules
             .keys()
             .filter(|name| !without.modules.contains_key(*name))
+            // A daemon reports only the modules that it runs.
+            .filter(|name| {
+                (with.module_nodes.get(*name)).is_none_or(|nodes| nodes.contains(&without.node))
+            })
         {
             let text = format!(
                 "it exists on {}, but is missing or invalid on {}",

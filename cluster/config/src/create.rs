@@ -85,7 +85,7 @@ fn choose_default_nodes(template: &Template, directory: &Path) -> Result<Option<
 /// Returns the directories on this machine that are candidates for the value of `key`.
 pub fn list_application_directories(key: &Key) -> Vec<PathBuf> {
     let mut found: Vec<PathBuf> = key
-        .beside
+        .marker_files
         .iter()
         .flat_map(|pattern| expand_path_pattern(pattern))
         .filter_map(|file| Some(file.parent()?.to_owned()))
@@ -108,7 +108,7 @@ fn detect_application_directory(key: &Key) -> Result<Option<String>, Failure> {
                 .collect();
             let reason = format!(
                 "found several candidates for the {}: {}",
-                key.meaning,
+                key.description,
                 all.join(", ")
             );
             Err(usage_error(
@@ -304,7 +304,7 @@ mod tests {
             .find(|key| key.name == "directory")
             .expect("the key exists")
             .clone();
-        key.beside = vec![
+        key.marker_files = vec![
             format!("{}/data/*/main/VERSION", dir.path().display()),
             "/nowhere/*/VERSION".into(),
         ];

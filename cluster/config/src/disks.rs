@@ -29,9 +29,10 @@ pub fn check_disks(modules: &[Module], node: &NodeConfig, state: &Path) -> Vec<C
         let directories = module.directory_options();
         let paths: Vec<_> = directories.iter().map(|dir| dir.path.clone()).collect();
         // Only root can look below a scratch layer.
-        let mut failures =
-            scratch::run_below(&paths, || OfflineReplica::probe(&directories, state))
-                .unwrap_or_default();
+        let mut failures = scratch::run_below(&paths, || {
+            OfflineReplica::probe(&module.name, &directories, state)
+        })
+        .unwrap_or_default();
         // An engine that has started meanwhile hides the metadata.
         if directories
             .iter()

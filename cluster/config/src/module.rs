@@ -41,6 +41,12 @@ pub struct Module {
     pub resync_max_rate: Option<u64>,
     /// The time between automatic comparisons of the copies. `None` disables them.
     pub verify_interval: Option<Duration>,
+    /// The free bytes below which the status warns. `None` selects the default.
+    pub space_warning: Option<Threshold>,
+    /// The free inodes below which the status warns. `None` selects the default.
+    pub inode_warning: Option<Threshold>,
+    /// The paths with application data that are not replicated on purpose.
+    pub local_paths: Vec<PathBuf>,
     /// The maximum size of the secondary's pre-resync snapshot in bytes. 0 disables the snapshot,
     /// and `None` selects the default.
     pub snapshot_budget: Option<u64>,
@@ -61,7 +67,7 @@ pub struct Module {
     pub checks: Vec<Check>,
     /// A script that prints state that is not replicated but must be identical on both nodes. The
     /// outputs are compared to detect configuration drift.
-    pub drift_check: Option<PathBuf>,
+    pub audit: Option<PathBuf>,
     /// The scheduled backups (mirrors only).
     pub backup: Option<crate::Backup>,
     /// User-defined environment variables for the module's scripts.
@@ -70,6 +76,24 @@ pub struct Module {
     pub farm: Option<Farm>,
     /// The digest of the module's directory, used to compare nodes.
     pub digest: String,
+}
+
+/// A part of the bytes or inodes of a file system.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Threshold {
+    /// From 0 to 100.
+    Percent(u8),
+    Absolute(u64),
+}
+
+impl Threshold {
+    /// Returns the amount for a file system that has `total`.
+    pub fn resolve(self, total: u64) -> u64 {
+        match self {
+            Threshold::Percent(percent) => (u128::from(total) * u128::from(percent) / 100) as u64,
+            Threshold::Absolute(amount) => amount,
+        }
+    }
 }
 
 impl Module {

@@ -251,13 +251,9 @@ fn check_size_limits(images: &[FileImage]) -> Result<(), PushError> {
 ///
 /// If `dir` is a mount point, the backup is `.previous` inside it, and an installation that a crash
 /// interrupts is completed by [`finish_interrupted_install`].
-pub fn install_config(dir: &Path, images: &[FileImage]) -> Result<(), PushError> {
-    install_config_with_keys(dir, images, &[])
-}
-
-/// Like [`install_config`], but also installs key files, which a node receives only when it joins
-/// the cluster by invitation. They are placed next to `cluster.toml` and replace files of the same
-/// name.
+///
+/// A node receives `keys` only when it joins the cluster by invitation. They are placed next to
+/// `cluster.toml` and replace files of the same name.
 pub fn install_config_with_keys(
     dir: &Path,
     images: &[FileImage],
@@ -266,7 +262,7 @@ pub fn install_config_with_keys(
     install(dir, images, keys, QuorumCheck::Enforced)
 }
 
-/// Like [`install_config`], for files that the caller has validated with a [`Candidate`] or that
+/// Like [`install_config_with_keys`], for files that the caller has validated with a [`Candidate`] or that
 /// were in use before. They may lack the current `[quorum]`.
 pub fn install_validated_config(dir: &Path, images: &[FileImage]) -> Result<(), PushError> {
     install(dir, images, &[], QuorumCheck::Skipped)
@@ -474,12 +470,12 @@ fn reason_to_reject_quorum_change(
     let current = load::load_cluster(dir).ok().and_then(|old| old.quorum);
     match (&current, &next.quorum) {
         (Some(_), None) => Some(
-            "the pushed configuration has no [quorum], but this node has one: push from this node \
-             instead. To remove the quorum, push a [quorum] table with `kind = \"none\"`",
+            "the received configuration has no [quorum], but this node has one: invite the other \
+             node from this one instead",
         ),
         (Some(Quorum::Witness { .. }), Some(Quorum::Witness { .. })) => None,
         (_, Some(Quorum::Witness { key_file, .. })) if !exists(key_file) => Some(
-            "the pushed configuration uses a witness whose key this node lacks, so the daemon \
+            "the received configuration uses a witness whose key this node lacks, so the daemon \
              would not start: run `understudy invite` on the node that has the key, and \
              `understudy join ADDRESS CODE --replace` on this node",
         ),

@@ -180,7 +180,7 @@ mod tests {
             ("PG_CLIENTS", ""),
             ("PG_CONFIG", ""),
             ("PG_OPTIONS", "-c work_mem=8MB"),
-            ("ALIKE_USERS", "postgres backup"),
+            ("DRIFT_USERS", "postgres backup"),
             ("CHECK_SECONDS", "9"),
             ("OTHER", "any\ntext"),
         ] {

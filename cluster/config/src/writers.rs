@@ -84,7 +84,7 @@ impl WriterPolicy {
             }
             files.extend(application.probe.clone());
         }
-        files.extend(module.drift_check.clone());
+        files.extend(module.audit.clone());
         files.extend(
             module
                 .backup

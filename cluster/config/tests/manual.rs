@@ -165,9 +165,9 @@ fn repeat(count: usize, pattern: &str) -> String {
 fn documented_limits_are_exact() {
     for (valid, invalid, keys) in [
         (400, 399, "degrade = '#ms'"),
-        (1300, 1299, "patience = '300ms'\npromote = '#ms'"),
+        (1300, 1299, "consent_timeout = '300ms'\npromote = '#ms'"),
         (1200, 1199, "promote = '#ms'"),
-        (1500, 1499, "hold = '#ms'"),
+        (1500, 1499, "suspend_timeout = '#ms'"),
         (4000, 3999, "disk_timeout = '#ms'"),
         (366 * 24, 366 * 24 + 1, "settle = '#h'"),
     ] {

@@ -3,9 +3,9 @@
 
 use crate::login::AuthenticatedUser;
 use crate::users::Role;
-use cluster::api::{SupportBundle, status};
 use cluster::module::discovery::Application;
-use cluster::module::events::Entry;
+use cluster_api::events::Entry;
+use cluster_api::{SupportBundle, status};
 use cluster_config::settings::Setting;
 use cluster_config::templates::Values;
 use schemars::JsonSchema;
@@ -161,7 +161,7 @@ pub struct SetupComplete {
     pub schema: u32,
     /// The link to the daemon's console, which uses a different certificate. It is null on a
     /// witness, which has no console.
-    pub link: Option<cluster::api::ConsoleLink>,
+    pub link: Option<cluster_api::ConsoleLink>,
     /// Whether the new daemon or witness was started by systemd. If false, it exits together with
     /// `understudy console`.
     pub at_boot: bool,
@@ -171,7 +171,7 @@ pub struct SetupComplete {
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct ConflictCopyList {
     pub schema: u32,
-    pub kept: Vec<fsrepl::engine::control::api::ConflictCopyInfo>,
+    pub conflict_copies: Vec<fsrepl::engine::control::api::ConflictCopyInfo>,
 }
 
 /// The current replication lag.
@@ -179,7 +179,7 @@ pub struct ConflictCopyList {
 pub struct LagResponse {
     pub schema: u32,
     /// Whether the module uses `ack = "fsync"` or `"async"`. The other modes have no lag.
-    pub ahead: bool,
+    pub can_lag: bool,
     /// The lag. It is null unless an in-sync primary responds.
     pub lag: Option<fsrepl::engine::control::api::Lag>,
 }
@@ -221,14 +221,12 @@ pub struct UsersChanged {
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct NotifyTestResponse {
     pub schema: u32,
-    #[serde(rename = "told")]
     pub results: Vec<ChannelResult>,
 }
 
 /// The result for one notification channel.
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct ChannelResult {
-    #[serde(rename = "who")]
     pub channel: String,
     /// The error, or null if the notification was delivered.
     pub error: Option<String>,
@@ -466,14 +464,11 @@ pub enum TaskState {
 pub struct ErrorResponse {
     pub schema: u32,
     /// The operation that failed.
-    #[serde(rename = "what")]
     pub operation: String,
-    #[serde(rename = "why")]
     pub reason: String,
     /// The stable reason code.
     pub reason_code: String,
     /// The next step for the operator.
-    #[serde(rename = "cure")]
     pub hint: String,
     /// The exit code that the equivalent command would return.
     pub code: u8,

@@ -39,6 +39,7 @@ const STATIC_FILES: &[(&str, &str)] = embed![
     "tasks.js",
     "views/activity.js",
     "views/chart.js",
+    "views/conditions.js",
     "views/config-fields.js",
     "views/config.js",
     "views/farm.js",

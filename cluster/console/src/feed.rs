@@ -1,8 +1,8 @@
 //! The cluster status for long polls.
 
 use crate::api::StatusUpdate;
-use cluster::api::status;
 use cluster::daemon::console::{DaemonHandle, reset_heartbeat_age_of_healthy_links};
+use cluster_api::status;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::sync::{Notify, watch};

@@ -3,7 +3,7 @@
 //!
 //! The daemon does not depend on this crate. The command line passes a [`WebConsole`] to
 //! [`cluster::daemon::run`], and the console reaches the daemon only through
-//! [`cluster::daemon::console::DaemonHandle`]. HTTP requests are translated to [`cluster::api`]
+//! [`cluster::daemon::console::DaemonHandle`]. HTTP requests are translated to [`cluster_api`]
 //! requests and are routed to the affected nodes like those of the command line.
 //!
 //! ```text
@@ -27,7 +27,7 @@ mod assets;
 mod authority;
 mod blocking;
 mod certificate;
-pub mod change;
+mod change;
 mod feed;
 mod limits;
 pub mod login;

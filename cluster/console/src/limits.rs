@@ -27,7 +27,7 @@ pub const START_TIMEOUT: Duration = Duration::from_secs(20);
 pub const PUSH_PAUSE: Duration = Duration::from_millis(200);
 /// The time allowed for setting up a server through the console.
 pub const SETUP_TIMEOUT: Duration = Duration::from_secs(3600);
-/// The timeout for planning a configuration change. It is shorter than the lifetime of a connection.
-pub const PLAN_TIMEOUT: Duration = Duration::from_secs(20);
-/// The maximum number of bytes read from a configuration file or from the output of a change.
+/// The limit of each wait for an application during a configuration change.
+pub const APPLY_TIMEOUT: Duration = Duration::from_secs(300);
+/// The maximum number of bytes read from a configuration file.
 pub const MAX_FILE_BYTES: u64 = 1 << 20;

@@ -3,8 +3,8 @@
 use crate::api::ErrorResponse;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use cluster::api::SCHEMA;
-use cluster::api::codes::FailureCode;
+use cluster_api::SCHEMA;
+use cluster_api::codes::FailureCode;
 use fsrepl_types::report::{Failure, FailureKind};
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -5,7 +5,7 @@ use crate::login::{self, AuthenticatedUser, Session};
 use crate::response::{HttpFailure, build_http_failure};
 use crate::users::{Role, Users};
 use axum::http::{HeaderMap, StatusCode, header};
-use cluster::api::SCHEMA;
+use cluster_api::SCHEMA;
 use fsrepl_net::connection_limiter::PortSlots;
 use serde_json::json;
 use std::net::IpAddr;

@@ -14,13 +14,13 @@ use crate::session::{SessionAuth, start_session};
 use crate::users::{Role, Users};
 use crate::{build_openapi_description, certificate, limits};
 use axum::http::Method;
-use cluster::api::setup::{Invitation, Invite, Join, NewCluster, SetupProgress, Step};
-use cluster::api::{ConsoleLink, SCHEMA};
 use cluster::daemon::http;
 use cluster::invite::guest::{self, JoinOptions, Joined};
 use cluster::invite::host::{Host, InvitationEvent};
 use cluster::invite::{self, InvitedAs};
 use cluster::net::SharedKeys;
+use cluster_api::setup::{Invitation, Invite, Join, NewCluster, SetupProgress, Step};
+use cluster_api::{ConsoleLink, SCHEMA};
 use cluster_config::Ports;
 use crossbeam::channel::{Sender, bounded};
 use fsrepl::engine::options::EngineResult;
@@ -221,7 +221,7 @@ impl State {
         };
         let progress_report = &mut self.progress_report;
         let outcome = host.wait_for_join(Duration::ZERO, |event: &InvitationEvent| {
-            progress_report.trouble = event.failed_attempt_details().map(|(_, _, text)| text)
+            progress_report.error = event.failed_attempt_details().map(|(_, _, text)| text)
         });
         match outcome {
             Err(failure)
@@ -230,7 +230,7 @@ impl State {
             {
                 return;
             }
-            Err(failure) => progress_report.trouble = Some(failure.reason),
+            Err(failure) => progress_report.error = Some(failure.reason),
             Ok(newcomer) => {
                 tracing::info!(
                     name = newcomer.name,
@@ -404,7 +404,7 @@ async fn create_invitation(call: SetupCall<Invite>) -> Result<SetupProgress, Htt
             (
                 state.inviting,
                 state.progress_report.invitation,
-                state.progress_report.trouble,
+                state.progress_report.error,
             ) = (None, None, None);
             let host = Host::open_invitation(
                 &console.config,

@@ -6,8 +6,8 @@
 use crate::authority::{AuthorityKey, AuthorityStore};
 use crate::user_store::UserStore;
 use crate::users::Users;
-use cluster::api::Request;
 use cluster::daemon::console::DaemonHandle;
+use cluster_api::Request;
 use fsrepl_types::report::Failure;
 use serde::{Deserialize, Serialize};
 use std::path::Path;

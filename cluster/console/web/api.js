@@ -7,7 +7,7 @@ const COMMAND_TIMEOUT_MS = 45000;
 export class ApiError extends Error {
   /** @param {Api.ErrorResponse} response */
   constructor(response) {
-    super(response.why);
+    super(response.reason);
     this.response = response;
   }
 }

@@ -5,7 +5,7 @@ import { h } from "./dom.js";
 import { formatSize, formatTime } from "./format.js";
 import { t, translateCode } from "./i18n.js";
 import { findSwitchoverTarget } from "./model.js";
-import { findModule, listFindings } from "./state.js";
+import { findModule, listConditions } from "./state.js";
 import { badge, facts, newestFiles, prose, selectField, stateBadge } from "./views/widgets.js";
 
 /** @typedef {Api.Operations["POST /modules/{module}/{verb}"]["input"]} CommandInput */
@@ -17,11 +17,12 @@ import { badge, facts, newestFiles, prose, selectField, stateBadge } from "./vie
 export const labelCommand = (verb, { on }) => translateCode("command.", on == null ? verb : `${verb}_${on ? "on" : "off"}`);
 
 /**
- * Warns about differences between the nodes that a switchover would expose.
+ * Warns about the module's conditions that have one of `codes`.
  * @param {string} module
+ * @param {string[]} codes
  */
-const driftWarnings = (module) =>
-  listFindings(module).map(({ code, text }) => code === "not_alike" && h("p", { class: "callout warning", lang: "en" }, prose(text)));
+const conditionWarnings = (module, ...codes) =>
+  listConditions(module).map(({ code, text }) => codes.includes(code) && h("p", { class: "callout warning", lang: "en" }, prose(text)));
 
 /**
  * Warns that an unreachable node may still be serving.
@@ -36,23 +37,23 @@ const unreachableWarnings = (module) =>
  * @param {CommandInput} input
  */
 async function showPreview(module, verb, input) {
-  const send = (/** @type {boolean} */ dry_run) => request("POST /modules/{module}/{verb}", { module, verb }, { ...input, dry_run });
-  const { nodes, failed, chain, last_time, loss } = await send(true);
+  const send = (/** @type {CommandInput} */ options) => request("POST /modules/{module}/{verb}", { module, verb }, { ...input, ...options });
+  const { nodes, failed, steps, last_outage, loss } = await send({ dry_run: true });
   const label = labelCommand(verb, input);
   const describeNode = (/** @type {string} */ node, /** @type {string} */ text) => h("p", {}, h("strong", {}, node), ": ", prose(text));
   confirmAction({ title: `${label}: ${module}`, label, isDestructive: verb === "stop" || Boolean(loss) }, [
-    loss && h("p", { class: "callout critical" }, h("strong", {}, t("lost")), " ", h("span", { lang: "en" }, prose(loss))),
+    loss && h("p", { class: "callout critical" }, h("strong", {}, t(verb === "swap" ? "left_behind" : "lost")), " ", h("span", { lang: "en" }, prose(loss))),
     verb === "promote" && input.accept !== "first" && unreachableWarnings(module),
     nodes.length > 0 && h("h3", {}, t("preview")),
     verb === "maintenance"
       ? h("p", {}, t(input.on ? "module_maintenance_begins" : "module_maintenance_ends"))
-      : !chain && nodes.map(({ node, follows }) => describeNode(node, follows)),
-    chain && h("ol", { class: "plan", lang: "en" }, chain.map((step) => h("li", {}, step))),
+      : !steps && nodes.map(({ node, effect }) => describeNode(node, effect)),
+    steps && h("ol", { class: "plan", lang: "en" }, steps.map((step) => h("li", {}, step))),
     failed && describeNode(failed.node, failed.error),
-    verb === "swap" && driftWarnings(module),
-    last_time && h("p", { class: "callout", lang: "en" }, last_time),
+    verb === "swap" && conditionWarnings(module, "drift"),
+    last_outage && h("p", { class: "callout", lang: "en" }, last_outage),
   ], async () => {
-    const result = await send(false);
+    const result = await send({ confirmed: verb === "swap" && Boolean(loss) });
     if (result.failed) throw new Error(`${result.failed.node}: ${result.failed.error}`);
     showToast(t("accepted", { command: label, target: module }));
   });
@@ -76,19 +77,19 @@ export function previewCommand(name, verb, input = {}) {
  */
 export const chooseInitialData = (module) => attempt(async () => {
   const members = findModule(module)?.nodes ?? [];
-  const reports = await Promise.all(members.map(({ node }) => request("GET /modules/{module}/sides", { module }, { node })));
-  const renderChoice = (/** @type {Api.FirstStartReport} */ { target, other, sides, doubt }) => {
-    const side = sides.find(({ node }) => node === target);
+  const reports = await Promise.all(members.map(({ node }) => request("GET /modules/{module}/first-start", { module }, { node })));
+  const renderChoice = (/** @type {Api.FirstStartReport} */ { target, other, nodes, warning }) => {
+    const side = nodes.find(({ node }) => node === target);
     const amount = side?.files
       ? t("files", { files: side.files, size: formatSize(side.bytes ?? 0), time: side.newest ? formatTime(side.newest) : "?" })
       : t("no_files");
-    const choose = () => previewCommand(module, "promote", { node: target, accept: "first", replace: doubt && other });
+    const choose = () => previewCommand(module, "promote", { node: target, accept: "first", replace: warning && other });
     return h("section", { class: "card" },
       h("h3", {}, target),
       h("p", {}, side?.complete === false && `${t("at_least")} `, side?.error ?? amount),
       newestFiles(side?.newest_files),
-      doubt && h("p", { class: "callout warning" }, t("wrong_node", { reason: doubt.reason })),
-      h("button", { class: doubt ? "danger" : "primary", onclick: choose }, t(doubt ? "use_anyway" : "use_data", { node: target })));
+      warning && h("p", { class: "callout warning" }, t("wrong_node", { reason: warning.reason })),
+      h("button", { class: warning ? "danger" : "primary", onclick: choose }, t(warning ? "use_anyway" : "use_data", { node: target })));
   };
   openDialog(t("choose_data"), h("div", { class: "columns" }, reports.map(renderChoice)), dialogButtons());
 });
@@ -127,10 +128,36 @@ export const previewNodeMaintenance = (node, on) => attempt(async () => {
     h("h3", {}, t("preview")),
     h("ul", {}, modules.map(describe)),
     on && h("p", { class: "callout warning" }, t("maintenance_warning", { node })),
-    on && modules.map(({ module, impact }) => impact === "switchover" && driftWarnings(module)),
+    on && modules.map(({ module, impact }) => impact === "switchover" && conditionWarnings(module, "drift", "unreplicated_data")),
   ], async () => {
     if (on && listImpacts(await predict()) !== listImpacts(modules)) throw new Error(t("preview_outdated"));
     await request("POST /nodes/{node}/maintenance", { node }, { on, accept_outage: hasOutage });
     showToast(t("accepted", { command: labelCommand("maintenance", { on }), target: node }));
   });
 });
+
+/**
+ * Acknowledges the warnings of a cause, or withdraws their acknowledgement.
+ * @param {Api.Cause} cause
+ */
+export const previewAcknowledgement = ({ code, node, modules, acknowledged }) => attempt(async () => {
+  const selection = { code, node: node || undefined, module: modules.length === 1 ? modules[0] : undefined, undo: acknowledged };
+  const { conditions } = await request("POST /acknowledgements", {}, { ...selection, dry_run: true });
+  const label = t(acknowledged ? "withdraw" : "acknowledge");
+  confirmAction({ title: `${label}: ${code}`, label }, [
+    conditions.map(({ text }) => h("p", { class: "callout warning", lang: "en" }, prose(text))),
+    !acknowledged && h("p", {}, t("acknowledge_hint")),
+  ], async () => {
+    const { unreachable } = await request("POST /acknowledgements", {}, selection);
+    if (unreachable.length > 0) showToast(t("not_recorded", { nodes: unreachable.join(", ") }));
+  });
+});
+
+/**
+ * Asks an operation to end at its next safe point.
+ * @param {Api.RunningOperation} operation
+ */
+export const previewCancellation = ({ id, kind }) => confirmAction(
+  { title: `${t("operation_cancel")}: ${translateCode("operation.", kind)}`, label: t("operation_cancel") },
+  [h("p", {}, t("operation_cancel_hint"))],
+  async () => { await request("POST /cancellations", {}, { id }); });

@@ -69,9 +69,9 @@ export function showToast(text) {
 
 /** @param {unknown} error */
 export function describeError(error) {
-  const { what = "", why = error instanceof Error ? error.message : `${error}`, cure = "" } = error instanceof ApiError ? error.response : {};
+  const { operation = "", reason = error instanceof Error ? error.message : `${error}`, hint = "" } = error instanceof ApiError ? error.response : {};
   return h("div", { class: "callout critical", lang: "en" },
-    what && h("p", {}, h("strong", {}, what)), h("p", { class: "lines" }, prose(why)), cure && h("p", {}, prose(cure)));
+    operation && h("p", {}, h("strong", {}, operation)), h("p", { class: "lines" }, prose(reason)), hint && h("p", {}, prose(hint)));
 }
 
 /**

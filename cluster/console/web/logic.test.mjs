@@ -23,8 +23,8 @@ test("only valid commands are offered", () => {
 
 test("promotion is not offered while a node is serving or starting", () => {
   const isOffered = (code, reachable) =>
-    isValidCommand({ kind: "mirror", nodes: [member("WAIT", { reachable }), member("WAIT")], verdict: { code } }, "promote");
-  assert.equal(isOffered("daemon_gone", false), false);
+    isValidCommand({ kind: "mirror", nodes: [member("WAIT", { reachable }), member("WAIT")], summary: { code } }, "promote");
+  assert.equal(isOffered("daemon_unreachable", false), false);
   assert.equal(isOffered("moving", true), false);
   assert.equal(isOffered("moving", false), true);
 });
@@ -47,7 +47,7 @@ test("a primary without a secondary is a warning", () => {
 });
 
 const SWITCHOVER = [
-  "a PRIM swap", "a PRIM sealing", "a WAIT offered", "b WAIT promoting", "b ALONE starting_application", "b ALONE alone",
+  "a PRIM swap", "a PRIM quiescing", "a WAIT offered", "b WAIT promoting", "b ALONE starting_application", "b ALONE alone",
   "a SECOND joining", "b PRIM in_sync", "a SECOND in_sync",
 ];
 
@@ -65,12 +65,12 @@ test("a switchover is one task", () => {
 
 test("a task hides no later failover if the events of one node are missing", () => {
   const local = SWITCHOVER.filter((line) => line.startsWith("a "));
-  assert.deepEqual(summarize([...local, "a WAIT asking"]), ["asking", "done 2 undefined"]);
+  assert.deepEqual(summarize([...local, "a WAIT awaiting_grant"]), ["awaiting_grant", "done 2 undefined"]);
   assert.deepEqual(summarize([...local.slice(0, 3), "a WAIT promoting", "a ALONE alone"]), ["alone", "incomplete 2 undefined"]);
 });
 
 test("a switchover that fails or stalls is never shown as done", () => {
-  const aborted = [...SWITCHOVER.slice(0, 3), "a WAIT handover_given_up", "a PRIM in_sync", "b SECOND in_sync"];
+  const aborted = [...SWITCHOVER.slice(0, 3), "a WAIT handover_aborted", "a PRIM in_sync", "b SECOND in_sync"];
   assert.deepEqual(summarize(aborted), ["in_sync", "in_sync", "incomplete 2 undefined"]);
   assert.deepEqual(summarize(SWITCHOVER.slice(0, 6), 3600 * 1000), ["incomplete 4 b"]);
   assert.deepEqual(summarize([...SWITCHOVER.slice(0, 6), "b  check_failed"]), ["check_failed", "running 4 b"]);

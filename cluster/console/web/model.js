@@ -5,20 +5,17 @@
 /** @type {Api.Level[]} */
 const LEVELS_BY_SEVERITY = ["critical", "warning", "ok"];
 
-/** The findings that applying a node's configuration files resolves. */
-export const PENDING_CODES = ["config_not_applied", "files_differ", "cluster_file_differs", "farm_settings_pending"];
+/** The conditions that applying a node's configuration files resolves. */
+export const PENDING_CODES = ["config_not_applied", "config_differs"];
 
 /**
  * @param {Api.Module} module
  * @returns {Api.HealthSummary}
  */
-export const getHealth = (module) => module.verdict ?? { level: "warning", code: "", what: "", lost: "", todo: "" };
-
-/** @type {<T>(items: T[], getLevel: (item: T) => Api.Level) => T[]} */
-export const sortByLevel = (items, getLevel) => LEVELS_BY_SEVERITY.flatMap((level) => items.filter((item) => getLevel(item) === level));
+export const getHealth = (module) => module.summary ?? { level: "warning", code: "", situation: "", data_loss: "", next_step: "" };
 
 /** @param {Api.Module[]} modules */
-export const sortBySeverity = (modules) => sortByLevel(modules, (module) => getHealth(module).level);
+export const sortBySeverity = (modules) => LEVELS_BY_SEVERITY.flatMap((level) => modules.filter((module) => getHealth(module).level === level));
 
 /**
  * Returns the node whose maintenance should end first. Of two, only the one with the newest data can serve alone.
@@ -91,16 +88,16 @@ export function isValidCommand(module, verb) {
     case "swap":
       return findSwitchoverTarget(module) !== undefined;
     case "promote": {
-      const isContested = ["split", "peer_split", "both_serve"].includes(code);
+      const isContested = ["peer_split", "split_brain"].includes(code);
       // A node that waits for an unreachable quorum is also `moving`, but may need a promotion.
-      const isStarting = code === "moving" && module.nodes.every((member) => member.reachable);
-      const hasPrimary = module.nodes.some(isServing) || code === "daemon_gone" || isStarting;
+      const isStarting = (code === "moving" || (code === "first_start" && !isUninitialized(module))) && module.nodes.every((member) => member.reachable);
+      const hasPrimary = module.nodes.some(isServing) || code === "daemon_unreachable" || isStarting;
       // Only the first promotion also starts a stopped node.
       const hasCandidate = available.some((member) => member.state !== "STOP" || isUninitialized(module));
       return module.kind === "mirror" && hasCandidate && (isContested || !hasPrimary);
     }
     case "reset":
-      return available.some((member) => member.trouble) || ["gave_up", "peer_gave_up", "exhausted", "failed_there"].includes(code);
+      return available.some((member) => member.last_failure) || ["gave_up", "peer_gave_up", "exhausted", "failed_on_peer"].includes(code);
     case "failover":
       return module.kind === "mirror";
     case "checks":
@@ -134,7 +131,7 @@ export function rateReplication(module) {
 export function rateQuorum(status) {
   const codes = status.modules.map((module) => module.can_fail_over.reason_code);
   const { reachable } = status.quorum;
-  if (reachable === false || codes.includes("quorum_away") || codes.includes("cannot_ask")) return { tone: "warning", label: "quorum_unreachable" };
+  if (reachable === false || codes.includes("quorum_unreachable") || codes.includes("cannot_query_quorum")) return { tone: "warning", label: "quorum_unreachable" };
   return reachable ? { tone: "ok", label: "quorum_available" } : { tone: "neutral", label: "quorum_unknown" };
 }
 

@@ -83,7 +83,7 @@ function announceChanges(previous, current) {
   const known = new Set(previous.modules.map(identify));
   const changed = sortBySeverity(current.modules).filter((module) => !known.has(identify(module)));
   if (changed.length === 0) return;
-  const messages = changed.slice(0, MAX_ANNOUNCEMENTS).map(getHealth).map(({ level, what }) => h("p", { lang: "en" }, `${level}: ${what}`));
+  const messages = changed.slice(0, MAX_ANNOUNCEMENTS).map(getHealth).map(({ level, situation }) => h("p", { lang: "en" }, `${level}: ${situation}`));
   const count = changed.length - messages.length;
   // Screen readers ignore live regions behind a modal dialog.
   const [active, inactive] = isDialogOpen() ? ["dialog-news", "news"] : ["news", "dialog-news"];

@@ -48,7 +48,7 @@ export function getDetails(name) {
 }
 
 /**
- * Returns the findings of one module.
+ * Returns the conditions of one module.
  * @param {string} name
  */
-export const listFindings = (name) => (state.status?.to_look_at ?? []).filter(({ module }) => module === name);
+export const listConditions = (name) => (state.status?.conditions ?? []).filter(({ module }) => module === name);

@@ -10,14 +10,14 @@
  */
 
 /** The reason code with which each step begins. */
-export const SWITCHOVER_STEPS = ["swap", "sealing", "offered", "starting_application", "alone"];
+export const SWITCHOVER_STEPS = ["swap", "quiescing", "offered", "starting_application", "alone"];
 
 /** The reason code of a switchover after which the previous primary stays stopped, as for maintenance. */
 const HANDOVER = "handing_over";
 
 /** The reason codes which show that a switchover has left its normal course. */
 const INTERRUPTIONS = [
-  "application_failed", "exhausted", "fenced", "gave_up", "handing_back", "handover_given_up", "holding", "returning",
+  "application_failed", "exhausted", "fenced", "gave_up", "handing_back", "handover_aborted", "suspended", "returning",
   "start_failed", "starting", "stopped",
 ];
 

@@ -15,6 +15,7 @@
 pub mod controller;
 pub mod failover;
 pub mod heartbeat;
+pub mod hold;
 pub mod maintenance;
 pub mod node_health;
 pub mod quorum;

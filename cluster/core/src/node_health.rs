@@ -37,7 +37,7 @@ pub enum Component {
 /// The measured condition of a component. The text is a clause for the operator.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "level", content = "reason", rename_all = "snake_case")]
-pub enum Condition {
+pub enum ComponentHealth {
     #[default]
     Healthy,
     /// The component does not respond, but may still recover by itself.
@@ -46,7 +46,7 @@ pub enum Condition {
     Failed(String),
 }
 
-impl Condition {
+impl ComponentHealth {
     /// Classifies a disk whose probe has failed with `error`, or has been pending for `stalled_for`
     /// without any progress of the device. `directory` is its name in messages.
     pub fn of_disk(
@@ -54,35 +54,37 @@ impl Condition {
         error: Option<&str>,
         stalled_for: Duration,
         disk_timeout: Duration,
-    ) -> Condition {
+    ) -> ComponentHealth {
         match error {
-            Some(err) => Condition::Failed(format!("the disk of {directory} has failed: {err}")),
-            None if stalled_for >= disk_timeout => Condition::Failed(format!(
+            Some(err) => {
+                ComponentHealth::Failed(format!("the disk of {directory} has failed: {err}"))
+            }
+            None if stalled_for >= disk_timeout => ComponentHealth::Failed(format!(
                 "the disk of {directory} has not responded for more than {} s",
                 disk_timeout.as_secs()
             )),
             None if stalled_for >= DISK_SUSPECT_AFTER => {
-                Condition::Suspect(format!("the disk of {directory} is not responding"))
+                ComponentHealth::Suspect(format!("the disk of {directory} is not responding"))
             }
-            None => Condition::Healthy,
+            None => ComponentHealth::Healthy,
         }
     }
 
     /// Classifies an engine that has left this many consecutive requests unanswered.
-    pub fn of_engine(unanswered_requests: u32) -> Condition {
+    pub fn of_engine(unanswered_requests: u32) -> ComponentHealth {
         let reason = || "the replication engine is not responding".to_owned();
         match unanswered_requests {
-            ENGINE_FAILED_AFTER.. => Condition::Failed(reason()),
-            ENGINE_SUSPECT_AFTER.. => Condition::Suspect(reason()),
-            _ => Condition::Healthy,
+            ENGINE_FAILED_AFTER.. => ComponentHealth::Failed(reason()),
+            ENGINE_SUSPECT_AFTER.. => ComponentHealth::Suspect(reason()),
+            _ => ComponentHealth::Healthy,
         }
     }
 
     pub fn level(&self) -> HealthLevel {
         match self {
-            Condition::Healthy => HealthLevel::Healthy,
-            Condition::Suspect(_) => HealthLevel::Suspect,
-            Condition::Failed(_) => HealthLevel::Failed,
+            ComponentHealth::Healthy => HealthLevel::Healthy,
+            ComponentHealth::Suspect(_) => HealthLevel::Suspect,
+            ComponentHealth::Failed(_) => HealthLevel::Failed,
         }
     }
 
@@ -97,13 +99,13 @@ impl Condition {
     /// Returns the description of the problem, which is empty if there is none.
     pub fn reason(&self) -> &str {
         match self {
-            Condition::Healthy => "",
-            Condition::Suspect(reason) | Condition::Failed(reason) => reason,
+            ComponentHealth::Healthy => "",
+            ComponentHealth::Suspect(reason) | ComponentHealth::Failed(reason) => reason,
         }
     }
 }
 
-/// The severity of a [`Condition`], in ascending order.
+/// The severity of a [`ComponentHealth`], in ascending order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum HealthLevel {
@@ -124,13 +126,13 @@ impl HealthLevel {
 /// The condition of every component of one node, for one module.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeHealth {
-    pub disk: Condition,
-    pub engine: Condition,
-    pub client_network: Condition,
+    pub disk: ComponentHealth,
+    pub engine: ComponentHealth,
+    pub client_network: ComponentHealth,
 }
 
 impl NodeHealth {
-    pub fn get(&self, component: Component) -> &Condition {
+    pub fn get(&self, component: Component) -> &ComponentHealth {
         match component {
             Component::Disk => &self.disk,
             Component::Engine => &self.engine,
@@ -138,7 +140,7 @@ impl NodeHealth {
         }
     }
 
-    pub fn set(&mut self, component: Component, condition: Condition) {
+    pub fn set(&mut self, component: Component, condition: ComponentHealth) {
         match component {
             Component::Disk => self.disk = condition,
             Component::Engine => self.engine = condition,
@@ -152,7 +154,7 @@ impl NodeHealth {
     }
 
     /// Returns the most severe condition. On a tie, the disk comes first.
-    pub fn worst(&self) -> &Condition {
+    pub fn worst(&self) -> &ComponentHealth {
         [&self.engine, &self.client_network]
             .into_iter()
             .fold(&self.disk, |worst, other| {
@@ -183,7 +185,7 @@ mod tests {
     fn stalled_disk_is_suspect_before_it_fails() {
         let level = |seconds| {
             let stalled_for = Duration::from_secs(seconds);
-            Condition::of_disk("/d", None, stalled_for, Profile::LAN.disk_timeout).level()
+            ComponentHealth::of_disk("/d", None, stalled_for, Profile::LAN.disk_timeout).level()
         };
         assert_eq!(
             [0, 2, 3, 8, 12].map(level),
@@ -200,7 +202,7 @@ mod tests {
     #[test]
     fn disk_error_fails_at_once() {
         let timeout = Profile::LAN.disk_timeout;
-        assert!(Condition::of_disk("/d", Some("EIO"), Duration::ZERO, timeout).has_failed());
+        assert!(ComponentHealth::of_disk("/d", Some("EIO"), Duration::ZERO, timeout).has_failed());
     }
 
     #[test]
@@ -211,15 +213,15 @@ mod tests {
             (Component::ClientNetwork, true),
         ] {
             let mut health = NodeHealth::default();
-            health.set(component, Condition::Suspect("it is slow".into()));
+            health.set(component, ComponentHealth::Suspect("it is slow".into()));
             assert_eq!(health.is_storage_healthy(), is_healthy, "{component:?}");
         }
     }
 
     #[test]
     fn one_unanswered_request_does_not_make_an_engine_suspect() {
-        assert!(Condition::of_engine(1).is_healthy());
-        assert_eq!(Condition::of_engine(3).level(), HealthLevel::Suspect);
-        assert!(Condition::of_engine(4).has_failed());
+        assert!(ComponentHealth::of_engine(1).is_healthy());
+        assert_eq!(ComponentHealth::of_engine(3).level(), HealthLevel::Suspect);
+        assert!(ComponentHealth::of_engine(4).has_failed());
     }
 }

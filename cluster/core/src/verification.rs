@@ -76,6 +76,9 @@ impl VerifyRecord {
     pub fn record_first_copy(&mut self, directory: &str, now_ms: u64) {
         let mut first_copy = Comparison::default();
         first_copy.outcome.started_at_ms = now_ms;
+        // The exposures that the other directories have been verified for preceded this copy.
+        let covered = self.directories.values().map(|last| last.covered_exposures);
+        first_copy.covered_exposures = covered.min().unwrap_or(0);
         (self.directories.entry(directory.to_owned())).or_insert(first_copy);
     }
 

@@ -3,8 +3,8 @@
 
 use super::node::Node;
 use super::operator;
-use crate::api::Request;
-use crate::api::codes::FailureCode;
+use cluster_api::Request;
+use cluster_api::codes::FailureCode;
 use fsrepl::panics::catch_panic;
 use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::{Value, json};
@@ -74,6 +74,8 @@ fn query_cached_status(
 ) -> Result<Value, Failure> {
     operator::wait_until_modules_loaded(node, request)?;
     let mut status = operator::status::cached_status(node);
-    (status.modules).retain(|module| only.is_none_or(|name| name == module.name));
+    if let Some(name) = only {
+        status.retain_module(name);
+    }
     Ok(json!(status))
 }

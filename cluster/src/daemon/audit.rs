@@ -5,8 +5,8 @@
 //! failover. Files and processes are examined in a thread of their own, so the status never waits for them.
 
 use super::node::Node;
-use crate::api::codes::FindingCode;
-use crate::api::status::Warning;
+use cluster_api::health::store::Monitor;
+use cluster_api::health::{Condition, ConditionCode};
 use cluster_config::writers::WriterPolicy;
 use fsrepl::engine::mount::views::list_writable_views;
 use std::collections::BTreeMap;
@@ -17,6 +17,8 @@ use std::time::Duration;
 const AUDIT_INTERVAL: Duration = Duration::from_secs(10);
 /// The scripts are examined only once in this many audits.
 const AUDITS_PER_SCRIPT_CHECK: usize = 6;
+/// The time after which the result for the scripts counts as unknown.
+const REPORT_LIFETIME: Duration = Duration::from_secs(180);
 
 /// Starts the thread that repeats the audit for as long as the daemon runs.
 pub(super) fn spawn_monitor(node: &Arc<Node>) -> io::Result<()> {
@@ -27,7 +29,9 @@ pub(super) fn spawn_monitor(node: &Arc<Node>) -> io::Result<()> {
             if round == 0 {
                 audit_scripts(&node);
             }
-            audit_mount_namespaces(&node);
+            let views = find_writable_views(&node);
+            *node.writable_views.lock() = views;
+            super::environment::examine(&node);
             drop(node);
             std::thread::sleep(AUDIT_INTERVAL);
         }
@@ -40,26 +44,14 @@ fn audit_scripts(node: &Node) {
     // Learn of new secrets even if no client requests anything before they are replaced.
     node.secrets.refresh();
     let found = find_unsafe_scripts(node);
-    let previous = std::mem::replace(&mut *node.unsafe_scripts.lock(), found.clone());
-    for warning in found.iter().filter(|warning| !previous.contains(warning)) {
-        tracing::warn!("{}", warning.text);
-    }
-}
-
-fn audit_mount_namespaces(node: &Node) {
-    let found = find_writable_views(node);
-    let previous = std::mem::replace(&mut *node.writable_views.lock(), found.clone());
-    // The status names a container only until it exits.
-    for (module, views) in found
+    let known = node.status_store.local_conditions();
+    for new in found
         .iter()
-        .filter(|(name, _)| !previous.contains_key(*name))
+        .filter(|one| !known.iter().any(|other| other.id() == one.id()))
     {
-        tracing::warn!(
-            module,
-            view = views[0],
-            "a container or mount namespace can modify the files without replication; stop it"
-        );
+        tracing::warn!("{} {}", new.text, new.next_step);
     }
+    node.publish_conditions(Monitor::Scripts, "", found, Some(REPORT_LIFETIME));
 }
 
 fn find_writable_views(node: &Node) -> BTreeMap<String, Vec<String>> {
@@ -79,7 +71,7 @@ fn find_writable_views(node: &Node) -> BTreeMap<String, Vec<String>> {
     views
 }
 
-fn find_unsafe_scripts(node: &Node) -> Vec<Warning> {
+fn find_unsafe_scripts(node: &Node) -> Vec<Condition> {
     let handles = node.modules.list();
     let mut policy = WriterPolicy::default();
     policy.allow_writers_of(&node.config.paths.program);
@@ -98,10 +90,11 @@ fn find_unsafe_scripts(node: &Node) -> Vec<Warning> {
         .collect::<Vec<_>>();
     found.sort_by(|a, b| a.cause.cmp(&b.cause));
     found.dedup_by(|a, b| a.cause == b.cause);
-    let to_warning = |file: cluster_config::writers::UnsafeFile| Warning {
-        code: FindingCode::UnsafeScript.into(),
-        text: format!("{}; {}", file.text, file.hint),
-        path: Some(file.cause),
+    let to_condition = |file: cluster_config::writers::UnsafeFile| {
+        let text = format!("On {}, {}.", node.name(), file.text);
+        Condition::new(ConditionCode::UnsafeScript, "", node.name(), text)
+            .with_item(file.cause.display().to_string())
+            .with_next_step(format!("To correct this, {}.", file.hint))
     };
-    found.into_iter().map(to_warning).collect()
+    found.into_iter().map(to_condition).collect()
 }

@@ -3,8 +3,7 @@
 //! Such a fault never stops the daemon or prevents its start. It is logged once, and shown as a
 //! status warning until it ends. See docs/adr/0091.
 
-use crate::api::codes::FindingCode;
-use crate::api::status::Warning;
+use cluster_api::health::{Condition, ConditionCode};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -39,22 +38,22 @@ pub enum Feature {
 
 impl Feature {
     /// Returns the code of the feature's warning, and the beginning of its text.
-    fn describe_fault(self) -> (FindingCode, &'static str) {
-        use FindingCode::{
-            CertificateUnusable, ConfigInvalid, ConfigNotApplied, ConsoleUnavailable,
-            HttpUnavailable, ModuleNotLoaded, NotifyFailed,
+    fn describe_fault(self) -> (ConditionCode, &'static str) {
+        use ConditionCode::{
+            CertificateUnusable, ConfigInvalid, ConfigNotApplied, ModuleNotLoaded, NotifyFailed,
+            PortUnavailable,
         };
         match self {
             Feature::Http => (
-                HttpUnavailable,
+                PortUnavailable,
                 "the health URL and local metrics are impaired",
             ),
-            Feature::HealthPort => (HttpUnavailable, "the health port is impaired"),
-            Feature::RemoteMetrics => (HttpUnavailable, "remote metrics are impaired"),
+            Feature::HealthPort => (PortUnavailable, "the health port is impaired"),
+            Feature::RemoteMetrics => (PortUnavailable, "remote metrics are impaired"),
             Feature::MetricsCredentials => {
                 (CertificateUnusable, "the files of [http] are not in use")
             }
-            Feature::Console => (ConsoleUnavailable, "the web console is impaired"),
+            Feature::Console => (PortUnavailable, "the web console is impaired"),
             Feature::ConsoleAuthority => (
                 CertificateUnusable,
                 "the console's certificate authority is impaired",
@@ -114,25 +113,21 @@ impl AuxiliaryFaults {
         self.0.lock().get(&(feature, instance.to_owned())).cloned()
     }
 
-    /// Returns one status warning for each feature that has a fault.
-    pub fn collect_warnings(&self) -> Vec<Warning> {
+    /// Returns one condition for each feature that has a fault on `node`.
+    pub fn list_conditions(&self, node: &str) -> Vec<Condition> {
         let faults = self.0.lock();
-        let faults: Vec<_> = (faults.iter())
-            .map(|((feature, _), text)| (*feature, text))
-            .collect();
-        let to_warning = |group: &[(Feature, &String)]| {
+        let faults = Vec::from_iter(faults.iter().map(|((feature, _), text)| (*feature, text)));
+        let to_condition = |group: &[(Feature, &String)]| {
             let (feature, first) = group[0];
-            Warning {
-                code: feature.describe_fault().0.into(),
-                text: match group.len() - 1 {
-                    0 => first.clone(),
-                    more => format!("{first} ({more} more in the daemon's log)"),
-                },
-                path: None,
-            }
+            let text = match group.len() - 1 {
+                0 => format!("On {node}, {first}."),
+                more => format!("On {node}, {first} ({more} more in the daemon's log)."),
+            };
+            Condition::new(feature.describe_fault().0, "", node, text)
+                .with_item(format!("{feature:?}"))
         };
         (faults.chunk_by(|one, other| one.0 == other.0))
-            .map(to_warning)
+            .map(to_condition)
             .collect()
     }
 }

@@ -5,8 +5,8 @@
 
 use super::node::Node;
 use super::pending_changes::{Files, list_pending_changes, list_unreported_engines};
-use crate::api::status::{ConfigStatus, PendingChange};
 use crate::io_queue::IoQueue;
+use cluster_api::status::{ConfigStatus, PendingChange};
 use cluster_config::changes::KeyChange;
 use cluster_config::load::{CLUSTER_FILE, MODULES_DIR};
 use cluster_config::push::{FileImage, pack_config_dir};
@@ -113,7 +113,7 @@ impl Cache {
         let files = self.files.as_ref();
         let changes = files.map_or_else(Vec::new, |files| list_pending_changes(node, files));
         self.is_final = changes.is_empty() && list_unreported_engines(node).is_empty();
-        if files.is_some() && node.changes.current_lock().is_none() {
+        if files.is_some() && !node.operations.is_applying() {
             save_applied_files(node, &changes);
         }
         let omitted = changes.len().saturating_sub(MAX_LISTED_CHANGES);

@@ -8,18 +8,24 @@ pub use super::operator::status::{StatusFingerprint, reset_heartbeat_age_of_heal
 use super::auxiliary::AuxiliaryFaults;
 use super::node::Node;
 use super::operator;
-use crate::api::history::History;
-use crate::api::maintenance::NodeMaintenanceRequest;
-use crate::api::setup::{ModuleCheckResult, NewModule};
-use crate::api::status::ClusterStatus;
-use crate::api::{EngineRequest, LogRequest, ModuleCommand, Request};
+use super::operator::coordinator::LocalDaemon;
 use crate::engine::EnginePaths;
 use crate::module::events::LogEvent;
 use crate::net::SharedKeys;
 use crate::redaction::{mask_failure, mask_json};
+use cluster_api::apply::{Purpose, Source};
+use cluster_api::health::acknowledgements::AcknowledgeRequest;
+use cluster_api::history::History;
+use cluster_api::maintenance::NodeMaintenanceRequest;
+use cluster_api::operation::Intent;
+use cluster_api::setup::{ModuleCheckResult, NewModule};
+use cluster_api::status::ClusterStatus;
+use cluster_api::{EngineRequest, LogRequest, ModuleCommand, Request};
 use cluster_config::secrets::Secrets;
+use cluster_config::topology::TopologyEdit;
 use cluster_config::{Cluster, Module, NodeConfig};
 use cluster_core::NodeId;
+use cluster_ops::apply::plan::Plan;
 use fsrepl::engine::control::api::{Confirmed, Lag};
 use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::Value;
@@ -79,7 +85,7 @@ impl DaemonHandle {
 
     /// Returns true if the node `id` is this one or sends heartbeats.
     pub fn is_reachable(&self, id: NodeId) -> bool {
-        operator::status::is_reachable(&self.node, id)
+        self.node.is_reachable(id)
     }
 
     /// Returns the configuration directory.
@@ -137,6 +143,20 @@ impl DaemonHandle {
         })
     }
 
+    /// Returns the plan for an edit of the configuration. Its texts are not masked.
+    pub fn plan_edit(&self, edit: TopologyEdit) -> Result<Plan, Failure> {
+        cluster_ops::apply::plan(
+            &LocalDaemon(&self.node),
+            Source::Edited(edit),
+            Purpose::Change,
+        )
+    }
+
+    /// Starts an operation, and returns its ID.
+    pub fn begin_operation(&self, intent: &Intent) -> Result<uuid::Uuid, Failure> {
+        operator::coordinator::begin(&self.node, intent)
+    }
+
     fn execute_and_mask(
         &self,
         request: Request,
@@ -176,7 +196,7 @@ impl DaemonHandle {
         for node in nodes.into_iter().flatten() {
             operator::find_node(&self.node.config, node)?;
         }
-        if let Request::Whose { client, .. } = request {
+        if let Request::Lookup { client, .. } = request {
             operator::commands::parse_client(client)?;
         }
         Ok(())
@@ -286,12 +306,22 @@ fn list_names(request: &Request) -> Option<(Option<&String>, Vec<&Option<String>
             dry_run: _,
             on: _,
             accept: _,
+            confirmed: _,
+            sequence: _,
         } = command;
         return Some((Some(module), vec![node, replace, to, source]));
     }
     Some(match request {
         Request::Status { module } => (module.as_ref(), Vec::new()),
-        Request::Whose { module, client: _ } => (Some(module), Vec::new()),
+        Request::Acknowledge(AcknowledgeRequest {
+            code: _,
+            module,
+            node,
+            undo: _,
+            dry_run: _,
+        }) => (module.as_ref(), vec![node]),
+        Request::CancelOperation(_) => (None, Vec::new()),
+        Request::Lookup { module, client: _ } => (Some(module), Vec::new()),
         Request::InspectFirstStart { module, node }
         | Request::ReadLog(LogRequest {
             module,
@@ -312,6 +342,7 @@ fn list_names(request: &Request) -> Option<(Option<&String>, Vec<&Option<String>
             node,
             on: _,
             accepts_outage: _,
+            unavailable: _,
         }) => (None, vec![node]),
         _ => return None,
     })

@@ -3,7 +3,7 @@
 
 use super::node::Measurements;
 use super::socket_directory;
-use crate::api::history::SampleValues;
+use cluster_api::history::SampleValues;
 use fsrepl::wakeup::read_host_clock;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};

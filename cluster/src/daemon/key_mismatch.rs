@@ -1,39 +1,40 @@
 //! Reports nodes and witnesses that respond, but do not have the same key as this node.
 
 use super::node::Node;
-use crate::api::codes::FindingCode;
-use crate::api::status::Warning;
+use cluster_api::health::{Condition, ConditionCode};
 
-/// Returns a status warning for each node, and for a witness, with a different key.
-pub fn collect_warnings(node: &Node) -> Vec<Warning> {
-    let mut warnings = Vec::new();
-    let mut warn = |code: FindingCode, text: String| {
-        warnings.push(Warning {
-            code: code.into(),
-            text,
-            path: None,
-        })
+/// Returns a condition for each node, and for a witness, with a different key.
+pub fn list_conditions(node: &Node) -> Vec<Condition> {
+    let (local, mut conditions) = (node.name(), Vec::new());
+    let mut report = |other: &str, text: String, next_step: String| {
+        let condition = Condition::new(ConditionCode::KeyMismatch, "", local, text);
+        conditions.push(condition.with_item(other).with_next_step(next_step));
     };
     for (&id, client) in &node.peers.clients {
         let problem = if client.is_key_rejected() {
-            "is running, but does not accept the cluster key of this node"
+            format!("does not accept the cluster key of {local}")
         } else if (node.peers.heartbeats.get()).is_some_and(|beats| beats.uses_unknown_key(id)) {
-            "is running, but uses a cluster key that this node does not accept"
+            format!("uses a cluster key that {local} does not accept")
         } else {
             continue;
         };
-        let text = format!(
-            "{} {problem}: install the same {} on all nodes, and run `understudy reload` on them",
-            node.config.cluster.node_name(id),
+        let peer = node.config.cluster.node_name(id);
+        let next_step = format!(
+            "Install the same {} on all nodes, and run `understudy reload` on them.",
             node.config.cluster.key_file.display()
         );
-        warn(FindingCode::KeyMismatch, text);
+        report(
+            peer,
+            format!("{peer} is running, but {problem}."),
+            next_step,
+        );
     }
     if (node.quorum.handle.witness()).is_some_and(|witness| witness.is_key_rejected()) {
-        let text = "the witness is running, but does not accept the witness key of this node: \
-                    install the same key file on all nodes and in the witness's key directory, and \
-                    run `understudy reload` on the nodes";
-        warn(FindingCode::WitnessKeyMismatch, text.into());
+        let text =
+            format!("The witness is running, but does not accept the witness key of {local}.");
+        let next_step = "Install the same key file on all nodes and in the witness's key directory, \
+                         and run `understudy reload` on the nodes.";
+        report("the witness", text, next_step.into());
     }
-    warnings
+    conditions
 }

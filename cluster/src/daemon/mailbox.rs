@@ -3,19 +3,22 @@
 
 pub use cluster_core::controller::Refusal;
 
-use crate::api::codes::FailoverReason;
-use crate::api::status::{CanFailOver, CheckOutcome, CheckStatus, ModuleState};
 use crate::arbiter;
 use crate::engine::ProcessEvent;
 use crate::module::application::AppEvent;
-use crate::module::checks::{self, CheckEvent, Checks, DriftValues};
+use crate::module::audit::DriftValues;
+use crate::module::checks::{self, CheckEvent, Checks};
 use crate::module::presence::ApplicationPresence;
 use crate::module::process::CommandError;
+use cluster_api::codes::FailoverReason;
+use cluster_api::health::Condition;
+use cluster_api::settings::Settings;
+use cluster_api::status::{CanFailOver, CheckOutcome, CheckStatus, ModuleState};
 use cluster_config::ModuleKind;
 use cluster_core::NodeId;
 use cluster_core::failover::{AdvertisedState, Command, Readiness, ReasonCode, State};
 use cluster_core::heartbeat::Presence;
-use cluster_core::node_health::{Component, Condition};
+use cluster_core::node_health::{Component, ComponentHealth};
 use cluster_core::quorum::lease::{self, LeaseMessage};
 use cluster_core::quorum::{ConsentRequest, ConsentResponse, witness};
 use cluster_core::replica::Generation;
@@ -104,7 +107,7 @@ pub enum ModuleMessage {
     /// The peer's daemon has restarted.
     PeerRestarted,
     /// The condition of one of this node's components has changed.
-    Health(Component, Condition),
+    Health(Component, ComponentHealth),
     /// The measurements of the paths to the clients have changed.
     ClientPaths(ClientPaths),
     /// An event from the application.
@@ -180,7 +183,7 @@ pub enum ModuleMessage {
     Replaced(String),
     /// The peer's server was replaced by one with an empty disk.
     PeerReplaced(Sender<Result<(), Failure>>),
-    /// The current output of this node's drift check script: unreplicated state that must be equal
+    /// The current output of this node's audit script: unreplicated state that must be equal
     /// on both nodes.
     Drift(DriftValues),
     /// The stopped mirror gets a new thread with this configuration. Like `Shutdown`, but the
@@ -218,11 +221,18 @@ pub struct ModuleSnapshot {
     /// The reason why a scratch layer is missing. It is known only for the local node.
     #[serde(skip)]
     pub scratch_error: Option<String>,
+    /// The problems that the module's thread has detected. The status store moves them to the node's
+    /// other conditions.
+    #[serde(skip)]
+    pub conditions: Vec<Condition>,
+    /// True on an in-sync secondary that lacks only other mirrors, which would fail over with it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_dependency: bool,
     pub resync: Option<Resync>,
     /// The state of each directory, if there are several.
     pub directories: Vec<Directory>,
     /// The newest conflict copies on this node.
-    pub kept: Vec<ConflictCopyInfo>,
+    pub conflict_copies: Vec<ConflictCopyInfo>,
     pub can_fail_over: CanFailOver,
     /// True if this node should hold the virtual addresses.
     pub addressed: bool,
@@ -238,9 +248,11 @@ pub struct ModuleSnapshot {
     pub failover_on: bool,
     /// True if the checks are enabled.
     pub checks_on: bool,
+    /// The operator's latest commands for both switches.
+    #[serde(skip_serializing_if = "Settings::is_empty")]
+    pub settings: Settings,
     pub checks: Vec<CheckStatus>,
-    /// The values printed by this node's drift check script, which must be equal on both nodes.
-    #[serde(rename = "alike")]
+    /// The values printed by this node's audit script, which must be equal on both nodes.
     pub drift_values: DriftValues,
     /// The digest of the configuration with which this node runs, or would run, the module.
     pub config: String,
@@ -269,6 +281,12 @@ pub fn format_rfc3339(time: SystemTime) -> String {
 }
 
 impl ModuleSnapshot {
+    /// Returns true if the module is serving and not in maintenance, during which its application may
+    /// be stopped.
+    pub fn runs_managed_application(&self) -> bool {
+        self.serves && !self.maintenance
+    }
+
     /// Returns true if the health URL returns 200.
     pub fn accepts_clients(&self) -> bool {
         self.serves && !self.is_cut_off && !self.has_no_share && !self.restore.is_in_progress()

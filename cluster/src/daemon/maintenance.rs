@@ -17,8 +17,8 @@ pub struct Maintenance {
     mailbox: Sender<ModuleMessage>,
     /// The ID of the only search for the application whose result is still valid.
     search_id: u64,
-    /// True if the module is stopped only temporarily, for the node's maintenance or by a run of
-    /// `config apply` that has ended.
+    /// True if the module is stopped only temporarily, for the node's maintenance or by an
+    /// operation that has ended.
     is_start_pending: bool,
 }
 
@@ -40,7 +40,7 @@ impl Maintenance {
     /// Returns true if the operator has put the module into maintenance, or is restoring it.
     pub fn is_desired(&self) -> bool {
         let desired = self.node.status_store.desired_state(&self.module.name);
-        desired.maintenance || desired.restore.is_in_progress()
+        desired.hold().is_active()
     }
 
     /// Logs that the module's maintenance has begun or ended.
@@ -121,6 +121,6 @@ impl Maintenance {
         let name = &self.module.name;
         std::mem::take(&mut self.is_start_pending)
             && self.node.status_store.desired_state(name).started
-            && !self.node.changes.is_held(name)
+            && !self.node.operations.keeps_stopped(name)
     }
 }

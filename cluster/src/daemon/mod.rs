@@ -14,16 +14,16 @@
 //! - `registry`: loading, starting and stopping modules
 //! - `boot_setting`: applies the `boot` setting of a module once per boot
 //! - `pending_changes` and `config_monitor`: differences between the files and what is running
-//! - `reconciler`: completes the configuration changes that a node has missed or that were interrupted
+//! - `reconciler`: supervises operations, and completes the changes that a node has missed
 //! - `mailbox`: messages for a module's thread
 //! - `mirror`: one thread for each mirror module
 //! - `standalone`: one thread for each service and farm
 //! - `maintenance`: the parts of maintenance that all kinds of module share
 //! - `parts`: a module's application and checks
 //! - `node`: the shared state, divided into configuration, peers, quorum and modules
-//! - `warnings`: warnings about free space and outdated programs
-//! - `auxiliary`: warnings about features that have failed without affecting failover
-//! - `audit`: warnings about scripts that another user can change
+//! - `environment`: environment about free space and outdated programs
+//! - `auxiliary`: environment about features that have failed without affecting failover
+//! - `audit`: environment about scripts that another user can change
 //! - `quorum_poller`: monitoring of the quorum during normal operation
 //! - `client_network`: monitoring of the interfaces through which clients reach this node
 //! - `replaced`: handling of a server that has been replaced by another of the same name
@@ -35,13 +35,16 @@ mod boot_setting;
 mod client_network;
 mod config_monitor;
 pub mod console;
-mod evidence_expiry;
+mod environment;
+mod health;
+mod health_monitor;
 mod history_file;
 pub mod http;
 mod key_mismatch;
 mod mailbox;
 mod maintenance;
 mod mirror;
+mod module_audit;
 mod module_digests;
 mod next_attempt;
 mod node;
@@ -59,18 +62,17 @@ mod sampler;
 mod session_renewal;
 mod standalone;
 pub mod status_store;
-mod warnings;
 
 pub use mailbox::{ModuleSnapshot, PeerStatus};
 pub use operator::backup::AttemptRecord;
 
 use crate::arbiter::{QuorumClient, QuorumHandle};
 use crate::engine::EnginePaths;
-use crate::health::notify::Notifier;
 use crate::module::output::OutputLine;
 use crate::module::process::{RUNNING_COMMANDS, reap_inherited_children};
 use crate::net::heartbeats::{self, HeartbeatService, Origin};
 use crate::net::{Client, NodeIdentity, Serials, Server, SharedKeys};
+use crate::notify::Notifier;
 use crate::shared_value::SharedValue;
 use auxiliary::{AuxiliaryFaults, Feature};
 use cluster_config::load::load_cluster_for_startup;
@@ -223,7 +225,6 @@ pub fn run(
     if let Err(err) = audit::spawn_monitor(&node) {
         tracing::warn!(%err, "failed to start the thread that checks the modes of scripts");
     }
-    evidence_expiry::spawn_monitor(&node).map_err(build_startup_failure)?;
     reconciler::spawn(&node).map_err(build_startup_failure)?;
     session_renewal::spawn_thread(&node).map_err(build_startup_failure)?;
     let report_start_failure = |feature, err| {
@@ -233,11 +234,11 @@ pub fn run(
     if let Err(err) = config_monitor::spawn_monitor(&node) {
         report_start_failure(Feature::ConfigMonitor, err);
     }
-    if let Err(err) = (node.notify.configure_channels(&node.config.cluster.notify))
-        .and(operator::status::spawn_health_notifier(&node))
-    {
+    if let Err(err) = node.notify.configure_channels(&node.config.cluster.notify) {
         report_start_failure(Feature::Notifications, err);
     }
+    // Without a channel, this thread forgets the open incidents.
+    health_monitor::spawn(&node).map_err(build_startup_failure)?;
     operator::backup::spawn_scheduler(&node).map_err(build_startup_failure)?;
     let http = http::start_http_server(&node, console.as_ref())
         .map_err(|err| report_start_failure(Feature::Http, err));
@@ -261,7 +262,7 @@ pub fn run(
 /// Loads `cluster.toml`, without the tables of auxiliary features that are invalid.
 fn load_config(directory: &Path, faults: &AuxiliaryFaults) -> Result<Cluster, Failure> {
     if let Err(err) = cluster_config::push::finish_interrupted_install(directory) {
-        tracing::error!(%err, "failed to complete an interrupted configuration push; push again");
+        tracing::error!(%err, "failed to complete an interrupted installation of the configuration");
     }
     let (cluster, skipped) = load_cluster_for_startup(directory).map_err(|problems| {
         let hint = "correct the configuration; `understudy config check` lists all problems";
@@ -371,7 +372,10 @@ fn build_node(
     }
     let quorum_poller = QuorumPoller::start(quorum_handle.clone(), cluster.profile)
         .map_err(build_startup_failure)?;
-    let status_store = Arc::new(StatusStore::new(&options.state).map_err(build_startup_failure)?);
+    let status_store = Arc::new(
+        StatusStore::new(cluster.node_name(local_id), &options.state)
+            .map_err(build_startup_failure)?,
+    );
     let serials = Serials::from_config(&cluster);
     let replaced = replaced::ReplacedNotice::load(&options.state, &cluster, local_id)
         .map_err(build_startup_failure)?;
@@ -407,7 +411,7 @@ fn build_node(
     let outboxes = Outboxes::start(&clients, &status_store, &node_info, &digests)
         .map_err(build_startup_failure)?;
     let notify = Notifier::new(Arc::new(|line: OutputLine| tracing::warn!("{}", line.text)));
-    let changes = ConfigChangeState::load(&options.config, &options.state, &options.run, &cluster);
+    let changes = ConfigChangeState::load(&options.config, &options.state, &cluster);
     let maintenance = node::MaintenanceState::load(&options.state, &options.run);
     let node = Node {
         config: LocalConfig {
@@ -421,6 +425,8 @@ fn build_node(
         },
         running,
         changes,
+        operations: node::Operations::load(&options.run),
+        switch_changes: parking_lot::Mutex::default(),
         maintenance,
         backups: node::BackupSessions::default(),
         addresses,
@@ -443,7 +449,7 @@ fn build_node(
             poller: quorum_poller,
         },
         secrets: crate::redaction::SecretStore::new(&options.config),
-        unsafe_scripts: parking_lot::Mutex::default(),
+        health: node::HealthState::load(&options.state),
         writable_views: parking_lot::Mutex::default(),
         started_at: Instant::now(),
     };

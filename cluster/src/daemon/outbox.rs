@@ -4,15 +4,15 @@
 use super::mailbox::PeerStatus;
 use super::module_digests::ModuleDigests;
 use super::status_store::StatusStore;
-use crate::api::status::ConfigStatus;
 use crate::net::{Client, Message};
 use crate::shared_value::SharedValue;
+use cluster_api::status::ConfigStatus;
 use cluster_core::NodeId;
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The capacity of the queue of messages to one node. Messages may be dropped, so a sender that
 /// needs a response repeats its message.
@@ -26,7 +26,7 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay before retrying after a failure.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The interval at which the state of this node's modules is resent even if it was acknowledged.
-const RESEND_INTERVAL: Duration = Duration::from_secs(10);
+pub const RESEND_INTERVAL: Duration = Duration::from_secs(10);
 
 type Job = Box<dyn FnOnce() + Send>;
 
@@ -152,11 +152,12 @@ struct OutboxWorker {
 
 impl OutboxWorker {
     fn run(&self, queue: &Receiver<Outgoing>) {
+        let mut sent_at = Instant::now();
         loop {
             match queue.recv_timeout(if self.has_unacknowledged_state() {
                 RETRY_DELAY
             } else {
-                RESEND_INTERVAL
+                RESEND_INTERVAL.saturating_sub(sent_at.elapsed())
             }) {
                 Ok(Outgoing::Message(message)) => drop(
                     self.client
@@ -172,6 +173,7 @@ impl OutboxWorker {
             }
             if self.has_unacknowledged_state() {
                 self.send_state();
+                sent_at = Instant::now();
             }
         }
     }
@@ -186,6 +188,7 @@ impl OutboxWorker {
             serde_json::to_string(shown).expect("a module's status should serialize to JSON")
         };
         let config = self.node_info.config_status.get();
+        let conditions = self.status_store.local_conditions();
         let message = Message::AdvertisedState {
             version,
             program: self.node_info.version.clone(),
@@ -195,6 +198,11 @@ impl OutboxWorker {
                 .map(|(name, shown)| (name.clone(), text(shown)))
                 .collect(),
             digests: self.digests.get(),
+            conditions: if conditions.is_empty() {
+                String::new()
+            } else {
+                serde_json::json!(conditions).to_string()
+            },
             config: if config.is_applied() {
                 String::new()
             } else {

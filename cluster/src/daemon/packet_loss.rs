@@ -1,11 +1,10 @@
-//! Reports lossy networks to the engines and in the status.
+//! Reports lossy networks to the engines, and all faults of networks in the status.
 
 use super::node::{LocalConfig, Node};
-use crate::api::codes::FindingCode;
-use crate::api::status::Warning;
 use crate::engine::LinkAdvice;
+use cluster_api::health::{Condition, ConditionCode};
 use cluster_core::NodeId;
-use cluster_core::heartbeat::{LinkState, NetworkRanking, PacketLoss};
+use cluster_core::heartbeat::{LinkState, NetworkRanking, PacketLoss, Presence};
 use std::net::IpAddr;
 
 /// Publishes the ranking of the networks to `peer` for the engines.
@@ -37,26 +36,40 @@ pub fn withdraw_rankings(config: &LocalConfig) {
     }
 }
 
-/// Returns a status warning for each lossy network. A network that is down has its own warning.
-pub fn collect_warnings(node: &Node) -> Vec<Warning> {
+/// Returns a condition for each faulty network to a reachable node. Both ends use the same subject,
+/// so that the fault is shown once.
+pub fn list_conditions(node: &Node) -> Vec<Condition> {
     let Some(heartbeats) = node.peers.heartbeats.get() else {
         return Vec::new();
     };
-    let mut warnings = Vec::new();
+    let (local, mut conditions) = (node.name(), Vec::new());
     for member in &node.config.cluster.nodes {
+        if member.id == node.config.local_id
+            || heartbeats.node_reachability(member.id) != Presence::Reachable
+        {
+            continue;
+        }
+        let peer = member.name.as_str();
         for link in heartbeats.link_states_to(member.id) {
-            if link.loss == PacketLoss::High && link.state != LinkState::Down {
-                warnings.push(Warning {
-                    code: FindingCode::Network.into(),
-                    text: format!(
-                        "network {} to {} loses packets: check its cables, interfaces and switches",
-                        link.network + 1,
-                        member.name
-                    ),
-                    path: None,
-                });
-            }
+            let fault = match link.state {
+                LinkState::Down => "is down".to_owned(),
+                _ if link.loss == PacketLoss::High => "loses packets".to_owned(),
+                LinkState::Up => continue,
+                LinkState::New => "has not delivered any heartbeat yet".to_owned(),
+                LinkState::OneWay => format!(
+                    "works in one direction only: the heartbeats of {local} do not reach {peer}"
+                ),
+            };
+            let name = format!(
+                "{} between {} and {}",
+                link.network + 1,
+                local.min(peer),
+                local.max(peer)
+            );
+            let text = format!("Network {name} {fault}.");
+            conditions
+                .push(Condition::new(ConditionCode::NetworkFailed, "", "", text).with_item(name));
         }
     }
-    warnings
+    conditions
 }

@@ -32,6 +32,7 @@ pub fn build_script_environment(config: &LocalConfig, module: &Module) -> Enviro
         peer: peer.map_or_else(String::new, |&id| config.cluster.node_name(id).to_owned()),
         directories: module.application_directories(),
         volumes: module.volume_devices(),
+        local_paths: module.local_paths.clone(),
         virtual_ips: module
             .virtual_ips
             .iter()
@@ -158,7 +159,7 @@ impl AppEvent {
             AppEvent::Started => Some(Event::AppStarted),
             AppEvent::Failed(reason) => Some(Event::AppFailed(reason)),
             AppEvent::Stopped => Some(Event::AppStopped),
-            AppEvent::StillHeld(_) => None,
+            AppEvent::ProcessUnkillable(_) => None,
         }
     }
 }
@@ -228,6 +229,9 @@ mod tests {
             CheckEvent::WaitCleared.into_failover_event(),
             Some(Event::ChecksPassed)
         );
-        assert_eq!(AppEvent::StillHeld("x".into()).into_failover_event(), None);
+        assert_eq!(
+            AppEvent::ProcessUnkillable("x".into()).into_failover_event(),
+            None
+        );
     }
 }

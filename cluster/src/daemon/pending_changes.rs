@@ -5,12 +5,13 @@
 
 use super::node::Node;
 use super::session_renewal;
-use crate::api::apply::WHOLE_MODULE;
 use crate::engine::{
     EngineSpec, RunningSettings, SettingsRequest, is_daemon_managed, request_settings,
 };
 use crate::module::application::{StartRecord, compute_launch_digest};
-use crate::net::KeyFingerprints;
+use crate::net::compute_ring_fingerprints;
+use cluster_api::apply::WHOLE_MODULE;
+use cluster_api::keys::KeyFingerprints;
 use cluster_config::changes::Activation::{
     ClusterRestart, DaemonRestart, ModuleRestart, Reload, RestoreModule, Switchover,
 };
@@ -64,7 +65,7 @@ impl Files {
         for module in &mut modules {
             module.resolve_volume_directories(&node.config.paths.state);
         }
-        let fingerprint = |file: &Path| Some(KeyFingerprints::of(&KeyRing::load(file).ok()?));
+        let fingerprint = |file: &Path| Some(compute_ring_fingerprints(&KeyRing::load(file).ok()?));
         Some(Files {
             cluster_key: fingerprint(&cluster.key_file)?,
             witness_key: match &cluster.quorum {
@@ -160,7 +161,7 @@ fn compare_daemon(node: &Node, files: &Files) -> Vec<KeyChange> {
         changes: list_unapplied_cluster_keys(node, &files.cluster),
         ..KeyChanges::default()
     };
-    let cluster_key = KeyFingerprints::of(&node.peers.keys.key_ring());
+    let cluster_key = compute_ring_fingerprints(&node.peers.keys.key_ring());
     found.compare(CLUSTER_KEY, &cluster_key, &files.cluster_key, Reload);
     if let (Some(old), Some(new)) = (&node.quorum.client.key_fingerprint(), &files.witness_key) {
         found.coordination = Coordination::Arbitration;
@@ -245,17 +246,15 @@ fn compare_engine(found: &mut KeyChanges, node: &Node, files: &Files, module: &M
         transport,
         idmap,
         resync_max_rate,
-        keep_budget,
+        snapshot_budget,
         leased_ips,
         reset_ips,
     } = &running.spec;
     let new = EngineSpec::from_config(&files.cluster, module, node.config.local_id, role.clone());
     found.compare("name", cluster, &new.cluster, ClusterRestart);
     found.compare("nodes", peer, &new.peer, ModuleRestart);
-    // An engine from an earlier build does not choose its source address.
-    let has_same_source = source_addresses.is_empty() || *source_addresses == new.source_addresses;
     if (peer_addresses, replication_addresses) != (&new.peer_addresses, &new.replication_addresses)
-        || !has_same_source
+        || *source_addresses != new.source_addresses
     {
         found.push("node.addresses", ChangeKind::Changed, DaemonRestart);
     }
@@ -287,7 +286,12 @@ fn compare_engine(found: &mut KeyChanges, node: &Node, files: &Files, module: &M
         &new.resync_max_rate,
         DaemonRestart,
     );
-    found.compare_optional("keep_budget", keep_budget, &new.keep_budget, Switchover);
+    found.compare_optional(
+        "snapshot_budget",
+        snapshot_budget,
+        &new.snapshot_budget,
+        Switchover,
+    );
     // A change of a `[[virtual_ip]]` table explains this difference, and needs the same action.
     if !(found.changes.iter()).any(|one| {
         one.key

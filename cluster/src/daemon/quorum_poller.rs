@@ -47,7 +47,7 @@ fn query_quorum(quorum: &QuorumHandle, sets: &[Uuid], profile: &Profile) -> Poll
             let request = WitnessRequest::QueryMany {
                 sets: sets.to_vec(),
             };
-            match witness.send_request(Uuid::nil(), &request, profile.witness_away) {
+            match witness.send_request(Uuid::nil(), &request, profile.witness_timeout) {
                 Ok(Reply::KnownMany {
                     incarnation,
                     records,
@@ -160,7 +160,7 @@ impl QuorumPoller {
                 run_poll_loop(&shared, &wake_rx, profile.witness_poll_interval, &query)
             })?;
         let failure_timeout = profile
-            .witness_away
+            .witness_timeout
             .max(profile.witness_poll_interval * IDLE_POLL_INTERVALS)
             * 2;
         Ok(Some(QuorumPoller {

@@ -1,18 +1,20 @@
-//! Completes configuration changes without the operator: releases the lock of an interrupted
-//! `config apply`, confirms a new arbiter with the peer, and applies changes that this node has
-//! missed (ADR 87, ADR 94).
+//! Completes changes without the operator: supervises operations and their locks, confirms a new
+//! arbiter with the peer, and applies changes that this node has missed (ADR 87, ADR 94, ADR 127).
 
 use super::mailbox::ModuleMessage;
 use super::node::Node;
-use super::operator::apply::{INSPECT_TIMEOUT, build_report, read_revision, resume_after_lock};
-use super::operator::call_node_with_timeout;
-use crate::api::Request;
-use crate::api::apply::{ApplyRequest, NodeReport, NodeRevision, NodeStep};
+use super::operator::steps::{INSPECT_TIMEOUT, build_report, read_revision};
+use super::operator::{
+    call_node_with_timeout, coordinator, execute_request_locally, locks, settings,
+};
+use cluster_api::Request;
+use cluster_api::apply::{ApplyTask, NodeRevision, Purpose, Source};
+use cluster_api::operation::{Intent, Task};
+use cluster_api::step::{NodeReport, NodeStep, StepRequest};
 use cluster_core::NodeId;
 use cluster_core::heartbeat::Presence;
 use cluster_core::quorum::lease::may_adopt_new_arbiter;
 use serde::de::DeserializeOwned;
-use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -22,6 +24,8 @@ const BUSY_INTERVAL: Duration = Duration::from_millis(250);
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 /// The shortest interval between comparisons while this node is behind. It doubles each time.
 const FIRST_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The limit of each wait for an application while this node catches up.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Starts the thread, which runs until the process exits.
 pub fn spawn(node: &Arc<Node>) -> std::io::Result<()> {
@@ -30,19 +34,18 @@ pub fn spawn(node: &Arc<Node>) -> std::io::Result<()> {
     thread.spawn(move || run(&node)).map(drop)
 }
 
-fn run(node: &Node) {
+fn run(node: &Arc<Node>) {
     let mut catch_up = CatchUp::new();
     loop {
-        node.changes.release_expired(|lock| {
-            tracing::warn!("`understudy config apply` was interrupted; releasing its lock");
-            resume_after_lock(node, lock);
-        });
-        let is_locked = node.changes.current_lock().is_some();
-        let is_confirmed = confirm_arbiters(node);
-        if !is_locked {
-            catch_up.poll(node);
+        for command in settings::list_missed_commands(node) {
+            // A failure is retried when another node advertises its state.
+            let _ = execute_request_locally(node, command);
         }
-        let timeout = match is_locked || !is_confirmed {
+        let has_workers = coordinator::supervise_workers(node);
+        locks::release_abandoned(node);
+        let is_confirmed = confirm_arbiters(node);
+        let is_busy = has_workers || node.operations.any(|_| true) || catch_up.poll(node);
+        let timeout = match is_busy || !is_confirmed {
             true => BUSY_INTERVAL,
             false => catch_up.due.saturating_duration_since(Instant::now()),
         };
@@ -58,7 +61,7 @@ fn query<A: DeserializeOwned>(node: &Node, to: NodeId, step: NodeStep) -> Option
     if heartbeats.node_reachability(to) != Presence::Reachable {
         return None;
     }
-    let request = Request::Apply(ApplyRequest::without_lock(None, step));
+    let request = Request::Step(StepRequest::without_lock(None, step));
     call_node_with_timeout(node, to, &request, INSPECT_TIMEOUT).ok()
 }
 
@@ -93,8 +96,6 @@ fn confirm_arbiters(node: &Node) -> bool {
 struct CatchUp {
     due: Instant,
     interval: Duration,
-    /// The running `config apply --from`. It is a process, because it may restart this daemon.
-    child: Option<Child>,
 }
 
 impl CatchUp {
@@ -102,24 +103,24 @@ impl CatchUp {
         CatchUp {
             due: Instant::now(),
             interval: FIRST_RETRY_INTERVAL,
-            child: None,
         }
     }
 
-    fn poll(&mut self, node: &Node) {
+    /// Returns true if it has begun an operation.
+    fn poll(&mut self, node: &Node) -> bool {
         if Instant::now() < self.due {
-            return;
+            return false;
         }
-        (self.child).take_if(|child| !matches!(child.try_wait(), Ok(None)));
-        if self.child.is_none() && self.compare_with_other_nodes(node) {
+        if Self::compare_with_other_nodes(node) {
             self.interval = IDLE_INTERVAL;
         }
         self.due = Instant::now() + self.interval;
         self.interval = IDLE_INTERVAL.min(self.interval * 2);
+        !node.operations.workers.lock().is_empty()
     }
 
     /// Returns true if every other node has responded, and none has a later history.
-    fn compare_with_other_nodes(&mut self, node: &Node) -> bool {
+    fn compare_with_other_nodes(node: &Node) -> bool {
         let mut is_current = true;
         for &id in node.peers.clients.keys() {
             let Some(remote) = query::<NodeRevision>(node, id, NodeStep::ReadRevision) else {
@@ -139,7 +140,7 @@ impl CatchUp {
                 // If this fails, it is repeated.
                 let _ = applied.store_history(remote.history);
             } else if remote.is_settled {
-                self.child = start_catching_up(node, node.config.cluster.node_name(id));
+                start_catching_up(node, node.config.cluster.node_name(id));
                 break;
             }
         }
@@ -147,17 +148,18 @@ impl CatchUp {
     }
 }
 
-/// Starts the command. Without `--yes`, it refuses to interrupt a service or to discard edits.
-fn start_catching_up(node: &Node, from: &str) -> Option<Child> {
+/// Begins the operation. It has no consent to interrupt a service or to discard edits.
+fn start_catching_up(node: &Node, from: &str) {
     tracing::info!(from, "applying a configuration that this node has missed");
-    let (paths, mut command) = (&node.config.paths, Command::new(&node.config.paths.program));
-    command.args(["config", "apply", "--from", from]);
-    (command.arg("--config").arg(&node.config.dir))
-        .arg("--state")
-        .arg(&paths.state)
-        .arg("--run")
-        .arg(&paths.run);
-    (command.stdin(Stdio::null()).stdout(Stdio::null()).spawn())
-        .inspect_err(|err| tracing::warn!(%err, "failed to run `understudy config apply`"))
-        .ok()
+    let intent = Intent {
+        task: Task::Apply(ApplyTask {
+            source: Source::Node(from.to_owned()),
+            purpose: Purpose::CatchUp,
+            consent: None,
+        }),
+        timeout: CATCH_UP_TIMEOUT,
+    };
+    if let Err(failure) = coordinator::begin(node, &intent) {
+        tracing::warn!("{failure}");
+    }
 }

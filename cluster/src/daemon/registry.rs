@@ -117,7 +117,7 @@ pub fn start_module(node: &Arc<Node>, mut module: Module) -> io::Result<()> {
         "stopped",
         ReasonCode::Stopped,
     );
-    let desired = node.status_store.add_module(node.name(), name, stopped);
+    let desired = node.status_store.add_module(name, stopped);
     let handle = ModuleHandle {
         module: module.clone(),
         inputs: inputs.clone(),
@@ -166,7 +166,7 @@ pub fn start_module(node: &Arc<Node>, mut module: Module) -> io::Result<()> {
         ));
     }
     boot_setting::apply_once_per_boot(node, &module);
-    if node.status_store.desired_state(name).started && !node.changes.is_held(name) {
+    if node.status_store.desired_state(name).started && !node.operations.keeps_stopped(name) {
         let _ = inputs.send(ModuleMessage::Command(Command::Start, reply));
     }
     Ok(())
@@ -312,10 +312,12 @@ pub fn remove_module(node: &Node, name: &str) -> String {
         mirror::discard_scratch_layers(&node.config, &handle.module);
     }
     node.modules.farms.lock().remove(name);
-    // A later module of the same name must not start by itself.
+    // A later module of the same name must neither start by itself nor inherit a switch.
     (node.status_store).update_desired_state(name, |desired| {
         (desired.started, desired.maintenance) = (false, false);
-        desired.restore = crate::api::backup::RestoreState::None;
+        desired.restore = cluster_api::backup::RestoreState::None;
+        (desired.failover, desired.failover_explicit, desired.checks) = (true, false, true);
+        desired.settings = cluster_api::settings::Settings::default();
     });
     node.status_store.remove_module(name);
     boot_setting::remove_marker(node, name);

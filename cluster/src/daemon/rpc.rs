@@ -7,6 +7,8 @@ use super::operator;
 use super::status_store::RemoteStatus;
 use crate::net::heartbeats::HeartbeatEvent;
 use crate::net::{self, Caller, ErrorCode, Message};
+use cluster_api::health::Condition;
+use cluster_api::health::store::Monitor;
 use cluster_core::NodeId;
 use cluster_core::failover::ReasonCode;
 use cluster_core::heartbeat::{PeerChange, Presence};
@@ -82,18 +84,23 @@ fn handle_message(node: &Arc<Node>, caller: &Caller, message: Message) -> Messag
             modules,
             digests,
             config,
+            conditions,
             ..
         } => {
             if let Some(from) = caller.node {
-                store_advertised_state(
-                    node,
-                    from,
-                    program,
+                let status = RemoteStatus {
+                    at: Instant::now(),
+                    version: program,
                     config_digest,
-                    &modules,
+                    modules: forward_module_states(node, from, &modules),
                     digests,
-                    &config,
-                );
+                    config: serde_json::from_str(&config).unwrap_or_default(),
+                    conditions: decode_conditions(node, from, &conditions),
+                };
+                node.status_store.set_remote_status(from, status);
+                if !operator::settings::list_missed_commands(node).is_empty() {
+                    node.changes.wake_reconciler();
+                }
             }
             Message::Done
         }
@@ -118,15 +125,21 @@ fn handle_message(node: &Arc<Node>, caller: &Caller, message: Message) -> Messag
     }
 }
 
-fn store_advertised_state(
+/// Decodes the conditions of another node. If that fails, they are unknown.
+fn decode_conditions(node: &Node, from: cluster_core::NodeId, text: &str) -> Vec<Condition> {
+    if text.is_empty() {
+        return Vec::new();
+    }
+    let name = node.config.cluster.node_name(from);
+    serde_json::from_str(text).unwrap_or_else(|_| vec![Monitor::Daemon.describe_expiry("", name)])
+}
+
+/// Decodes the states that another node has advertised, and passes them to the modules' threads.
+fn forward_module_states(
     node: &Node,
     from: cluster_core::NodeId,
-    version: String,
-    config_digest: String,
     modules: &BTreeMap<String, String>,
-    digests: BTreeMap<String, String>,
-    config: &str,
-) {
+) -> BTreeMap<String, PeerStatus> {
     let mut shown = BTreeMap::new();
     for (name, text) in modules {
         let Ok(status) = serde_json::from_str::<PeerStatus>(text) else {
@@ -141,17 +154,7 @@ fn store_advertised_state(
         }
         shown.insert(name.clone(), status);
     }
-    node.status_store.set_remote_status(
-        from,
-        RemoteStatus {
-            at: Instant::now(),
-            version,
-            config_digest,
-            modules: shown,
-            digests,
-            config: serde_json::from_str(config).unwrap_or_default(),
-        },
-    );
+    shown
 }
 
 /// The interval between dependency checks.

@@ -5,7 +5,10 @@
 
 use super::history_file::HistoryFile;
 use super::node::{Measurements, ModuleHandle, Node, SAMPLE_INTERVAL};
-use crate::api::history::{SampleValues, Space, SpaceKind};
+use cluster_api::health::space::find_low_space;
+use cluster_api::health::store::Monitor;
+use cluster_api::health::{Condition, ConditionCode};
+use cluster_api::history::{SampleValues, Space, SpaceKind};
 use cluster_config::{Module, ReplicateConfig};
 use fsrepl::engine::control::ControlClient;
 use fsrepl::engine::control::api::{
@@ -23,6 +26,8 @@ use std::time::{Duration, Instant};
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(86_400);
 /// The longest wait for a probe of the secondary, and so the highest latency that is reported.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time after which the free space counts as unknown.
+const REPORT_LIFETIME: Duration = Duration::from_secs(60);
 
 /// Starts the thread that samples a mirror. It exits when the module's handle has been dropped.
 pub(super) fn spawn(node: &Arc<Node>, handle: &ModuleHandle) -> io::Result<()> {
@@ -37,6 +42,7 @@ pub(super) fn spawn(node: &Arc<Node>, handle: &ModuleHandle) -> io::Result<()> {
             module: &module,
             engine: ControlClient::new(&run, &module.name),
             previous: None,
+            is_space_low: false,
             file: HistoryFile::new(&run, &module.name),
         };
         if let Some(measurements) = measurements.upgrade() {
@@ -81,6 +87,7 @@ struct Sampler<'a> {
     module: &'a Module,
     engine: ControlClient<'a>,
     previous: Option<Reading>,
+    is_space_low: bool,
     file: HistoryFile,
 }
 
@@ -94,23 +101,37 @@ impl Sampler<'_> {
                 due = Instant::now() + SAMPLE_INTERVAL;
             }
             std::thread::sleep(align_delay(due.saturating_duration_since(Instant::now())));
-            let (Some(node), Some(measurements)) = (node.upgrade(), measurements.upgrade()) else {
+            let (Some(daemon), Some(measurements)) = (node.upgrade(), measurements.upgrade())
+            else {
                 return;
             };
-            let snapshot = node.status_store.local_module_status(&self.module.name);
-            drop(node);
-            if let Some(engine_pid) = snapshot.and_then(|snapshot| snapshot.engine_pid) {
-                self.sample(engine_pid, &measurements);
-            } else {
-                // The disk of a stopped module may be unmounted, so its path says nothing.
-                self.previous = None;
-                measurements.set_space(Instant::now(), Vec::new());
+            let snapshot = daemon.status_store.local_module_status(&self.module.name);
+            drop(daemon);
+            let (conditions, lifetime) = match snapshot.and_then(|snapshot| snapshot.engine_pid) {
+                Some(engine_pid) => (
+                    self.sample(engine_pid, &measurements),
+                    Some(REPORT_LIFETIME),
+                ),
+                None => {
+                    // The disk of a stopped module may be unmounted, so its path says nothing.
+                    self.previous = None;
+                    measurements.set_space(Instant::now(), Vec::new());
+                    (Some(Vec::new()), None)
+                }
+            };
+            if let (Some(node), Some(conditions)) = (node.upgrade(), conditions) {
+                node.publish_conditions(Monitor::Space, &self.module.name, conditions, lifetime);
             }
         }
     }
 
-    fn sample(&mut self, engine_pid: u32, measurements: &Measurements) {
-        let status = (self.query_status()).filter(|status| status.role == Role::Primary);
+    /// Takes a sample. Returns the conditions, or `None` if the engine has not measured every disk.
+    fn sample(&mut self, engine_pid: u32, measurements: &Measurements) -> Option<Vec<Condition>> {
+        let status = self.query_status();
+        let lost_snapshot = status
+            .as_ref()
+            .and_then(|status| self.find_discarded_snapshot(status));
+        let status = status.filter(|status| status.role == Role::Primary);
         let reading = (status.as_ref()).and_then(|status| Reading::from_status(engine_pid, status));
         let previous = std::mem::replace(&mut self.previous, reading);
         if let (Some(status), Some(reading)) = (&status, reading) {
@@ -123,7 +144,7 @@ impl Sampler<'_> {
                 commit_latency: (is_in_sync && is_active)
                     .then(|| self.measure_probe_latency())
                     .flatten(),
-                lag_bytes: (status.counters.get("on_way_bytes").copied()).filter(|_| is_in_sync),
+                lag_bytes: (status.counters.get("lag_bytes").copied()).filter(|_| is_in_sync),
             };
             measurements.add_sample(reading.at, values);
             self.file.store(measurements);
@@ -133,9 +154,29 @@ impl Sampler<'_> {
         let mut space: Vec<_> = (module.replicate.iter())
             .filter_map(|replicate| self.measure_disk(replicate))
             .collect();
+        let is_complete = space.len() == module.replicate.len();
+        // A file system without a limit reports a size of 0.
+        space.retain(|one| one.total_bytes > 0);
         let volumes = status.iter().flat_map(|status| &status.volumes);
         space.extend(volumes.filter_map(|volume| self.describe_volume(volume)));
+        let low_space = find_low_space(module, &space, self.is_space_low);
+        self.is_space_low = low_space.is_some();
         measurements.set_space(started_at, space);
+        is_complete.then(|| low_space.into_iter().chain(lost_snapshot).collect())
+    }
+
+    fn find_discarded_snapshot(&self, status: &Status) -> Option<Condition> {
+        let (name, node) = (&self.module.name, &self.node_name);
+        let text = format!(
+            "On {node}, {name} has no pre-resync snapshot (a copy of its data from before the resync): {}.",
+            status.snapshot.as_ref()?.reason.as_ref()?
+        );
+        Some(Condition::new(
+            ConditionCode::SnapshotDiscarded,
+            name,
+            node,
+            text,
+        ))
     }
 
     fn query_status(&mut self) -> Option<Status> {
@@ -169,14 +210,15 @@ impl Sampler<'_> {
             Some(volume) if volume.thin => SpaceKind::ThinImage,
             Some(_) => SpaceKind::ThickImage,
         };
-        // A file system without a limit reports a size of 0.
-        (free.total_bytes > 0).then(|| Space {
+        Some(Space {
             node: self.node_name.clone(),
             name: replicate.name.clone(),
             kind: kind.into(),
             path: replicate.directory.clone(),
             free_bytes: free.bytes,
             total_bytes: free.total_bytes,
+            free_inodes: free.inodes.free,
+            total_inodes: free.inodes.total,
         })
     }
 
@@ -189,6 +231,8 @@ impl Sampler<'_> {
             path: volume.mount.clone()?,
             free_bytes: volume.free_bytes?,
             total_bytes: volume.size,
+            free_inodes: volume.inodes?.free,
+            total_inodes: volume.inodes?.total,
         })
     }
 }

@@ -6,9 +6,8 @@
 //! the primary's heartbeats requests promotion.
 
 use super::node::{ModuleHandle, Node};
-use crate::api::codes::FindingCode;
-use crate::api::status::Warning;
 use crate::engine::{OutdatedSetting, SettingsRequest, has_settings_socket, request_settings};
+use cluster_api::health::{Condition, ConditionCode};
 use cluster_core::NodeId;
 use cluster_core::failover::{Readiness, State};
 use cluster_core::heartbeat::{LinkState, Presence};
@@ -163,17 +162,14 @@ pub fn has_current_session(node: &Node, module: &str) -> bool {
 }
 
 /// Returns a status warning for each session that has been outdated for some time.
-pub fn collect_warnings(node: &Node) -> Vec<Warning> {
+pub fn list_conditions(node: &Node) -> Vec<Condition> {
     (node.running.outdated_sessions.lock().iter())
         .filter(|(_, since)| since.elapsed() >= WARNING_DELAY)
-        .map(|(module, _)| Warning {
-            code: FindingCode::ConfigNotApplied.into(),
-            text: format!(
-                "the replication connection of {module} still uses an earlier key, address or \
-                 timeout: it is reopened when the module is in sync and the daemons of both nodes \
-                 run the same cluster.toml"
-            ),
-            path: None,
+        .map(|(module, _)| {
+            let text = format!("The replication connection of {module} still uses an earlier key, address or timeout.");
+            Condition::new(ConditionCode::ConfigNotApplied, module, node.name(), text).with_next_step(
+                "It is reopened when the module is in sync and the daemons of both nodes run the same cluster.toml.",
+            )
         })
         .collect()
 }

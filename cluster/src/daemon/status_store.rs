@@ -2,15 +2,19 @@
 //! endpoint and the state advertised to peers.
 
 use super::mailbox::{ModuleSnapshot, PeerStatus, format_rfc3339};
-use crate::api::backup::{BackupStatus, RestoreState};
-use crate::api::codes::FindingCode;
-use crate::api::status::{ConfigStatus, Service};
 use crate::io_queue::IoQueue;
-use crate::module::events::{EventKind, EventLog, LogEvent};
+use crate::module::events::{EventLog, LogEvent};
 use crate::module::output::{OutputLine, OutputSource};
+use cluster_api::backup::{BackupStatus, RestoreState};
+use cluster_api::events::EventKind;
+use cluster_api::health::store::{ConditionStore, Monitor};
+use cluster_api::health::{Condition, ConditionCode};
+use cluster_api::settings::Settings;
+use cluster_api::status::{ConfigStatus, Service};
 use cluster_config::Module;
 use cluster_core::NodeId;
-use cluster_core::failover::{AdvertisedState, Command, ReasonCode, State};
+use cluster_core::failover::{AdvertisedState, Command, ReasonCode};
+use cluster_core::hold::Hold;
 use cluster_core::verification::VerifyRecord;
 use fsrepl::durable;
 use fsrepl::engine::options::Ack;
@@ -30,6 +34,9 @@ const SCHEMA: u64 = 1;
 const LOG_BYTES: u64 = 4 << 20;
 /// The number of rotated logs that are kept.
 const ROTATED_LOGS: u32 = 4;
+/// The time after which the status of a module counts as unknown. Its thread publishes every few
+/// seconds, but may wait longer for a disk or an engine.
+const MODULE_REPORT_LIFETIME: Duration = Duration::from_secs(30);
 /// The time for which a command waits until the desired state is on disk.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -44,10 +51,12 @@ pub struct DesiredState {
     /// Whether an operator enabled failover explicitly. It then applies even if the secondary may
     /// lack acknowledged writes.
     #[serde(default)]
-    #[serde(rename = "failover_asked")]
     pub failover_explicit: bool,
     /// Whether checks are enabled.
     pub checks: bool,
+    /// The commands from which `failover` and `checks` result.
+    #[serde(default, skip_serializing_if = "Settings::is_empty")]
+    pub settings: Settings,
     /// Whether this farm server is drained.
     #[serde(default)]
     pub drained: bool,
@@ -78,6 +87,7 @@ impl Default for DesiredState {
             failover: true,
             failover_explicit: false,
             checks: true,
+            settings: Settings::default(),
             drained: false,
             guard: true,
             maintenance: false,
@@ -88,6 +98,17 @@ impl Default for DesiredState {
 }
 
 impl DesiredState {
+    pub fn hold(&self) -> Hold {
+        Hold {
+            maintenance: self.maintenance,
+            restore: self.restore,
+        }
+    }
+
+    pub fn set_hold(&mut self, hold: Hold) {
+        (self.maintenance, self.restore) = (hold.maintenance, hold.restore);
+    }
+
     /// Returns true if `module` fails over automatically.
     pub fn is_automatic_failover_enabled(&self, module: &Module) -> bool {
         self.failover && (self.failover_explicit || module.ack != Ack::Async)
@@ -115,6 +136,7 @@ struct ModuleEntry {
     write_confirmed_at: Option<Instant>,
     /// The application's last ordinary output line, and its last line that looks like an error.
     last_output: [Option<String>; 2],
+    peer_unreplicated_data: Vec<Condition>,
 }
 
 /// The state that another node has advertised.
@@ -131,6 +153,8 @@ pub struct RemoteStatus {
     pub digests: BTreeMap<String, String>,
     /// The differences between that node's files and its running configuration.
     pub config: ConfigStatus,
+    /// The conditions that the monitors of that node have published.
+    pub conditions: Vec<Condition>,
 }
 
 #[derive(Default)]
@@ -139,6 +163,7 @@ struct Inner {
     remote: BTreeMap<NodeId, Arc<RemoteStatus>>,
     /// The time since which each previously reachable node has been unreachable.
     unreachable_since: BTreeMap<NodeId, SystemTime>,
+    conditions: ConditionStore,
     version: u64,
     /// The number of status changes that `version` does not count, because they are not advertised
     /// to other nodes.
@@ -229,6 +254,8 @@ fn log_unsaved_desired_state(module: &str, err: &io::Error) {
 }
 
 pub struct StatusStore {
+    /// The name of this node.
+    node: String,
     inner: Mutex<Inner>,
     changed: Condvar,
     desired_dir: PathBuf,
@@ -237,11 +264,12 @@ pub struct StatusStore {
 
 impl StatusStore {
     /// Creates a store that keeps desired states and logs below `state`.
-    pub fn new(state: &Path) -> io::Result<StatusStore> {
+    pub fn new(node: &str, state: &Path) -> io::Result<StatusStore> {
         let (desired_dir, log_dir) = (state.join("desired"), state.join("log"));
         fs::create_dir_all(&desired_dir)?;
         fs::create_dir_all(&log_dir)?;
         Ok(StatusStore {
+            node: node.to_owned(),
             inner: Mutex::default(),
             changed: Condvar::new(),
             desired_dir,
@@ -261,6 +289,11 @@ impl StatusStore {
         inner.version + inner.local_changes
     }
 
+    /// Records a change of the status that does not come from this store.
+    pub fn record_change(&self) {
+        drop(self.lock_and_increment_change_counter());
+    }
+
     fn desired_state_path(&self, module: &str) -> PathBuf {
         self.desired_dir.join(format!("{module}.json"))
     }
@@ -272,12 +305,7 @@ impl StatusStore {
 
     /// Registers a module of this node with its initial status, and returns its stored desired
     /// state.
-    pub fn add_module(
-        &self,
-        node: &str,
-        module: &str,
-        mut snapshot: ModuleSnapshot,
-    ) -> DesiredState {
+    pub fn add_module(&self, module: &str, mut snapshot: ModuleSnapshot) -> DesiredState {
         // A reloaded module keeps its writers, because their files may not be current yet.
         let previous = self.inner.lock().local.get(module).map(|entry| {
             (
@@ -290,7 +318,7 @@ impl StatusStore {
         let log = self.event_log(module).or_else(|| {
             EventLog::open(
                 &self.log_file(module),
-                node,
+                &self.node,
                 module,
                 LOG_BYTES,
                 ROTATED_LOGS,
@@ -315,6 +343,7 @@ impl StatusStore {
                 log,
                 restarts: 0,
                 served_until: None,
+                peer_unreplicated_data: Vec::new(),
                 last_success: None,
                 write_confirmed_at: None,
                 last_output: [None, None],
@@ -357,10 +386,10 @@ impl StatusStore {
 
     /// Removes a module that no longer runs on this node.
     pub fn remove_module(&self, module: &str) {
-        let removed = self
-            .lock_and_increment_change_counter()
-            .local
-            .remove(module);
+        let mut inner = self.lock_and_increment_change_counter();
+        inner.conditions.remove_module(module);
+        let removed = inner.local.remove(module);
+        drop(inner);
         // Closing the log waits for the disk, so the lock must have been released.
         drop(removed);
     }
@@ -380,8 +409,8 @@ impl StatusStore {
         }
     }
 
-    /// Stores the current snapshot of a module's status. Returns the new version number of this
-    /// node's advertised state if anything changed.
+    /// Stores the current snapshot of a module's status, and its conditions. Returns the new version
+    /// number of this node's advertised state if anything changed.
     pub fn publish_module_status(
         &self,
         module: &str,
@@ -399,8 +428,16 @@ impl StatusStore {
             .filter_map(|(id, _)| inner.unreachable_since.get(id))
             .max()
             .copied();
-        let entry = inner.local.get_mut(module)?;
+        let Inner {
+            local, conditions, ..
+        } = &mut *inner;
+        let entry = local.get_mut(module)?;
         entry.has_published = true;
+        let expires_at = Instant::now() + MODULE_REPORT_LIFETIME;
+        let reported = std::mem::take(&mut snapshot.conditions);
+        conditions.publish(Monitor::Module, module, reported, Some(expires_at));
+        let have_conditions_changed =
+            conditions.update(&self.node, Instant::now(), SystemTime::now());
         let old = &entry.status.snapshot;
         snapshot.service = match (&old.service, snapshot.service.take()) {
             (_, None) => None,
@@ -411,10 +448,11 @@ impl StatusStore {
             (None, Some(new)) => Some(entry.build_start_time_and_downtime_record(new, lost)),
         };
         snapshot.application_output = snapshot
-            .trouble
+            .last_failure
             .as_ref()
             .and_then(|_| entry.last_output.iter().flatten().last().cloned());
         snapshot.backup.clone_from(&old.backup);
+        snapshot.settings = entry.desired.settings;
         let moved = old.state != snapshot.state || old.reason_code != snapshot.reason_code;
         snapshot.since = if moved {
             Some(format_rfc3339(SystemTime::now()))
@@ -427,7 +465,7 @@ impl StatusStore {
             facts: advertised,
             snapshot,
         };
-        if entry.status == shown {
+        if entry.status == shown && !have_conditions_changed {
             return None;
         }
         entry.record_time_if_module_stopped_serving(&shown.snapshot);
@@ -496,29 +534,37 @@ impl StatusStore {
         }
     }
 
-    /// Marks the writes of each in-sync primary as unconfirmed if its last confirmation is at least
-    /// `max_age` old. The module's next publication replaces the mark. Returns the new version
-    /// number of this node's advertised state if anything changed.
-    pub fn expire_write_evidence(&self, now: Instant, max_age: Duration) -> Option<u64> {
+    /// Replaces the conditions of `monitor`, which take effect with the next update or publication of
+    /// a module. `module` is empty for a monitor of the node.
+    pub fn publish_conditions(
+        &self,
+        monitor: Monitor,
+        module: &str,
+        conditions: Vec<Condition>,
+        expires_at: Option<Instant>,
+    ) {
         let mut inner = self.inner.lock();
-        let mut has_changed = false;
-        for entry in inner.local.values_mut() {
-            let snapshot = &mut entry.status.snapshot;
-            if snapshot.state == State::Prim
-                && snapshot.service.is_some()
-                && snapshot.write_problem.is_none()
-                && (entry.write_confirmed_at).is_some_and(|at| now >= at + max_age)
-            {
-                snapshot.write_problem = Some(FindingCode::WritesUnconfirmed.into());
-                has_changed = true;
-            }
+        // A monitor may outlive its module.
+        if module.is_empty() || inner.local.contains_key(module) {
+            (inner.conditions).publish(monitor, module, conditions, expires_at);
         }
-        if !has_changed {
+    }
+
+    /// Applies the new and the expired reports. Returns the new version number of this node's advertised
+    /// state if its conditions have changed.
+    pub fn update_conditions(&self) -> Option<u64> {
+        let mut inner = self.inner.lock();
+        if !(inner.conditions).update(&self.node, Instant::now(), SystemTime::now()) {
             return None;
         }
         inner.version += 1;
         self.changed.notify_all();
         Some(inner.version)
+    }
+
+    /// Returns the conditions of this node's monitors.
+    pub fn local_conditions(&self) -> Vec<Condition> {
+        self.inner.lock().conditions.list().to_vec()
     }
 
     /// Returns the time since a write was last known to be flushed on both nodes, or `None` if that
@@ -781,16 +827,37 @@ impl StatusStore {
                     .get(&node)
                     .and_then(|before| before.modules.get(name)?.snapshot.failing_for_ms);
                 entry.update_last_success(previous, &current.snapshot);
+                if current.snapshot.runs_managed_application() {
+                    let is_unreplicated = |one: &&Condition| {
+                        one.module == *name && one.code == ConditionCode::UnreplicatedData
+                    };
+                    entry.peer_unreplicated_data = other
+                        .conditions
+                        .iter()
+                        .filter(is_unreplicated)
+                        .cloned()
+                        .collect();
+                }
             }
         }
         // Nodes periodically resend unchanged state.
         let same = |before: &Arc<RemoteStatus>| {
-            before.modules == other.modules && before.digests == other.digests
+            before.modules == other.modules
+                && before.digests == other.digests
+                && before.conditions == other.conditions
         };
         inner.local_changes += u64::from(!inner.remote.get(&node).is_some_and(same));
         inner.remote.insert(node, Arc::new(other));
         drop(inner);
         self.changed.notify_all();
+    }
+
+    /// Returns the conditions `unreplicated_data` that the peer had when it last served `module`. After
+    /// a move, no node could detect that data again.
+    pub fn list_unreplicated_data_of_peer(&self, module: &str) -> Vec<Condition> {
+        let inner = self.inner.lock();
+        (inner.local.get(module))
+            .map_or_else(Vec::new, |entry| entry.peer_unreplicated_data.clone())
     }
 
     /// Waits at most `timeout` for any change.
@@ -820,8 +887,8 @@ mod tests {
     /// Returns the downtime after a takeover from a peer that has sent these snapshots.
     fn measure_downtime_after(peer_snapshots: &[(bool, Option<u64>)]) -> f64 {
         let dir = tempfile::tempdir().unwrap();
-        let store = StatusStore::new(dir.path()).unwrap();
-        store.add_module("b", "db", build_snapshot(false, None));
+        let store = StatusStore::new("a", dir.path()).unwrap();
+        store.add_module("db", build_snapshot(false, None));
         for &(serves, failing_for_ms) in peer_snapshots {
             let status = PeerStatus {
                 facts: None,
@@ -834,6 +901,7 @@ mod tests {
                 modules: BTreeMap::from([("db".to_owned(), status)]),
                 digests: BTreeMap::new(),
                 config: ConfigStatus::default(),
+                conditions: Vec::new(),
             };
             store.set_remote_status(NodeId(1), remote);
         }
@@ -846,28 +914,17 @@ mod tests {
     #[test]
     fn write_evidence_expires_without_a_publication() {
         let dir = tempfile::tempdir().unwrap();
-        let store = StatusStore::new(dir.path()).unwrap();
-        let (start, max_age) = (Instant::now(), Duration::from_secs(7));
-        for (module, state) in [("db", State::Prim), ("degraded", State::Alone)] {
-            let mut snapshot = build_snapshot(true, None);
-            snapshot.state = state.into();
-            store.add_module("a", module, snapshot);
-            store.set_write_confirmed_at(module, Some(start));
-            store.mark_not_serving(module);
-        }
-        let has_problem = |module: &str| {
-            let snapshot = store.local_module_status(module).unwrap();
-            snapshot.write_problem.is_some()
+        let store = StatusStore::new("a", dir.path()).unwrap();
+        store.add_module("db", build_snapshot(true, None));
+        let version = store.advertised_state_version();
+        let update = |expires_at| {
+            store.publish_conditions(Monitor::Writes, "db", Vec::new(), Some(expires_at));
+            store.update_conditions()
         };
-        let (version, late) = (store.advertised_state_version(), start + max_age);
-        assert_eq!(store.expire_write_evidence(start, max_age), None);
-        assert!(!has_problem("db"));
-        assert_eq!(
-            store.expire_write_evidence(late, max_age),
-            Some(version + 1)
-        );
-        assert!(has_problem("db") && !has_problem("degraded"));
-        assert_eq!(store.expire_write_evidence(late, max_age), None);
+        assert_eq!(update(Instant::now() + MODULE_REPORT_LIFETIME), None);
+        assert_eq!(update(Instant::now()), Some(version + 1));
+        assert_eq!(store.local_conditions()[0].code.as_str(), "writes_stalled");
+        assert_eq!(store.update_conditions(), None);
     }
 
     /// Regression test: an outage of 11 s was reported as 1 s, the duration of the handover.

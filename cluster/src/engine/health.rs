@@ -2,7 +2,7 @@
 //! (ADR 72).
 
 use cluster_core::heartbeat::Profile;
-use cluster_core::node_health::{Component, Condition};
+use cluster_core::node_health::{Component, ComponentHealth};
 use fsrepl::engine::control::api::{DiskProblem, HealthResponse, Request, WriteHealth};
 
 use fsrepl_types::report::{Failure, FailureKind};
@@ -26,11 +26,12 @@ pub(super) fn watch_health(
     mut call: impl FnMut(&Request, Duration) -> Result<HealthResponse, Failure>,
     has_exited: impl Fn() -> bool,
     profile: &Profile,
-    report: impl Fn(Component, Condition),
+    report: impl Fn(Component, ComponentHealth),
     report_writes: impl Fn(WriteHealth),
 ) {
-    let (mut disk_condition, mut engine_condition) = (Condition::Healthy, Condition::Healthy);
-    let report_change = |component, reported: &mut Condition, current: Condition| {
+    let (mut disk_condition, mut engine_condition) =
+        (ComponentHealth::Healthy, ComponentHealth::Healthy);
+    let report_change = |component, reported: &mut ComponentHealth, current: ComponentHealth| {
         if *reported != current {
             *reported = current.clone();
             report(component, current);
@@ -76,7 +77,7 @@ pub(super) fn watch_health(
                 delay = PROBE_INTERVAL - RETRY_DELAY;
             }
         }
-        let current = Condition::of_engine(unanswered_requests);
+        let current = ComponentHealth::of_engine(unanswered_requests);
         report_change(Component::Engine, &mut engine_condition, current);
     }
 }
@@ -97,16 +98,19 @@ fn is_overdue(writes: WriteHealth) -> bool {
 }
 
 /// Returns the condition of the worst disk.
-fn classify_disks(problems: &[DiskProblem], disk_timeout: Duration) -> Condition {
+fn classify_disks(problems: &[DiskProblem], disk_timeout: Duration) -> ComponentHealth {
     let classify = |problem: &DiskProblem| {
-        Condition::of_disk(
+        ComponentHealth::of_disk(
             &problem.directory.to_string_lossy(),
             problem.error.as_deref(),
             Duration::try_from_secs_f64(problem.stalled_seconds).unwrap_or_default(),
             disk_timeout,
         )
     };
-    let worst = problems.iter().map(classify).max_by_key(Condition::level);
+    let worst = problems
+        .iter()
+        .map(classify)
+        .max_by_key(ComponentHealth::level);
     worst.unwrap_or_default()
 }
 

@@ -8,7 +8,7 @@
 use super::spec::EngineSpec;
 use crate::module::process::ProcessStat;
 use cluster_core::heartbeat::Profile;
-use cluster_core::node_health::{Component, Condition};
+use cluster_core::node_health::{Component, ComponentHealth};
 use fsrepl::engine::control::api::{Confirmed, EngineView, HealthResponse, Request, WriteHealth};
 use fsrepl::engine::control::{self, ControlClient};
 use fsrepl::engine::startup_probe;
@@ -62,7 +62,7 @@ pub enum ProcessEvent {
     /// The engine reported its status.
     Status(Box<EngineView>),
     /// The condition of the engine or of its disks has changed.
-    Health(Component, Condition),
+    Health(Component, ComponentHealth),
     /// A primary has measured its write path at the given time.
     Writes(Instant, WriteHealth),
     /// The engine has exited.
@@ -307,7 +307,7 @@ impl Engine {
     fn report_health(
         &self,
         component: Component,
-        condition: Condition,
+        condition: ComponentHealth,
         on_event: &impl Fn(ProcessEvent),
     ) {
         let has_failed = component == Component::Engine && condition.has_failed();
@@ -374,7 +374,7 @@ impl Engine {
     /// Classifies the exit of a reattached engine that did not record it.
     ///
     /// An engine that recorded only its start has failed. If there is no record at all, the run
-    /// directory was full or the engine is from an earlier build. A requested stop then counts as
+    /// directory was full. A requested stop then counts as
     /// clean, so that a switchover can proceed; the replica's metadata file records whether the
     /// shutdown really was clean.
     fn infer_exit_status_without_exit_record(&self) -> EngineExit {
@@ -532,15 +532,14 @@ pub fn rotate_stderr_log() {
 }
 
 /// The state of an engine according to its exit record.
-#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum RecordedState {
     /// The engine has started and has not recorded an exit.
     Running,
     /// The engine has shut down cleanly.
     Clean,
-    /// The engine has failed. Earlier builds record only failures, and omit the state.
-    #[default]
+    /// The engine has failed.
     #[serde(other)]
     Failed,
 }
@@ -549,11 +548,9 @@ enum RecordedState {
 struct ExitRecord {
     schema: u64,
     pid: u32,
-    #[serde(default)]
     state: RecordedState,
     /// The cause of the failure, or `None` if the engine has not failed.
     cause: Option<Cause>,
-    #[serde(rename = "why")]
     reason: String,
 }
 
@@ -661,8 +658,8 @@ mod tests {
             state: PathBuf::new(),
             run: PathBuf::new(),
         };
-        let failed = Condition::Failed(String::new());
-        let suspect = Condition::Suspect(String::new());
+        let failed = ComponentHealth::Failed(String::new());
+        let suspect = ComponentHealth::Suspect(String::new());
         for (component, condition, is_stopping, signal) in [
             (Component::Engine, failed.clone(), false, libc::SIGKILL),
             (Component::Engine, failed.clone(), true, libc::SIGTERM),
@@ -793,7 +790,8 @@ mod tests {
     #[test]
     fn exit_record_in_old_format_is_read_as_failure() {
         let run = tempfile::tempdir().unwrap();
-        let text = r#"{"schema":1,"pid":7,"cause":"told","why":"stopped"}"#;
+        let text =
+            r#"{"schema":1,"pid":7,"state":"failed","cause":"cancelled","reason":"stopped"}"#;
         fs::write(exit_reason_file_path(run.path(), "m"), text).unwrap();
         assert_eq!(
             read_exit_reason_file(run.path(), "m", 7),

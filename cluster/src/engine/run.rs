@@ -150,7 +150,7 @@ fn build_secondary_options(
         discard_local: discard,
         transport: spec.transport,
         peer_timeout: spec.profile.degrade,
-        snapshot_budget: spec.keep_budget,
+        snapshot_budget: spec.snapshot_budget,
 
         dirs,
         clustered: Some(settings),

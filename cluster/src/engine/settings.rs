@@ -11,7 +11,9 @@ use super::spec::{EngineSpec, RoleSpec, read_spec};
 use crate::arbiter::{ArbiterSettings, ClusterArbiter, QuorumClient};
 use crate::fencer::Fencer;
 use crate::net::client::Route;
-use crate::net::{KeyFingerprints, NodeIdentity, Serials};
+use crate::net::compute_ring_fingerprints;
+use crate::net::{NodeIdentity, Serials};
+use cluster_api::keys::KeyFingerprints;
 use fsrepl::engine::control::{self, ControlServer};
 use fsrepl::engine::options::{ReceiveSettings, RuntimeDirs};
 use fsrepl_net::wire::keys::{KeyError, KeyRing, SharedKeys};
@@ -103,7 +105,7 @@ impl std::fmt::Debug for LiveSettings {
 
 impl ReceiveSettings for LiveSettings {
     fn peer_timeout(&self) -> Duration {
-        // A secondary waits as long as a primary does. `Profile::peer_timeout` is much shorter.
+        // A secondary waits as long as a primary does. `Profile::consent_timeout` is much shorter.
         let profile = self.current.lock().settings.spec.profile;
         profile.degrade
     }
@@ -148,7 +150,7 @@ impl LiveSettings {
         let (current, keys) = (self.current.lock(), self.keys.key_ring());
         RunningSettings {
             // A reload may have replaced these keys before it failed.
-            cluster_key: KeyFingerprints::of(&keys),
+            cluster_key: compute_ring_fingerprints(&keys),
             outdated_session: (self.session.lock().as_ref())
                 .and_then(|session| session.find_outdated(&current.settings.spec, &keys)),
             ..current.settings.clone()
@@ -270,7 +272,7 @@ fn build_current(
         arbiter: quorum.map(|quorum| Arc::new(build_arbiter(&spec, keys, quorum, dirs))),
         settings: RunningSettings {
             spec,
-            cluster_key: KeyFingerprints::of(&keys.key_ring()),
+            cluster_key: compute_ring_fingerprints(&keys.key_ring()),
             witness_key,
             outdated_session: None,
         },

@@ -58,7 +58,7 @@ pub struct EngineSpec {
     /// The resync rate limit, in bytes per second.
     pub resync_max_rate: Option<u64>,
     /// The space, in bytes, that the pre-resync snapshot may use on each file system.
-    pub keep_budget: Option<u64>,
+    pub snapshot_budget: Option<u64>,
     /// The role in which the engine starts.
     pub role: RoleSpec,
     /// The virtual IPs that a primary renews while it may serve.
@@ -122,7 +122,7 @@ impl EngineSpec {
             transport: module.transport,
             idmap: module.idmap,
             resync_max_rate: module.resync_max_rate,
-            keep_budget: module.snapshot_budget,
+            snapshot_budget: module.snapshot_budget,
             role,
             leased_ips: interface_ips(|_| true),
             reset_ips: interface_ips(|ip| ip.reset_connections),
@@ -164,7 +164,7 @@ impl EngineSpec {
 }
 
 /// The format version of [`EngineSpec`].
-const SCHEMA: u64 = 2;
+const SCHEMA: u64 = 3;
 
 fn build_spec_error(path: &Path, err: impl std::fmt::Display) -> Failure {
     Failure::new(

@@ -130,12 +130,7 @@ pub struct JoinRequest {
 #[doc(hidden)] // Public only for the fuzz targets.
 pub enum JoinResponse {
     Welcome(Welcome),
-    Refused {
-        #[serde(rename = "why")]
-        reason: String,
-        #[serde(rename = "cure")]
-        hint: String,
-    },
+    Refused { reason: String, hint: String },
 }
 
 /// The data that an admitted guest receives.

@@ -72,11 +72,21 @@ pub const MAX_REDIRECTS: u32 = 5;
 /// The interval between the echo requests of one ping probe.
 pub const ECHO_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The interval between drift checks, which collect values that are not replicated but must be
-/// equal on both nodes.
-pub const DRIFT_CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// The timeout for one run of the script that prints the unreplicated settings.
-pub const DRIFT_CHECK_TIMEOUT: Duration = Duration::from_secs(20);
+/// The interval between two runs of a module's audit script.
+pub const AUDIT_INTERVAL: Duration = Duration::from_secs(60);
+/// The interval after a run that has failed.
+pub const AUDIT_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+pub const AUDIT_TIMEOUT: Duration = Duration::from_secs(20);
+/// The timeout of the run before a switchover, which must be shorter than that of the request.
+pub const SWITCHOVER_AUDIT_TIMEOUT: Duration = Duration::from_secs(8);
+/// The time after which the result of an audit counts as unknown. It allows for one failed run.
+pub const AUDIT_LIFETIME: Duration = Duration::from_secs(120);
+/// The maximum size of the output of an audit script, in bytes.
+pub const AUDIT_OUTPUT_BYTES: usize = 64 * 1024;
+/// The number of conditions with one code that an audit reports.
+pub const MAX_AUDIT_CONDITIONS_PER_CODE: usize = 4;
+/// The maximum size of the text of such a condition, in bytes.
+pub const MAX_AUDIT_TEXT_BYTES: usize = 500;
 
 /// The time after which the previous digests of the module directories are used. The offer of a
 /// handover is sent with them, and must not depend on the disk.

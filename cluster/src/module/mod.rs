@@ -11,6 +11,7 @@
 //! ([`limits`]).
 
 pub mod application;
+pub mod audit;
 pub mod checks;
 pub mod discovery;
 pub mod events;
@@ -42,6 +43,8 @@ pub struct Environment {
     pub directories: Vec<PathBuf>,
     /// The device nodes of the volumes.
     pub volumes: Vec<PathBuf>,
+    /// The paths that are not replicated on purpose.
+    pub local_paths: Vec<PathBuf>,
     /// The module's virtual IP addresses.
     pub virtual_ips: Vec<IpAddr>,
     /// The variables defined in the module's file.
@@ -94,6 +97,7 @@ impl Environment {
             ("FORCE", if force { "1" } else { "0" }.to_owned()),
             ("DIRECTORIES", join_paths(&self.directories)),
             ("VOLUMES", join_paths(&self.volumes)),
+            ("LOCAL_PATHS", join_paths(&self.local_paths)),
             ("VIRTUAL_IPS", addresses.join(" ")),
         ];
         values.extend(
@@ -117,6 +121,7 @@ mod tests {
             peer: "node2".into(),
             directories: vec!["/a".into(), "/b c".into()],
             volumes: Vec::new(),
+            local_paths: Vec::new(),
             virtual_ips: vec!["10.0.0.1".parse().unwrap(), "fd00::1".parse().unwrap()],
             variables: [("PORT", "5432"), ("UNDERSTUDY_NODE", "liar")]
                 .map(|(n, v)| (n.to_owned(), v.to_owned()))

@@ -302,13 +302,25 @@ impl CommandSpec {
     /// Runs the command to completion. After `timeout`, it is killed together with its descendants.
     /// `input` must fit in a pipe buffer. The command does not outlive a clean exit of the daemon.
     pub fn run(&self, input: Option<&[u8]>, timeout: Duration) -> Result<RunOutput, CommandError> {
-        RUNNING_COMMANDS.track(|registration| self.run_registered(input, timeout, registration))
+        self.run_with_output_limit(input, timeout, limits::OUTPUT_TAIL_BYTES)
+    }
+
+    /// Like [`CommandSpec::run`], but returns the last `max_bytes` of the output.
+    pub fn run_with_output_limit(
+        &self,
+        input: Option<&[u8]>,
+        timeout: Duration,
+        max_bytes: usize,
+    ) -> Result<RunOutput, CommandError> {
+        RUNNING_COMMANDS
+            .track(|registration| self.run_registered(input, timeout, max_bytes, registration))
     }
 
     fn run_registered(
         &self,
         input: Option<&[u8]>,
         timeout: Duration,
+        max_bytes: usize,
         registration: &Registration<'_>,
     ) -> Result<RunOutput, CommandError> {
         let fail = |source| CommandError::Spawn {
@@ -332,7 +344,8 @@ impl CommandSpec {
         }
         let mut process = Process::from_child(child).map_err(fail)?;
         registration.set_process(process.identity);
-        let (exit, output) = process.collect_output(&mut reader, Instant::now() + timeout);
+        let (exit, output) =
+            process.collect_output(&mut reader, Instant::now() + timeout, max_bytes);
         if exit.is_none() {
             kill_process_tree(process.identity);
             process.wait(None);
@@ -540,8 +553,12 @@ impl Process {
         &mut self,
         pipe: &mut io::PipeReader,
         deadline: Instant,
+        max_bytes: usize,
     ) -> (Option<ProcessExit>, String) {
-        let mut tail = OutputTail::default();
+        let mut tail = OutputTail {
+            bytes: Vec::new(),
+            max_bytes,
+        };
         let mut open = true;
         let exit = loop {
             let mut ready = [
@@ -583,8 +600,9 @@ fn poll_until(fds: &mut [PollFd<'_>], deadline: Option<Instant>) -> Option<usize
 }
 
 /// A buffer for the last bytes of a program's output.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct OutputTail {
+    max_bytes: usize,
     bytes: Vec<u8>,
 }
 
@@ -596,7 +614,7 @@ impl OutputTail {
             return false;
         };
         self.bytes.extend_from_slice(&chunk[..read]);
-        let surplus = self.bytes.len().saturating_sub(limits::OUTPUT_TAIL_BYTES);
+        let surplus = self.bytes.len().saturating_sub(self.max_bytes);
         self.bytes.drain(..surplus);
         true
     }

@@ -148,7 +148,7 @@ impl Inspector {
     pub fn find_application_units_and_processes(&self) -> Result<Findings, InspectionError> {
         let (mut names, instances) = match &self.application.probe {
             Some(script) => parse_probe_output(&self.run_probe_script(script)?),
-            None => (self.list_units_from_legacy_env_variables(), Vec::new()),
+            None => (Vec::new(), Vec::new()),
         };
         if let Launch::Unit(unit) = &self.application.launch {
             names.push(unit.clone());
@@ -316,17 +316,6 @@ impl Inspector {
                 tracing::debug!(unit, %err, "systemctl failed");
             }
         }
-    }
-
-    /// Returns the units of a module that was created from the `mirror` template before that
-    /// template had a probe script.
-    fn list_units_from_legacy_env_variables(&self) -> Vec<String> {
-        let variables = &self.context.environment.variables;
-        ["APP_UNIT", "APP_TRIGGERS"]
-            .into_iter()
-            .filter_map(|name| variables.get(name))
-            .flat_map(|units| units.split_whitespace().map(str::to_owned))
-            .collect()
     }
 
     /// For an application that has start and stop scripts but no probe script: describes its local

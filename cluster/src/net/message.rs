@@ -21,7 +21,7 @@ use strum::{Display, EnumString, IntoStaticStr, VariantNames};
 
 /// The version number that precedes every encoded message. It is raised when an older program would
 /// misread the content.
-pub const VERSION: u16 = 1;
+pub const VERSION: u16 = 2;
 
 /// A request or response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,16 +29,13 @@ pub const VERSION: u16 = 1;
 pub enum Message {
     /// Requests the recipient's consent for the sender to start a new generation of a module and
     /// continue without the recipient.
-    #[serde(rename = "Ask")]
     ConsentRequest {
         /// The module's name.
         module: String,
         /// The details of the request.
-        #[serde(rename = "question")]
         request: ConsentRequest,
     },
     /// The response to [`Message::ConsentRequest`].
-    #[serde(rename = "Answer")]
     ConsentResponse {
         /// The generation that the requesting node asked to start.
         next: Generation,
@@ -47,7 +44,6 @@ pub enum Message {
     },
     /// A message that moves the failover lease (the right to continue without the peer). It applies
     /// to one replication session of one generation.
-    #[serde(rename = "Word")]
     Lease {
         /// The module's name.
         module: String,
@@ -55,11 +51,9 @@ pub enum Message {
         generation: Generation,
         session: u64,
         /// The lease message.
-        #[serde(rename = "word")]
         message: LeaseMessage,
     },
     /// The complete state that a node advertises.
-    #[serde(rename = "Facts")]
     AdvertisedState {
         /// The state version, which increases with each change.
         version: u64,
@@ -75,6 +69,9 @@ pub enum Message {
         /// empty if there are none.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         config: String,
+        /// The conditions of the node's monitors, as a JSON array. It is empty if there are none.
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        conditions: String,
     },
     /// An operator request, to be executed on the receiving node.
     Operator {
@@ -90,12 +87,9 @@ pub enum Message {
         /// The documented exit code.
         exit: u8,
         /// The operation that failed.
-        #[serde(rename = "what")]
         operation: String,
-        #[serde(rename = "why")]
         reason: String,
         /// The next step for the operator.
-        #[serde(rename = "cure")]
         hint: String,
         /// The reason code, if it is more specific than the exit code.
         #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -327,6 +321,15 @@ fn is_valid_module_name(name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn every_error_code_is_documented() {
+        let manual = include_str!("../../../docs/reason-codes.md");
+        let (_, section) = manual.split_once("### Errors between daemons").unwrap();
+        for code in ErrorCode::VARIANTS {
+            assert!(section.contains(&format!("`{code}`")), "{code}");
+        }
+    }
     use proptest::prelude::*;
     use uuid::Uuid;
 

@@ -32,6 +32,7 @@ pub use server::{
     Acceptor, Caller, ConnectionSlot, Handler, NewConnection, ReplicationHandler, Server,
 };
 
+use cluster_api::keys::KeyFingerprints;
 use cluster_config::Cluster;
 use cluster_core::NodeId;
 use fsrepl_net::wire::{Key, KeyRing};
@@ -45,31 +46,9 @@ use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// Identifies the keys of a ring in their order. The keys cannot be derived from it.
-#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct KeyFingerprints(Vec<String>);
-
-impl KeyFingerprints {
-    /// Computes the fingerprints of `ring`.
-    pub fn of(ring: &KeyRing) -> KeyFingerprints {
-        KeyFingerprints(ring.iter().map(compute_key_fingerprint).collect())
-    }
-
-    /// Returns the fingerprint of the key for new connections, or `None` if a peer sent no keys.
-    pub fn first(&self) -> Option<&str> {
-        self.0.first().map(String::as_str)
-    }
-
-    /// Returns true if the ring has the key with this fingerprint.
-    pub fn contains(&self, fingerprint: &str) -> bool {
-        self.0.iter().any(|other| other == fingerprint)
-    }
-}
-
-impl From<Vec<String>> for KeyFingerprints {
-    fn from(fingerprints: Vec<String>) -> KeyFingerprints {
-        KeyFingerprints(fingerprints)
-    }
+/// Returns the fingerprints of the keys in `ring`.
+pub fn compute_ring_fingerprints(ring: &KeyRing) -> KeyFingerprints {
+    Vec::from_iter(ring.iter().map(compute_key_fingerprint)).into()
 }
 
 /// Returns 16 hexadecimal digits that identify the ID and the secret of `key`.

@@ -4,7 +4,9 @@
 //! directory. The witness generates each new key. A client therefore cannot choose the ID of
 //! another cluster's key.
 
-use crate::net::{KeyFingerprints, compute_key_fingerprint};
+use crate::net::compute_key_fingerprint;
+use crate::net::compute_ring_fingerprints;
+use cluster_api::keys::KeyFingerprints;
 use fsrepl_net::limits::MAX_KEYS;
 use fsrepl_net::wire::{Key, KeyRing};
 use serde::{Deserialize, Serialize};
@@ -72,7 +74,7 @@ impl KeyRequest {
         client: &Key,
         generated: &Key,
     ) -> Option<KeyRing> {
-        let fingerprints = KeyFingerprints::of(accepted);
+        let fingerprints = compute_ring_fingerprints(accepted);
         match self {
             KeyRequest::ListKeys => Some(accepted.clone()),
             KeyRequest::AddKey { in_use } => {

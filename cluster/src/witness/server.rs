@@ -3,8 +3,9 @@
 
 use super::WitnessQuery;
 use super::keys::{KeyRequest, KeyResponse, RotationStore};
+use crate::net::compute_ring_fingerprints;
 use crate::net::secure::{MessageKind, SecureConnection, SecureError};
-use crate::net::{Acceptor, KeyFingerprints, NewConnection, limits};
+use crate::net::{Acceptor, NewConnection, limits};
 use crate::witness;
 use cluster_core::quorum::witness::{Reply, Witness, WitnessRequest};
 use crossbeam::channel::{RecvTimeoutError, Sender, bounded};
@@ -475,7 +476,7 @@ impl ClusterStore {
             }
         }
         Ok(KeyResponse::Keys {
-            accepted: KeyFingerprints::of(&next),
+            accepted: compute_ring_fingerprints(&next),
             added: (next.find(&generated.id)).map(|key| key.to_line().to_string()),
         })
     }

@@ -61,7 +61,7 @@ impl ReplicatedDir {
         let length = range.end - range.start + plan.mark_ahead;
         let is_unmarked = |log: &Arc<ActivityLog>| !log.is_extent_active(id, range.start, length);
         let may_block =
-            plan.initializes_ahead || self.activity_log.as_ref().is_some_and(is_unmarked);
+            plan.starts_writeback || self.activity_log.as_ref().is_some_and(is_unmarked);
         (plan, may_block)
     }
 
@@ -151,14 +151,10 @@ impl ReplicatedDir {
             }
         };
         drop(guard);
-        local_flush
-    }
-
-    /// Starts the writeback that the plan of a write has requested. This may wait for the disk.
-    pub fn start_writeback(&self, id: ObjectId) {
-        if let Some(file) = self.objects.get_if_open(id) {
+        if plan.starts_writeback {
             file.start_writeback();
         }
+        local_flush
     }
 
     /// Submits the WRITE operation `write`, or the part of it that a running resync needs.

@@ -98,8 +98,10 @@ pub trait CopyHooks {
     /// Follows the creation of a further link to an admitted object.
     fn count_link(&mut self) {}
 
-    /// Follows the copy of a piece of content.
-    fn count_bytes(&mut self, _bytes: u64) {}
+    /// Follows the copy of a piece of content. An error ends the copy.
+    fn count_bytes(&mut self, _bytes: u64) -> Sys<()> {
+        Ok(())
+    }
 
     /// Returns the attributes for the copy of `original`.
     fn read_attributes(&self, original: BorrowedFd<'_>) -> Sys<Attributes> {
@@ -343,8 +345,7 @@ pub(super) fn copy_content(
     }
     rustix::fs::ftruncate(target, size)?;
     if rustix::fs::ioctl_ficlone(target, source).is_ok() {
-        hooks.count_bytes(size);
-        return Ok(());
+        return hooks.count_bytes(size);
     }
     // Some file systems, such as NFS before version 4.2, store holes but do not report them.
     let has_hidden_holes = (fstat(source)?.st_blocks as u64).saturating_mul(512) < size
@@ -378,7 +379,7 @@ pub(super) fn copy_content(
                 // The application has truncated the source.
                 break;
             }
-            hooks.count_bytes(copied as u64);
+            hooks.count_bytes(copied as u64)?;
             at += copied as u64;
         }
         Ok(())

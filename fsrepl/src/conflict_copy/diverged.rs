@@ -306,7 +306,7 @@ mod tests {
         .unwrap();
         let tree = root
             .join(META_DIR)
-            .join("kept")
+            .join("conflicts")
             .join(&manifest.id)
             .join("tree");
         assert_eq!(
@@ -368,7 +368,7 @@ mod tests {
             .unwrap()
             .unwrap();
             assert_eq!((manifest.files, manifest.bytes >> 20), (3, 1));
-            let tree = root.join(format!("{META_DIR}/kept/{}/tree", manifest.id));
+            let tree = root.join(format!("{META_DIR}/conflicts/{}/tree", manifest.id));
             assert_eq!(fs::metadata(tree.join("d/c")).unwrap().nlink(), 3);
         }
         assert_eq!(fs::metadata(root.join("a")).unwrap().nlink(), 3);
@@ -422,7 +422,7 @@ mod tests {
         .unwrap_err();
         assert_eq!(err.kind(), io::ErrorKind::StorageFull);
         assert_eq!(
-            fs::read_dir(root.join(META_DIR).join("kept"))
+            fs::read_dir(root.join(META_DIR).join("conflicts"))
                 .unwrap()
                 .count(),
             0
@@ -460,9 +460,9 @@ mod tests {
         .unwrap();
         assert_eq!(full_copy.files, 1);
         // A copy left by a killed engine is not listed, and the next start removes it.
-        fs::create_dir_all(root.join(META_DIR).join("kept/half/tree")).unwrap();
+        fs::create_dir_all(root.join(META_DIR).join("conflicts/half/tree")).unwrap();
         assert_eq!(list_copies(&meta_dir).unwrap().len(), 1);
         remove_unfinished_copies(&meta_dir).unwrap();
-        assert!(!root.join(META_DIR).join("kept/half").exists());
+        assert!(!root.join(META_DIR).join("conflicts/half").exists());
     }
 }

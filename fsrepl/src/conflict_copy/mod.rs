@@ -1,5 +1,5 @@
 //! Conflict copies. Before a resync overwrites data that only this replica has, the data is
-//! preserved in a browsable tree (`.understudy/kept/ID/tree`), where it stays until an operator
+//! preserved in a browsable tree (`.understudy/conflicts/ID/tree`), where it stays until an operator
 //! removes it.
 //!
 //! The data of a replica that diverged while degraded is copied ([`diverged`]). Data that is
@@ -57,9 +57,9 @@ use std::sync::atomic::AtomicBool;
 use std::time::SystemTime;
 use uuid::Uuid;
 
-const COPIES_DIR: &CStr = c"kept";
+const COPIES_DIR: &CStr = c"conflicts";
 /// Begins the name under which an untrusted metadata directory is stored in its successor.
-pub(crate) const SET_ASIDE_PREFIX: &str = "kept.";
+pub(crate) const SET_ASIDE_PREFIX: &str = "conflicts.";
 const MANIFEST: &CStr = c"manifest.json";
 const TREE: &CStr = c"tree";
 const SCHEMA: u64 = 1;

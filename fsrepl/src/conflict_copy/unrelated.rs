@@ -368,7 +368,7 @@ mod tests {
                 self.temp
                     .path()
                     .join(META_DIR)
-                    .join("kept")
+                    .join("conflicts")
                     .join(&tree.id)
                     .join("tree")
                     .join(path),

@@ -111,6 +111,8 @@ enum Relation {
     SenderReplaced,
     SenderIncomplete,
     Empty,
+    /// Each node has created this directory or volume by itself, and the sender's history has won.
+    Recreated,
     Foreign,
     Unmarked,
     Unfinished,
@@ -138,6 +140,7 @@ fn classify_generations(sender: &Identity, local: &Local) -> Relation {
     let Some(local_identity) = same_set else {
         return match (local.has_data, &local.identity) {
             (false, _) => Relation::Empty,
+            (true, Some(own)) if sender.history.contains(&own.current) => Relation::Recreated,
             (true, Some(_)) => Relation::Foreign,
             (true, None) => Relation::Unmarked,
         };
@@ -206,6 +209,15 @@ pub fn decide_admission(sender: &Sender<'_>, local: &Local, discard_local: bool)
             EngineReason::LocalEmpty,
             "the secondary's directory is empty: everything is copied",
             Compare::Attributes,
+        ),
+        (Relation::Recreated, _) => with_conflict_copy_requirement(
+            Preserve::Everything,
+            accept(
+                EngineReason::LocalOutdated,
+                "the primary has created this directory or volume again: the secondary's is saved as \
+                 a conflict copy, and everything is copied",
+                Compare::Attributes,
+            ),
         ),
         // A file can have the correct size and time but not the content: after a crash, or if the
         // session ended between two writes within one clock tick.

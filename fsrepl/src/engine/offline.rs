@@ -34,7 +34,7 @@ pub struct OfflineReplica {
 }
 
 impl OfflineReplica {
-    /// Opens the replica in `directories`, after removing the file systems of killed engines.
+    /// Opens the replica `name` in `directories`, after removing the file systems of killed engines.
     /// The directories stay write-protected.
     ///
     /// A directory is unavailable if it or its identity cannot be read, or if it is registered as a
@@ -42,7 +42,11 @@ impl OfflineReplica {
     ///
     /// # Errors
     /// An engine is running, no directory is available, or the directories do not belong together.
-    pub fn open(directories: &[DirectoryOptions], state: &Path) -> Result<OfflineReplica, Failure> {
+    pub fn open(
+        name: &str,
+        directories: &[DirectoryOptions],
+        state: &Path,
+    ) -> Result<OfflineReplica, Failure> {
         let registry = Registry::new(state);
         let (mut trees, mut results) = (Vec::new(), Vec::new());
         for directory @ DirectoryOptions { path, .. } in directories {
@@ -76,7 +80,8 @@ impl OfflineReplica {
             }));
         }
         let (locations, failures) = collect_locations(directories, results);
-        let (store, identity) = IdentityStore::open(locations)?;
+        let (store, identity) =
+            mount::open_identity_store(name, directories, locations, &registry)?;
         match failures.into_iter().next() {
             Some(failure) if identity.is_none() => Err(failure),
             unavailable => Ok(OfflineReplica {
@@ -91,10 +96,14 @@ impl OfflineReplica {
     /// Returns the reasons why [`OfflineReplica::open`] is likely to fail or to find directories
     /// unavailable, with at most one for each directory. This changes no mount, so it can be polled.
     /// Call it through [`mount::scratch::run_below`].
-    pub fn probe(directories: &[DirectoryOptions], state: &Path) -> Vec<Failure> {
+    pub fn probe(name: &str, directories: &[DirectoryOptions], state: &Path) -> Vec<Failure> {
         // The mount of a dead engine hides the directory, and only `open` removes it.
-        let is_hidden =
-            |directory: &DirectoryOptions| fuse_device_mounted_on(&directory.path).is_some();
+        let is_hidden = |directory: &DirectoryOptions| {
+            let source = directory.volume.iter().flat_map(|volume| &volume.copy_from);
+            source
+                .chain([&directory.path])
+                .any(|path| fuse_device_mounted_on(path).is_some())
+        };
         if directories.iter().any(is_hidden) {
             return Vec::new();
         }
@@ -108,22 +117,25 @@ impl OfflineReplica {
         let (locations, mut failures) =
             collect_locations(directories, directories.iter().map(read));
         if failures.is_empty() {
-            failures.extend(IdentityStore::open(locations).err());
+            failures
+                .extend(mount::open_identity_store(name, directories, locations, &registry).err());
         }
         failures
     }
 
-    /// Returns false if none of `directories` has ever been a replica, according to the state
-    /// directory `state`. This does not access their disks.
-    pub fn may_exist(directories: &[DirectoryOptions], state: &Path) -> bool {
+    /// Returns false if neither `directories` nor the sources of their volumes have ever been a
+    /// replica, according to the state directory `state`. This does not read their metadata.
+    pub fn may_exist(name: &str, directories: &[DirectoryOptions], state: &Path) -> bool {
         let registry = Registry::new(state);
-        directories.iter().any(|directory| {
-            let path = canonicalize_mount_point(&directory.path);
-            !matches!(
-                registry.lookup(path.as_ref().unwrap_or(&directory.path)),
-                Ok(None)
-            )
-        })
+        let sources = registry.list_unretired_sources(name, directories, |_| true);
+        !sources.is_ok_and(|sources| sources.is_empty())
+            || directories.iter().any(|directory| {
+                let path = canonicalize_mount_point(&directory.path);
+                !matches!(
+                    registry.lookup(path.as_ref().unwrap_or(&directory.path)),
+                    Ok(None)
+                )
+            })
     }
 
     /// Returns the identity, or `None` if no directory is a replica.

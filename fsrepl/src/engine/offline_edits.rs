@@ -33,7 +33,7 @@ const SCHEMA: u32 = 1;
 /// The longest tick of the clock from which the kernel takes file times.
 const CLOCK_TICK: Duration = Duration::from_millis(10);
 /// The directory of the conflict copies, which a repair of the metadata preserves.
-const CONFLICT_COPIES: &str = "kept";
+const CONFLICT_COPIES: &str = "conflicts";
 
 /// The result of a search for edits.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -373,7 +373,7 @@ pub fn finish_edits(
         .map_or(Ok(false), |record| record.repair_metadata(is_source))
         .map_err(fail)?;
     if is_source || is_recreated {
-        OfflineReplica::open(directories, state)?.update_identity(|identity| {
+        OfflineReplica::open(name, directories, state)?.update_identity(|identity| {
             if is_source {
                 identity.begin_generation(Uuid::new_v4(), &[], super::offline::current_boot_id());
             } else {

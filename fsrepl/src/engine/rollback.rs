@@ -20,8 +20,8 @@ use uuid::Uuid;
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ActivateError {
     #[error(
-        "failed to open the pre-resync snapshot: {0}; check the disk, or set `keep_budget` (or \
-         --keep-budget) to 0 to resync without the snapshot"
+        "failed to open the pre-resync snapshot: {0}; check the disk, or set `snapshot_budget` (or \
+         --snapshot-budget) to 0 to resync without the snapshot"
     )]
     Open(#[source] io::Error),
     #[error("there is no space for the pre-resync snapshot; the resync is retried automatically")]

@@ -714,11 +714,7 @@ impl Filesystem for Device {
             let data = data.to_vec();
             return self.dispatch(request, ino, move |bridge| {
                 bridge.replicated_dir.prepare_write(target.id, range, plan);
-                let local = bridge.write(caller, target, &data, options, done);
-                if plan.starts_writeback {
-                    bridge.replicated_dir.start_writeback(target.id);
-                }
-                if let Some(local) = local {
+                if let Some(local) = bridge.write(caller, target, &data, options, done) {
                     bridge.replicated_dir.finish_flush(local);
                 }
             });
@@ -728,11 +724,6 @@ impl Filesystem for Device {
             let flush = move |bridge: &Arc<Bridge>| bridge.replicated_dir.finish_flush(local);
             self.dispatcher
                 .run_flush(self.build_job(request, ino, flush));
-        }
-        if plan.starts_writeback {
-            self.dispatch(request, ino, move |bridge| {
-                bridge.replicated_dir.start_writeback(target.id)
-            });
         }
     }
 

@@ -1,10 +1,10 @@
 //! The identity file of one directory. `docs/formats.md` describes the format.
 
-use super::{META_DIR, boot_id, cache_marker, flags};
+use super::{META_DIR, boot_id, cache_marker};
 use crate::limits::{IDENTITY_FILE, IDENTITY_HISTORY};
 use crate::reserve::{self, retry_with_reserve};
 use crate::resolved_dir::is_trusted;
-use fsrepl_types::identity::Identity;
+use fsrepl_types::identity::{Identity, Member};
 use fsrepl_types::report::{Failure, FailureKind};
 use rustix::fs::{Mode, OFlags, RenameFlags, fsync, mkdirat, openat, renameat, renameat_with};
 use rustix::io::Errno;
@@ -17,10 +17,7 @@ use uuid::Uuid;
 
 pub(crate) const FILE: &str = "identity";
 const SPARE_FILE: &str = "identity.new";
-const SCHEMA: u64 = 3;
-/// The first schema, which stores the state as [`flags`]. Schemas 1 and 2 store no directory ID or
-/// revision ([`Placement`]).
-const FLAGS_SCHEMA: u64 = 1;
+const SCHEMA: u64 = 4;
 /// The file is padded to a multiple of this size. It fits the longest generation history, so
 /// rewriting the identity never needs more space.
 const BLOCK: usize = 16 * 1024;
@@ -31,9 +28,8 @@ pub struct Record {
     /// The replica's metadata. If the host has rebooted since the file was written, its state
     /// already counts the page cache as lost.
     pub identity: Identity,
-    /// The directory ID and revision of this copy. `None` in files of schemas 1 and 2, in which
-    /// each directory had its own identity.
-    pub(super) placement: Option<Placement>,
+    /// The directory ID and revision of this copy.
+    pub(super) placement: Placement,
     /// True if the directory's file system may have been remounted since the file was written.
     pub(super) has_lost_cache_marker: bool,
 }
@@ -48,18 +44,6 @@ pub(super) struct Placement {
     pub revision: u64,
     /// For each directory, the latest revision known to be on its disk when this copy was written.
     pub durable: BTreeMap<Uuid, u64>,
-}
-
-impl Record {
-    /// Returns the [`fsrepl_types::identity::Member::id`] of the directory that holds this copy.
-    pub(super) fn directory_id(&self) -> Uuid {
-        select_directory_id(&self.identity, self.placement.as_ref())
-    }
-}
-
-/// A file without a placement belongs to a replica's only directory, which has the node's ID.
-fn select_directory_id(identity: &Identity, placement: Option<&Placement>) -> Uuid {
-    placement.map_or(identity.node, |placement| placement.directory)
 }
 
 /// Reads the identity file of the directory `root`, or returns `None` if it has none.
@@ -87,14 +71,12 @@ pub(super) fn read_record(root: BorrowedFd<'_>) -> Result<Option<Record>, Failur
             ));
         }
     };
-    let (mut identity, header) = decode(&bytes)?;
+    let (mut identity, placement) = decode(&bytes)?;
     identity.state = identity.state_accounting_for_reboot(&boot_id().unwrap_or_default());
     Ok(Some(Record {
         identity,
-        placement: header.placement,
-        // Schema 1 did not set the marker that detects a lost page cache, so a missing marker does
-        // not mean that unflushed writes were lost.
-        has_lost_cache_marker: header.schema != FLAGS_SCHEMA && cache_marker::is_missing(root),
+        placement,
+        has_lost_cache_marker: cache_marker::is_missing(root),
     }))
 }
 
@@ -105,8 +87,7 @@ pub(crate) fn parse_identity(bytes: &[u8]) -> Option<Identity> {
 
 /// Returns the ID of the directory whose identity file has this content, or `None` if it is damaged.
 pub(crate) fn parse_directory_id(bytes: &[u8]) -> Option<Uuid> {
-    let (identity, header) = decode(bytes).ok()?;
-    Some(select_directory_id(&identity, header.placement.as_ref()))
+    decode(bytes).ok().map(|(_, placement)| placement.directory)
 }
 
 /// Writes the identity file atomically and durably. After a crash, either the old or the new file
@@ -234,8 +215,7 @@ struct Version {
 /// The fields of the metadata file that are stored in addition to those of `Identity`.
 #[derive(Debug, Deserialize)]
 struct FileHeader {
-    schema: u64,
-    placement: Option<Placement>,
+    placement: Placement,
 }
 
 /// Encodes the identity as two lines: the JSON object, and the digest of that line including its
@@ -257,7 +237,7 @@ fn encode(identity: &Identity, placement: &Placement) -> Vec<u8> {
 }
 
 /// Checks and parses the content of an identity file.
-fn decode(bytes: &[u8]) -> Result<(Identity, FileHeader), Failure> {
+fn decode(bytes: &[u8]) -> Result<(Identity, Placement), Failure> {
     let damaged = |reason: &str| {
         Failure::new(
             FailureKind::Failed,
@@ -286,7 +266,13 @@ fn decode(bytes: &[u8]) -> Result<(Identity, FileHeader), Failure> {
     }
     let version: Version =
         serde_json::from_slice(line).map_err(|_| damaged("the schema version is missing"))?;
-    if !(FLAGS_SCHEMA..=SCHEMA).contains(&version.schema) {
+    if version.schema != SCHEMA {
+        let hint = if version.schema < SCHEMA {
+            "a development build wrote it; run `understudy release` with that build, as the \
+             changelog describes"
+        } else {
+            "use the version of understudy that wrote it, or a newer one"
+        };
         return Err(Failure::new(
             FailureKind::Refused,
             "cannot use the replica",
@@ -294,28 +280,19 @@ fn decode(bytes: &[u8]) -> Result<(Identity, FileHeader), Failure> {
                 "its {META_DIR}/{FILE} has schema {}, but this version supports schema {SCHEMA}",
                 version.schema
             ),
-            "use the version of understudy that wrote it, or a newer one",
+            hint,
         ));
     }
-    let parsed = if version.schema == FLAGS_SCHEMA {
-        serde_json::from_slice::<flags::IdentityFlags>(line).map(Identity::from)
-    } else {
-        serde_json::from_slice(line)
-    };
-    let mut identity = parsed.map_err(|error| damaged(&error.to_string()))?;
-    identity.history.truncate(IDENTITY_HISTORY);
-    let header: FileHeader =
+    let mut identity: Identity =
         serde_json::from_slice(line).map_err(|err| damaged(&err.to_string()))?;
-    let is_listed = |own: &Placement| {
-        identity
-            .directories
-            .iter()
-            .any(|member| member.id == own.directory)
-    };
-    if header.placement.as_ref().is_some_and(|own| !is_listed(own)) {
+    identity.history.truncate(IDENTITY_HISTORY);
+    let FileHeader { placement } =
+        serde_json::from_slice(line).map_err(|err| damaged(&err.to_string()))?;
+    let is_own = |member: &Member| member.id == placement.directory;
+    if !identity.directories.iter().any(is_own) {
         return Err(damaged("it does not list the directory that contains it"));
     }
-    Ok((identity, header))
+    Ok((identity, placement))
 }
 
 #[cfg(test)]
@@ -376,60 +353,25 @@ mod tests {
     }
 
     #[test]
-    fn newer_schema_is_refused_and_unknown_keys_are_ignored() {
+    fn other_schemas_are_refused_and_unknown_keys_are_ignored() {
+        let temp = tempfile::tempdir().unwrap();
+        let identity = open_store(&open_root(&temp)).0.create_identity("n");
         let with_checksum = |schema: u64| {
-            let mut value = serde_json::to_value(Identity::for_new_replica_set("n")).unwrap();
+            let mut value = serde_json::json!(identity);
             value["schema"] = schema.into();
             value["later"] = true.into();
-            let line = format!("{value}\n");
-            format!(
-                "{line}{{\"blake3\":\"{}\"}}\n",
-                blake3::hash(line.as_bytes()).to_hex()
-            )
-        };
-        decode(with_checksum(SCHEMA).as_bytes()).unwrap();
-        let failure = decode(with_checksum(SCHEMA + 1).as_bytes()).unwrap_err();
-        assert_eq!(failure.kind, FailureKind::Refused);
-    }
-
-    #[test]
-    fn files_of_schema_1_are_read() {
-        use {Activity::*, ReplicaState::*};
-        let id = "11111111-1111-4111-8111-111111111111";
-        let load = |role: &str, data: &str, flags: &[&str]| {
-            let mut value = serde_json::json!({
-                "schema": 1, "set": id, "name": "n", "node": id, "current": id, "history": [],
-                "role": role, "data": data, "peer_outdated": false, "in_sync_open": false,
-                "boot_id": boot_id().unwrap(), "checkpoint": 3, "last_sync": null,
+            value["placement"] = serde_json::json!({
+                "directory": identity.directories[0].id, "revision": 1, "durable": {},
             });
-            flags.iter().for_each(|&flag| value[flag] = true.into());
             let line = format!("{value}\n");
             let checksum = blake3::hash(line.as_bytes()).to_hex();
-            let temp = tempfile::tempdir().unwrap();
-            let file = format!("{line}{{\"blake3\":\"{checksum}\"}}\n");
-            write_identity_file(open_root(&temp), file.as_bytes()).unwrap();
-            open_store(&open_root(&temp)).1.unwrap().state
+            format!("{line}{{\"blake3\":\"{checksum}\"}}\n")
         };
-        assert_eq!(
-            load("primary", "uptodate", &["alone", "peer_outdated"]),
-            Uptodate(Alone(Origin::Complete))
-        );
-        assert_eq!(
-            load("primary", "outdated", &["in_sync_open", "flushed_ahead"]),
-            Outdated(Mirrored(Side::AsyncPrimary, Cache::Intact))
-        );
-        assert_eq!(
-            load("secondary", "uptodate", &["in_sync_open", "flushed_ahead"]),
-            Uptodate(Mirrored(Side::Secondary, Cache::Intact))
-        );
-        assert_eq!(
-            load("primary", "uptodate", &[]),
-            Uptodate(Clean(Role::Primary))
-        );
-        assert_eq!(
-            load("secondary", "inconsistent", &[]),
-            Inconsistent(Cache::Intact)
-        );
+        decode(with_checksum(SCHEMA).as_bytes()).unwrap();
+        for schema in [1, SCHEMA - 1, SCHEMA + 1] {
+            let failure = decode(with_checksum(schema).as_bytes()).unwrap_err();
+            assert_eq!(failure.kind, FailureKind::Refused);
+        }
     }
 
     #[test]

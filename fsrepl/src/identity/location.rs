@@ -48,6 +48,14 @@ impl Location {
         }
     }
 
+    /// Returns true if the directory's own copy states that it has held data of a replica.
+    pub fn was_replicated(&self) -> bool {
+        self.record.as_ref().is_some_and(|record| {
+            let mut members = record.identity.directories.iter();
+            members.any(|member| member.id == record.placement.directory && member.has_data())
+        })
+    }
+
     /// Returns true if the directory is readable and contains application data.
     pub(super) fn has_files(&self) -> bool {
         let Some(Ok(entries)) = self.root.as_ref().map(Dir::read_from) else {
@@ -60,7 +68,7 @@ impl Location {
     }
 
     pub(super) fn placement(&self) -> Option<&Placement> {
-        self.record.as_ref()?.placement.as_ref()
+        Some(&self.record.as_ref()?.placement)
     }
 }
 

@@ -9,9 +9,9 @@
 //! Each copy also lists the revision that every directory was known to have. A directory with a
 //! lower one has been rolled back.
 
-use super::file::{self, Placement};
+use super::file::{self, Placement, Record};
 use super::location::Location;
-use super::{boot_id, cache_marker, legacy};
+use super::{boot_id, cache_marker};
 use crate::limits::IDENTITY_UNSEEN_REVISIONS;
 use crate::parallel::map_in_parallel;
 use fsrepl_types::identity::{
@@ -19,6 +19,7 @@ use fsrepl_types::identity::{
 };
 use fsrepl_types::report::{DataState, Failure, FailureKind};
 use parking_lot::Mutex;
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
@@ -31,6 +32,64 @@ pub struct IdentityStore {
     revisions: Mutex<Revisions>,
     /// Never locked during disk I/O.
     last_stored: Mutex<Option<Identity>>,
+    predecessor: Mutex<Option<Predecessor>>,
+}
+
+/// The layout of a replica before some of its directories were replaced by volumes. The identity is
+/// stored in that layout until a new directory receives data, so that a return to it forgets no consent
+/// and no request, and finds no directory removed (ADR 128).
+#[derive(Debug)]
+struct Predecessor {
+    /// The replaced directories.
+    sources: Vec<StoredDirectory>,
+    members: Vec<Member>,
+    /// The indexes of the configured directories that have no data yet.
+    empty: Vec<usize>,
+}
+
+impl Predecessor {
+    /// Returns `None` unless all `sources` are members of the `newest` copy. A write would destroy the
+    /// evidence that a source was rolled back, so such a source has no predecessor either.
+    fn find(
+        sources: Vec<Location>,
+        newest: &Record,
+        locations: &[Location],
+        identity: &Identity,
+    ) -> Option<Predecessor> {
+        let members = newest.identity.directories.clone();
+        let describe = |source: Location| {
+            let own = source.placement()?;
+            let known = newest.placement.durable.get(&own.directory);
+            let is_member = members.iter().any(|member| member.id == own.directory);
+            let id = own.directory;
+            (is_member && known.is_none_or(|known| own.revision >= *known))
+                .then(|| StoredDirectory::new(id, source))
+        };
+        let sources: Vec<_> = sources.into_iter().map(describe).collect::<Option<_>>()?;
+        let is_empty = |&index: &usize| {
+            locations[index].record.is_none() && !identity.directories[index].has_data()
+        };
+        let empty = Vec::from_iter((0..locations.len()).filter(is_empty));
+        (!sources.is_empty() && !empty.is_empty()).then_some(Predecessor {
+            sources,
+            members,
+            empty,
+        })
+    }
+
+    /// Returns `identity` with the former members.
+    fn convert(&self, identity: &Identity) -> Identity {
+        let update = |former: &Member| {
+            let mut members = identity.directories.iter().enumerate();
+            let kept = members
+                .find(|(index, member)| member.id == former.id && !self.empty.contains(index));
+            kept.map_or(former, |(_, member)| member).clone()
+        };
+        Identity {
+            directories: self.members.iter().map(update).collect(),
+            ..identity.clone()
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -51,17 +110,28 @@ struct Revisions {
 
 impl IdentityStore {
     /// Combines the copies in `locations`, which are in the order of the configuration. The
-    /// identity is `None` if the available directories do not determine one. It lists exactly the
+    /// identity is `None` if no available directory has a copy. It lists exactly the
     /// given directories, and its state accounts for a reboot or a remount of any of them.
     ///
     /// # Errors
     /// The directories belong to different replicas, or two disks are mounted in each other's
     /// place.
     pub fn open(locations: Vec<Location>) -> Result<(IdentityStore, Option<Identity>), Failure> {
+        IdentityStore::open_with_sources(locations, Vec::new())
+    }
+
+    /// Like [`IdentityStore::open`], but continues the replica in `sources`, whose files the new volumes
+    /// among `locations` receive.
+    pub fn open_with_sources(
+        locations: Vec<Location>,
+        sources: Vec<Location>,
+    ) -> Result<(IdentityStore, Option<Identity>), Failure> {
         let newest = locations
             .iter()
+            .chain(&sources)
             .filter_map(|location| Some((location, location.placement()?)))
             .max_by_key(|(_, placement)| placement.revision);
+        let newest_record = newest.and_then(|(location, _)| location.record.clone());
         let mut revisions = Revisions::default();
         let mut identity = match newest {
             Some((location, placement)) => {
@@ -71,10 +141,7 @@ impl IdentityStore {
                     &locations, location, placement,
                 )?)
             }
-            // In schemas 1 and 2, each metadata file describes only its own directory, so merging
-            // them requires all directories.
-            None if locations.iter().any(|location| location.root.is_none()) => None,
-            None => legacy::merge_per_directory_metadata(&locations),
+            None => None,
         };
         let has_lost_cache = |location: &Location| match &location.record {
             Some(record) => record.has_lost_cache_marker,
@@ -99,21 +166,22 @@ impl IdentityStore {
             // that the next revision written is certain to exceed it.
             revisions.latest = revisions.latest.saturating_add(IDENTITY_UNSEEN_REVISIONS);
         }
+        let predecessor =
+            (newest_record.as_ref().zip(identity.as_ref())).and_then(|(newest, identity)| {
+                Predecessor::find(sources, newest, &locations, identity)
+            });
         let directories: Vec<StoredDirectory> = (locations.into_iter().enumerate())
-            .map(|(index, location)| StoredDirectory {
-                id: (identity.as_ref())
-                    .map_or_else(Uuid::new_v4, |found| found.directories[index].id),
-                name: location.name,
-                path: location.path,
-                root: location.root,
+            .map(|(index, location)| {
+                let id = (identity.as_ref())
+                    .map_or_else(Uuid::new_v4, |found| found.directories[index].id);
+                StoredDirectory::new(id, location)
             })
             .collect();
-        let is_configured = |id: &Uuid| directories.iter().any(|directory| directory.id == *id);
-        revisions.durable.retain(|id, _| is_configured(id));
         let store = IdentityStore {
             directories,
             revisions: Mutex::new(revisions),
             last_stored: Mutex::default(),
+            predecessor: Mutex::new(predecessor),
         };
         Ok((store, identity))
     }
@@ -253,18 +321,41 @@ impl IdentityStore {
 
     /// Writes the next revision to all directories concurrently, and returns the result for each.
     fn write_all(&self, identity: &Identity) -> Vec<Result<(), Failure>> {
-        let mut revisions = self.revisions.lock();
-        revisions.latest = revisions.latest.saturating_add(1);
+        let (mut revisions, mut predecessor) = (self.revisions.lock(), self.predecessor.lock());
+        predecessor.take_if(|former| {
+            (former.empty.iter()).any(|&index| identity.directories[index].has_data())
+        });
+        let mut targets = Vec::from_iter(&self.directories);
+        let mut identity = Cow::Borrowed(identity);
         let Revisions { latest, durable } = &mut *revisions;
-        let results = map_in_parallel(&self.directories, |directory| {
+        if let Some(former) = &*predecessor {
+            let is_kept = |&index: &usize| {
+                !former.empty.contains(&index)
+                    && former
+                        .members
+                        .iter()
+                        .any(|member| member.id == targets[index].id)
+            };
+            let kept = (0..targets.len())
+                .filter(is_kept)
+                .map(|index| targets[index]);
+            targets = kept.chain(&former.sources).collect();
+            identity = Cow::Owned(former.convert(&identity));
+        }
+        durable.retain(|id, _| {
+            identity.directories.iter().any(|member| member.id == *id)
+                || self.directories.iter().any(|directory| directory.id == *id)
+        });
+        *latest = latest.saturating_add(1);
+        let results = map_in_parallel(&targets, |directory| {
             let placement = Placement {
                 directory: directory.id,
                 revision: *latest,
                 durable: durable.clone(),
             };
-            directory.write(identity, &placement)
+            directory.write(&identity, &placement)
         });
-        for (directory, result) in self.directories.iter().zip(&results) {
+        for (directory, result) in targets.iter().zip(&results) {
             if result.is_ok() {
                 durable.insert(directory.id, *latest);
             }
@@ -274,6 +365,15 @@ impl IdentityStore {
 }
 
 impl StoredDirectory {
+    fn new(id: Uuid, location: Location) -> StoredDirectory {
+        StoredDirectory {
+            id,
+            name: location.name,
+            path: location.path,
+            root: location.root,
+        }
+    }
+
     fn root(&self) -> Result<&OwnedFd, Failure> {
         (self.root.as_ref()).ok_or_else(|| {
             self.write_failure(&std::io::Error::other(
@@ -320,7 +420,7 @@ fn reconcile_metadata_with_configured_directories(
         .expect("a directory with a revision should have an identity file");
     let members = &record.identity.directories;
     let member_of = |location: &Location| {
-        let id = location.record.as_ref()?.directory_id();
+        let id = location.record.as_ref()?.placement.directory;
         members.iter().find(|member| member.id == id)
     };
     let is_present =
@@ -329,7 +429,10 @@ fn reconcile_metadata_with_configured_directories(
     let is_dropped = |member: &Member| {
         member.state != MemberState::Added
             && !is_present(member)
-            && locations.iter().all(|other| other.name != member.name)
+            && locations.iter().all(|other| {
+                other.name != member.name
+                    && find_intact_source(other, members, placement) != Some(member)
+            })
     };
     let mut identity = record.identity.clone();
     let mut directories: Vec<Member> = Vec::new();
@@ -412,7 +515,7 @@ fn find_intact_source<'a>(
     members: &'a [Member],
     newest: &Placement,
 ) -> Option<&'a Member> {
-    let source = location.source.as_ref()?.placement.as_ref()?;
+    let source = &location.source.as_ref()?.placement;
     let is_rolled_back =
         (newest.durable.get(&source.directory)).is_some_and(|known| source.revision < *known);
     (members.iter())
@@ -452,8 +555,7 @@ fn ensure_same_replica(
     newest: &Location,
     members: &[Member],
 ) -> Result<(), Failure> {
-    let Some(record) = (location.record.as_ref()).filter(|record| record.placement.is_some())
-    else {
+    let Some(record) = &location.record else {
         return Ok(());
     };
     let is_member = |other: &Member| members.iter().any(|member| member.id == other.id);

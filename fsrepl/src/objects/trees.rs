@@ -1,9 +1,10 @@
-//! Helpers for locating, listing and recursively removing directories.
+//! Helpers for locating, listing, measuring and recursively removing directories.
 
 use super::Kind;
 use super::cursor::DirCursor;
 use crate::inode_flags::{self, retry_with_immutable_and_append_cleared};
 use crate::sys::{Sys, fd_path};
+use rustc_hash::FxHashSet;
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::{AtFlags, Mode, OFlags};
 use rustix::io::Errno;
@@ -137,6 +138,24 @@ impl TreeWalk {
     }
 }
 
+/// Returns the bytes that are allocated to the entries below the directory `tree`, without those for
+/// whose relative path `is_skipped` is true. An error ends the walk, so the result is a lower bound.
+pub fn measure_tree_usage(tree: impl AsFd, is_skipped: impl Fn(&Path) -> bool) -> u64 {
+    let (mut bytes, mut linked) = (0_u64, FxHashSet::default());
+    let _ = walk_tree(tree.as_fd(), |dir, name, path| {
+        if is_skipped(path) {
+            return Ok(false);
+        }
+        let stat = rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
+        let is_directory = Kind::from_mode(stat.st_mode) == Kind::Directory;
+        if is_directory || stat.st_nlink == 1 || linked.insert(stat.st_ino) {
+            bytes = bytes.saturating_add(stat.st_blocks as u64 * 512);
+        }
+        Ok(is_directory)
+    });
+    bytes
+}
+
 /// Calls `visit` with the parent directory, name and relative path of every entry. `visit` returns
 /// true if the entry is a directory to descend into.
 pub fn walk_tree(
@@ -218,4 +237,27 @@ pub fn open_file_or_dir(dir: BorrowedFd<'_>, name: &CStr) -> Sys<Option<OwnedFd>
     }
     let open_flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     rustix::fs::openat(dir, name, open_flags, Mode::empty()).map(Some)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn usage_counts_neither_holes_nor_further_links_nor_skipped_entries() {
+        let tree = tempfile::tempdir().unwrap();
+        let path = |name| tree.path().join(name);
+        for name in ["file", "skipped"] {
+            std::fs::write(path(name), vec![1; 1 << 20]).unwrap();
+        }
+        std::fs::hard_link(path("file"), path("link")).unwrap();
+        std::fs::File::create(path("sparse"))
+            .unwrap()
+            .set_len(1 << 30)
+            .unwrap();
+        let bytes = measure_tree_usage(std::fs::File::open(tree.path()).unwrap(), |path| {
+            path == Path::new("skipped")
+        });
+        assert_eq!(bytes >> 20, 1);
+    }
 }

@@ -124,7 +124,6 @@ pub struct Refusal {
     /// The stable reason code.
     pub code: OpenEnum<EngineReason>,
     /// The suggested next step.
-    #[serde(rename = "cure")]
     pub hint: String,
 }
 

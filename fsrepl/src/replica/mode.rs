@@ -149,7 +149,7 @@ pub struct Lost {
 pub fn is_locally_detected_peer_loss(code: EngineReason) -> bool {
     matches!(
         code,
-        EngineReason::PeerSilent
+        EngineReason::PeerTimeout
             | EngineReason::PeerStalled
             | EngineReason::PathStalled
             | EngineReason::PathMtu

@@ -179,6 +179,10 @@ impl Journal {
         )))
     }
 
+    pub(super) fn remove_from(work_area: &File) -> io::Result<()> {
+        super::files::remove_if_present(&crate::sys::fd_path(work_area).join(FILE))
+    }
+
     pub(super) fn write_to(&self, work_area: &File) -> io::Result<()> {
         durable::replace_file_at(work_area, FILE, &serde_json::to_vec_pretty(self)?, 0o600)
     }

@@ -12,7 +12,8 @@
 //! The journal records the phase after the previous one has been flushed, and every phase can be
 //! repeated. If the files cannot be preserved, they are moved back and the operation is abandoned.
 //! An undo installs the outgoing slot of the last restore. No slot that holds the
-//! application's files is deleted, except by [`Restorer::discard_preserved_files`].
+//! application's files is deleted, except by [`Restorer::discard_preserved_files`] and
+//! [`Restorer::delete_targets`].
 
 mod files;
 mod journal;
@@ -24,10 +25,10 @@ mod tests;
 pub use crate::objects::RESTORE_DIR;
 pub use journal::{Journal, Operation, Phase, Target};
 pub use obstacles::{Incoming, Obstacle, find_obstacle};
-pub use source::{SourceSize, locate_in_source, measure_source};
+pub use source::{SourceSize, locate_in_source, measure_source, open_file_in_source};
 
 use crate::apply::Exclude;
-use crate::conflict_copy::copy::{Choice, CopyHooks, TreeCopier, copy_attributes};
+use crate::conflict_copy::copy::{Choice, CopyHooks, Original, TreeCopier, copy_attributes};
 use crate::resolved_dir::open_configured_dir;
 use crate::sys::fd_path;
 use files::{Mover, add_path_to_error};
@@ -48,8 +49,8 @@ const RESERVED_NAMES: [&str; 3] = [crate::objects::META_DIR, RESTORE_DIR, "lost+
 pub trait Host {
     /// Makes all writes durable on both nodes.
     fn flush(&mut self) -> io::Result<()>;
-    /// Reports the number of bytes that have been copied so far.
-    fn report_progress(&mut self, bytes: u64);
+    /// Reports the number of bytes that have been copied so far. An error ends the copy.
+    fn report_progress(&mut self, bytes: u64) -> Result<(), Errno>;
 }
 
 /// Reports the total progress of a restore's copies.
@@ -59,9 +60,14 @@ struct Progress<'a> {
 }
 
 impl CopyHooks for &mut Progress<'_> {
-    fn count_bytes(&mut self, bytes: u64) {
+    fn admit(&mut self, _original: &Original<'_>) -> Result<bool, Errno> {
+        // A tree of empty files has no content to count.
+        self.count_bytes(0).map(|()| true)
+    }
+
+    fn count_bytes(&mut self, bytes: u64) -> Result<(), Errno> {
         self.bytes += bytes;
-        self.host.report_progress(self.bytes);
+        self.host.report_progress(self.bytes)
     }
 }
 
@@ -312,12 +318,41 @@ impl Restorer {
         Ok(())
     }
 
+    /// Makes it impossible to resume or reverse any earlier operation. Its slots are kept.
+    pub fn forget_operations(&mut self, host: &mut dyn Host) -> io::Result<()> {
+        (self.journal.pending, self.journal.restores) = (None, Vec::new());
+        self.journal.undos.clear();
+        self.store_journal(host)
+    }
+
+    /// Makes room for a restore: deletes `targets` except for their excluded files, and everything that
+    /// earlier operations have copied or preserved. It can be repeated after an interruption.
+    pub fn delete_targets(&mut self, targets: &[Target], host: &mut dyn Host) -> io::Result<()> {
+        // Unlike a deletion, the new journal needs space. Without a journal, no slot is ever installed.
+        Journal::remove_from(&self.journal_dir)?;
+        (
+            self.journal.pending,
+            self.journal.restores,
+            self.journal.undos,
+        ) = Default::default();
+        self.flush(host)?;
+        for area in self.areas.values() {
+            (fs::read_dir(fd_path(&area.work))?)
+                .try_for_each(|entry| files::remove_if_present(&entry?.path()))?;
+        }
+        let slot = self.allocate_slot()?;
+        for (index, target) in targets.iter().enumerate() {
+            self.move_target(target, index, Move::Into(slot))
+                .map_err(add_path_to_error("delete", &target.full_path()))?;
+        }
+        self.remove_slot(slot)?;
+        self.flush(host)
+    }
+
     /// Deletes the work areas, after which no restore can be undone.
     pub fn discard_preserved_files(mut self, host: &mut dyn Host) -> io::Result<()> {
         // A partly deleted slot must never be installed.
-        (self.journal.pending, self.journal.restores) = (None, Vec::new());
-        self.journal.undos.clear();
-        self.store_journal(host)?;
+        self.forget_operations(host)?;
         (self.areas.values())
             .try_for_each(|area| files::remove_if_present(&fd_path(&area.root).join(RESTORE_DIR)))
     }

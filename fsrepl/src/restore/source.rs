@@ -63,6 +63,19 @@ pub(super) fn open_in_source(source: &Path, target: &Target) -> io::Result<(File
     Ok((root, object))
 }
 
+/// Opens `target` in the backup at the canonical path `source` for reading, if it is a regular file.
+pub fn open_file_in_source(source: &Path, target: &Target) -> io::Result<File> {
+    let path = locate_in_source(source, target)?;
+    let open = || {
+        let entry = File::from(open_in_source(source, target)?.1);
+        match entry.metadata()?.is_file() {
+            true => Ok(crate::sys::reopen(entry.as_fd(), libc::O_RDONLY)?.into()),
+            false => Err(io::Error::other("it is not a regular file")),
+        }
+    };
+    open().map_err(add_path_to_error("open", &path))
+}
+
 /// Measures `target` in the backup `source`.
 pub fn measure_source(source: &Path, target: &Target) -> io::Result<SourceSize> {
     let path = locate_in_source(source, target)?;

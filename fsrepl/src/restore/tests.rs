@@ -17,7 +17,9 @@ impl Host for FailingHost {
         }
     }
 
-    fn report_progress(&mut self, _bytes: u64) {}
+    fn report_progress(&mut self, _bytes: u64) -> Result<(), rustix::io::Errno> {
+        Ok(())
+    }
 }
 
 const RELIABLE: u32 = 0;

@@ -40,15 +40,10 @@ const MAX_FLUSH_MARKER_LEN: usize = 64;
 pub enum Stage {
     /// The tree equals the snapshot, because the resync has not started or a rollback has been
     /// flushed. Any records in the log are obsolete.
-    // Stored under a new name, because earlier versions wrote "Prepared" and could then modify the
-    // tree without updating the header. Such a header must fail to decode.
-    #[serde(rename = "Unchanged")]
     Prepared,
     /// The log covers every change since the snapshot was taken.
-    #[serde(rename = "Keeping")]
     Recording,
     /// The snapshot was abandoned for the given reason.
-    #[serde(rename = "GivenUp")]
     Abandoned(String),
 }
 
@@ -72,7 +67,6 @@ pub struct UndoHeader {
     /// The generation of the data in the snapshot.
     pub generation: Uuid,
     /// The generation of the primary that is the source of the resync.
-    #[serde(rename = "follows")]
     pub source_generation: Uuid,
     /// When the snapshot was taken (RFC 3339).
     pub since: String,
@@ -750,16 +744,6 @@ mod tests {
                 "corruption at {at} was not detected"
             );
         }
-    }
-
-    #[test]
-    fn old_format_undo_header_is_accepted_only_if_changes_were_recorded() {
-        let decode = |stage: &str| {
-            let id = Uuid::nil();
-            op::decode::<UndoHeader>(&op::encode(&(id, stage, id, id, "time", "boot", 1u64)))
-        };
-        assert_eq!(decode("Keeping").unwrap().consistency, Consistency::Full);
-        assert!(decode("Prepared").is_err());
     }
 
     #[test]

@@ -146,9 +146,9 @@ pub struct Snapshot {
 #[serde(rename_all = "snake_case")]
 pub enum SnapshotState {
     /// The snapshot can be restored.
-    Kept,
+    Available,
     /// The snapshot was abandoned and cannot be restored.
-    GivenUp,
+    Abandoned,
 }
 
 /// The status of a pre-resync snapshot, as reported to the operator.
@@ -180,9 +180,9 @@ impl SnapshotStatus {
     #[must_use]
     pub fn merge(self, other: SnapshotStatus) -> SnapshotStatus {
         match (self.state, other.state) {
-            (SnapshotState::GivenUp, _) => self,
-            (_, SnapshotState::GivenUp) => other,
-            (SnapshotState::Kept, SnapshotState::Kept) => SnapshotStatus {
+            (SnapshotState::Abandoned, _) => self,
+            (_, SnapshotState::Abandoned) => other,
+            (SnapshotState::Available, SnapshotState::Available) => SnapshotStatus {
                 budget_bytes: self.budget_bytes.saturating_add(other.budget_bytes),
                 bytes: self
                     .bytes

@@ -46,7 +46,6 @@ pub struct RollbackReport {
     /// The generation of the restored data.
     pub generation: Uuid,
     /// The generation of the primary whose resync was interrupted.
-    #[serde(rename = "follows")]
     pub source_generation: Uuid,
     /// The number of directory entries that were reverted.
     pub names: u64,

@@ -39,7 +39,6 @@ pub struct Difference {
     pub kind: DifferenceKind,
     /// For `Attributes`, the names of the attributes that differ.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[serde(rename = "what")]
     pub attributes: Vec<String>,
     /// For `Content`, the offset and length of each differing range, at 4 KiB granularity. Only the
     /// first ranges are listed if there are many.

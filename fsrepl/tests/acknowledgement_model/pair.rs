@@ -253,7 +253,7 @@ impl Pair {
     /// Disconnects the secondary, as the keepalive thread does after a timeout.
     pub fn time_out(&self) {
         self.primary
-            .disconnect_peer("timed out", EngineReason::PeerSilent);
+            .disconnect_peer("timed out", EngineReason::PeerTimeout);
     }
 
     pub fn record_secondary_as_outdated(&self) {

@@ -295,7 +295,7 @@ fn model_reconnect() {
         assert_eq!(write.wait(), Ok(()));
         assert_eq!(pair.primary.connected_session_epoch(), Some(2));
         assert!(pair.losses.is_empty(), "the loss was reported twice");
-        let reason = (String::new(), EngineReason::PeerSilent);
+        let reason = (String::new(), EngineReason::PeerTimeout);
         assert_eq!(
             pair.primary.refine_disconnect_reason(&link, reason.clone()),
             reason,

@@ -69,7 +69,6 @@ pub struct Identity {
     pub last_sync: Option<String>,
     /// The generations of `history` in which this node was the primary.
     #[serde(default)]
-    #[serde(rename = "led")]
     pub primary_generations: Vec<Uuid>,
     /// A generation that this node has asked the peer or the quorum for permission to start,
     /// without a response so far.
@@ -77,14 +76,12 @@ pub struct Identity {
     pub intent: Option<Uuid>,
     /// Generations that this node requested and then abandoned.
     #[serde(default)]
-    #[serde(rename = "tried")]
     pub abandoned_intents: Vec<Uuid>,
     /// The peer's generation that made this node outdated.
     #[serde(default)]
     pub yielded_to: Option<Uuid>,
     /// The holder of the failover lease.
     #[serde(default)]
-    #[serde(rename = "right")]
     pub lease_holder: LeaseHolder,
     /// The ID of the peer's replica in the last session. It is nil if there was no session or the
     /// peer was replaced.

@@ -163,10 +163,8 @@ pub enum Cause {
     /// outdated.
     Superseded,
     /// Arbitration timed out. This does not mean that this replica has been superseded.
-    #[serde(rename = "unanswered")]
     ArbitrationTimeout,
     /// The engine was asked to exit or to stop serving before arbitration finished.
-    #[serde(rename = "told")]
     Cancelled,
     /// A secondary refused its primary.
     PrimaryRefused,
@@ -193,9 +191,7 @@ pub enum EngineReason {
     InSync,
     StartedAlone,
     Promoted,
-    #[strum(serialize = "holding")]
     Suspended,
-    #[strum(serialize = "put_back")]
     SnapshotRestored,
     Stopping,
     Fenced,
@@ -203,36 +199,27 @@ pub enum EngineReason {
 
     // The end of a session.
     Unreachable,
-    PeerSilent,
-    PrimarySilent,
+    PeerTimeout,
+    PrimaryTimeout,
     PeerClosed,
     ConnectionLost,
     PrimaryLost,
-    #[strum(serialize = "peer_stands_still")]
     PeerStalled,
     PeerFailed,
-    #[strum(serialize = "cannot_follow")]
     CannotReplicate,
     PathStalled,
     PathMtu,
     PathLossy,
     ResyncFailed,
-    ResyncStuck,
+    ResyncStalled,
     ResyncBlocked,
-    #[strum(serialize = "disk")]
     DiskError,
-    #[strum(serialize = "protocol")]
     ProtocolError,
-    #[strum(serialize = "internal")]
     InternalError,
-    #[strum(serialize = "primary_left")]
     PrimaryStopped,
-    #[strum(serialize = "sealed")]
     Quiesced,
-    #[strum(serialize = "asked")]
     ResyncRequested,
     VerifyRepair,
-    #[strum(serialize = "changed_underneath")]
     ModifiedOutOfBand,
     ExcludedRenamed,
 
@@ -253,20 +240,15 @@ pub enum EngineReason {
     Replaced,
     SenderReplaced,
     DirectoriesDiffer,
-    #[strum(serialize = "keys")]
     KeyMismatch,
-    #[strum(serialize = "version")]
     VersionMismatch,
-    #[strum(serialize = "stranger")]
     UnknownProtocol,
     Usage,
     Busy,
-    #[strum(serialize = "session")]
     SessionEnded,
     Refused,
 
     // Notices.
-    #[strum(serialize = "mount_put_back")]
     MountRestored,
     Unmounted,
     WritebackRestarted,
@@ -316,7 +298,8 @@ pub enum EngineEvent {
 pub type Reporter = std::sync::Arc<dyn Fn(EngineEvent) + Send + Sync>;
 
 /// The class of a failure, which determines the documented exit code.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum FailureKind {
     /// General failure (exit code 1).
     Failed,
@@ -361,7 +344,7 @@ impl FailureKind {
 
 /// The error of a command. It is displayed as one line with the failed operation, the cause and the
 /// next step.
-#[derive(Clone, Debug, thiserror::Error)]
+#[derive(Clone, Debug, Serialize, Deserialize, thiserror::Error)]
 pub struct Failure {
     /// Determines the exit code.
     pub kind: FailureKind,
@@ -436,6 +419,11 @@ impl Failure {
         (self.specific_code.as_deref()).unwrap_or(self.kind.reason_code())
     }
 
+    /// Returns true if `code` is the reason code.
+    pub fn has_code(&self, code: impl Into<&'static str>) -> bool {
+        self.reason_code() == code.into()
+    }
+
     /// Sets a reason code that is more specific than the kind.
     pub fn with_code(self, code: impl fmt::Display) -> Self {
         let specific_code = Some(code.to_string().into());
@@ -474,6 +462,15 @@ pub fn format_bytes(count: u64) -> String {
         unit += 1;
     }
     format!("{size:.1} {}", UNITS[unit])
+}
+
+/// Formats a number with a regular noun in the matching form, such as "1 file" or "2 directories".
+pub fn format_count<N: fmt::Display + PartialEq + From<u8>>(count: N, noun: &str) -> String {
+    match noun.strip_suffix('y') {
+        _ if count == N::from(1) => format!("1 {noun}"),
+        Some(stem) => format!("{count} {stem}ies"),
+        None => format!("{count} {noun}s"),
+    }
 }
 
 /// Replaces control characters with spaces, so that a name or path cannot break a message into

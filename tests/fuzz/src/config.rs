@@ -71,7 +71,7 @@ fn build_cluster_seeds() -> Vec<Vec<u8>> {
         "[quorum]\nkind = \"witness\"\naddress = \"10.0.0.9:7409\"\nkey_file = \"witness.key\"\n",
         "[quorum]\nkind = \"tiebreaker\"\naddress = \"10.0.0.9\"\n",
         "[quorum]\nkind = \"etcd\"\nendpoints = [\"10.0.0.9:2379\"]\n",
-        "[times]\npulse = \"100ms\"\ndegrade = \"1s\"\npromote = \"2s\"\nhold = \"60s\"\n",
+        "[times]\nheartbeat_interval = \"100ms\"\ndegrade = \"1s\"\npromote = \"2s\"\nsuspend_timeout = \"60s\"\n",
         "[ports]\n\
          heartbeat = 7401\n\
          console = 0\n\
@@ -140,7 +140,7 @@ fn fuzz_config_push(input: &[u8]) -> bool {
     scratch.write("etc/cluster.toml", CLUSTER);
     let dir = scratch.path().join("etc");
     let before = push::pack_config_dir(&dir).expect("pack the configuration");
-    let is_accepted = push::install_config(&dir, &images).is_ok();
+    let is_accepted = push::install_config_with_keys(&dir, &images, &[]).is_ok();
     for entry in fs::read_dir(scratch.path()).expect("list the scratch directory") {
         let name = entry.expect("read an entry").file_name();
         assert!(name == "etc" || name == "etc.previous", "created {name:?}");

@@ -11,13 +11,13 @@ use crate::sockets::{
     run_protocol_with_tampered_stream, send_and_shut_down,
 };
 use base64::prelude::{BASE64_STANDARD, Engine};
-use cluster::api::{self, setup};
 use cluster::daemon;
 use cluster::invite::{self, Code, exchange};
 use cluster::net::message::Preface;
 use cluster::net::secure::{MessageKind, SecureConnection};
 use cluster::net::{Message, NodeIdentity, SharedKeys};
 use cluster::witness::{self, EtcdSettings, KeyRequest, KeyResponse, WitnessClient, WitnessQuery};
+use cluster_api::{self as api, setup};
 use cluster_console::api as console;
 use cluster_console::login::{self, AuthenticatedUser};
 use cluster_console::users::{Role, Users};
@@ -136,16 +136,16 @@ fn fuzz_control_messages(input: &[u8]) -> bool {
 fn build_control_message_fuzz_seeds() -> Vec<Vec<u8>> {
     let identity = NodeIdentity::for_cluster_node("demo", NodeId(0), "node1");
     let messages = [
-        json!({"Facts": {
+        json!({"AdvertisedState": {
             "version": 1, "program": "0.1.0", "config_digest": "00",
             "modules": {"pg": "{}"}, "digests": {"pg": "00"},
         }}),
         json!({"Operator": {"verb": "status", "args": "{}"}}),
-        json!({"Failure": {"exit": 3, "what": "a", "why": "b", "cure": "c"}}),
+        json!({"Failure": {"exit": 3, "operation": "a", "reason": "b", "hint": "c"}}),
         json!({"Result": "{}"}),
         json!("Done"),
-        json!({"Answer": {"next": ID, "answer": {"Yes": {"abandoned": [ID]}}}}),
-        json!({"Word": {"module": "pg", "generation": ID, "session": 1, "word": {"Give": 1}}}),
+        json!({"ConsentResponse": {"next": ID, "answer": {"Yes": {"abandoned": [ID]}}}}),
+        json!({"Lease": {"module": "pg", "generation": ID, "session": 1, "message": {"Give": 1}}}),
     ];
     let mut seeds = Vec::from(messages.map(|message| from_json::<Message>(message).encode()));
     seeds.push(rmp_serde::to_vec_named(&identity).expect("encode an identity"));

@@ -187,7 +187,7 @@ fn fuzz_rollback_log(input: &[u8]) -> bool {
 }
 
 fn build_rollback_log_seeds() -> Vec<Vec<u8>> {
-    let header: UndoHeader = from_json(json!([ID, "Keeping", ID, ID, "time", "boot", 1 << 20]));
+    let header: UndoHeader = from_json(json!([ID, "Recording", ID, ID, "time", "boot", 1 << 20]));
     let object = json!([12, 1, [1, 2, 3, 4, 5, 6, 7, 8]]);
     let record =
         |body, payload: &[u8]| [&[payload.len() as u8][..], &op::encode(&body), payload].concat();
@@ -269,17 +269,10 @@ fn build_replica_metadata_seeds() -> Vec<Vec<u8>> {
     let mut identity = Identity::for_new_replica_set("data");
     identity.begin_generation(ID, &[], "boot".into());
     let mut file = json!(identity);
-    file["schema"] = 2.into();
-    let mut current = file.clone();
-    current["schema"] = 3.into();
-    current["directories"] = json!([{"id": ID, "name": "data", "set": ID, "state": "current"}]);
-    current["placement"] = json!({"directory": ID, "revision": 2, "durable": {ID.to_string(): 1}});
-    let flags = json!({
-        "schema": 1, "set": ID, "name": "data", "node": ID, "current": ID, "history": [],
-        "role": "primary", "data": "uptodate", "peer_outdated": true, "in_sync_open": false,
-        "boot_id": "boot", "checkpoint": 3, "last_sync": null, "alone": true,
-    });
-    serialize_json_seeds([current, file, flags])
+    file["schema"] = 4.into();
+    file["directories"] = json!([{"id": ID, "name": "data", "set": ID, "state": "current"}]);
+    file["placement"] = json!({"directory": ID, "revision": 2, "durable": {ID.to_string(): 1}});
+    serialize_json_seeds([file])
 }
 
 fn fuzz_witness_record(input: &[u8]) -> bool {
@@ -403,7 +396,7 @@ fn fuzz_event_log(input: &[u8]) -> bool {
     let path = scratch.write("pg.log", input);
     let log = EventLog::open(&path, "node1", "pg", 1 << 20, 1).expect("open the log");
     let event = LogEvent {
-        kind: events::EventKind::State,
+        kind: cluster_api::events::EventKind::State,
         state: Some(State::Prim),
         reason: "appended".into(),
         reason_code: ReasonCode::InSync.into(),
@@ -440,7 +433,7 @@ fn fuzz_state_files(input: &[u8]) -> bool {
     scratch.write(registry.record_file_path(replica), input);
 
     // A conflict copy may be the only copy of its data, so it must be listed in any case.
-    scratch.write("kept/1/manifest.json", input);
+    scratch.write("conflicts/1/manifest.json", input);
     let copies = fsrepl::conflict_copy::list_copies(open_dir(scratch.path()))
         .expect("list the conflict copies");
     assert_eq!(copies.len(), 1);
@@ -467,7 +460,7 @@ fn build_state_file_seeds() -> Vec<Vec<u8>> {
             "generation": ID, "files": 1, "directories": 1, "bytes": 1, "renamed_in": ["a"],
         }),
         json!({
-            "schema": 2, "module": "pg", "cluster": "demo", "me": 0, "me_serial": 0, "me_name": "a",
+            "schema": 3, "module": "pg", "cluster": "demo", "me": 0, "me_serial": 0, "me_name": "a",
             "peer": 1, "peer_name": "b", "peer_addresses": ["10.0.0.2:7400"],
             "replication_addresses": [], "key_file": "/key", "quorum": "none",
             "profile": Profile::LAN, "ack": "memory", "low_latency": false, "transport": "plain",

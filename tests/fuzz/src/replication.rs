@@ -213,9 +213,9 @@ fn build_message_body_fuzz_seeds() -> Vec<Vec<u8>> {
         response(json!({"Digests": [[4096, [1, 0, 0]]]})),
         response(json!({"Stats": [[1, [2, 3]], null]})),
         response(
-            json!({"Marks": {"keys": [[16, 0], [1, 1u64 << 56]], "birth_floor": 20, "more": false}}),
+            json!({"Marks": {"keys": [[16, 0], [1, 1u64 << 56]], "id_high_water_mark": 20, "more": false}}),
         ),
-        response(json!({"Made": [[16, 17, true]]})),
+        response(json!({"Created": [[16, 17, true]]})),
         response(json!({"Details": [[0o644, 0, 0, 1, [1, 2], 0, null, [], 0, null]]})),
         response(json!({"Entries": [[["name", 16]], false]})),
     ];
@@ -389,7 +389,7 @@ fn build_secondary_seeds() -> Vec<Vec<u8>> {
         meta(symlink, 0o120_777, None),
         end.clone(),
         done.clone(),
-        query(json!({"Digests": {"block": 4096, "pieces": [[file, 0, 1]]}})),
+        query(json!({"Digests": {"block": 4096, "ranges": [[file, 0, 1]]}})),
         query(json!({"Details": [root, file, symlink]})),
         query(json!({"Entries": {"dir": root, "after": ""}})),
     ];

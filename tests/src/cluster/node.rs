@@ -158,6 +158,12 @@ impl Node {
         )
     }
 
+    /// Gives the node its own device nodes for volumes. All hosts share `/dev`.
+    pub fn isolate_device_nodes(&self) {
+        let script = "mkdir -p /dev/understudy; mount -t tmpfs tmpfs /dev/understudy";
+        self.host.run(["sh", "-ec", script]);
+    }
+
     /// Mounts a small tmpfs on the run directory, as on a real server. Call this before the daemon
     /// starts.
     pub fn mount_small_run_dir(&self) {
@@ -312,7 +318,7 @@ impl Node {
 
     /// Returns the reason codes of the module's events on this node, oldest first.
     pub fn logged_reason_codes(&self) -> Vec<String> {
-        let log = self.send_module_request("log", json!({ "count": 1000 }));
+        let log = self.send_module_request("read-log", json!({ "count": 1000 }));
         let events = log["events"].as_array().cloned().unwrap_or_default();
         events
             .iter()
@@ -400,7 +406,7 @@ impl Node {
         let view = || self.query_engine_view();
         let recorded = || {
             view()
-                .is_ok_and(|view| view["identity"]["right"] == holder)
+                .is_ok_and(|view| view["identity"]["lease_holder"] == holder)
                 .then_some(())
         };
         assert!(

@@ -183,6 +183,37 @@ impl Site {
         self.wait_in_sync_with_primary(0);
     }
 
+    /// Replaces the module's directory with the volume `data`, and starts the module on node 0 if it is stopped.
+    pub fn move_directory_into_volume(&self, options: &str) {
+        let node = &self.nodes[0];
+        let from = node.data[0].display();
+        let output = node.run_cli(
+            format!("volume create {MODULE} data --from {from} --yes {options}").split_whitespace(),
+        );
+        for step in output
+            .lines()
+            .filter_map(|line| line.strip_prefix("  understudy "))
+        {
+            node.run_cli(step.split(' '));
+        }
+        self.wait_in_sync_with_primary(0);
+    }
+
+    /// Copies the files of node `from` to the other one and reloads both, as a configuration
+    /// management system might. Returns the output of the reload on `from`.
+    pub fn copy_config_and_reload(&self, from: usize) -> String {
+        let (source, target) = (&self.nodes[from], &self.nodes[1 - from]);
+        let status = std::process::Command::new("cp")
+            .arg("-a")
+            .args(["cluster.toml", "modules"].map(|name| source.config_file(name)))
+            .arg(target.config_file(""))
+            .status();
+        assert!(status.expect("run cp").success());
+        let output = source.run_cli(["reload"]);
+        target.run_cli(["reload"]);
+        output
+    }
+
     fn configure_node(&self, node: &Node) {
         let addresses: Vec<[Ipv4Addr; 2]> = self
             .networks
@@ -204,7 +235,7 @@ impl Site {
     }
 
     /// Creates the module from a template with the steps of the README's quick start: `init`,
-    /// `invite`, `join`, `module create`, `config push`, `promote`.
+    /// `invite`, `join`, `module create`, `config apply`, `promote`.
     pub fn create_module_from_template(&mut self, template: &str, settings: &[String]) {
         self.create_module_from_edited_template(template, settings, &[]);
     }
@@ -256,7 +287,7 @@ impl Site {
             assert!(text.contains(old), "module.toml does not contain `{old}`");
             fs::write(&file, text.replace(old, new)).expect("write module.toml");
         }
-        self.nodes[0].run_cli(["config", "push"]);
+        self.nodes[0].run_cli(["config", "apply"]);
         self.nodes[0].run_cli(["config", "check"]);
         self.nodes[0].run_cli(["promote", MODULE, "--accept", "first"]);
         self.wait_in_sync_with_primary(0);
@@ -459,6 +490,15 @@ impl Site {
     pub fn open_hub_network(&self) -> Namespace {
         Namespace::open(&format!("/proc/{}/ns/net", self.hub.init_pid()))
             .expect("open the hub's network namespace")
+    }
+
+    /// Limits the rate at which a node sends on one network.
+    pub fn limit_bandwidth(&self, node_index: usize, network_index: usize, mbit_per_second: u32) {
+        let command = format!(
+            "tc qdisc replace dev {} root tbf rate {mbit_per_second}mbit burst 64k latency 50ms",
+            self.node_interface(node_index, network_index)
+        );
+        self.nodes[node_index].host.run(command.split(' '));
     }
 
     /// Drops `percent` of the packets between the nodes on one network. Zero ends the loss.

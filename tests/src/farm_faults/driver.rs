@@ -155,10 +155,11 @@ impl Driver {
     pub fn inject(&mut self, Fault { class, member }: Fault) {
         let name = MEMBERS[member];
         match class {
-            Class::WeightsPush => {
+            Class::WeightsApply => {
                 self.change_weight(member);
                 self.rig.write_module_toml(member, self.weights);
-                self.rig.nodes[member].run_cli(["config", "push"]);
+                // After separate reloads, a member may not know yet that its files are shared.
+                self.rig.nodes[member].run_cli(["config", "apply", "--yes"]);
             }
             Class::WeightsReload => {
                 self.change_weight(member);
@@ -225,7 +226,7 @@ impl Driver {
                 let response = self.rig.nodes[member].send_daemon_request("reset", &args);
                 response.expect("reset the failure count");
             }
-            Class::WeightsPush
+            Class::WeightsApply
             | Class::WeightsReload
             | Class::MacChange
             | Class::FirewallReload

@@ -185,7 +185,7 @@ impl Rig {
         self.nodes[member]
             .send_daemon_request("status", &json!({ "module": MODULE }))
             .map_or(Value::Null, |status| {
-                status["modules"][0]["verdict"].clone()
+                status["modules"][0]["summary"].clone()
             })
     }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 /// change needs all members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Class {
-    WeightsPush,
+    WeightsApply,
     WeightsReload,
     Drain,
     CheckFails,
@@ -24,7 +24,7 @@ pub enum Class {
 
 impl Class {
     pub const ALL: [Class; 12] = [
-        Class::WeightsPush,
+        Class::WeightsApply,
         Class::WeightsReload,
         Class::Drain,
         Class::CheckFails,
@@ -41,7 +41,7 @@ impl Class {
     /// Returns the name that the summary and the environment variables use.
     pub fn as_str(self) -> &'static str {
         match self {
-            Class::WeightsPush => "weights-push",
+            Class::WeightsApply => "weights-apply",
             Class::WeightsReload => "weights-reload",
             Class::Drain => "drain",
             Class::CheckFails => "check-fails",

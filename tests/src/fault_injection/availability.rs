@@ -12,10 +12,10 @@ pub const LIVENESS_LIMIT: Duration = Duration::from_secs(60);
 /// The reason codes with which the product waits for an operator in order to protect data.
 pub const OPERATOR_DECISION_CODES: [&str; 5] = [
     "flush_failed",
-    "kept",
+    "conflict_copies",
     "peer_split",
     "resync_blocked",
-    "split",
+    "split_brain",
 ];
 
 /// One attempt to commit a record through the virtual IP. Attempts may overlap.

@@ -69,6 +69,8 @@ pub struct Exposure {
     cache_loss: Option<Duration>,
     /// Like `cache_loss`, but ignoring losses in which only one node of an in-sync pair failed.
     unprotected_cache_loss: Option<Duration>,
+    /// The index of the application's directory that is a volume.
+    pub volume: Option<usize>,
 }
 
 impl Default for Exposure {
@@ -77,6 +79,7 @@ impl Default for Exposure {
             worst: Impact::Harmless,
             cache_loss: None,
             unprotected_cache_loss: None,
+            volume: None,
         }
     }
 }
@@ -95,9 +98,18 @@ impl Exposure {
         self.worst = self.worst.max(impact);
     }
 
+    /// Returns true if the record was acknowledged without reaching the engine.
+    pub fn is_cached_in_volume(&self, ack: &Ack) -> bool {
+        self.volume == Some(ack.record.directory) && !ack.record.flush
+    }
+
     /// Returns true if the only copy of an unflushed record may have been in a page cache that was
     /// lost.
     fn may_have_lost_record(&self, mode: AckMode, ack: &Ack) -> bool {
+        // A volume has a page cache of its own, which does not outlive the engine.
+        if self.is_cached_in_volume(ack) && self.worst >= Impact::Abrupt {
+            return true;
+        }
         let loss = match mode {
             AckMode::Disk => None,
             AckMode::Memory | AckMode::Fsync => self.unprotected_cache_loss,

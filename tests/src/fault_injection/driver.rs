@@ -8,9 +8,11 @@ use super::check::{
     check_previously_verified_records_remain, check_single_primary,
 };
 use super::client::Client;
+use super::commands::{Operator, insert_commands, insert_move};
 use super::fault::Fault;
+use super::moves::UNSUPPORTED_FAULTS;
 use super::record::Contents;
-use super::rig::{Rig, poll_slowly};
+use super::rig::{Rig, Storage, poll_slowly};
 use super::schedule::{
     Event, Step, Transition, generate_fault_round_steps, generate_partial_failure_steps,
 };
@@ -62,6 +64,11 @@ pub struct Options {
     pub recovery_timeout: Duration,
     /// Whether the run injects partial failures, and checks truthful status and liveness.
     pub has_partial_failures: bool,
+    /// Whether operator commands run during the faults. The last directory is then a volume, and truthful
+    /// status and liveness are checked too.
+    pub has_commands: bool,
+    /// Whether each round begins with a move of the module to a third node.
+    pub has_moves: bool,
 }
 
 impl Options {
@@ -79,7 +86,13 @@ impl Options {
             excluded_kinds: Vec::new(),
             recovery_timeout: Duration::from_secs(150),
             has_partial_failures: false,
+            has_commands: false,
+            has_moves: false,
         }
+    }
+
+    fn checks_status(&self) -> bool {
+        self.has_partial_failures || self.has_commands
     }
 }
 
@@ -95,6 +108,8 @@ pub struct Statistics {
     pub during: BTreeMap<Transition, u64>,
     /// Faults that were excluded or did not apply.
     pub skipped: u64,
+    /// The operator commands that were started, and those of them that have succeeded.
+    pub commands: (u64, u64),
     pub acknowledged: usize,
     /// Acknowledged records that are missing, whether or not the mode permits that.
     pub missing: usize,
@@ -133,6 +148,9 @@ impl fmt::Display for Statistics {
                 None => writeln!(f, "    {count:5} {kind}")?,
             }
         }
+        if let (started @ 1.., succeeded) = self.commands {
+            writeln!(f, "    {started} commands, of which {succeeded} succeeded")?;
+        }
         if !self.longest_outages.is_empty() {
             writeln!(
                 f,
@@ -162,8 +180,14 @@ pub fn run_fault_rounds(lab: &Arc<Lab>, options: Options) {
     };
     while driver.statistics.total_faults() < options.faults {
         let round = driver.round;
-        let violations =
-            driver.run_fault_round(&generate_steps(options.seed, round, options.directories));
+        let mut steps = generate_steps(options.seed, round, options.directories);
+        if options.has_commands {
+            insert_commands(&mut steps, options.seed, round);
+        }
+        if options.has_moves {
+            insert_move(&mut steps, options.seed, round);
+        }
+        let violations = driver.run_fault_round(&steps);
         if !violations.is_empty() {
             driver.log(format_args!("failed after {}", driver.statistics));
             let reported = violations.iter().take(MAX_REPORTED_VIOLATIONS);
@@ -190,6 +214,7 @@ pub struct Driver {
     pub statistics: Statistics,
     client: Client,
     pub rig: Rig,
+    operator: Option<Operator>,
     /// The number of the current round, or of the next one between rounds.
     round: u64,
     /// The records of the retained rounds that were present at the end of their round.
@@ -222,7 +247,10 @@ impl Driver {
                 directories,
                 has_witness,
                 Setup::DEFAULT,
-                disk_profile,
+                Storage {
+                    profile: disk_profile,
+                    has_volume: options.has_commands,
+                },
             );
             (rig, REQUEST_INTERVAL)
         };
@@ -232,6 +260,7 @@ impl Driver {
             statistics: Statistics::default(),
             client: Client::new(rig.site.open_hub_network(), request_interval),
             rig,
+            operator: None,
             settled: Vec::new(),
             round_started_at: Duration::ZERO,
             samples: Vec::new(),
@@ -239,6 +268,22 @@ impl Driver {
         };
         if let Err(reason) = driver.flush_and_prepare_next_fault_round(None, driver.round) {
             panic!("the first start failed: {reason}");
+        }
+        let has_moves = driver.options.has_moves;
+        if has_moves {
+            driver
+                .options
+                .excluded_kinds
+                .extend(UNSUPPORTED_FAULTS.map(String::from));
+        }
+        if driver.options.has_commands || has_moves {
+            driver.operator = Some(Operator::prepare(
+                &mut driver.rig,
+                lab.dir.clone(),
+                has_moves,
+            ));
+            let result = driver.flush_and_prepare_next_fault_round(None, driver.round);
+            result.expect("the pair is in sync with its own keys");
         }
         driver
     }
@@ -253,7 +298,7 @@ impl Driver {
         self.client
             .start_writers(servers, self.round, self.options.directories);
         self.round_started_at = started_at;
-        if self.options.has_partial_failures {
+        if self.options.checks_status() {
             let service = SocketAddr::from((self.rig.site.virtual_address(), PORT));
             self.client.start_commit_attempts(service, self.round);
         }
@@ -265,12 +310,11 @@ impl Driver {
         );
 
         let exposure = self.perform_steps(steps);
-        let healed_at = self
-            .options
-            .has_partial_failures
-            .then(|| self.wait_for_settled_status());
         // The client keeps writing during the recovery, so that the resync runs under load.
-        let recovered = self.wait_for_recovery();
+        let concluded = self.conclude_commands();
+        let healed_at = (concluded.is_ok() && self.options.checks_status())
+            .then(|| self.wait_for_settled_status());
+        let recovered = concluded.and_then(|()| self.wait_for_recovery());
         self.client.stop_writers();
         let result = recovered.and_then(|()| {
             self.flush_and_prepare_next_fault_round(Some(self.round), self.round + 1)
@@ -290,6 +334,10 @@ impl Driver {
 
     fn perform_steps(&mut self, steps: &[Step]) -> Exposure {
         let mut exposure = Exposure::default();
+        exposure.volume = self
+            .options
+            .has_commands
+            .then(|| self.options.directories - 1);
         let mut active: Vec<(Fault, Duration)> = Vec::new();
         for &step in steps {
             match step {
@@ -315,7 +363,20 @@ impl Driver {
                         .run_operator_command(self.rig.primary, &["swap", MODULE, "--no-wait"]);
                     exposure.record_fault(Impact::Orderly, self.client.now(), false);
                 }
-                Step::Delay(duration) if self.options.has_partial_failures => {
+                Step::Command(role, command) => {
+                    let node = self.rig.node_with_role(role);
+                    if self.rig.is_daemon_responsive(node) {
+                        self.log(format_args!(
+                            "{command:?} on {}",
+                            self.rig.site.nodes[node].name
+                        ));
+                        let operator = self.operator.as_mut().expect("the run has commands");
+                        operator.start(&self.rig, node, command);
+                        self.statistics.commands.0 += 1;
+                        exposure.record_fault(Impact::Orderly, self.client.now(), false);
+                    }
+                }
+                Step::Delay(duration) if self.options.checks_status() => {
                     self.monitor_status_for(duration)
                 }
                 Step::Delay(duration) => std::thread::sleep(duration),
@@ -379,6 +440,27 @@ impl Driver {
         primary
     }
 
+    /// Waits for the round's commands, and ends what they have left behind.
+    fn conclude_commands(&mut self) -> Result<(), String> {
+        let timeout = self.options.recovery_timeout;
+        let Some(operator) = &mut self.operator else {
+            return Ok(());
+        };
+        self.statistics.commands.1 += operator.wait(timeout)?;
+        if self.options.checks_status() {
+            self.monitor_outage();
+        }
+        let clean_up = || {
+            if self.rig.has_failed_disks() {
+                self.rig
+                    .perform_operator_recovery_steps(&self.rig.query_status());
+            }
+            self.operator.as_mut()?.clean_up(&self.rig).then_some(())
+        };
+        poll_slowly(timeout, clean_up)
+            .ok_or_else(|| self.describe_failed_recovery("an operation is unfinished"))
+    }
+
     fn wait_for_recovery(&mut self) -> Result<(), String> {
         poll_slowly(self.options.recovery_timeout, || {
             self.find_in_sync_primary_or_run_recovery_steps()
@@ -439,13 +521,18 @@ impl Driver {
             .concat();
         let trees: Vec<_> = copies.iter().map(|copy| copy.join("tree")).collect();
         let survivors = Survivors {
-            live: Contents::read(&self.rig.replica_paths(self.rig.primary)),
+            live: Contents::read(&self.rig.record_paths(self.rig.primary)),
             preserved: Contents::read(&trees),
         };
         self.settled
             .retain(|ack| ack.record.round + RETAINED_ROUNDS > self.round);
 
-        let mut violations = check_single_primary(mode, &acks);
+        let replicated = Vec::from_iter(
+            acks.iter()
+                .filter(|ack| !exposure.is_cached_in_volume(ack))
+                .copied(),
+        );
+        let mut violations = check_single_primary(mode, &replicated);
         violations.extend(self.compare_trees());
         violations.extend(check_previously_verified_records_remain(
             &self.settled,

@@ -12,6 +12,8 @@
 //! | [`client`] | writes records to both nodes and logs the acknowledgements |
 //! | [`check`] | compares acknowledgements with what survived; no I/O |
 //! | [`availability`] | compares `status --check` with the client's commits; no I/O |
+//! | [`commands`] | the operations that run concurrently with the faults |
+//! | `moves` | moves of the module among three nodes |
 //! | [`driver`] | runs rounds and reports the result |
 //!
 //! None of these modules uses code of the product.
@@ -19,9 +21,11 @@
 pub mod availability;
 pub mod check;
 pub mod client;
+pub mod commands;
 pub mod driver;
 pub mod fault;
 pub mod loop_disk;
+mod moves;
 pub mod partial;
 pub mod record;
 pub mod rig;

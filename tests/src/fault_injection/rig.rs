@@ -26,6 +26,10 @@ use std::time::Duration;
 
 const DATA_DISK_MEGABYTES: u64 = 128;
 const STATE_DISK_MEGABYTES: u64 = 32;
+/// The size of the state disk if it also holds the volumes that commands add and remove.
+const LARGE_STATE_DISK_MEGABYTES: u64 = 256;
+/// The name and the initial size in MiB of the volume that holds records.
+pub const VOLUME: (&str, u64) = ("records", 32);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Limit for a command that an active fault may block. The schedule continues afterwards.
 const COMMAND_TIMEOUT: &str = "5s";
@@ -56,8 +60,8 @@ impl Status {
     /// Returns the transition that is in progress, if any.
     pub fn role_change_or_resync_in_progress(&self) -> Option<Transition> {
         let node_transition = |module: &Value| match module["phase"].as_str()? {
-            "HandStop" | "HandSeal" | "HandOffer" => Some(Transition::Handover),
-            "Asking" | "Promoting" | "Starting" => Some(Transition::Takeover),
+            "SwitchoverStop" | "SwitchoverDrain" | "SwitchoverOffer" => Some(Transition::Handover),
+            "AwaitingGrant" | "Promoting" | "Starting" => Some(Transition::Takeover),
             "Joining" if module["session"] == true => Some(Transition::Resync),
             _ => None,
         };
@@ -101,6 +105,15 @@ enum WitnessState {
     Down,
 }
 
+/// The kind of storage that the module uses.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Storage {
+    /// The speed of the data disks. With `None`, they have no latency.
+    pub profile: Option<Profile>,
+    /// True if the application's last directory is a volume.
+    pub has_volume: bool,
+}
+
 pub struct Rig {
     /// The frozen disk of each node. This field precedes `site` so that it is dropped first: a
     /// power-off waits for the processes that are blocked on a frozen disk.
@@ -114,6 +127,8 @@ pub struct Rig {
     witness: WitnessState,
     /// The number of active partitions.
     partitions: usize,
+    /// The mount point of the volume whose image is in the last directory, if there is one.
+    volume_mount: Option<PathBuf>,
 }
 
 impl Rig {
@@ -130,17 +145,17 @@ impl Rig {
         has_witness: bool,
         base: Setup,
     ) -> Rig {
-        Rig::start_on_disks(lab, ack, directories, has_witness, base, None)
+        Rig::start_on_disks(lab, ack, directories, has_witness, base, Storage::default())
     }
 
-    /// Like [`Rig::start_with_setup`]. With a `profile`, the data disks have its speed.
+    /// Like [`Rig::start_with_setup`], with other `storage`.
     pub fn start_on_disks(
         lab: &Arc<Lab>,
         ack: AckMode,
         directories: usize,
         has_witness: bool,
         base: Setup,
-        profile: Option<Profile>,
+        storage: Storage,
     ) -> Rig {
         let setup = Setup {
             witness: has_witness,
@@ -151,18 +166,26 @@ impl Rig {
             resync_max_rate: Some("512KiB/s"),
             ..base
         };
-        let site = Site::create_without_starting(lab, setup);
+        let mut site = Site::create_without_starting(lab, setup);
+        let volume_mount = storage
+            .has_volume
+            .then(|| replace_last_directory_by_volume(&mut site, lab));
+        let state_megabytes = if storage.has_volume {
+            LARGE_STATE_DISK_MEGABYTES
+        } else {
+            STATE_DISK_MEGABYTES
+        };
         let machines = site.nodes.each_ref().map(|node| {
             let create_data_disk = |index| {
                 let mount_point = node.host.dir.join(format!("disk{index}"));
-                match profile {
+                match storage.profile {
                     Some(profile) => LoopDisk::create_slow(mount_point, profile),
                     None => LoopDisk::create(mount_point, DATA_DISK_MEGABYTES),
                 }
             };
             Machine {
                 data_disks: (0..directories).map(create_data_disk).collect(),
-                state_disk: LoopDisk::create(node.host.dir.join("state"), STATE_DISK_MEGABYTES),
+                state_disk: LoopDisk::create(node.host.dir.join("state"), state_megabytes),
                 is_up: false,
                 has_daemon: false,
                 paused: None,
@@ -175,6 +198,7 @@ impl Rig {
             site,
             primary: 0,
             partitions: 0,
+            volume_mount,
             machines,
             witness: if has_witness {
                 WitnessState::Running
@@ -214,11 +238,13 @@ impl Rig {
                     &json!({ "module": MODULE }),
                     STATUS_TIMEOUT,
                 )
-                .map_or(Value::Null, |mut status| status["modules"][0].take())
+                // A node that the module has left lists none.
+                .map_or(Value::Null, |status| status["modules"][0].clone())
         }))
     }
 
-    fn is_daemon_responsive(&self, node: usize) -> bool {
+    /// Returns true if the daemon of `node` is running and not paused.
+    pub fn is_daemon_responsive(&self, node: usize) -> bool {
         let machine = &self.machines[node];
         machine.has_daemon
             && !matches!(
@@ -236,11 +262,22 @@ impl Rig {
             .collect()
     }
 
+    /// Returns the directories in which the application on `node` stores its records.
+    pub fn record_paths(&self, node: usize) -> Vec<PathBuf> {
+        let mut paths = self.replica_paths(node);
+        if let Some((last, mount)) = paths.last_mut().zip(self.volume_mount.as_ref()) {
+            *last = self.site.nodes[node].host.path_from_test_process(mount);
+        }
+        paths
+    }
+
     /// Returns the directories of the node's complete conflict copies (see `docs/formats.md`).
     pub fn list_conflict_copies(&self, node: usize) -> Vec<PathBuf> {
         self.replica_paths(node)
             .iter()
-            .flat_map(|replica| list_entries_with_prefix(&replica.join(".understudy/kept"), ""))
+            .flat_map(|replica| {
+                list_entries_with_prefix(&replica.join(".understudy/conflicts"), "")
+            })
             .filter(|copy| copy.join("manifest.json").exists())
             .collect()
     }
@@ -425,6 +462,9 @@ impl Rig {
         let target = Path::new("/proc/sys/kernel/random/boot_id");
         host.run([Path::new("mount"), Path::new("--bind"), &boot_id, target]);
         self.machines[node].state_disk.mount(host);
+        if self.volume_mount.is_some() {
+            self.site.nodes[node].isolate_device_nodes();
+        }
         for directory in 0..self.machines[node].data_disks.len() {
             if missing != Some(directory) {
                 self.mount_data_disk(node, directory);
@@ -584,19 +624,31 @@ impl Rig {
         code == Some(0)
     }
 
-    /// Does what the manual asks of an operator when a disk has failed or the module has stopped
-    /// after repeated failures. None of these commands accepts a loss of data.
+    /// Repairs the failed disks. If the module has stopped on a node or keeps failing, runs the commands
+    /// that the status advises, except those that accept a loss of data.
+    ///
+    /// # Panics
+    /// Panics if such a command is refused, although the status still advises it.
     pub fn perform_operator_recovery_steps(&mut self, status: &Status) {
-        for node in 0..2 {
-            let module = &status.0[node];
-            let name = self.site.nodes[node].name;
-            if !self.machines[node].failed_disks.is_empty() {
-                self.remount_failed_disks(node, StopScope::Node);
-            } else if module["state"] == "STOP" {
-                self.run_operator_command(node, &["reset", MODULE]);
-                self.run_operator_command(node, &["start", MODULE, "--node", name, "--no-wait"]);
-            } else if module["reason_code"] == "exhausted" {
-                self.run_operator_command(node, &["reset", MODULE]);
+        if self.has_failed_disks() {
+            (0..2).for_each(|node| self.remount_failed_disks(node, StopScope::Node));
+            return;
+        }
+        for (node, module) in status.0.iter().enumerate() {
+            if module["state"] != "STOP" && module["reason_code"] != "exhausted" {
+                continue;
+            }
+            for command in list_advised_commands(module) {
+                let no_wait = command.starts_with("start ").then_some("--no-wait");
+                let (code, output) =
+                    self.site.nodes[node].try_run_cli(command.split(' ').chain(no_wait));
+                eprintln!("    advised: `{command}`: {}", output.trim());
+                let is_still_advised =
+                    || list_advised_commands(&self.query_status().0[node]).contains(&command);
+                assert!(
+                    code == Some(0) || !is_still_advised(),
+                    "the status advises `understudy {command}`, which exits with {code:?}: {output}"
+                );
             }
         }
     }
@@ -622,10 +674,51 @@ impl Rig {
                 .filter(|copy| copy.exists())
             {
                 let id = copy.file_name().unwrap_or_default().to_string_lossy();
-                self.run_operator_command(node, &["kept", MODULE, "remove", &id]);
+                self.run_operator_command(node, &["conflicts", MODULE, "remove", &id]);
             }
         }
     }
+}
+
+/// Stores an image in the last replicated directory, and returns the mount point that the application uses
+/// instead.
+fn replace_last_directory_by_volume(site: &mut Site, lab: &Lab) -> PathBuf {
+    let ((name, megabytes), mount) = (VOLUME, lab.dir.join("volume"));
+    site.keep_config_at_boot();
+    for node in &site.nodes {
+        let (directory, mount) = (
+            node.data[node.data.len() - 1].display().to_string(),
+            mount.display().to_string(),
+        );
+        node.edit_module(|text| {
+            let table = format!("[[replicate]]\ndirectory = \"{directory}\"\n");
+            assert!(text.contains(&table), "{text}");
+            let volume = format!("[[volume]]\nname = '{name}'\nsize = '{megabytes}MiB'\nmount = '{mount}'\ndirectory = '{directory}'\n");
+            text.replace(&table, "").replace(&directory, &mount) + &volume
+        });
+    }
+    mount
+}
+
+/// Returns the arguments of the `start` and `reset` commands in the module's next step. Only the first
+/// sentence that has any counts, because the others describe alternatives.
+fn list_advised_commands(module: &Value) -> Vec<String> {
+    let list_commands = |sentence: &str| {
+        let commands = sentence
+            .split('`')
+            .filter_map(|part| part.strip_prefix("understudy "));
+        let is_safe =
+            |command: &&str| command.starts_with("start ") || command.starts_with("reset ");
+        Vec::from_iter(commands.filter(is_safe).map(str::to_owned))
+    };
+    let sentences = module["summary"]["next_step"]
+        .as_str()
+        .unwrap_or_default()
+        .split(". ");
+    (sentences
+        .map(list_commands)
+        .find(|commands| !commands.is_empty()))
+    .unwrap_or_default()
 }
 
 /// Runs `fail_disk` while the engines on `host` are stopped.

@@ -5,6 +5,7 @@ mod partial;
 
 pub use partial::{LONG_HOLD, generate_partial_failure_steps, list_partial_failure_classes};
 
+use super::commands::Command;
 use super::fault::{DataDisk, Fault, Partition, Process, Role, StopScope};
 use crate::rng::Rng;
 use std::time::Duration;
@@ -36,6 +37,8 @@ pub enum Step {
     Heal(Fault),
     /// The operator starts a swap and does not wait for it.
     Swap,
+    /// Starts a command on a node, without waiting for it.
+    Command(Role, Command),
     /// Waits while the active faults stay in effect. The result of a round must not depend on the
     /// duration.
     Delay(Duration),

@@ -15,6 +15,7 @@ impl World {
             let text = format!("{} starts the application after a stop", node_name(node));
             self.record_failure(Rule::StopUndone, text);
         }
+        self.check_files_are_complete(node);
         let delay = 20 + self.rng.random_below(60);
         let host = &mut self.hosts[node];
         host.app.run = host.next_run_id();

@@ -11,6 +11,7 @@ use super::world::World;
 use cluster_core::controller::{Controller, Effect, IdentityChange, Input, Promotion, Stored};
 use cluster_core::failover::{AdvertisedState, Command, Event, Machine, Phase, Step};
 use cluster_core::heartbeat::{PeerChange, PeerMonitor, Presence};
+use cluster_core::hold::Hold;
 use cluster_core::quorum::witness::{Reply, WitnessRequest};
 use cluster_core::quorum::{
     ArbitrationEvent, ArbitrationMessage, ConsentRequest, ConsentResponse, LeadDecision,
@@ -45,6 +46,11 @@ pub(super) struct Daemon {
     pending_consent: Option<(usize, Proc, u32, Generation)>,
     quorum_queried_at: Moment,
     advertised: Rc<AdvertisedState>,
+    advertised_hold: Hold,
+    /// The state and the hold that the peer last advertised.
+    pub peer_hold: Option<(cluster_core::failover::State, Hold)>,
+    /// The number of consecutive ticks in which both nodes had the virtual IPs, and this one was suspended.
+    pub duplicate_ticks: u32,
     version: u64,
     /// The version of the advertised state that the peer has acknowledged.
     acked_version: u64,
@@ -119,6 +125,9 @@ impl World {
             pending_consent: None,
             quorum_queried_at: now,
             advertised,
+            advertised_hold: host.disk.hold,
+            peer_hold: None,
+            duplicate_ticks: 0,
             version: 1,
             acked_version: 0,
             peer_version: (0, 0),
@@ -135,6 +144,7 @@ impl World {
         self.notify_controller_of_arbiter(node);
         self.read_replica_at_daemon_start(node);
         self.notify_controller_of_disk_state(node);
+        self.apply_hold(node);
         if self.hosts[node].disk.started {
             self.hosts[node].app.must_stay_stopped = false;
         } else {
@@ -159,10 +169,16 @@ impl World {
             let host = &mut self.hosts[node];
             host.app.state = AppState::Down;
             host.app.run += 1;
+            // Their lease is no longer renewed.
+            host.addresses = false;
             return;
         };
         let (report, application) = (engine.status_report(), host.app.state == AppState::Running);
         self.run_controller(node, Input::FoundRunning(report, application));
+        let daemon = self.hosts[node].daemon.as_ref();
+        if daemon.is_some_and(|daemon| daemon.controller.should_hold_virtual_ips()) {
+            self.add_addresses(node);
+        }
     }
 
     pub(super) fn handle_daemon_tick(&mut self, node: usize, run: u32) {
@@ -176,6 +192,7 @@ impl World {
         let (changes, _) = daemon.peer.tick(now);
         let steady = daemon.peer.is_peer_stably_reachable(now);
         let changed = std::mem::replace(&mut daemon.steady, steady) != steady;
+        let hold = daemon.advertised_hold;
         let (needs_advertising, version, epoch, facts) = (
             daemon.acked_version < daemon.version,
             daemon.version,
@@ -200,6 +217,7 @@ impl World {
                         epoch,
                         version,
                         facts: facts.clone(),
+                        hold,
                     },
                 );
             }
@@ -236,7 +254,10 @@ impl World {
                 ArbitrationEvent::Tick
             },
         );
+        self.exchange_announcements(node);
         self.run_controller(node, Input::Tick);
+        self.follow_hold_of_peer(node);
+        self.advance_restore(node);
         self.poll_unavailable_replica(node);
         self.measure_health(node);
         self.advance_arbiter_change(node);
@@ -294,9 +315,11 @@ impl World {
                 epoch,
                 version,
                 facts,
+                hold,
             } => {
                 if (epoch, version) > daemon.peer_version {
                     daemon.peer_version = (epoch, version);
+                    daemon.peer_hold = Some((facts.state, hold));
                     self.run_controller(node, Input::Event(Event::Peer((*facts).clone())));
                 }
                 let Some(daemon) = &mut self.hosts[node].daemon else {
@@ -563,7 +586,8 @@ impl World {
         });
     }
 
-    fn advertise_state(&mut self, node: usize) {
+    pub(super) fn advertise_state(&mut self, node: usize) {
+        let hold = self.hosts[node].disk.hold;
         let Some(daemon) = &mut self.hosts[node].daemon else {
             return;
         };
@@ -571,15 +595,16 @@ impl World {
             .controller
             .failover_state_machine()
             .advertised_state();
-        if facts == *daemon.advertised {
+        if facts == *daemon.advertised && hold == daemon.advertised_hold {
             return;
         }
-        daemon.advertised = Rc::new(facts);
+        (daemon.advertised, daemon.advertised_hold) = (Rc::new(facts), hold);
         daemon.version += 1;
         let body = Body::Advertisement {
             epoch: daemon.epoch,
             version: daemon.version,
             facts: daemon.advertised.clone(),
+            hold,
         };
         self.send_on_all_networks(node, &body);
     }
@@ -648,8 +673,11 @@ impl World {
             }
             Effect::QueryQuorum => self.query_quorum(node),
             Effect::SendToWitness(request) => self.query_witness(node, request),
-            Effect::AddAddresses(_) => self.hosts[node].addresses = true,
-            Effect::RemoveAddresses(_) => self.hosts[node].addresses = false,
+            Effect::RestoreAddresses(_) if self.defects.never_restores_addresses => {}
+            Effect::AddAddresses(_) | Effect::RestoreAddresses(_) => self.add_addresses(node),
+            Effect::RemoveAddresses(_) | Effect::WithdrawAddresses(_) => {
+                self.hosts[node].addresses = false
+            }
             Effect::StartApplication(_) => self.start_app(node),
             Effect::LeaveApplicationToOperator => {}
             Effect::StopApplication(_) => self.stop_app(node, false),

@@ -39,6 +39,16 @@ pub struct Defects {
     pub never_suspends_arbiter: bool,
     /// A node adopts a new arbiter without checking what the previous one has granted to its peer.
     pub ignores_previous_grant: bool,
+    /// The daemon does not notice that the peer announces the virtual IPs.
+    pub ignores_claims: bool,
+    /// The daemon does not restore withdrawn virtual IPs.
+    pub never_restores_addresses: bool,
+    /// A secondary adopts the hold of its primary before it has the primary's files.
+    pub adopts_hold_early: bool,
+    /// A secondary that has missed the beginning of a restore does not learn of it.
+    pub never_adopts_hold: bool,
+    /// `maintenance off` ends a restore in any state.
+    pub maintenance_ends_restore: bool,
     /// A modification of the failover table.
     pub table: Option<fn(Vec<Row>) -> Vec<Row>>,
 }
@@ -70,7 +80,7 @@ pub fn inject_promotion_ignoring_data_state(mut rows: Vec<Row>) -> Vec<Row> {
             ReasonCode::Outdated,
             ReasonCode::Inconsistent,
             ReasonCode::PowerCut,
-            ReasonCode::SecondaryWaits,
+            ReasonCode::AwaitingPrimary,
             ReasonCode::LeaseAtPeer,
         ]
         .contains(&row.code)
@@ -99,7 +109,7 @@ pub fn inject_promotion_without_arbitration(mut rows: Vec<Row>) -> Vec<Row> {
         .collect();
     for row in rows
         .iter_mut()
-        .filter(|row| row.code == ReasonCode::AwaitingGrant && row.to == Some(Phase::Asking))
+        .filter(|row| row.code == ReasonCode::AwaitingGrant && row.to == Some(Phase::AwaitingGrant))
     {
         (row.to, row.actions) = (granted[0].to, &[Action::CreateSet, Action::PromoteEngine]);
     }
@@ -108,13 +118,15 @@ pub fn inject_promotion_without_arbitration(mut rows: Vec<Row>) -> Vec<Row> {
 
 /// A node forgets a stop that a failure interrupts.
 pub fn inject_forgetting_a_stop(mut rows: Vec<Row>) -> Vec<Row> {
-    rows.retain(|row| row.when.description != "stop requested" || row.from == [Phase::HandOffer]);
+    rows.retain(|row| {
+        row.when.description != "stop requested" || row.from == [Phase::SwitchoverOffer]
+    });
     rows
 }
 
 /// A waiting node never requests promotion.
 pub fn inject_never_requesting_promotion(mut rows: Vec<Row>) -> Vec<Row> {
-    rows.retain(|row| row.to != Some(Phase::Asking));
+    rows.retain(|row| row.to != Some(Phase::AwaitingGrant));
     rows
 }
 

@@ -7,7 +7,7 @@
 mod primary;
 mod secondary;
 
-pub(super) use primary::Primary;
+pub(super) use primary::{Mode, Primary};
 pub(super) use secondary::Secondary;
 
 use super::host::{AppState, Ops};
@@ -422,11 +422,15 @@ impl World {
             return;
         }
         self.queue.push(next, SimEvent::Write { node, run });
-        let Some(engine) = host.engine.as_mut() else {
-            return;
-        };
-        let EngineRole::Primary(primary) = &mut engine.role else {
-            return;
+        self.write_operation(node, fsync);
+    }
+
+    /// Writes through the mount of `node`. Returns the operation, or `None` if the engine takes none now.
+    pub(super) fn write_operation(&mut self, node: usize, fsync: bool) -> Option<u32> {
+        let host = &mut self.hosts[node];
+        let engine = host.engine.as_ref()?;
+        let EngineRole::Primary(primary) = &engine.role else {
+            return None;
         };
         if !engine.up
             || !engine.accepts
@@ -435,7 +439,7 @@ impl World {
             || primary.pending.len() >= 6
             || self.ops >= super::host::MAX_OPS
         {
-            return;
+            return None;
         }
         let op = self.ops;
         self.ops += 1;
@@ -445,6 +449,7 @@ impl World {
         }
         self.ledger.record_applied(node, op);
         self.submit_operation(node, op, fsync);
+        Some(op)
     }
 
     /// Acknowledges an operation to the application.

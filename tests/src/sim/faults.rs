@@ -183,6 +183,9 @@ impl World {
                 uses_fencing,
                 ticks,
             } => self.change_arbiter(node, uses_fencing, ticks),
+            Fault::AddressConflict { length } => self.address_conflict_until = self.now + length,
+            Fault::Restore => self.begin_restore(false),
+            Fault::Maintenance { node, is_on } => self.switch_maintenance(node, is_on),
             Fault::StopAll => {
                 for node in 0..2 {
                     self.queue.push(
@@ -390,6 +393,13 @@ fn describe_fault(fault: Fault) -> String {
             )
         }
         Fault::ChangeArbiter { node, .. } => format!("the arbiter of {} changes", node_name(node)),
+        Fault::AddressConflict { .. } => "another host announces the virtual IPs".into(),
+        Fault::Restore => "a restore begins".into(),
+        Fault::Maintenance { node, is_on } => format!(
+            "maintenance {} on {}",
+            if is_on { "on" } else { "off" },
+            node_name(node)
+        ),
         Fault::Operator { .. } | Fault::StopAll => "an operator command".into(),
     }
 }

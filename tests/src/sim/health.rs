@@ -9,7 +9,7 @@ use super::queue::{Body, Ms, Packet, Proc, SimEvent};
 use super::world::World;
 use cluster_core::controller::{Cause, IdentityChange, Input, Stored};
 use cluster_core::failover::{Event, Phase};
-use cluster_core::node_health::{Component, Condition};
+use cluster_core::node_health::{Component, ComponentHealth};
 use cluster_core::replica::{DataState, Generation, Identity, Replica};
 use std::time::Duration;
 
@@ -172,9 +172,9 @@ impl World {
             .decision_inputs()
             .health;
         let network = if now < host.client_network_failed_until {
-            Condition::Failed("the client network has failed".into())
+            ComponentHealth::Failed("the client network has failed".into())
         } else {
-            Condition::Healthy
+            ComponentHealth::Healthy
         };
         let has_network_changed = known.client_network != network;
         let mut changes = Vec::new();
@@ -184,18 +184,18 @@ impl World {
             let unanswered = engine
                 .hung_since
                 .map_or(0, |since| (now - since) / request_timeout);
-            let condition = Condition::of_engine(unanswered as u32);
+            let condition = ComponentHealth::of_engine(unanswered as u32);
             if known.engine != condition {
                 changes.push(Event::Health(Component::Engine, condition));
             }
             let condition = match host.disk_fault.filter(|fault| fault.probed_at <= now) {
-                Some(fault) => Condition::of_disk(
+                Some(fault) => ComponentHealth::of_disk(
                     "/data",
                     (!fault.failure.hangs).then_some("I/O error"),
                     Duration::from_millis(now - fault.probed_at),
                     disk_timeout,
                 ),
-                None => Condition::Healthy,
+                None => ComponentHealth::Healthy,
             };
             if responds && engine.up && known.disk != condition {
                 changes.push(Event::Health(Component::Disk, condition));

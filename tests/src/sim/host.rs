@@ -7,6 +7,7 @@ use super::evidence::Evidence;
 use super::health::{DeferredOutdate, DiskFault};
 use super::queue::Ms;
 use cluster_core::Moment;
+use cluster_core::hold::Hold;
 use cluster_core::quorum::fence::Attempt;
 use cluster_core::replica::Identity;
 use cluster_core::replica::Replica;
@@ -83,6 +84,7 @@ pub(super) struct Disk {
     /// True if the operator has started the module on this node.
     pub started: bool,
     pub failover: bool,
+    pub hold: Hold,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -136,6 +138,8 @@ pub(super) struct Host {
     /// The evidence against this node's latest promotion request.
     pub evidence: Evidence,
     pub addresses: bool,
+    /// The local time at which the peer last announced the virtual IPs.
+    pub claimed_at: Option<Moment>,
     /// The current failure of the replica's disk. A reboot does not end it.
     pub disk_fault: Option<DiskFault>,
     pub deferred_outdate: Option<DeferredOutdate>,
@@ -171,6 +175,7 @@ impl Host {
             rolled_back: false,
             evidence: Evidence::default(),
             addresses: false,
+            claimed_at: None,
             disk_fault: None,
             deferred_outdate: None,
             client_network_failed_until: 0,

@@ -28,6 +28,10 @@ pub enum Rule {
     NotEqual,
     /// The application started although the operator had stopped the module.
     StopUndone,
+    /// The application started on partly restored files.
+    PartlyRestored,
+    /// A suspended primary kept the virtual IPs although another host announced them.
+    DuplicateAddress,
     /// The cluster did not recover in time.
     NotReady,
     /// The cluster waits for an operator unnecessarily.

@@ -6,10 +6,12 @@
 //! - `world`, `queue`: virtual time; `net`, `host`, `quorum_host`: links and machines;
 //! - `daemon`: the shell around the decision code; `engine`: the modelled engine; `app`: the
 //!   application; `health`: failed disks, engines and client networks;
+//! - `addresses`: virtual IPs; `hold`: maintenance and restores. Each has its own checker;
 //! - `ledger`, `evidence`, `operator`: the checkers; [`defects`]: deliberate defects that they must
 //!   detect;
 //! - [`clones`]: a separate model of arbitration between three machines.
 
+mod addresses;
 mod app;
 mod arbiter_change;
 pub mod clones;
@@ -20,6 +22,7 @@ mod evidence;
 mod faults;
 mod fence;
 mod health;
+mod hold;
 mod host;
 mod ledger;
 mod log;

@@ -89,11 +89,15 @@ impl World {
 
     /// Issues the routine operator commands, none of which accepts a data loss.
     fn issue_non_destructive_recovery_commands(&mut self) {
+        self.begin_restore(true);
         for node in 0..2 {
             if self.hosts[node].daemon.is_none() {
                 continue;
             }
             self.run_controller(node, Input::Event(Event::ChecksPassed));
+            if self.hosts[node].disk.hold.maintenance {
+                self.switch_maintenance(node, false);
+            }
             if !self.hosts[node].disk.failover {
                 self.issue_command(node, Command::Failover(true));
             }
@@ -126,6 +130,9 @@ impl World {
                     == Some(true)
             });
             is_primary
+                && self.hosts[node].addresses
+                && !self.hosts[1 - node].addresses
+                && !self.hosts[1 - node].disk.hold.is_active()
                 && is_secondary
                 && synced
                 && accepts

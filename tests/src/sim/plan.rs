@@ -188,6 +188,20 @@ pub enum Fault {
     },
     /// An operator stops the module on both nodes.
     StopAll,
+    /// A host outside the cluster announces the virtual IPs.
+    AddressConflict {
+        /// The time for which it does so.
+        length: Ms,
+    },
+    /// An operator restores a backup on the primary.
+    Restore,
+    /// An operator begins or ends the maintenance of the module.
+    Maintenance {
+        /// The node on which the command is run.
+        node: usize,
+        /// True for `maintenance on`.
+        is_on: bool,
+    },
     /// An operator changes the arbiter in a node's files, and restarts its daemon.
     ChangeArbiter {
         /// The affected node.
@@ -217,9 +231,9 @@ pub(super) const SHORT_PROFILE: Profile = Profile {
     heartbeat_interval: ms(80),
     degrade: ms(320),
     promote: ms(500),
-    peer_timeout: ms(50),
+    consent_timeout: ms(50),
     resend: ms(70),
-    witness_away: ms(800),
+    witness_timeout: ms(800),
     witness_poll_interval: ms(250),
     startup_wait: ms(900),
     suspend_timeout: ms(2500),
@@ -426,6 +440,71 @@ impl Plan {
             FAULT_WINDOW + rng.random_below(FAULT_WINDOW),
             Fault::AppFails { node: 0 },
         ));
+        plan.faults.sort_by_key(|(at, _)| *at);
+        plan
+    }
+
+    /// Returns the faults of [`Plan::from_seed`] for a cluster with a witness, mixed with restores and
+    /// maintenance. Each restore is closely followed by an outage.
+    pub fn with_restores(seed: u64) -> Plan {
+        let mut rng = Rng::new(seed ^ 0x4e_57);
+        let mut faults = Plan::without_rollbacks(seed).faults;
+        for _ in 0..1 + rng.random_below(2) {
+            let (at, node) = (rng.random_below(FAULT_WINDOW), rng.random_below(2) as usize);
+            faults.push((at, Fault::Restore));
+            faults.push((at + rng.random_below(500), random_outage(&mut rng)));
+            faults.push((
+                at + rng.random_below(FAULT_WINDOW),
+                Fault::Maintenance {
+                    node,
+                    is_on: rng.one_in(3),
+                },
+            ));
+        }
+        faults.push((
+            FAULT_WINDOW + rng.random_below(FAULT_WINDOW),
+            random_outage(&mut rng),
+        ));
+        faults.sort_by_key(|(at, _)| *at);
+        Plan {
+            seed,
+            config: rng.pick(&[0, 1, 2, 3, 6]),
+            faults,
+        }
+    }
+
+    /// Returns the faults of [`Plan::from_seed`], plus the isolation of the first node while another host
+    /// announces the virtual IPs.
+    pub fn with_address_conflicts(seed: u64) -> Plan {
+        let mut rng = Rng::new(seed ^ 0xad_d2);
+        let mut plan = Plan::without_rollbacks(seed);
+        let (at, length, directions) = (
+            rng.random_below(FAULT_WINDOW),
+            900 + rng.random_below(2000),
+            3,
+        );
+        plan.faults.extend([
+            (
+                at,
+                Fault::Cut {
+                    networks: 3,
+                    directions,
+                    length,
+                },
+            ),
+            (
+                at,
+                Fault::CutQuorum {
+                    nodes: rng.pick(&[1, 3]),
+                    directions,
+                    length,
+                },
+            ),
+            (
+                at + rng.random_below(length),
+                Fault::AddressConflict { length },
+            ),
+        ]);
         plan.faults.sort_by_key(|(at, _)| *at);
         plan
     }

@@ -33,6 +33,7 @@ pub(super) enum Body {
         epoch: u64,
         version: u64,
         facts: Rc<AdvertisedState>,
+        hold: cluster_core::hold::Hold,
     },
     AdvertisementAck {
         epoch: u64,

@@ -2,6 +2,7 @@
 //! plan fully determine a simulation run.
 
 use super::defects::Defects;
+use super::hold::Restores;
 use super::host::{AppState, Host, MAX_OPS, Ops};
 use super::ledger::{Ledger, Rule};
 use super::log::{Log, Verbosity, node_name};
@@ -43,6 +44,9 @@ pub(super) struct World {
     pub faults: Vec<(Ms, Fault)>,
     pub sessions: u32,
     pub ops: u32,
+    pub restores: Restores,
+    /// The time until which a host outside the cluster announces the virtual IPs.
+    pub address_conflict_until: Ms,
     /// True if an operator has accepted a data loss.
     pub accepted: bool,
     pub failure: Option<Failure>,
@@ -78,6 +82,8 @@ impl World {
             faults: Vec::new(),
             sessions: 0,
             ops: 0,
+            restores: Restores::default(),
+            address_conflict_until: 0,
             accepted: false,
             failure: None,
             last_fault_at: 0,
@@ -240,7 +246,7 @@ impl World {
         host.app.state = AppState::Down;
         host.app.run = host.next_run_id();
         host.paused_until = [0; 3];
-        host.addresses = false;
+        (host.addresses, host.claimed_at) = (false, None);
         host.fence = None;
         let data = &mut host.disk.data;
         if loses_unflushed {

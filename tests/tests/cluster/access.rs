@@ -103,7 +103,7 @@ fn planted_secrets_reach_neither_viewers_nor_support_bundles() {
 }
 
 #[test]
-fn unsafe_script_is_reported_and_a_push_into_a_mount_point_corrects_it() {
+fn unsafe_script_is_reported_and_a_copy_into_a_mount_point_corrects_it() {
     run_scenario("c-unsafe-script", SCENARIO_TIMEOUT, |lab| {
         let setup = Setup {
             check: Some("wait"),
@@ -123,8 +123,11 @@ fn unsafe_script_is_reported_and_a_push_into_a_mount_point_corrects_it() {
         site.perform_first_start();
         let [a, b] = &site.nodes;
         let is_reported = |node: &tests::cluster::Node| {
-            let (_, status) = node.try_run_cli(["--json", "status"]);
-            status.contains("unsafe_script")
+            let status = node
+                .send_daemon_request("status", &serde_json::json!({}))
+                .expect("a status");
+            let mut conditions = status["conditions"].as_array().into_iter().flatten();
+            conditions.any(|one| one["code"] == "unsafe_script" && one["node"] == node.name)
         };
         poll_until_some(WORK_TIMEOUT, || is_reported(b).then_some(())).expect("a warning");
         assert!(!is_reported(a));
@@ -142,7 +145,9 @@ fn unsafe_script_is_reported_and_a_push_into_a_mount_point_corrects_it() {
             &first.join("tls.pem"),
             "x\n-----BEGIN PRIVATE KEY-----\nx\n",
         );
-        let output = a.run_cli(["config", "push"]);
+        // A running module could not fail over to a node that lacks the key.
+        a.run_cli(["stop", MODULE]);
+        let output = a.run_cli(["config", "apply"]);
         for note in ["tls.pem: not sent", "module.toml: installed with mode 0600"] {
             assert!(output.contains(note), "{output}");
         }

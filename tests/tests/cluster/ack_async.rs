@@ -56,7 +56,11 @@ fn wait_in_sync(site: &Site, primary: usize) {
     site.nodes[primary].wait_for_status(
         "the asynchronous in-sync status",
         REACTION_TIMEOUT,
-        |status| status["verdict"]["code"] == "ahead",
+        |status| {
+            // A conflict copy is a warning, which would hide that status.
+            (site.nodes[primary]).try_run_cli(["acknowledge", "conflict_copies"]);
+            status["summary"]["code"] == "asynchronous"
+        },
     );
 }
 
@@ -68,9 +72,9 @@ fn flush_unreplicated_file_on_primary(site: &Site) {
 }
 
 fn assert_unreplicated_file_in_conflict_copy(site: &Site) {
-    let kept = site.nodes[0].run_cli(["kept", MODULE, "--json"]);
+    let kept = site.nodes[0].run_cli(["conflicts", MODULE, "--json"]);
     let kept: Value = serde_json::from_str(&kept).expect("JSON");
-    let tree = kept["kept"][0]["path"]
+    let tree = kept["conflict_copies"][0]["path"]
         .as_str()
         .unwrap_or_else(|| panic!("there is no conflict copy: {kept}"));
     let tree = site.nodes[0]
@@ -81,9 +85,9 @@ fn assert_unreplicated_file_in_conflict_copy(site: &Site) {
         "flushed"
     );
     let response =
-        crate::console::call_api_as_admin(site, 1, &format!("modules/{MODULE}/kept"), &[]);
+        crate::console::call_api_as_admin(site, 1, &format!("modules/{MODULE}/conflicts"), &[]);
     assert!(
-        response["kept"][0]["newest_files"][0]["name"].is_string(),
+        response["conflict_copies"][0]["newest_files"][0]["name"].is_string(),
         "{response}"
     );
     let lag = || {
@@ -190,7 +194,7 @@ fn slow_link_is_reported_as_congestion() {
         wait_in_sync(&site, 0);
         throttle_incoming_data(&site.nodes[1]);
         site.nodes[0].wait_for_status("congested", WORK_TIMEOUT, |status| {
-            let congested = status["verdict"]["code"] == "congested";
+            let congested = status["summary"]["code"] == "congested";
             congested
                 || fs::write(site.nodes[0].mounted_dir().join("large"), vec![7; 1 << 20]).is_err()
         });
@@ -201,7 +205,7 @@ fn slow_link_is_reported_as_congestion() {
         );
         site.nodes[1].host.run(["nft", "delete table ip slow"]);
         site.nodes[0].wait_for_status("the end of the congestion", WORK_TIMEOUT, |status| {
-            status["verdict"]["code"] == "ahead"
+            status["summary"]["code"] == "asynchronous"
         });
     });
 }

@@ -1,10 +1,14 @@
 //! Tests the status and the response while a second host has the virtual IP.
 
 use crate::SCENARIO_TIMEOUT;
+use std::time::Duration;
 use tests::cluster::vip_monitor::has_address;
 use tests::cluster::{REACTION_TIMEOUT, Setup, Site};
 use tests::engine::poll_until_some;
 use tests::lab::run_scenario;
+
+/// How long an address is watched that must not be removed. No event reports that it stays.
+const REMOVAL_TIME: Duration = Duration::from_secs(3);
 
 /// Regression test: the status was OK while clients reached the wrong host.
 #[test]
@@ -24,18 +28,17 @@ fn second_holder_of_virtual_ip_is_critical_until_it_is_removed() {
         other_host.run(["ip", "address", "add", address.as_str(), "dev", interface]);
         for node in &site.nodes {
             node.wait_for_status("the conflict", REACTION_TIMEOUT, |module| {
-                module["nodes"][0]["other_address_holders"][ip.as_str()][0] == mac
-                    && module["verdict"]["code"] == "address_duplicate"
+                module["summary"]["code"] == "address_conflict"
             });
             let (code, output) = node.try_run_cli(["status", "--check"]);
-            assert_eq!(code, Some(2), "{output}");
+            assert!(code == Some(2) && output.contains(mac), "{output}");
         }
 
         other_host.run(["ip", "address", "del", address.as_str(), "dev", interface]);
         for node in &site.nodes {
             node.wait_for_status("the end of the conflict", REACTION_TIMEOUT, |module| {
                 module["nodes"][0]["state"] == "PRIM"
-                    && module["nodes"][0]["other_address_holders"].is_null()
+                    && module["summary"]["code"] != "address_conflict"
             });
         }
     });
@@ -76,7 +79,7 @@ fn stray_virtual_ip_is_removed_only_while_peer_is_primary() {
         let wait_for_logged_removal = |site: &Site| {
             let is_removed = || {
                 let codes = site.nodes[1].logged_reason_codes();
-                let is_logged = codes.iter().any(|code| code == "address_rival");
+                let is_logged = codes.iter().any(|code| code == "address_conflict");
                 (is_logged && !has_address(init, ip)).then_some(())
             };
             let removed = poll_until_some(REACTION_TIMEOUT, is_removed);
@@ -99,15 +102,13 @@ fn stray_virtual_ip_is_removed_only_while_peer_is_primary() {
             module["nodes"][0]["state"] == "STOP"
         });
         site.nodes[1].host.run(add);
-        site.nodes[1].wait_for_status("the stray address", REACTION_TIMEOUT, |module| {
-            module["nodes"][1]["stray_addresses"][address.as_str()] == interface
-        });
-        assert!(has_address(init, ip));
+        let is_removed = || (!has_address(init, ip)).then_some(());
+        assert!(poll_until_some(REMOVAL_TIME, is_removed).is_none());
     });
 }
 
 /// Regression test: a primary that had lost the peer and the witness, but not its clients, kept the
-/// address until `hold` expired.
+/// address until `suspend_timeout` expired.
 #[test]
 fn suspended_primary_withdraws_virtual_ip_that_peer_announces() {
     run_scenario("c-addr-suspended", SCENARIO_TIMEOUT, |lab| {
@@ -127,7 +128,7 @@ fn suspended_primary_withdraws_virtual_ip_that_peer_announces() {
         host.run(["nft", rules]);
         site.nodes[1].wait_phase("Alone", REACTION_TIMEOUT);
 
-        // The timeout is shorter than `hold`, after which the address is removed in any case.
+        // The timeout is shorter than `suspend_timeout`, after which the address is removed in any case.
         let is_withdrawn = || (!has_address(host.init_pid(), ip)).then_some(());
         let withdrawn = poll_until_some(REACTION_TIMEOUT, is_withdrawn);
         assert!(withdrawn.is_some(), "the address is on both nodes");

@@ -42,7 +42,7 @@ fn repeated_promotion_changes_nothing() {
             let (code, lines) = run_json(node, "promote --node b --accept first");
             let error = lines.last().expect("an error");
             assert!(
-                code == Some(3) && error["reason_code"] == "follows",
+                code == Some(3) && error["reason_code"] == "already_secondary",
                 "{lines:?}"
             );
         }

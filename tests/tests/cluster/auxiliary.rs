@@ -14,11 +14,10 @@ use tests::hosts::send_signal;
 use tests::lab::run_scenario;
 
 /// The codes of the warnings that these tests cause.
-const CODES: [&str; 5] = [
+const CODES: [&str; 4] = [
     "certificate_unusable",
     "config_invalid",
-    "console_unavailable",
-    "http_unavailable",
+    "port_unavailable",
     "notify_failed",
 ];
 
@@ -27,14 +26,18 @@ pub fn wait_for_warnings(node: &Node, expected: &[&str]) {
     let mut status = json!(null);
     let found = poll_until_some(WORK_TIMEOUT, || {
         status = node.send_daemon_request("status", &json!({})).ok()?;
-        let findings = status["to_look_at"].as_array()?;
-        let is_shown = |code: &&str| findings.iter().any(|finding| finding["code"] == *code);
+        let conditions = status["conditions"].as_array()?;
+        let is_shown = |code: &&str| {
+            conditions
+                .iter()
+                .any(|one| one["code"] == *code && one["node"] == node.name)
+        };
         (CODES.into_iter().filter(is_shown).collect::<Vec<_>>() == expected).then_some(())
     });
     assert!(
         found.is_some(),
         "expected {expected:?}: {}",
-        status["to_look_at"]
+        status["conditions"]
     );
 }
 
@@ -86,7 +89,7 @@ fn node_takes_over_despite_auxiliary_faults_and_recovers_from_them() {
             child.expect("start socat")
         });
         site.perform_first_start();
-        wait_for_warnings(&site.nodes[1], &CODES[..4]);
+        wait_for_warnings(&site.nodes[1], &CODES[..3]);
         let (code, output) = site.nodes[1].try_run_cli(["console"]);
         assert!(code == Some(3) && !output.contains("https://"), "{output}");
 
@@ -160,12 +163,12 @@ fn commands_succeed_under_many_reads_after_a_host_has_died() {
             }
             node.wait_state("ALONE", WORK_TIMEOUT);
             // These long polls are the requests of `log --follow`. The commands end them.
-            let position = node.send_module_request("log", json!({}))["position"].take();
+            let position = node.send_module_request("read-log", json!({}))["position"].take();
             for _ in 0..70 {
                 let poll = json!({ "module": MODULE, "after": position, "wait_ms": 25_000 });
                 let is_saturated = &is_saturated;
                 scope.spawn(move || {
-                    let response = node.send_daemon_request("log", &poll);
+                    let response = node.send_daemon_request("read-log", &poll);
                     is_saturated.fetch_or(response.is_err_and(|err| err.contains("busy")), SeqCst);
                 });
             }

@@ -21,9 +21,9 @@ fn module_recovers_by_itself_after_a_check_has_failed_on_both_nodes() {
             fs::write(file, "").expect("make the check fail");
         }
         let status = b.wait_for_status("a scheduled retry", WORK_TIMEOUT, |status| {
-            status["verdict"]["code"] == "exhausted" && status["next_attempt"].is_string()
+            status["summary"]["code"] == "exhausted" && status["next_attempt"].is_string()
         });
-        let summary = status["verdict"].to_string();
+        let summary = status["summary"].to_string();
         assert!(
             summary.contains("`well`") && summary.contains("automatically at "),
             "{summary}"

@@ -26,7 +26,7 @@ fn assert_states(node: &Node, event: &str, started: &str, stopped: &str) {
     let args = json!({ "module": stopped, "node": node.name, "dry_run": true });
     let preview = node.send_daemon_request("stop", &args).expect("a preview");
     assert_eq!(
-        preview["nodes"][0]["follows"], "nothing changes",
+        preview["nodes"][0]["effect"], "nothing changes",
         "{event}: {stopped} is running"
     );
 }

@@ -140,12 +140,12 @@ fn conflict_copy_after_a_power_cut_of_both_nodes_is_not_a_warning() {
         let node = &rig.site.nodes[0];
         let status =
             node.wait_for_status("in sync with a conflict copy", REACTION_TIMEOUT, |status| {
-                status["verdict"]["code"] == "in_sync" && status["kept"][0].is_object()
+                status["summary"]["code"] == "in_sync" && status["conflict_copies"][0].is_object()
             });
         let (_, check) = node.try_run_cli(["status", "--check"]);
         assert!(!check.contains("has conflict copies"), "{check}");
-        let text = node.run_cli(["status"]);
-        let (summary, information) = text.split_once("information:").expect(&text);
+        let text = node.run_cli(["status", MODULE]);
+        let (summary, information) = text.split_once("NOTE [").expect(&text);
         assert!(
             summary.contains("unflushed writes may be missing"),
             "{text}"
@@ -154,7 +154,10 @@ fn conflict_copy_after_a_power_cut_of_both_nodes_is_not_a_warning() {
             information.contains("conflict copies from a power cut"),
             "{text}"
         );
-        assert_eq!(status["kept"][0]["large_files"]["exact"], 1, "{status}");
+        assert_eq!(
+            status["conflict_copies"][0]["large_files"]["exact"], 1,
+            "{status}"
+        );
     });
 }
 
@@ -176,7 +179,6 @@ fn status_warns_after_a_failed_flush_on_the_primary() {
         let (code, text) = secondary.try_run_cli(["status", "--check"]);
         assert_ne!(code, Some(0), "{text}");
         let (_, text) = secondary.try_run_cli(["status"]);
-        let (_, warnings) = text.split_once("needs attention").unwrap_or_default();
-        assert!(warnings.contains("flushing the data"), "{text}");
+        assert!(text.contains("[flush_failed]"), "{text}");
     });
 }

@@ -120,7 +120,7 @@ fn primary_cut_off_with_carrier_hands_over() {
 fn wait_for_summaries(site: &Site, code: &str, text: &str) {
     for node in &site.nodes {
         node.wait_for_status(code, REACTION_TIMEOUT, |status| {
-            status["verdict"]["code"] == code && status["verdict"].to_string().contains(text)
+            status["summary"]["code"] == code && status["summary"].to_string().contains(text)
         });
     }
 }
@@ -137,7 +137,7 @@ fn primary_without_the_default_route_of_its_peer_is_reported() {
     run_scenario("c-no-default", SCENARIO_TIMEOUT, |lab| {
         let site = Site::start_in_sync(lab, Setup::default());
         add_default_route(&site, 1);
-        wait_for_summaries(&site, "unreached", "a has no default route");
+        wait_for_summaries(&site, "application_unreachable", "a has no default route");
         add_default_route(&site, 0);
         wait_for_summaries(&site, "in_sync", "");
         site.wait_in_sync_with_primary(0);
@@ -163,7 +163,11 @@ fn virtual_ip_that_drops_packets_is_reported_without_a_handover() {
         nft(&format!(
             "add rule ip fault c iifname != lo ip daddr {ip} drop"
         ));
-        wait_for_summaries(&site, "unreached", "no longer responds to ping");
+        wait_for_summaries(
+            &site,
+            "application_unreachable",
+            "no longer responds to ping",
+        );
         nft("delete table ip fault");
         wait_for_summaries(&site, "in_sync", "");
         site.wait_in_sync_with_primary(0);

@@ -43,7 +43,7 @@ fn edits_are_reported_until_every_process_uses_them() {
             code == Some(1) && output.contains("replicate.added"),
             "{output}"
         );
-        let output = a.run_cli(["status"]);
+        let output = a.run_cli(["status", MODULE]);
         let replicated = format!("directory {}", a.data[0].display());
         assert!(
             output.contains(&replicated) && !output.contains(&added),
@@ -63,7 +63,7 @@ fn edits_are_reported_until_every_process_uses_them() {
             let text = text.replace("ack = \"memory\"", "ack = \"disk\"");
             text.replace("[invalid\n", "[variables]\nX = \"1\"\n")
         });
-        a.run_cli(["config", "push"]);
+        site.copy_config_and_reload(0);
         wait_for_pending_keys(a, 1, &["ack", "variables.X"]);
         restart_daemon(&mut site, 0);
         wait_for_pending_keys(&site.nodes[0], 0, &["application", "ack"]);
@@ -100,7 +100,7 @@ fn deleted_module_is_reported_for_as_long_as_its_engine_runs() {
         fs::rename(&present, &hidden).expect("hide the module");
         node.start_daemon();
         wait_for_pending_keys(node, 1, &["module"]);
-        let output = node.try_run_cli(["status"]).1;
+        let output = node.try_run_cli(["status", "--json"]).1;
         assert!(output.contains("restore the module's files"), "{output}");
 
         fs::rename(&hidden, &present).expect("restore the module");
@@ -122,13 +122,15 @@ fn daemon_restart_passes_timings_and_virtual_ips_to_the_running_engine() {
         let list_pids = |site: &Site| (site.nodes[0].engine_pid(), site.nodes[0].application_pid());
         let (pids, address) = (list_pids(&site), format!("{}/", site.host_address(101)));
         let table = format!("[[virtual_ip]]\nname = \"second\"\naddress = \"{address}24\"\n");
-        site.nodes[0].edit_config("cluster.toml", |text| text + "[times]\nhold = \"90s\"\n");
+        site.nodes[0].edit_config("cluster.toml", |text| {
+            text + "[times]\nsuspend_timeout = \"90s\"\n"
+        });
         for is_present in [true, false] {
             site.nodes[0].edit_module(|text| match is_present {
                 true => text + &table,
                 false => text.replace(&table, ""),
             });
-            let output = site.nodes[0].run_cli(["config", "push"]);
+            let output = site.copy_config_and_reload(0);
             assert!(
                 output.contains("not in effect yet; run `understudy config apply`"),
                 "{output}"

@@ -29,7 +29,7 @@ fn wait_until_resync_blocked(rig: &Rig) {
     rig.site.nodes[1].wait_for_status(
         "a resync blocked by the conflict copy",
         REACTION_TIMEOUT,
-        |status| status["verdict"]["code"] == "resync_blocked",
+        |status| status["summary"]["code"] == "resync_blocked",
     );
     assert!(has_expected_content(rig.replica_paths(0)[0].join("unique")));
 }
@@ -39,7 +39,7 @@ fn setup_pair_with_blocked_resync(lab: &Arc<Lab>) -> Rig {
     let mut rig = Rig::start(lab, AckMode::Memory, 1, true);
     rig.site.wait_in_sync_with_primary(0);
     let [first, second] = &rig.site.nodes;
-    let (code, output) = first.try_run_cli(["kept", MODULE, "waive"]);
+    let (code, output) = first.try_run_cli(["conflicts", MODULE, "waive"]);
     assert_eq!(code, Some(3), "nothing to waive: {output}");
     second.run_cli(["stop", MODULE, "--node", second.name]);
     let status = second.wait_for_status("stopped", REACTION_TIMEOUT, |shown| {
@@ -89,7 +89,7 @@ fn resync_waits_for_conflict_copy_space_even_after_power_cut() {
             let (code, output) = node.try_run_cli(["status", "--check"]);
             assert_ne!(code, Some(0), "{output}");
             let output = node.try_run_cli(["status", MODULE]).1;
-            assert!(output.contains("kept ledger waive"), "{output}");
+            assert!(output.contains("conflicts ledger waive"), "{output}");
             eprintln!("{output}");
         }
         fs::remove_file(disk_filler_path(&rig)).expect("remove the ballast");
@@ -106,11 +106,11 @@ fn operator_can_let_resync_proceed_without_conflict_copy() {
     run_scenario("c-conflict-waive", SCENARIO_TIMEOUT, |lab| {
         let rig = setup_pair_with_blocked_resync(lab);
         let primary = &rig.site.nodes[1];
-        primary.run_cli(["kept", MODULE, "waive", "--dry-run"]);
+        primary.run_cli(["conflicts", MODULE, "waive", "--dry-run"]);
         // The second dry run would be refused if the first one had actually waived the conflict
         // copy.
-        primary.run_cli(["kept", MODULE, "waive", "--dry-run"]);
-        primary.run_cli(["kept", MODULE, "waive"]);
+        primary.run_cli(["conflicts", MODULE, "waive", "--dry-run"]);
+        primary.run_cli(["conflicts", MODULE, "waive"]);
         rig.site.wait_in_sync_with_primary(1);
         assert!(rig.list_conflict_copies(0).is_empty());
         assert!(!rig.replica_paths(0)[0].join("unique").exists());
@@ -125,9 +125,9 @@ fn commands_report_a_blocked_resync_and_the_affected_data() {
             let (code, output) = node.try_run_cli(["resync", MODULE]);
             assert_eq!(code, Some(3), "{output}");
             assert!(output.contains("not enough free space"), "{output}");
-            let output = node.run_cli(["kept", MODULE]);
+            let output = node.run_cli(["conflicts", MODULE]);
             assert!(output.contains("conflict copy not made yet"), "{output}");
-            let output = node.run_cli(["kept", MODULE, "waive", "--dry-run"]);
+            let output = node.run_cli(["conflicts", MODULE, "waive", "--dry-run"]);
             assert!(output.contains("20.0 MiB  unique"), "{output}");
         }
         let primary = &rig.site.nodes[1];
@@ -138,7 +138,7 @@ fn commands_report_a_blocked_resync_and_the_affected_data() {
         // Earlier resync failures must not fail the command once there is enough free space.
         fs::remove_file(disk_filler_path(&rig)).expect("remove the ballast");
         primary.run_cli(["resync", MODULE]);
-        let output = primary.run_cli(["kept", MODULE]);
+        let output = primary.run_cli(["conflicts", MODULE]);
         assert!(!output.contains("not made yet"), "{output}");
     });
 }

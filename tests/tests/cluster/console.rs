@@ -109,11 +109,11 @@ fn user_roles_are_enforced_and_anonymous_requests_rejected() {
             "/users",
             "/support",
             "/templates",
-            &format!("/modules/{MODULE}/sides"),
+            &format!("/modules/{MODULE}/first-start"),
         ] {
             let (status, response) = run_curl(host, &[&url_for(path)]);
             assert_eq!(
-                (status, response["why"].as_str()),
+                (status, response["reason"].as_str()),
                 (401, Some("authentication is required")),
                 "{path}"
             );
@@ -206,9 +206,13 @@ fn user_roles_are_enforced_and_anonymous_requests_rejected() {
         assert_eq!(
             run_curl(
                 host,
-                &["-H", &vera, &url_for(&format!("/modules/{MODULE}/kept"))]
+                &[
+                    "-H",
+                    &vera,
+                    &url_for(&format!("/modules/{MODULE}/conflicts"))
+                ]
             )
-            .1["kept"],
+            .1["conflict_copies"],
             json!([])
         );
         // Only administrators may create modules, because a module runs commands as root.
@@ -250,7 +254,7 @@ fn user_roles_are_enforced_and_anonymous_requests_rejected() {
         assert!(!host.dir.join("config/modules/new").exists());
         let (status, response) = run_curl(host, &["-H", &otto, "-d", r#"{"dry_run":true}"#, &swap]);
         assert!(
-            status == 200 && response["nodes"][0]["follows"].is_string(),
+            status == 200 && response["nodes"][0]["effect"].is_string(),
             "{response}"
         );
         // Regression test: an unknown field was ignored, and the command was executed.
@@ -262,7 +266,7 @@ fn user_roles_are_enforced_and_anonymous_requests_rejected() {
         site.wait_in_sync_with_primary(1);
         let (_, response) = run_curl(host, &["-H", &otto, &url_for("/events?count=300")]);
         let is_swap_request = |event: &Value| {
-            event["reason_code"] == "ordered"
+            event["reason_code"] == "console_command"
                 && event["reason"]
                     .as_str()
                     .is_some_and(|reason| reason.starts_with("console user otto requested swap"))
@@ -666,22 +670,45 @@ impl Browser<'_> {
                 0,
                 "{name} at {width}"
             );
-            if let Some(dir) = &pictures {
-                let encoded = self.host.dir.join("picture");
-                std::fs::write(
-                    &encoded,
-                    chromium("Page.captureScreenshot", json!({}))["data"]
-                        .as_str()
-                        .expect("the response contains a screenshot"),
-                )
-                .expect("written");
-                let picture = self
-                    .host
-                    .try_run(["base64", "-d", &encoded.to_string_lossy()])
-                    .stdout;
-                std::fs::write(format!("{dir}/{name}-{width}.png"), picture).expect("written");
-            }
+            self.save_picture(&format!("{name}-{width}"));
         }
+    }
+
+    /// Asserts that the page down to the element `last_id` fits on a screen of 1440 by 900 pixels.
+    pub fn assert_fits_screen(&self, name: &str, last_id: &str) {
+        let params =
+            json!({ "width": 1440, "height": 900, "deviceScaleFactor": 1, "mobile": false });
+        self.call_webdriver(
+            "/goog/cdp/execute",
+            &json!({ "cmd": "Emulation.setDeviceMetricsOverride", "params": params }),
+        );
+        self.save_picture(&format!("{name}-1440"));
+        let bottom = self.execute_script(&format!(
+            "return document.getElementById('{last_id}').getBoundingClientRect().bottom"
+        ));
+        assert!(
+            bottom.as_f64().is_some_and(|bottom| bottom <= 900.0),
+            "{name}: {bottom}"
+        );
+    }
+
+    /// Saves a screenshot if `UNDERSTUDY_PICTURES` names a directory.
+    fn save_picture(&self, name: &str) {
+        let Ok(dir) = std::env::var("UNDERSTUDY_PICTURES") else {
+            return;
+        };
+        let response = self.call_webdriver(
+            "/goog/cdp/execute",
+            &json!({ "cmd": "Page.captureScreenshot", "params": {} }),
+        );
+        let encoded = self.host.dir.join("picture");
+        std::fs::write(&encoded, response["data"].as_str().expect("a screenshot"))
+            .expect("written");
+        let picture = self
+            .host
+            .try_run(["base64", "-d", &encoded.to_string_lossy()])
+            .stdout;
+        std::fs::write(format!("{dir}/{name}.png"), picture).expect("written");
     }
 
     fn act_on_element(&self, xpath: &str, action: &str, parameters: &Value) {
@@ -797,8 +824,9 @@ fn switchover_works_in_a_browser() {
         );
         let (base, token_from_link) = create_login_link(&site, 0);
         let browser = Browser::open(&site.hub, &format!("{base}/#{token_from_link}"));
-        browser.expect_text("is in sync and takes over if a fails");
+        browser.expect_element("//tr[.//*[@class='serving']='a'][contains(., 'b Secondary')]");
         browser.click(&format!("//main//a[text()='{MODULE}']"));
+        browser.expect_text("is in sync and takes over if a fails");
         browser.click("//button[text()='Switch over']");
         browser.expect_text("Preview");
         assert!(
@@ -824,7 +852,7 @@ fn switchover_works_in_a_browser() {
             browser.execute_script("return document.activeElement"),
             link
         );
-        browser.send_mouse_actions(&json!([{ "type": "pointerUp", "button": 0 }]));
+        browser.send_mouse_actions(&json!([{ "type": "pointerMove", "origin": link, "x": 0, "y": 0 }, { "type": "pointerUp", "button": 0 }]));
         browser.expect_text("Restart");
         browser.expect_text("Enable automatic failover");
         browser.assert_accessible_and_fits_phone("module");
@@ -870,8 +898,12 @@ fn console_is_usable_by_keyboard_as_viewer_and_operator() {
         browser.click(&format!("//main//a[.='{MODULE}']"));
         browser.click("//a[.='Storage']");
         browser.expect_text("<b>`old?\n8 B");
-        browser.assert_accessible_and_fits_phone("kept");
-        assert!(site.nodes[0].run_cli(["kept"]).contains("8 B  <b>`old?\n"));
+        browser.assert_accessible_and_fits_phone("conflicts");
+        assert!(
+            site.nodes[0]
+                .run_cli(["conflicts"])
+                .contains("8 B  <b>`old?\n")
+        );
         browser.click("//a[.='Settings']");
         let daemon: Value =
             serde_json::from_str(&site.nodes[1].run_cli(["--json", "console"])).expect("JSON");
@@ -900,8 +932,8 @@ fn console_is_usable_by_keyboard_as_viewer_and_operator() {
         std::fs::write(site.nodes[0].mounted_dir().join("`older"), "").expect("written");
         for path in [
             "status".to_owned(),
-            format!("modules/{MODULE}/kept"),
-            format!("modules/{MODULE}/sides"),
+            format!("modules/{MODULE}/conflicts"),
+            format!("modules/{MODULE}/first-start"),
         ] {
             let response = browser.fetch_api(&path).to_string();
             assert!(

@@ -70,7 +70,7 @@ fn switch_over_to_a(site: &Site, browser: &Browser<'_>) {
 
 fn maintain_a(site: &Site, browser: &Browser<'_>) {
     browser.click("//a[.='Overview']");
-    browser.expect_element("//*[@class='quorum ok']//h3[.='Witness']");
+    browser.click(&format!("//*[@id='module-{MODULE}']"));
     browser.expect_element("//dd/div[starts-with(., 'b')][contains(., ' free')]");
     // The commit latency is measured only while the application writes.
     run_sql(site, "CREATE TABLE load (n INT)");
@@ -79,19 +79,22 @@ fn maintain_a(site: &Site, browser: &Browser<'_>) {
         (browser.page_text().matches("peak ").count() == 3).then_some(())
     };
     poll_until_some(SCENARIO_TIMEOUT, has_graphs).expect("all graphs have samples");
+    browser.click("//a[.='Overview']");
+    browser.expect_element("//*[@class='quorum ok']//h2[.='Witness']");
+    browser.expect_element("//*[@id='modules']//progress[contains(@aria-label, ' free')]");
     browser.assert_accessible_and_fits_phone("overview");
-    browser.click("//*[@id='node-a']/button[.='Begin maintenance']");
+    browser.click("//*[@id='node-a']//button[.='Begin maintenance']");
     browser.expect_text("switches over to the other node");
     browser.assert_accessible_and_fits_phone("maintenance-preview");
     browser.confirm("Begin maintenance");
     browser.expect_element("//*[@id='node-a']//span[.='Maintenance']");
-    browser.expect_element("//*[@id='node-b']//*[@class='badge warning'][.='Alone']");
+    browser.expect_element("//*[@id='modules']//tr[.//*[@class='serving']='b'][.//span='Warning']");
     browser.expect_no_element(SWITCHOVER_BUTTON);
     browser.expect_element("//summary[.//strong='Switchover from a to b'][.//span='Done']");
     site.nodes[1].wait_phase("Alone", WORK_TIMEOUT);
     run_sql(site, "INSERT INTO proof VALUES (44)");
     browser.assert_accessible_and_fits_phone("maintenance");
-    browser.click("//*[@id='node-a']/button[.='End maintenance']");
+    browser.click("//*[@id='node-a']//button[.='End maintenance']");
     browser.confirm("End maintenance");
     site.wait_in_sync_with_primary(1);
     browser.expect_element(SWITCHOVER_BUTTON);
@@ -102,7 +105,7 @@ fn find_cause_of_degradation(site: &Site, browser: &Browser<'_>) {
     site.nodes[0].wait_phase("Alone", WORK_TIMEOUT);
     browser.expect_element("//*[@id='node-b']//span[.='Unreachable']");
     browser.expect_text("Network 1: down");
-    browser.expect_element("//*[@class='quorum ok']//h3[.='Witness']");
+    browser.expect_element("//*[@class='quorum ok']//h2[.='Witness']");
     browser.expect_element("//h1/following-sibling::*/span[.='Warning']");
     browser.expect_no_element(SWITCHOVER_BUTTON);
     browser.assert_accessible_and_fits_phone("overview-degraded");

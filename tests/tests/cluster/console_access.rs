@@ -133,7 +133,7 @@ fn every_route_rejects_unknown_input() {
         for route in routes {
             for (input, name) in [("?dry_run=true", "`dry_run`"), (r#" {"x":1}"#, "`x`")] {
                 let (status, response) = root.call(&site, 0, &format!("{route}{input}"));
-                let reason = response["why"].as_str().unwrap_or_default();
+                let reason = response["reason"].as_str().unwrap_or_default();
                 assert!(
                     status == 400 && reason.contains(name),
                     "{route}{input}: {response}"
@@ -144,7 +144,7 @@ fn every_route_rejects_unknown_input() {
         assert!(
             !site.nodes[0]
                 .logged_reason_codes()
-                .contains(&"ordered".into())
+                .contains(&"console_command".into())
         );
         assert_eq!(site.nodes[0].module_state(), "PRIM");
     });

@@ -45,7 +45,15 @@ fn assert_roles_limit_changes(site: &Site, viewer: &Session, operator: &Session)
         }
     }
     allowed.sort();
-    assert_eq!(allowed, ["POST nodes/a/maintenance", "POST notices"]);
+    assert_eq!(
+        allowed,
+        [
+            "POST acknowledgements",
+            "POST cancellations",
+            "POST nodes/a/maintenance",
+            "POST notices"
+        ]
+    );
     for path in [
         "config",
         "config/task",
@@ -62,10 +70,10 @@ fn assert_roles_limit_changes(site: &Site, viewer: &Session, operator: &Session)
 fn assert_guesses_of_a_secret_are_not_confirmed(site: &Site, viewer: &Session, operator: &Session) {
     for (guess, encoded) in [("corr…", "corr%E2%80%A6"), (SECRET, SECRET)] {
         let reads = [
-            format!("GET modules/{MODULE}/sides?node={encoded}"),
-            format!("GET modules/{MODULE}/whose?client={encoded}"),
-            format!("GET modules/{encoded}/sides"),
-            format!("GET modules/{encoded}/kept"),
+            format!("GET modules/{MODULE}/first-start?node={encoded}"),
+            format!("GET modules/{MODULE}/lookup?client={encoded}"),
+            format!("GET modules/{encoded}/first-start"),
+            format!("GET modules/{encoded}/conflicts"),
         ];
         let commands = ["node", "to", "replace", "source"].map(|key| {
             let body = json!({ key: guess, "dry_run": true });
@@ -159,10 +167,12 @@ fn changes_need_the_right_role_and_a_confirmed_plan() {
         assert_guesses_of_a_secret_are_not_confirmed(&site, &viewer, &operator);
         assert_only_the_confirmed_plan_is_applied(&site, &root);
 
-        let kept = format!("modules/{MODULE}/kept");
+        let kept = format!("modules/{MODULE}/conflicts");
         let id = poll_until_some(WORK_TIMEOUT, || {
             let copies = root.call(&site, 0, &format!("GET {kept}")).1;
-            copies["kept"][0]["id"].as_str().map(str::to_owned)
+            copies["conflict_copies"][0]["id"]
+                .as_str()
+                .map(str::to_owned)
         });
         let id = id.expect("b has a conflict copy");
         let (status, removed) = root.call(&site, 0, &format!("DELETE {kept}?node=b&id={id}"));

@@ -172,7 +172,7 @@ fn edited_files_are_applied_and_a_revoked_role_takes_effect() {
         browser.fill_field("Password", &format!("long enough{ENTER}"));
 
         site.nodes[0].edit_module(|text| text.replace("name = \"well\"", "name = \"renamed\""));
-        browser.click("//li[contains(., 'does not run its configuration')]/a[.='Details']");
+        browser.click("//*[@data-code='config_not_applied']//a[.='Details']");
         browser.expect_element("//p[contains(., 'To keep an edit')]/a[.='b']");
         browser.assert_accessible_and_fits_phone("pending-files");
         browser.click("//*[@id='apply-files']");

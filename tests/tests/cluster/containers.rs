@@ -184,7 +184,11 @@ fn set_up_docker_host(host: &Host, archive: &Path) {
 
 /// Runs a Docker scenario in which clients connect through a published port. `settings` receives
 /// the replicated directory and an unreplicated scratch directory.
-fn run_docker_scenario(name: &'static str, settings: fn(&str, &Path) -> Vec<String>) {
+fn run_docker_scenario(
+    name: &'static str,
+    settings: fn(&str, &Path) -> Vec<String>,
+    test: fn(Site, &str),
+) {
     run_scenario(name, LIMIT, move |lab| {
         let (data, archive) = (lab.dir.join("data"), build_image(&lab.dir));
         let on_boot = move |host: &Host| set_up_docker_host(host, &archive);
@@ -202,37 +206,72 @@ fn run_docker_scenario(name: &'static str, settings: fn(&str, &Path) -> Vec<Stri
             format!("directory={}", data.display()),
             format!("address={}/24", site.virtual_address()),
         ]);
-        settings.extend(["container=till", "stop_seconds=1", "strict=yes"].map(str::to_owned));
+        settings.extend(["container=till", "stop_seconds=1"].map(str::to_owned));
         site.create_module_from_template("docker", &settings);
-        fail_over_and_switch_back(site, name);
+        test(site, name);
     });
 }
 
 #[test]
 fn docker_container_fails_over_with_its_volume() {
-    run_docker_scenario("c-docker", |data, _| {
-        vec![
-            format!("image={IMAGE}"),
-            format!("options=--publish {PORT}:80 --env UNDERSTUDY_NODE --volume {data}:/data"),
-            "command=/bin/hand till 0.0.0.0:80 /data".to_owned(),
-            "check_command=/bin/cat /etc/hostname".to_owned(),
-        ]
-    });
+    run_docker_scenario(
+        "c-docker",
+        |data, _| {
+            vec![
+                format!("image={IMAGE}"),
+                format!("options=--publish {PORT}:80 --env UNDERSTUDY_NODE --volume {data}:/data"),
+                "command=/bin/hand till 0.0.0.0:80 /data".to_owned(),
+                "check_command=/bin/cat /etc/hostname".to_owned(),
+                "strict=yes".to_owned(),
+            ]
+        },
+        fail_over_and_switch_back,
+    );
+}
+
+/// Writes a project whose only service mounts `volumes`, and returns the setting that names it.
+fn write_compose_project(scratch: &Path, volumes: &[&str]) -> String {
+    let project = serde_json::json!({ "volumes": { "named": {} }, "services": { "till": {
+        "image": IMAGE,
+        "command": "/bin/hand till 0.0.0.0:80 /data",
+        "ports": [format!("{PORT}:80")],
+        "environment": ["UNDERSTUDY_NODE"],
+        "volumes": volumes,
+    } } });
+    let file = scratch.join("compose.yaml");
+    fs::write(&file, project.to_string()).expect("write the project");
+    format!("compose_file={}", file.display())
 }
 
 #[test]
 fn compose_project_fails_over_with_its_volume() {
-    run_docker_scenario("c-compose", |data, scratch| {
-        let project = serde_json::json!({ "services": { "till": {
-            "image": IMAGE,
-            "command": "/bin/hand till 0.0.0.0:80 /data",
-            "ports": [format!("{PORT}:80")],
-            "environment": ["UNDERSTUDY_NODE"],
-            "volumes": [format!("{data}:/data")],
-        } } });
-        let file = scratch.join("compose.yaml");
-        fs::write(&file, project.to_string()).expect("write the project");
-        vec![format!("compose_file={}", file.display())]
+    let settings = |data: &str, scratch: &Path| {
+        vec![
+            write_compose_project(scratch, &[&format!("{data}:/data")]),
+            "strict=yes".to_owned(),
+        ]
+    };
+    run_docker_scenario("c-compose", settings, |site, name| {
+        crate::conditions::wait_until_ok(&site);
+        fail_over_and_switch_back(site, name);
+    });
+}
+
+/// Regression test: the status was OK, and the volume was empty after a switchover.
+#[test]
+fn named_volume_of_a_compose_project_is_reported() {
+    let settings = |data: &str, scratch: &Path| {
+        vec![write_compose_project(
+            scratch,
+            &[&format!("{data}:/data"), "named:/more"],
+        )]
+    };
+    run_docker_scenario("c-compose-named", settings, |site, _| {
+        crate::conditions::assert_reported(&site, "unreplicated_data", "warning");
+        crate::backup::run(
+            &site.nodes[0],
+            "fails 3 'docker volume' understudy swap ledger",
+        );
     });
 }
 

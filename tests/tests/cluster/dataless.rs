@@ -37,7 +37,7 @@ fn wait_serving_alone(site: &Site, node: usize) {
     let status = site.nodes[node].wait_phase("Alone", REACTION_TIMEOUT);
     poll_until_some(REACTION_TIMEOUT, || holds_address(site, node).then_some(()))
         .expect("the node holds the virtual IP");
-    assert_eq!(status["verdict"]["lost"], "", "{status:#}");
+    assert_eq!(status["summary"]["data_loss"], "", "{status:#}");
 }
 
 fn wait_healthy(site: &Site, primary: usize) {
@@ -45,9 +45,9 @@ fn wait_healthy(site: &Site, primary: usize) {
     assert!(holds_address(site, primary) && !holds_address(site, 1 - primary));
     for node in &site.nodes {
         let status = node.wait_for_status("a healthy pair", REACTION_TIMEOUT, |status| {
-            status["verdict"]["level"] == "ok"
+            status["summary"]["level"] == "ok"
         });
-        assert_eq!(status["kept"], json!([]));
+        assert_eq!(status["conflict_copies"], json!([]));
     }
 }
 
@@ -122,7 +122,7 @@ fn assert_only_one_node_starts(name: &'static str, setup: Setup) {
         let monitor = site.start_vip_monitor();
         site.nodes[0].start_daemon();
         site.nodes[0].wait_for_status("the witness's refusal", REACTION_TIMEOUT, |status| {
-            status["reason_code"] == "right_at_peer"
+            status["reason_code"] == "lease_at_peer"
         });
 
         // The newer node consents once it is stopped.

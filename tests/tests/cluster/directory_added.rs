@@ -1,6 +1,8 @@
-//! A third directory is added to a stopped module, on both nodes or by mistake on only one.
+//! A directory is added to a module: on both nodes, by mistake on only one, or while the primary fails.
 
 use crate::SCENARIO_TIMEOUT;
+use crate::backup::{run, spawn, wait_until, with_witness};
+use crate::operations::{add_gate, wait_until_no_operation};
 use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -146,10 +148,114 @@ fn readded_directory_is_resynchronised_after_a_conflict_copy() {
             site.stop_module_on_both_nodes();
         }
         site.assert_trees_equal();
-        let kept = site.nodes[1].backing_dirs()[2].join(".understudy/kept");
+        let kept = site.nodes[1].backing_dirs()[2].join(".understudy/conflicts");
         let mut copies = fs::read_dir(kept)
             .expect("list the conflict copies")
             .flatten();
         assert!(copies.any(|copy| copy.path().join("tree/added").exists()));
+    });
+}
+
+/// Starts a module with a witness and one directory. Returns the table of a second one, which has a file
+/// of `size` bytes on the primary.
+fn start_before_addition(lab: &Arc<Lab>, size: usize) -> (Site, String) {
+    let setup = Setup {
+        directories: 2,
+        resync_max_rate: Some("512KiB/s"),
+        ..with_witness()
+    };
+    let mut site = Site::create_without_starting(lab, setup);
+    let second = site.nodes[0].data[1].display().to_string();
+    let table = format!("[[replicate]]\ndirectory = \"{second}\"\n");
+    for node in &site.nodes {
+        node.edit_module(|text| {
+            text.replace(&table, "")
+                .replace(&format!(", \"{second}\""), "")
+        });
+    }
+    add_gate(lab, &site);
+    site.keep_config_at_boot();
+    site.perform_first_start();
+    fs::write(site.nodes[0].backing_dirs()[1].join("added"), vec![1; size]).expect("write a file");
+    run(&site.nodes[0], "echo record > $DATA/file");
+    (site, table)
+}
+
+/// Regression test: the secondary did not take over, or later served the new directory empty.
+#[test]
+fn secondary_takes_over_without_the_new_directory_before_the_commit() {
+    for coordinator in 0..2 {
+        run_scenario("c-added-lost", SCENARIO_TIMEOUT, move |lab| {
+            let (mut site, table) = start_before_addition(lab, 1);
+            site.nodes[coordinator].edit_module(|text| text + &table);
+            let mut command = spawn(
+                &site.nodes[coordinator],
+                "touch gate; $U config apply --yes --timeout 10s",
+            );
+            wait_until(
+                &site.nodes[1],
+                "understudy log ledger --node b | grep 'stopping for a change'",
+            );
+            site.power_off(0);
+            assert!(!command.wait().expect("wait for the command").success());
+            let b = &site.nodes[1];
+            run(b, "rm gate");
+            b.wait_phase("Alone", 2 * REACTION_TIMEOUT);
+            run(
+                b,
+                "grep record $DATA/file; ! grep -F $SECOND $CONFIG/modules/ledger/module.toml",
+            );
+
+            site.power_on(0);
+            let [a, b] = &site.nodes;
+            if coordinator == 0 {
+                wait_until(
+                    b,
+                    "{ understudy status ledger || true; } | grep config_differs",
+                );
+                run(b, "understudy config apply --yes");
+            }
+            site.wait_in_sync_with_primary(1);
+            wait_until_no_operation(a);
+            a.edit_module(|text| text + &table);
+            wait_until(
+                a,
+                "fails 2 'a is the secondary of ledger, and has files' understudy config apply --dry-run",
+            );
+            run(a, "mv $SECOND/added .");
+            run(b, "mv added $SECOND");
+            run(a, "understudy config apply --yes");
+            site.wait_in_sync_with_primary(1);
+            assert!(a.backing_dirs()[1].join("added").exists());
+        });
+    }
+}
+
+#[test]
+fn secondary_waits_for_the_primary_after_the_commit() {
+    run_scenario("c-added-committed", SCENARIO_TIMEOUT, |lab| {
+        let (mut site, table) = start_before_addition(lab, 8 << 20);
+        site.nodes[0].edit_module(|text| text + &table);
+        let mut command = spawn(&site.nodes[0], "$U config apply --yes");
+        wait_until(
+            &site.nodes[1],
+            "grep receiving $SECOND/.understudy/identity",
+        );
+        site.power_off(0);
+        command.wait().expect("wait for the command");
+        let b = &site.nodes[1];
+        b.wait_state("WAIT", REACTION_TIMEOUT);
+        wait_until(b, "fails 3 --accept understudy promote ledger --dry-run");
+        run(b, "understudy conflicts ledger restore");
+        wait_until(
+            b,
+            "fails 3 'has not received the primary' understudy promote ledger --accept outdated",
+        );
+        assert_eq!(b.application_pid(), None);
+
+        site.power_on(0);
+        site.wait_in_sync_with_primary(0);
+        site.stop_module_on_both_nodes();
+        site.assert_trees_equal();
     });
 }

@@ -37,7 +37,7 @@ fn spawn_shell(node: &Node, arguments: &[&str]) -> Child {
 }
 
 fn logged_reasons_with_code(node: &Node, code: &str) -> Vec<String> {
-    let log = node.send_module_request("log", json!({ "count": 1000 }));
+    let log = node.send_module_request("read-log", json!({ "count": 1000 }));
     let events = log["events"].as_array().cloned().unwrap_or_default();
     events
         .iter()
@@ -93,7 +93,7 @@ fn processes_using_directory_do_not_delay_switchover() {
         assert!(
             !a.logged_reason_codes()
                 .iter()
-                .any(|code| code == "handover_given_up" || code == "directory_cut_off"),
+                .any(|code| code == "handover_aborted" || code == "directory_cut_off"),
             "{:?}",
             a.logged_reason_codes()
         );
@@ -188,7 +188,7 @@ fn first_start_does_not_kill_processes_using_directory() {
             "an error that names the process",
             REACTION_TIMEOUT,
             |status| {
-                status["trouble"]["why"]
+                status["last_failure"]["reason"]
                     .as_str()
                     .is_some_and(|reason| reason.contains("in use by sh"))
             },

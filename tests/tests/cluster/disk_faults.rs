@@ -180,7 +180,7 @@ fn assert_secondary_waits_for_unreadable_primary(name: &'static str, has_witness
             wait_until_node_is_waiting_with_data_state(b, "outdated");
         } else {
             b.wait_for_status("the unreadable peer", REACTION_TIMEOUT, |status| {
-                status["reason_code"] == "peer_unwilling"
+                status["reason_code"] == "peer_ineligible"
             });
         }
         assert_promotion_refused(b);
@@ -219,7 +219,7 @@ fn forced_promotion_succeeds_while_node_with_missing_disk_is_reachable() {
         rig.boot(1);
         let b = &rig.site.nodes[1];
         b.wait_for_status("the unavailable peer", REACTION_TIMEOUT, |status| {
-            status["reason_code"] == "peer_unwilling"
+            status["reason_code"] == "peer_ineligible"
         });
 
         let output = b.run_cli(["promote", MODULE, "--accept", "outdated"]);
@@ -350,7 +350,7 @@ fn all_directories_roll_back_to_one_point_after_an_interrupted_resync() {
         let b = &rig.site.nodes[1];
         wait_until_node_is_waiting_with_data_state(b, "inconsistent");
         assert_promotion_refused(b);
-        b.run_cli(["kept", MODULE, "restore"]);
+        b.run_cli(["conflicts", MODULE, "restore"]);
         wait_until_node_is_waiting_with_data_state(b, "outdated");
         b.run_cli(["promote", MODULE, "--accept", "outdated"]);
         b.wait_phase("Alone", REACTION_TIMEOUT);

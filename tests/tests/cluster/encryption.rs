@@ -58,7 +58,7 @@ fn captured_traffic_contains_no_names_contents_or_configuration() {
         let [a, b] = &site.nodes;
         fs::write(a.mounted_dir().join(SECRET), &content).expect("write");
         a.edit_module(|text| format!("{text}\n# {SECRET}\n"));
-        a.run_cli(["config", "push"]);
+        a.run_cli(["config", "apply"]);
         let replica = fs::read_to_string(b.backing_dir().join(SECRET)).expect("read");
         assert!(replica == content, "the file has been replicated");
 

@@ -12,7 +12,7 @@ use tests::lab::run_scenario;
 fn wait_for_health_code_on_both_nodes(site: &Site, code: &str) {
     for node in &site.nodes {
         node.wait_for_status(code, WORK_TIMEOUT, |status| {
-            status["verdict"]["code"] == code
+            status["summary"]["code"] == code
         });
     }
 }
@@ -93,7 +93,7 @@ fn idle_module_is_ok_only_while_its_invisible_probes_are_flushed() {
         let name = b.data[0].file_name().expect("a name").to_string_lossy();
         let hold = b.path_of_file_that_blocks_flushes(&name);
         fs::write(&hold, "").expect("hold the flushes");
-        wait_for_health_code_on_both_nodes(&site, "writes_unconfirmed");
+        wait_for_health_code_on_both_nodes(&site, "writes_stalled");
         assert_warning_without_failover(&site);
         assert!(a.module_status()["flush_age_seconds"].is_f64());
 

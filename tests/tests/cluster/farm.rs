@@ -102,7 +102,7 @@ fn query_actual_and_expected_server_per_client(
         let host = site.hub.run(["sh", "-c", &command]);
         let assignment = site.nodes[queried_node].run_cli([
             "farm",
-            "whose",
+            "lookup",
             format!("{hub}:{port}").as_str(),
             "web",
             "--json",
@@ -168,7 +168,7 @@ fn nginx_on_two_nodes_shares_one_address() {
             &are_clients_spread_over_both_servers,
         );
         // Regression test: a server was named for a client that cannot reach an IPv4 farm.
-        let (code, output) = site.nodes[0].try_run_cli(["farm", "whose", "fd00::1", "web"]);
+        let (code, output) = site.nodes[0].try_run_cli(["farm", "lookup", "fd00::1", "web"]);
         assert_ne!(code, Some(0), "{output}");
         assert!(output.contains("no virtual IPv6 address"), "{output}");
         // An application script could run this command on any node.
@@ -227,7 +227,7 @@ fn config_push_changes_the_weights_of_a_running_farm() {
             .join("config/modules/web/module.toml");
         let text = fs::read_to_string(&file).expect("read the module");
         fs::write(&file, text + "\n[farm]\nweights = { a = 0 }\n").expect("write the module");
-        site.nodes[0].run_cli(["config", "push"]);
+        site.nodes[0].run_cli(["config", "apply"]);
         wait_for_client_distribution(&site, address, 1, "all at b", &all_served_by("b"));
     });
 }
@@ -266,7 +266,7 @@ fn console_drains_a_server_and_shows_which_server_serves_a_client() {
             &format!("{}:4711{ENTER}", site.host_address(9)),
         );
         browser.expect_text(&format!("{PORT}: b"));
-        browser.assert_accessible_and_fits_phone("whose");
+        browser.assert_accessible_and_fits_phone("lookup");
         browser.click("//button[.='Close']");
         browser.click("//section[contains(., 'understudy undrain web --node a')]/button");
         browser.confirm("Undrain");

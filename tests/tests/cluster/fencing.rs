@@ -21,7 +21,7 @@ const FENCE_DUMMY: &str = "/usr/sbin/fence_dummy";
 /// enough for an overloaded machine.
 const FENCING: Setup = Setup {
     fence: Some("delay = \"25s\""),
-    times: "look = \"2s\"",
+    times: "startup_wait = \"2s\"",
     ..Setup::DEFAULT
 };
 

@@ -12,7 +12,7 @@ fn assert_isolated_primary_stops(name: &'static str, command: &'static [&'static
     run_scenario(name, SCENARIO_TIMEOUT, move |lab| {
         let setup = Setup {
             witness: true,
-            times: "hold = \"6s\"",
+            times: "suspend_timeout = \"6s\"",
             ..Setup::DEFAULT
         };
         let mut site = Site::create_without_starting(lab, setup);
@@ -63,7 +63,7 @@ fn is_stopped(node: &Node, module: &str) -> bool {
     let args = json!({ "module": module, "node": node.name, "dry_run": true });
     let preview = node.send_daemon_request("stop", &args).expect("a preview");
     let status = node.send_daemon_request("status", &json!({ "module": module }));
-    preview["nodes"][0]["follows"] == "nothing changes"
+    preview["nodes"][0]["effect"] == "nothing changes"
         && status.is_ok_and(|status| status["modules"][0]["state"] == "STOP")
 }
 

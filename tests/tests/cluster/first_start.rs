@@ -47,7 +47,7 @@ fn operator_chooses_initial_sync_source_only_once() {
 /// Waits until both nodes report `count` conflict copies on `b`, and returns them.
 fn wait_for_conflict_copies(site: &Site, count: usize) -> Value {
     let has_copies = |status: &Value| {
-        let copies = status["kept"]
+        let copies = status["conflict_copies"]
             .as_array()
             .filter(|copies| copies.len() == count);
         copies.is_some_and(|copies| {
@@ -63,7 +63,7 @@ fn wait_for_conflict_copies(site: &Site, count: usize) -> Value {
                 "reporting the conflict copies",
                 REACTION_TIMEOUT,
                 has_copies,
-            )["kept"]
+            )["conflict_copies"]
                 .take()
         })
         .last()
@@ -117,7 +117,7 @@ fn wrong_initial_sync_source_is_refused_and_replaced_files_are_preserved() {
         // Export the conflict copy, which is on `b`, using the command line on `a`.
         let export_dir = site.nodes[1].host.dir.join("old");
         let output = site.nodes[0].run_cli([
-            "kept",
+            "conflicts",
             MODULE,
             "export",
             &id,
@@ -134,12 +134,12 @@ fn wrong_initial_sync_source_is_refused_and_replaced_files_are_preserved() {
         // The copies are also listed while the module is stopped.
         site.stop_module_on_both_nodes();
         wait_for_conflict_copies(&site, 1);
-        let output = site.nodes[0].run_cli(["kept", MODULE]);
+        let output = site.nodes[0].run_cli(["conflicts", MODULE]);
         assert!(output.contains(&id) && output.contains("on b"), "{output}");
         site.nodes[0].send_module_request("start", json!({}));
         let primary = site.wait_for_primary();
         site.wait_in_sync_with_primary(primary);
-        site.nodes[0].run_cli(["kept", MODULE, "remove", &id]);
+        site.nodes[0].run_cli(["conflicts", MODULE, "remove", &id]);
         wait_for_conflict_copies(&site, 0);
         site.stop_module_on_both_nodes();
         site.assert_trees_equal();

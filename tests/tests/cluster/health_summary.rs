@@ -9,7 +9,7 @@ use tests::lab::{run_scenario, understudy_binary};
 
 /// Returns the health summary that node `index` reports.
 fn query_health_summary(site: &Site, index: usize) -> Value {
-    site.nodes[index].module_status()["verdict"].clone()
+    site.nodes[index].module_status()["summary"].clone()
 }
 
 /// Waits until the node's health summary has `code` and prints its status. Returns the exit code
@@ -19,9 +19,9 @@ fn wait_for_health_code(site: &Site, index: usize, code: &str) -> (Option<i32>, 
     node.wait_for_status(
         &format!("reporting the health code {code}"),
         WORK_TIMEOUT,
-        |status| status["verdict"]["code"] == code,
+        |status| status["summary"]["code"] == code,
     );
-    let screen = node.try_run_cli(["status"]).1;
+    let screen = node.try_run_cli(["status", MODULE]).1;
     let check = node.try_run_cli(["status", "--check"]);
     eprintln!(
         "---- {code}, on {}\n{screen}$ understudy status --check\n{}",
@@ -29,7 +29,7 @@ fn wait_for_health_code(site: &Site, index: usize, code: &str) -> (Option<i32>, 
     );
     assert!(
         screen.contains(
-            query_health_summary(site, index)["what"]
+            query_health_summary(site, index)["situation"]
                 .as_str()
                 .expect("summary text")
         ),
@@ -54,9 +54,9 @@ fn exhausted_restarts_are_reported_as_critical() {
         );
         site.nodes[0].kill_named_process("application");
         site.nodes[1].wait_phase("Prim", WORK_TIMEOUT);
-        let failed = wait_for_health_code(&site, 0, "failed_there");
+        let failed = wait_for_health_code(&site, 0, "failed_on_peer");
         assert_eq!(failed.0, Some(1), "{failed:?}");
-        wait_for_health_code(&site, 1, "failed_there");
+        wait_for_health_code(&site, 1, "failed_on_peer");
         site.nodes[0].send_local_module_request("stop");
         wait_for_health_code(&site, 1, "peer_stopped");
         let sick = lab.dir.join("b.sick");
@@ -64,9 +64,9 @@ fn exhausted_restarts_are_reported_as_critical() {
         for index in [1, 0] {
             // The summary changes with every attempt, so one response is examined.
             let status = site.nodes[index].wait_for_status("a retry", WORK_TIMEOUT, |status| {
-                status["verdict"]["code"] == "exhausted"
+                status["summary"]["code"] == "exhausted"
             });
-            let summary = status["verdict"].to_string();
+            let summary = status["summary"].to_string();
             assert!(
                 summary.to_lowercase().contains("\"critical\"")
                     && summary.contains("the check `well` failed")
@@ -95,30 +95,30 @@ fn dead_peer_and_witness_are_reported() {
         );
         wait_for_health_code(&site, 0, "in_sync");
         site.power_off(0);
-        wait_for_health_code(&site, 1, "peer_silent");
+        wait_for_health_code(&site, 1, "node_unreachable");
         let health = query_health_summary(&site, 1);
         assert!(
-            health["what"]
+            health["situation"]
                 .as_str()
                 .is_some_and(|summary| summary.contains("a has been unreachable since")
                     && summary.contains("unavailable for")),
             "{health}"
         );
-        assert_eq!(health["lost"], "No acknowledged writes were lost.");
+        assert_eq!(health["data_loss"], "No acknowledged writes were lost.");
         site.power_on(0);
         site.wait_in_sync_with_primary(1);
         wait_for_health_code(&site, 0, "in_sync");
         site.kill_witness();
-        wait_for_health_code(&site, 1, "quorum_away");
+        wait_for_health_code(&site, 1, "quorum_unreachable");
         site.start_witness();
         site.wait_in_sync_with_primary(1);
         // The secondary goes down, and then the primary. The secondary returns first; it must not
         // start with its older data, and must report why.
         site.power_off(0);
-        wait_for_health_code(&site, 1, "peer_silent");
+        wait_for_health_code(&site, 1, "node_unreachable");
         site.power_off(1);
         site.power_on(0);
-        wait_for_health_code(&site, 0, "may_be_outdated");
+        wait_for_health_code(&site, 0, "outdated");
     });
 }
 
@@ -161,11 +161,14 @@ fn dead_daemon_is_reported_on_both_nodes() {
             "{code:?} {output}"
         );
         assert_eq!(site.nodes[0].try_run_cli(["status", "--check"]).0, Some(1));
-        assert_eq!(wait_for_health_code(&site, 1, "daemon_gone").0, Some(1));
+        assert_eq!(
+            wait_for_health_code(&site, 1, "daemon_unreachable").0,
+            Some(1)
+        );
         site.nodes[0].start_daemon();
         site.wait_in_sync_with_primary(0);
         site.nodes[1].kill_daemon();
-        wait_for_health_code(&site, 0, "peer_daemon_gone");
+        wait_for_health_code(&site, 0, "daemon_unreachable");
     });
 }
 
@@ -201,7 +204,7 @@ fn missing_directory_is_reported() {
             code != Some(0) && output.contains("inner"),
             "{code:?} {output}"
         );
-        let (_, output) = wait_for_health_code(&site, 0, "peer_directory_unavailable");
+        let (_, output) = wait_for_health_code(&site, 0, "peer_failed");
         assert!(output.contains("inner"), "{output}");
         fs::create_dir(dir_on_b).expect("create the directory on the other node");
         site.wait_in_sync_with_primary(0);
@@ -237,8 +240,8 @@ fn configuration_mismatch_is_reported_and_blocks_switchover() {
         site.wait_in_sync_with_primary(0);
         site.nodes[0].send_module_request("swap", json!({}));
         site.nodes[1].wait_phase("Prim", WORK_TIMEOUT);
-        wait_for_health_code(&site, 1, "other_configuration");
-        wait_for_health_code(&site, 0, "other_configuration");
+        wait_for_health_code(&site, 1, "config_differs");
+        wait_for_health_code(&site, 0, "config_differs");
         let (code, output) = site.nodes[1].try_run_cli(["swap", MODULE]);
         eprintln!("$ understudy swap {MODULE}\n{output}");
         assert!(
@@ -311,7 +314,7 @@ fn failing_resync_is_reported_with_node_path_and_error() {
                 "{check}"
             );
             assert!(!check.contains("private"), "{check}");
-            let screen = site.nodes[index].try_run_cli(["status"]).1;
+            let screen = site.nodes[index].try_run_cli(["status", MODULE]).1;
             assert!(screen.contains("failed at: private/link?[2J"), "{screen}");
         }
 
@@ -321,7 +324,7 @@ fn failing_resync_is_reported_with_node_path_and_error() {
         };
         let first = session();
         primary.wait_for_status("another complete attempt", WORK_TIMEOUT, |status| {
-            assert_eq!(status["verdict"]["code"], "resync_failed", "{status:#}");
+            assert_eq!(status["summary"]["code"], "resync_failed", "{status:#}");
             session() >= first + 2
         });
 

@@ -45,8 +45,10 @@ fn split_brain_is_resolved_with_a_conflict_copy() {
         check_final_state(&acked, &read_all_registers(&site.nodes[0].mounted_dir(), 1))
             .assert_no_problems();
         // Both nodes report the conflict copy, regardless of which one holds it.
-        let has_copy =
-            |status: &Value| status["kept"][0]["node"] == "b" && status["kept"][0]["whole"] == true;
+        let has_copy = |status: &Value| {
+            status["conflict_copies"][0]["node"] == "b"
+                && status["conflict_copies"][0]["whole"] == true
+        };
         let kept = site
             .nodes
             .iter()
@@ -55,10 +57,13 @@ fn split_brain_is_resolved_with_a_conflict_copy() {
             })
             .last()
             .expect("there are two nodes");
-        let id = kept["kept"][0]["id"].as_str().expect("an ID").to_owned();
+        let id = kept["conflict_copies"][0]["id"]
+            .as_str()
+            .expect("an ID")
+            .to_owned();
         let export_dir = site.nodes[1].host.dir.join("lost");
         site.nodes[0].run_cli([
-            "kept",
+            "conflicts",
             MODULE,
             "export",
             &id,

@@ -105,7 +105,7 @@ fn nodes_join_cluster_by_invitation() {
             "--set",
             "command=sleep 1000000",
         ]);
-        site.nodes[0].run_cli(["config", "push"]);
+        site.nodes[0].run_cli(["config", "apply"]);
         fs::write(site.nodes[0].backing_dir().join("good"), "data").expect("write a file");
         site.nodes[0].run_cli(["promote", MODULE, "--accept", "first"]);
         site.wait_in_sync_with_primary(0);

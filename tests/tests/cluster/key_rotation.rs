@@ -72,8 +72,9 @@ fn separate_key_files(site: &Site, kind: usize) -> [PathBuf; 2] {
 fn wait_for_key_warnings(node: &Node, expected: &[(&str, &str)]) {
     let mut last = json!(null);
     let found = poll_until_some(REACTION_TIMEOUT, || {
-        last = node.send_daemon_request("status", &json!({})).ok()?["warnings"].take();
+        last = node.send_daemon_request("status", &json!({})).ok()?["conditions"].take();
         let warnings = (last.as_array().into_iter().flatten())
+            .filter(|one| one["node"] == node.name)
             .filter_map(|one| Some((one["code"].as_str()?, one["text"].as_str()?)));
         let warnings: Vec<_> = warnings
             .filter(|(code, _)| code.ends_with("key_mismatch"))
@@ -208,7 +209,7 @@ fn failed_rotation_is_completed_from_the_other_node() {
             3,
             "a version, a comment and a key"
         );
-        site.nodes[0].run_cli(["config", "push"]);
+        site.nodes[0].run_cli(["config", "apply"]);
 
         site.power_off(1);
         site.nodes[0].wait_phase("Alone", REACTION_TIMEOUT);
@@ -250,11 +251,11 @@ fn status_names_a_key_mismatch() {
         );
         wait_for_key_warnings(b, &[("key_mismatch", "a is running, but does not accept")]);
         let output = a.try_run_cli(["status"]).1;
-        assert!(output.contains("install the same"), "{output}");
+        assert!(output.contains("Install the same"), "{output}");
         install_on_b(CLUSTER, &[&cluster_key]);
         install_on_b(WITNESS, &[&other]);
         wait_for_key_warnings(a, &[]);
-        wait_for_key_warnings(b, &[("witness_key_mismatch", "does not accept")]);
+        wait_for_key_warnings(b, &[("key_mismatch", "does not accept")]);
         install_on_b(WITNESS, &[&witness_key]);
         wait_for_key_warnings(b, &[]);
 
@@ -316,9 +317,9 @@ fn witness_key_is_rotated_with_one_command() {
         site.kill_witness();
         site.start_witness();
         for (key, warnings) in [
-            (&old, &[("witness_key_mismatch", "")][..]),
+            (&old, &[("key_mismatch", "")][..]),
             (&new, &[]),
-            (&abandoned, &[("witness_key_mismatch", "")]),
+            (&abandoned, &[("key_mismatch", "")]),
             (&new, &[]),
         ] {
             write_keys(&files[1], &[key]);

@@ -158,7 +158,7 @@ fn addresses_of_both_nodes_change_while_the_primary_keeps_running() {
 fn suspended_primary_finds_the_secondary_at_its_new_address() {
     run_scenario("c-live-moved", SCENARIO_TIMEOUT, |lab| {
         let setup = Setup {
-            times: "hold = \"10m\"",
+            times: "suspend_timeout = \"10m\"",
             ..Setup::default()
         };
         let site = Site::start_in_sync(lab, setup);
@@ -170,7 +170,7 @@ fn suspended_primary_finds_the_secondary_at_its_new_address() {
         change_address(&site, 1, "delete", old);
         let is_suspended = || {
             let view = site.nodes[0].query_engine_view().ok()?;
-            (view["reason_code"] == "holding").then_some(())
+            (view["reason_code"] == "suspended").then_some(())
         };
         poll_until_some(REACTION_TIMEOUT, is_suspended).expect("the primary suspends its writes");
         replace_configured_address(&site, old, new);
@@ -185,8 +185,8 @@ fn suspended_primary_finds_the_secondary_at_its_new_address() {
 #[test]
 fn running_engines_adopt_the_degrade_timeout() {
     run_scenario("c-live-degrade", SCENARIO_TIMEOUT, |lab| {
-        const SHORT: &str = "degrade = \"2s\"\npromote = \"3s\"\nhold = \"2h\"";
-        const LONG: &str = "degrade = \"30m\"\npromote = \"31m\"\nhold = \"2h\"";
+        const SHORT: &str = "degrade = \"2s\"\npromote = \"3s\"\nsuspend_timeout = \"2h\"";
+        const LONG: &str = "degrade = \"30m\"\npromote = \"31m\"\nsuspend_timeout = \"2h\"";
         let setup = Setup {
             witness: true,
             times: LONG,
@@ -201,7 +201,7 @@ fn running_engines_adopt_the_degrade_timeout() {
         // The session keeps its timeout until both nodes have the new one.
         site.nodes[0].reexecute_daemon();
         let is_reported = || {
-            let output = site.nodes[0].try_run_cli(["status"]).1;
+            let output = site.nodes[0].try_run_cli(["status", "--json"]).1;
             output
                 .contains("still uses an earlier key, address or timeout")
                 .then_some(())
@@ -216,7 +216,7 @@ fn running_engines_adopt_the_degrade_timeout() {
 
         // Neither engine would notice the silence within the old timeout. The hosts still
         // acknowledge TCP segments, so no other timeout applies.
-        for (frozen, code) in [(1, "peer_silent"), (0, "primary_silent")] {
+        for (frozen, code) in [(1, "peer_timeout"), (0, "primary_timeout")] {
             let generation = read_generation(&site);
             site.nodes[0].send_module_request("failover", json!({ "on": false }));
             site.nodes[frozen].freeze();

@@ -10,10 +10,12 @@ use tests::lab::run_scenario;
 #[track_caller]
 fn assert_statement(site: &Site, node: usize, expected: &str) {
     let status = site.nodes[node].wait_for_status("serving alone", REACTION_TIMEOUT, |status| {
-        status["state"] == "ALONE" && status["verdict"]["level"] == "warning"
+        status["state"] == "ALONE" && status["summary"]["level"] == "warning"
     });
-    let statement = status["verdict"]["lost"].as_str().expect("a statement");
-    assert!(statement.starts_with(expected), "{}", status["verdict"]);
+    let statement = status["summary"]["data_loss"]
+        .as_str()
+        .expect("a statement");
+    assert!(statement.starts_with(expected), "{}", status["summary"]);
 }
 
 fn fail_over(rig: &mut Rig) {

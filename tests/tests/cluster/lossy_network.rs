@@ -27,7 +27,9 @@ fn wait_for_warning(site: &Site, is_expected: bool) {
         let status = site.nodes[0]
             .send_daemon_request("status", &json!({}))
             .ok()?;
-        let warns = status.to_string().contains("network 1 to b loses packets");
+        let warns = status
+            .to_string()
+            .contains("Network 1 between a and b loses packets");
         (warns == is_expected).then_some(())
     };
     assert!(

@@ -50,7 +50,7 @@ fn assert_refused(node: &Node, command: &str, reason_code: &str) {
 
 fn wait_for_warning(node: &Node, code: &str) {
     let has_warning = || {
-        let verdict = node.module_status()["verdict"].clone();
+        let verdict = node.module_status()["summary"].clone();
         (verdict["code"] == code && verdict["level"] == "warning").then_some(())
     };
     let found = poll_until_some(REACTION_TIMEOUT, has_warning);
@@ -208,7 +208,7 @@ fn node_in_maintenance_stays_stopped_and_discards_local_changes() {
             status["state"] == "SECOND" && status["readiness"] == "ready",
             "{status}"
         );
-        assert_eq!(status["kept"], serde_json::json!([]));
+        assert_eq!(status["conflict_copies"], serde_json::json!([]));
         assert!(!run_documented(a, "understudy maintenance off"));
         run_in_directory(a, IS_UNDAMAGED);
         b.run_cli(["verify", "ledger"]);
@@ -236,7 +236,7 @@ fn returning_secondary_adopts_the_maintenance_of_its_primary() {
             code == Some(1) && output.contains("repeat the command"),
             "{output}"
         );
-        let output = site.nodes[0].run_cli(["status"]);
+        let output = site.nodes[0].run_cli(["status", "ledger"]);
         assert!(output.contains("application may be stopped"), "{output}");
         site.power_on(1);
         site.wait_in_sync_with_primary(0);
@@ -311,10 +311,10 @@ fn secondary_stays_promotable_while_package_scripts_run() {
         run_in_directory(b, IS_UNDAMAGED);
         a.run_cli(["verify", "ledger"]);
         assert_eq!(list_pids(), pids);
-        assert!(!a.logged_reason_codes().contains(&"holding".to_owned()));
+        assert!(!a.logged_reason_codes().contains(&"suspended".to_owned()));
         assert!(
             !b.logged_reason_codes()
-                .contains(&"mount_put_back".to_owned())
+                .contains(&"mount_restored".to_owned())
         );
 
         // A promotion discards the layer.

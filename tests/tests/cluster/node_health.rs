@@ -148,7 +148,7 @@ fn wait_for_check_result(node: &Node, expected: &[i32]) {
 
 fn wait_for_health_code(node: &Node, code: &str) {
     node.wait_for_status(code, REACTION_TIMEOUT, |status| {
-        status["verdict"]["code"] == code
+        status["summary"]["code"] == code
     });
 }
 
@@ -316,7 +316,7 @@ fn isolated_primary_with_hung_disk_gives_up_its_role() {
         return;
     }
     let setup = Setup {
-        times: "disk_timeout = \"4s\"\nhold = \"4s\"",
+        times: "disk_timeout = \"4s\"\nsuspend_timeout = \"4s\"",
         ..DEFAULT_DISK_TIMEOUT
     };
     run_scenario("c-sick-isolated", SCENARIO_TIMEOUT, move |lab| {
@@ -682,7 +682,7 @@ fn full_disk_of_primary_causes_no_failover() {
         // This covers the next probe, `disk_timeout` and a handover.
         assert_no_takeover_for(&site, 3 * PROBE_INTERVAL);
         let status = a.module_status();
-        assert_ne!(status["verdict"]["code"], "node_failed", "{status:#}");
+        assert_ne!(status["summary"]["code"], "node_failed", "{status:#}");
         assert_eq!(query_health_url(&site, 0), 200);
 
         disks[0].remove_filler_file(&a.host);

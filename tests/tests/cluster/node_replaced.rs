@@ -213,7 +213,7 @@ fn run_server_replacement(name: &'static str, setup: Setup) {
         site.nodes[0].start_daemon();
         let refused = |_: &Value| {
             site.nodes[0]
-                .send_module_request("log", json!({ "count": 1000 }))
+                .send_module_request("read-log", json!({ "count": 1000 }))
                 .to_string()
                 .contains("the secondary's disk was replaced")
         };

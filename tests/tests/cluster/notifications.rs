@@ -1,53 +1,73 @@
 //! The serving node sends one notification for each lasting condition, and one when it is resolved.
 
+use crate::auxiliary::append_to_cluster_file;
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use std::fs;
+use std::path::PathBuf;
 use tests::cluster::{Setup, Site};
 use tests::engine::poll_until_some;
 use tests::lab::run_scenario;
+
+/// The notifications of both nodes, each as a line `NODE EVENT CODE`.
+pub struct NotificationLog(PathBuf);
+
+impl NotificationLog {
+    /// Configures the notifications. The daemons must not have started yet.
+    pub fn configure(site: &Site) -> NotificationLog {
+        let path = site.hub.dir.join("notifications");
+        let script = format!(
+            "echo $UNDERSTUDY_NODE $UNDERSTUDY_EVENT $UNDERSTUDY_CODE >> {}",
+            path.display()
+        );
+        append_to_cluster_file(
+            site,
+            &format!("[notify]\ncommand = [\"/bin/sh\", \"-c\", \"{script}\"]"),
+        );
+        NotificationLog(path)
+    }
+
+    pub fn read(&self) -> Vec<String> {
+        let text = fs::read_to_string(&self.0).unwrap_or_default();
+        text.lines().map(str::to_owned).collect()
+    }
+
+    /// Waits for a line that ends with `text`.
+    #[track_caller]
+    pub fn wait_for(&self, text: &str) {
+        let is_found = || {
+            self.read()
+                .iter()
+                .any(|line| line.ends_with(text))
+                .then_some(())
+        };
+        let found = poll_until_some(WORK_TIMEOUT, is_found);
+        assert!(found.is_some(), "no `{text}` in {:?}", self.read());
+    }
+}
 
 /// Regression test: a failover produced half a dozen notifications, from both nodes.
 #[test]
 fn each_health_problem_sends_one_notification() {
     run_scenario("c-told", SCENARIO_TIMEOUT, |lab| {
-        let mut site = Site::start_in_sync(lab, Setup::default());
-        let log_path = lab.dir.join("told");
-        let notifications = || fs::read_to_string(&log_path).unwrap_or_default();
-        for node in &site.nodes {
-            let file = node.host.dir.join("config/cluster.toml");
-            let script = format!(
-                "echo $UNDERSTUDY_NODE $UNDERSTUDY_EVENT $UNDERSTUDY_CODE >> {}",
-                log_path.display()
-            );
-            let notify = format!("\n[notify]\ncommand = [\"/bin/sh\", \"-c\", \"{script}\"]\n");
-            fs::write(
-                &file,
-                fs::read_to_string(&file).expect("read cluster.toml") + &notify,
-            )
-            .expect("write cluster.toml");
-            node.run_cli(["reload"]);
-        }
-        let wait = |last: &str| {
-            poll_until_some(WORK_TIMEOUT, || {
-                notifications().ends_with(last).then_some(())
-            })
-            .unwrap_or_else(|| {
-                panic!(
-                    "timed out waiting for {last:?}; received: {}",
-                    notifications()
-                )
-            });
-        };
+        let mut site = Site::create_without_starting(lab, Setup::default());
+        let log = NotificationLog::configure(&site);
+        site.perform_first_start();
+        let expected = [
+            "a unprotected peer_stopped",
+            "a resolved peer_stopped",
+            "b moved node_unreachable",
+            "b resolved node_unreachable",
+        ];
         site.nodes[1].send_local_module_request("stop");
-        wait("a unprotected peer_stopped\n");
+        log.wait_for(expected[0]);
         site.nodes[1].send_local_module_request("start");
-        wait("a solved in_sync\n");
+        log.wait_for(expected[1]);
         site.power_off(0);
-        wait("b moved peer_silent\n");
+        log.wait_for(expected[2]);
         site.boot(0);
         site.copy_cluster_config_from_peer(0);
         site.nodes[0].start_daemon();
-        wait("b solved in_sync\n");
-        assert_eq!(notifications().lines().count(), 4, "{}", notifications());
+        log.wait_for(expected[3]);
+        assert_eq!(log.read(), expected);
     });
 }

@@ -1,7 +1,7 @@
 //! Read requests neither interfere with a transition nor wait for an unresponsive engine.
 
 use crate::SCENARIO_TIMEOUT;
-use cluster::api::Request;
+use cluster_api::Request;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 use std::fs;
@@ -30,7 +30,7 @@ fn inspecting_the_data_does_not_disturb_a_switchover() {
         let (is_done, deadline) = (AtomicBool::new(false), Instant::now() + crate::WORK_TIMEOUT);
         let node = &site.nodes[0];
         let report = node.send_daemon_request(verb, &request["args"]);
-        let sides = &report.expect("inspect the data")["sides"];
+        let sides = &report.expect("inspect the data")["nodes"];
         let error = sides[0]["error"].as_str().unwrap_or_default();
         assert!(error.contains("the running primary"), "{sides}");
         assert!(sides[1]["error"].is_null(), "{sides}");

@@ -20,14 +20,14 @@ fn run_verify(site: &Site, node: usize, options: &[&str]) -> (Option<i32>, Value
     (code, result.unwrap_or_else(|_| panic!("{text}")))
 }
 
-/// Returns the versions of the file `name` in the conflict copies that `kept` lists on `node`.
+/// Returns the versions of the file `name` in the conflict copies that `conflicts` lists on `node`.
 fn read_file_versions_in_conflict_copies(site: &Site, node: usize, name: &str) -> Vec<Vec<u8>> {
-    let listed = site.nodes[0].run_cli(["kept", MODULE, "--json"]);
+    let listed = site.nodes[0].run_cli(["conflicts", MODULE, "--json"]);
     let listed: Value = serde_json::from_str(&listed).expect("JSON");
     let node = &site.nodes[node];
     let mut versions = Vec::new();
-    for copy in listed["kept"].as_array().expect("a list") {
-        let tree = Path::new(".understudy/kept").join(copy["id"].as_str().expect("an ID"));
+    for copy in listed["conflict_copies"].as_array().expect("a list") {
+        let tree = Path::new(".understudy/conflicts").join(copy["id"].as_str().expect("an ID"));
         let read = |dir: &Path| fs::read(dir.join(&tree).join("tree").join(name)).ok();
         if copy["node"] == node.name {
             versions.extend(node.backing_dirs().iter().filter_map(|dir| read(dir)));
@@ -58,7 +58,7 @@ fn repair_from_secondary_switches_over_without_data_loss() {
         assert_eq!(code, Some(5), "{text}");
         assert!(text.contains("--repair --source b"), "{text}");
         site.nodes[1].wait_for_status("aware of the difference", REACTION_TIMEOUT, |status| {
-            status["nodes"][0]["unrepaired_differences"].is_u64()
+            status["summary"]["code"] == "copies_differ"
         });
         let (code, text) = site.nodes[1].try_run_cli(["status", "--check"]);
         assert!(code == Some(1) && text.contains("differ"), "{text}");
@@ -75,7 +75,7 @@ fn repair_from_secondary_switches_over_without_data_loss() {
 
         let (code, result) = run_verify(&site, 0, &["--repair", "--source", "b"]);
         assert_eq!(
-            (code, result["left_count"].as_u64()),
+            (code, result["remaining_count"].as_u64()),
             (Some(5), Some(0)),
             "{result}"
         );
@@ -126,7 +126,7 @@ fn repair_saves_conflict_copies_of_all_directories_before_overwriting() {
 
         let (code, result) = run_verify(&site, 1, &["--repair", "--max-rate", "16MiB/s"]);
         assert_eq!(
-            (code, result["left_count"].as_u64()),
+            (code, result["remaining_count"].as_u64()),
             (Some(5), Some(0)),
             "{result}"
         );
@@ -175,7 +175,7 @@ fn failback_waits_until_repair_from_the_other_node_completes() {
         let options = ["--repair", "--source", "b", "--max-rate", "1MiB/s"];
         let (code, result) = run_verify(&site, 0, &options);
         assert_eq!(
-            (code, result["left_count"].as_u64()),
+            (code, result["remaining_count"].as_u64()),
             (Some(5), Some(0)),
             "{result}"
         );
@@ -228,7 +228,7 @@ fn differences_of_an_interrupted_verify_survive_a_switchover() {
         corrupt_file_preserving_mtime(&b.backing_dir().join("0"), 1);
         a.run_cli(["verify", MODULE, "--no-wait", "--max-rate", "10KiB/s"]);
         poll_until_some(WORK_TIMEOUT, || {
-            let request = json!({"module": MODULE, "verb": "verify-look", "args": {}});
+            let request = json!({"module": MODULE, "verb": "verify-poll", "args": {}});
             let status = a.send_daemon_request("engine", &request).expect("a status");
             (!status.to_string().contains("\"difference_count\":0")).then_some(())
         })
@@ -236,7 +236,7 @@ fn differences_of_an_interrupted_verify_survive_a_switchover() {
         a.run_cli(["verify", MODULE, "--stop"]);
         let wait_for_warning = |node: &Node| {
             node.wait_for_status("aware of the difference", REACTION_TIMEOUT, |status| {
-                status["verdict"]["code"] == "copies_differ"
+                status["summary"]["code"] == "copies_differ"
             })
         };
         wait_for_warning(b);

@@ -45,9 +45,9 @@ fn lose_primary_and_follow_advice(rig: &mut Rig) {
     rig.cut_power(&[0]);
     let survivor = &rig.site.nodes[1];
     let status = survivor.wait_for_status("advice to promote", REACTION_TIMEOUT, |status| {
-        status["verdict"].to_string().contains("understudy promote")
+        status["summary"].to_string().contains("understudy promote")
     });
-    let advice = status["verdict"].to_string();
+    let advice = status["summary"].to_string();
     // The application needs some space to start.
     fs::remove_file(rig.replica_paths(1)[0].with_file_name("ballast")).expect("remove");
     for part in advice.split('`') {
@@ -76,13 +76,14 @@ fn advice_works_after_the_snapshot_was_waived() {
         let mut rig = fill_both_disks(lab);
         let [primary, secondary] = &rig.site.nodes;
         primary.wait_for_status("advice to waive", REACTION_TIMEOUT, |status| {
-            let verdict = &status["verdict"];
-            verdict["code"] == "resync_blocked" && verdict.to_string().contains("kept ledger waive")
+            let verdict = &status["summary"];
+            verdict["code"] == "resync_blocked"
+                && verdict.to_string().contains("conflicts ledger waive")
         });
-        let output = primary.run_cli(["kept", MODULE, "waive", "--dry-run"]);
+        let output = primary.run_cli(["conflicts", MODULE, "waive", "--dry-run"]);
         assert!(output.contains("without a snapshot"), "{output}");
         assert_eq!(secondary.module_status()["data"], "outdated");
-        primary.run_cli(["kept", MODULE, "waive"]);
+        primary.run_cli(["conflicts", MODULE, "waive"]);
         secondary.wait_for_status("a resync", REACTION_TIMEOUT, |status| {
             status["data"] == "inconsistent"
         });

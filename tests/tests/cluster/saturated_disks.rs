@@ -5,7 +5,7 @@ use std::fs;
 use testbed::SlowSuite;
 use tests::cluster::{Node, Setup};
 use tests::fault_injection::check::AckMode;
-use tests::fault_injection::rig::Rig;
+use tests::fault_injection::rig::{Rig, Storage};
 use tests::lab::run_scenario;
 use tests::slow_disk::{Profile, SATURATING_JOBS};
 
@@ -33,7 +33,17 @@ fn assert_pair_stays_connected(name: &str, ack: AckMode) {
         return;
     }
     run_scenario(name, 4 * SCENARIO_TIMEOUT, move |lab| {
-        let rig = Rig::start_on_disks(lab, ack, 1, true, Setup::DEFAULT, Some(Profile::HDD));
+        let rig = Rig::start_on_disks(
+            lab,
+            ack,
+            1,
+            true,
+            Setup::DEFAULT,
+            Storage {
+                profile: Some(Profile::HDD),
+                has_volume: false,
+            },
+        );
         rig.site.wait_in_sync_with_primary(0);
         let primary = &rig.site.nodes[0];
         let dir = primary.mounted_dir();

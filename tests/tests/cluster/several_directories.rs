@@ -194,22 +194,30 @@ fn write_unique_files(directories: &[PathBuf]) {
 /// Waits until both directories on `b` have a part of the same conflict copy, and returns its ID.
 fn wait_for_conflict_copy_of_both_directories(site: &Site) -> String {
     let has_parts = |status: &Value| {
-        let parts = status["kept"].as_array().filter(|parts| parts.len() == 2);
+        let parts = status["conflict_copies"]
+            .as_array()
+            .filter(|parts| parts.len() == 2);
         parts.is_some_and(|parts| {
             (parts.iter()).all(|part| part["moving"].is_null() && part["directory"].is_string())
         })
     };
     let status =
         site.nodes[0].wait_for_status("reporting the conflict copy", REACTION_TIMEOUT, has_parts);
-    assert_eq!(status["kept"][0]["id"], status["kept"][1]["id"], "{status}");
-    status["kept"][0]["id"].as_str().expect("an ID").to_owned()
+    assert_eq!(
+        status["conflict_copies"][0]["id"], status["conflict_copies"][1]["id"],
+        "{status}"
+    );
+    status["conflict_copies"][0]["id"]
+        .as_str()
+        .expect("an ID")
+        .to_owned()
 }
 
 /// Exports the conflict copy of the files from [`write_unique_files`] to `name` on `b`.
 fn assert_conflict_copy_export_covers_both_dirs(site: &Site, id: &str, name: &str) {
     let to = site.nodes[1].host.dir.join(name);
     let path = to.to_str().expect("a UTF-8 path");
-    let output = site.nodes[0].run_cli(["kept", MODULE, "export", id, path]);
+    let output = site.nodes[0].run_cli(["conflicts", MODULE, "export", id, path]);
     assert!(output.contains("contains all directories"), "{output}");
     for (name, content) in [("data", "0"), (SECOND_DIRECTORY, "1")] {
         let exported = fs::read_to_string(to.join(name).join("unique"));
@@ -218,12 +226,12 @@ fn assert_conflict_copy_export_covers_both_dirs(site: &Site, id: &str, name: &st
 }
 
 fn assert_conflict_copy_removal_covers_both_dirs(site: &Site, id: &str) {
-    let output = site.nodes[0].run_cli(["kept", MODULE, "remove", id, "--dry-run"]);
+    let output = site.nodes[0].run_cli(["conflicts", MODULE, "remove", id, "--dry-run"]);
     assert!(output.contains("would be removed"), "{output}");
     // The removal succeeds only if the dry run has left both parts in place.
-    let output = site.nodes[0].run_cli(["kept", MODULE, "remove", id]);
+    let output = site.nodes[0].run_cli(["conflicts", MODULE, "remove", id]);
     assert!(output.contains("from directories data, second"), "{output}");
-    let output = site.nodes[0].run_cli(["kept", MODULE]);
+    let output = site.nodes[0].run_cli(["conflicts", MODULE]);
     assert!(output.contains("no conflict copies"), "{output}");
 }
 
@@ -241,7 +249,7 @@ fn conflict_copy_after_split_brain_covers_all_directories() {
         site.set_network_cut(0, false);
         site.wait_in_sync_with_primary(0);
         let id = wait_for_conflict_copy_of_both_directories(&site);
-        let output = site.nodes[0].run_cli(["kept", MODULE]);
+        let output = site.nodes[0].run_cli(["conflicts", MODULE]);
         assert_eq!(output.matches("  created").count(), 1, "{output}");
         assert_conflict_copy_export_covers_both_dirs(&site, &id, "running");
         site.stop_module_on_both_nodes();

@@ -57,14 +57,14 @@ fn assert_snapshot_restores_after_outage(name: &'static str, outage: Outage) {
             "a resync has changed data",
             REACTION_TIMEOUT,
             |status| {
-                let saved = status["consistent"]["bytes"].as_u64();
+                let saved = status["snapshot"]["bytes"].as_u64();
                 saved.is_some_and(|bytes| bytes > 1 << 20)
             },
         );
         site.nodes[lost].wait_for_status(
             "the primary shows the snapshot",
             REACTION_TIMEOUT,
-            |status| status["peer_consistent"]["crash_consistent"] == is_crash,
+            |status| status["peer_snapshot"]["crash_consistent"] == is_crash,
         );
         site.power_off(lost);
         let node = &site.nodes[survivor];
@@ -81,18 +81,18 @@ fn assert_snapshot_restores_after_outage(name: &'static str, outage: Outage) {
         assert!(!torn.is_empty(), "the resync changed nothing");
 
         let kept: Value =
-            serde_json::from_str(&node.run_cli(["kept", MODULE, "--json"])).expect("JSON");
-        assert_eq!(kept["consistent"][0]["state"], "kept");
-        assert_eq!(kept["consistent"][0]["crash_consistent"], is_crash);
+            serde_json::from_str(&node.run_cli(["conflicts", MODULE, "--json"])).expect("JSON");
+        assert_eq!(kept["snapshot"][0]["state"], "available");
+        assert_eq!(kept["snapshot"][0]["crash_consistent"], is_crash);
         let assert_label = |text: &str| assert_eq!(text.contains(LABEL), is_crash, "{text}");
-        assert_label(&node.run_cli(["kept", MODULE]));
+        assert_label(&node.run_cli(["conflicts", MODULE]));
         assert_label(&node.try_run_cli(["status", MODULE]).1);
         let (code, refusal) = node.try_run_cli(["promote", MODULE]);
         assert_eq!(code, Some(3), "{refusal}");
         assert!(refusal.contains("restore"), "{refusal}");
         assert_label(&refusal);
 
-        assert_label(&node.run_cli(["kept", MODULE, "restore"]));
+        assert_label(&node.run_cli(["conflicts", MODULE, "restore"]));
         node.wait_for_status("restored", REACTION_TIMEOUT, |status| {
             status["data"] == "outdated" && status["crash_consistent"] == is_crash
         });

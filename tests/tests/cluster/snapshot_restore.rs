@@ -51,7 +51,7 @@ fn restored_pre_resync_snapshot_can_be_promoted() {
         copy_tree(&site.nodes[1].backing_dir(), &before);
         site.nodes[1].send_local_module_request("start");
         site.nodes[1].wait_for_status("in the middle of a resync", REACTION_TIMEOUT, |status| {
-            status["consistent"]["bytes"]
+            status["snapshot"]["bytes"]
                 .as_u64()
                 .is_some_and(|bytes| bytes > 2 << 20)
         });
@@ -63,15 +63,15 @@ fn restored_pre_resync_snapshot_can_be_promoted() {
             |status| status["phase"] == "Waiting" && status["data"] == "inconsistent",
         );
         assert_eq!(
-            b.module_status()["consistent"]["state"],
-            "kept",
+            b.module_status()["snapshot"]["state"],
+            "available",
             "{:#}",
             b.module_status()
         );
-        b.send_daemon_request("put-back", &json!({ "module": MODULE }))
+        b.send_daemon_request("restore-snapshot", &json!({ "module": MODULE }))
             .expect("the snapshot can be restored");
         b.wait_for_status("outdated", REACTION_TIMEOUT, |status| {
-            status["data"] == "outdated" && status["consistent"].is_null()
+            status["data"] == "outdated" && status["snapshot"].is_null()
         });
         assert_trees_equal(&before, &b.backing_dir());
         // The restored node is outdated, so it is not promoted without `--accept`.

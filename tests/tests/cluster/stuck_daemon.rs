@@ -70,7 +70,7 @@ fn status_reports_a_frozen_daemon_on_both_nodes() {
         assert_eq!(code, Some(0), "the log is read from its file: {output}");
         assert!(output.contains("SECOND"), "{output}");
         a.wait_for_status("the frozen peer", REACTION_TIMEOUT, |status| {
-            status["verdict"]["code"] == "peer_daemon_gone"
+            status["summary"]["code"] == "daemon_unreachable"
         });
         let (_, output) = a.try_run_cli(["status", "--check"]);
         assert!(output.contains("its daemon does not respond"), "{output}");

@@ -21,7 +21,7 @@ fn assert_switchover_under_load(name: &'static str, setup: Setup) {
         site.nodes[0].wait_for_status("reporting both transports", WORK_TIMEOUT, |module| {
             (0..2).all(|node| module["nodes"][node]["transport"]["name"] == transport)
         });
-        let status = site.nodes[0].run_cli(["status"]);
+        let status = site.nodes[0].run_cli(["status", tests::cluster::MODULE]);
         assert!(
             status.contains(&format!("transport {transport}\n")),
             "{status}"

@@ -11,7 +11,7 @@ fn primary_isolated_from_tiebreaker_stops() {
     run_scenario("c-tiebreaker", SCENARIO_TIMEOUT, |lab| {
         let setup = Setup {
             tiebreaker: true,
-            times: "hold = \"4s\"",
+            times: "suspend_timeout = \"4s\"",
             ..Setup::default()
         };
         let site = Site::start_in_sync(lab, setup);
@@ -27,7 +27,7 @@ fn primary_isolated_from_tiebreaker_stops() {
         });
         assert!(
             a.logged_reason_codes()
-                .contains(&"held_too_long".to_owned()),
+                .contains(&"suspend_timeout".to_owned()),
             "{:?}",
             a.logged_reason_codes()
         );

@@ -17,7 +17,7 @@ fn unmounted_primary_hands_over_without_losing_writes() {
         let (clients, vip_monitor) = (site.start_clients("c-unmounted"), site.start_vip_monitor());
         clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
         let [a, b] = &site.nodes;
-        for (node, code) in [(b, "mount_put_back"), (a, "unmounted")] {
+        for (node, code) in [(b, "mount_restored"), (a, "unmounted")] {
             node.host
                 .run(["umount", "-l", node.data[0].to_str().expect("UTF-8 path")]);
             let is_logged = || {

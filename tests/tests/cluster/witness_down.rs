@@ -29,8 +29,9 @@ fn lose_witness_then_secondary(name: &'static str, etcd: bool) {
         let clients = site.start_clients(name);
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         site.kill_witness();
-        let is_witness_down =
-            |status: &serde_json::Value| status["can_fail_over"]["reason_code"] == "quorum_away";
+        let is_witness_down = |status: &serde_json::Value| {
+            status["can_fail_over"]["reason_code"] == "quorum_unreachable"
+        };
         site.nodes[0].wait_for_status(
             "reporting that the witness is unreachable",
             WORK_TIMEOUT,

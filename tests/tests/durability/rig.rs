@@ -110,7 +110,7 @@ impl Rig {
 
     pub fn wait_for_lag(&self, milliseconds: u64) {
         let has_reached =
-            || (self.pair.read_counter("on_way_milliseconds") > milliseconds).then_some(());
+            || (self.pair.read_counter("lag_milliseconds") > milliseconds).then_some(());
         poll_until_some(DEFAULT_TIMEOUT, has_reached).expect("the lag grows");
     }
 

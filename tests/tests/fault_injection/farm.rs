@@ -57,7 +57,7 @@ fn farm_survives_a_few_faults() {
     let rounds = vec![
         (
             1,
-            round([(Class::WeightsPush, 1), (Class::DaemonRestart, 0)]),
+            round([(Class::WeightsApply, 1), (Class::DaemonRestart, 0)]),
         ),
         (2, round([(Class::Drain, 2), (Class::CableNoCarrier, 0)])),
     ];
@@ -104,7 +104,7 @@ fn farm_checkers_detect_resets_and_a_foreign_holder_that_status_reports() {
         let unreported = driver.wait_until_resolved(|driver| {
             (0..3)
                 .map(|member| driver.rig.query_health(member))
-                .find(|health| health["code"] != "address_duplicate")
+                .find(|health| health["code"] != "address_conflict")
         });
         assert_eq!(unreported, None);
         let (code, output) = driver.rig.nodes[2].try_run_cli(["status", MODULE, "--check"]);
@@ -155,7 +155,7 @@ fn farm_checker_permits_resets_only_on_affected_members() {
     let passes = |class, member| check_connections(&broken, &[Fault { class, member }]).is_empty();
     assert!(passes(Class::MemberLoss, 1));
     assert!(!passes(Class::MemberLoss, 0));
-    for class in [Class::Drain, Class::DaemonRestart, Class::WeightsPush] {
+    for class in [Class::Drain, Class::DaemonRestart, Class::WeightsApply] {
         assert!(!passes(class, 1), "{class:?}");
     }
 }

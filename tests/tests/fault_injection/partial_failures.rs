@@ -189,13 +189,16 @@ fn checker_requires_status_ok_after_healing_unless_an_operator_must_decide() {
         matches!(violations[..], [Violation::NotOkAfterHealing(_)])
     };
     assert!(is_rejected(sample_at(65, &["gave_up"])));
-    assert!(is_rejected(sample_at(65, &["catching_up", "kept"])));
+    assert!(is_rejected(sample_at(
+        65,
+        &["resyncing", "conflict_copies"]
+    )));
     assert!(is_rejected(StatusSample {
         is_ok: false,
         ..sample_at(65, &[])
     }));
     assert!(!is_rejected(sample_at(64, &["gave_up"])));
-    assert!(!is_rejected(sample_at(65, &["kept"])));
+    assert!(!is_rejected(sample_at(65, &["conflict_copies"])));
     assert!(!is_rejected(sample_at(65, &[])));
 }
 

@@ -4,8 +4,8 @@
 
 #![allow(clippy::unwrap_used)] // A panic is how a test fails.
 
-mod alike;
 mod attacker;
+mod audit;
 mod containers;
 mod edits;
 mod firebird;

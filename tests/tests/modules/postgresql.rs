@@ -444,6 +444,9 @@ fn starts_despite_crash_leftovers() {
 fn reports_progress_during_startup() {
     with_database("module-postgresql-progress", |mut database| {
         database.rig.set_variable("PROGRESS", "0");
+        // The server could otherwise be ready before the script first asks.
+        database.append_to_config("hot_standby = off\nrestore_command = 'sleep 1; false'\n");
+        std::fs::write(database.data.join("recovery.signal"), "").unwrap();
         database
             .rig
             .run_script("start")

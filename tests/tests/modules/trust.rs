@@ -10,12 +10,12 @@ fn run_shell(host: &Host, script: &str) -> String {
 }
 
 #[test]
-fn alike_runs_only_programs_that_root_controls() {
-    run_scenario("module-trust-alike", LIMIT, |lab| {
+fn drift_runs_only_programs_that_root_controls() {
+    run_scenario("module-trust-audit", LIMIT, |lab| {
         let host = lab.start_host("a");
         let mut rig = Rig::new(&host, "mysql");
         let program = host.dir.join("top/bin/mysqld");
-        rig.set_variable("ALIKE_PROGRAMS", path_as_str(&program));
+        rig.set_variable("DRIFT_PROGRAMS", path_as_str(&program));
         for (change, is_run) in [
             (":", true),
             ("chmod 1777 bin", true),
@@ -39,7 +39,7 @@ fn alike_runs_only_programs_that_root_controls() {
         ] {
             rig.write_stub(&program, "");
             run_shell(&host, &format!("cd top; {change}"));
-            rig.run_script("alike").assert_success();
+            rig.run_script("audit").assert_success();
             assert_eq!(!rig.take_stub_call_log().is_empty(), is_run, "{change}");
             run_shell(&host, "rm -r top");
         }

@@ -67,7 +67,7 @@ fn unreplicated_flushed_write_becomes_conflict_copy() {
         assert!(
             !pair.mount_path().join("late").exists() && pair.mount_path().join("after").exists()
         );
-        let conflict_copy = fs::read_dir(pair.dir_a.join(".understudy/kept"))
+        let conflict_copy = fs::read_dir(pair.dir_a.join(".understudy/conflicts"))
             .expect("the conflict copy directory exists")
             .flatten()
             .next()

@@ -51,7 +51,7 @@ fn only_flush_waits_for_secondary() {
         file.write_all(b"on its way").expect("write");
         assert!(
             read_primary_counter(&pair, "on_way_operations") >= 1.0
-                && read_primary_counter(&pair, "on_way_bytes") >= 10.0
+                && read_primary_counter(&pair, "lag_bytes") >= 10.0
         );
         let written = read_primary_counter(&pair, "sequence");
         let flush = std::thread::spawn(move || file.sync_all());
@@ -85,7 +85,7 @@ fn writers_block_when_lag_exceeds_limit() {
         pair.secondary().freeze();
         let wait_age = |age: f64| {
             poll_until_some(DEFAULT_TIMEOUT, || {
-                (read_primary_counter(&pair, "on_way_milliseconds") > age * 1000.0).then_some(())
+                (read_primary_counter(&pair, "lag_milliseconds") > age * 1000.0).then_some(())
             })
             .expect("the replication lag grows")
         };

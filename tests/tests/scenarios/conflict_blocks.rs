@@ -105,10 +105,10 @@ impl Site {
             .wait_exit(DEFAULT_TIMEOUT);
     }
 
-    pub fn run_kept(&self, args: &[&str]) -> Value {
+    pub fn run_conflicts(&self, args: &[&str]) -> Value {
         let mut command = understudy_command(&self.pair.b);
         let output = command
-            .args(["kept", "pair"])
+            .args(["conflicts", "pair"])
             .args(args)
             .arg("--json")
             .output()
@@ -119,18 +119,18 @@ impl Site {
 
     #[track_caller]
     fn assert_snapshot_is_kept(&self) {
-        let listed = self.run_kept(&[]);
-        assert_eq!(listed["consistent"][0]["state"], "kept", "{listed}");
+        let listed = self.run_conflicts(&[]);
+        assert_eq!(listed["snapshot"][0]["state"], "available", "{listed}");
     }
 
     /// Exports the oldest conflict copy, which must have `mixed` inexact names. Returns its entry in
     /// the list, and the directory.
     #[track_caller]
     fn export(&self, mixed: usize) -> (Value, PathBuf) {
-        let copy = self.run_kept(&[])["kept"][0].take();
+        let copy = self.run_conflicts(&[])["conflict_copies"][0].take();
         let to = self.pair.b.dir.join("export");
         let _ = fs::remove_dir_all(&to);
-        let response = self.run_kept(&[
+        let response = self.run_conflicts(&[
             "export",
             copy["id"].as_str().expect("an ID"),
             &to.to_string_lossy(),
@@ -177,9 +177,9 @@ fn file_that_is_larger_than_the_free_space_is_resynced() {
         site.pair.restart_secondary();
 
         // Regression test: this export filled the disk, which made the copy inexact.
-        let id = site.run_kept(&[])["kept"][0]["id"].take();
+        let id = site.run_conflicts(&[])["conflict_copies"][0]["id"].take();
         let refused = understudy_command(&site.pair.b)
-            .args(["kept", "pair", "export", id.as_str().expect("an ID")])
+            .args(["conflicts", "pair", "export", id.as_str().expect("an ID")])
             .arg(site.disks[1].mount_point().join("export"))
             .output()
             .expect("run kept");
@@ -271,7 +271,7 @@ fn unique_blocks_survive_a_crash_and_a_rollback() {
         site.pair.primary.take().expect("the primary runs").stop();
         site.pair.secondary = Some(site.pair.secondary_engine_command().spawn());
         site.pair.secondary().wait_ready();
-        site.run_kept(&["restore"]);
+        site.run_conflicts(&["restore"]);
         let replica = site.pair.replica_path();
         versions.assert_all_in_tree(&replica);
         let count_links = |name| fs::metadata(replica.join(name)).expect("stat").nlink();
@@ -358,11 +358,11 @@ fn snapshot_is_kept_while_a_retained_file_blocks_the_resync() {
         );
         site.assert_snapshot_is_kept();
         // The file is labelled as mixed if the disk was too full to record that it is unchanged.
-        let is_exact = site.run_kept(&[])["kept"][0]["large_files"]["exact"] == 1;
+        let is_exact = site.run_conflicts(&[])["conflict_copies"][0]["large_files"]["exact"] == 1;
         let (copy, export) = site.export(usize::from(!is_exact));
         let name = if is_exact { "db" } else { "db.mixed" };
         assert!(read(&export.join(name))[..5000] == [2; 5000]);
-        site.run_kept(&["remove", copy["id"].as_str().expect("an ID")]);
+        site.run_conflicts(&["remove", copy["id"].as_str().expect("an ID")]);
         site.pair.wait_in_sync();
         site.pair.stop_and_compare();
     });

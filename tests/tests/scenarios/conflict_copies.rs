@@ -51,7 +51,7 @@ fn conflict_copy_cannot_be_removed_while_files_are_moved_into_it() {
         secondary.wait_ready();
         let id = conflict_copy_id(&list_conflict_copies(&pair.dir_b)[0]);
         let removal = understudy_command(&pair.b)
-            .args(["kept", "pair", "remove", &id])
+            .args(["conflicts", "pair", "remove", &id])
             .output();
         assert_eq!(removal.expect("run nsenter").status.code(), Some(3));
         secondary.stop();
@@ -69,7 +69,7 @@ fn release_command_refuses_when_conflict_copies_cannot_be_listed() {
         complete_first_start(&mut pair);
         pair.primary.take().expect("the primary runs").stop();
         pair.secondary.take().expect("the secondary runs").stop();
-        fs::write(pair.dir_b.join(".understudy/kept/notes.txt"), "x").expect("write");
+        fs::write(pair.dir_b.join(".understudy/conflicts/notes.txt"), "x").expect("write");
         let release = |args: &[&str]| {
             let output = understudy_command(&pair.b)
                 .arg("release")
@@ -79,6 +79,6 @@ fn release_command_refuses_when_conflict_copies_cannot_be_listed() {
         };
         assert!(!release(&[]));
         local.assert_in_replica_or_conflict_copy(&pair.dir_b);
-        assert!(release(&["--accept", "kept"]));
+        assert!(release(&["--accept", "conflicts"]));
     });
 }

@@ -31,7 +31,7 @@ fn frozen_secondary_is_dropped_and_later_resynced() {
         // second case, the primary never reports a stall.
         file.write_all_at(&[7; 8192], 0).expect("write");
         drop(file);
-        let is_stall_report = |event: &OutputEvent| matches!(event, OutputEvent::State { reason_code, .. } if reason_code == "peer_stands_still");
+        let is_stall_report = |event: &OutputEvent| matches!(event, OutputEvent::State { reason_code, .. } if reason_code == "peer_stalled");
         pair.primary().wait_for_event_since(
             mark,
             "a report of the stalled disk",

@@ -499,7 +499,7 @@ fn operator_can_skip_conflict_copy_that_does_not_fit() {
     run_scenario("oob-waive", LIMIT, |lab| {
         let mut pair = create_pair_with_blocked_resync(lab);
         let waive = understudy_command(&pair.b)
-            .args(["kept", "pair", "waive"])
+            .args(["conflicts", "pair", "waive"])
             .output();
         assert!(waive.expect("run nsenter").status.success());
         pair.primary = Some(pair.primary_engine_command().spawn());

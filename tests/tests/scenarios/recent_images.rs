@@ -85,10 +85,10 @@ fn check(name: &str, case: Case, source: usize) {
         site.pair.restart_secondary();
 
         let survivor = if source == case.restored {
-            let copy = site.run_kept(&[])["kept"][0]["id"].take();
+            let copy = site.run_conflicts(&[])["conflict_copies"][0]["id"].take();
             let to = site.pair.b.dir.join("export");
             let id = copy.as_str().expect("a conflict copy");
-            site.run_kept(&["export", id, &to.to_string_lossy()]);
+            site.run_conflicts(&["export", id, &to.to_string_lossy()]);
             to.join("db")
         } else {
             live
@@ -167,7 +167,7 @@ fn primary_that_has_lost_acknowledgements_is_compared() {
         pair.primary.take().expect("a primary").stop();
         site.start_primary();
         site.pair.restart_secondary();
-        assert!(site.run_kept(&[])["kept"][0]["id"].is_string());
+        assert!(site.run_conflicts(&[])["conflict_copies"][0]["id"].is_string());
         site.pair.stop_and_compare();
     });
 }

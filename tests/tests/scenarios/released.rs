@@ -70,23 +70,52 @@ fn release_command_removes_replication_metadata_and_keeps_files() {
             pair.b.path_from_test_process(&pair.dir_b),
         );
         // Regression test: conflict copies that were set aside after `chown -R` were deleted.
-        fs::create_dir(b.join(".understudy/kept.0123")).expect("mkdir");
-        assert_refused(&run_release_command(&pair.b, &[]), "--accept kept");
-        fs::remove_dir(b.join(".understudy/kept.0123")).expect("rmdir");
-        let kept = b.join(".understudy/kept/old");
+        fs::create_dir(b.join(".understudy/conflicts.0123")).expect("mkdir");
+        assert_refused(&run_release_command(&pair.b, &[]), "--accept conflicts");
+        fs::remove_dir(b.join(".understudy/conflicts.0123")).expect("rmdir");
+        let kept = b.join(".understudy/conflicts/old");
         fs::create_dir_all(&kept).expect("mkdir");
         fs::write(kept.join("manifest.json"), "{}").expect("write");
-        assert_refused(&run_release_command(&pair.b, &[]), "--accept kept");
+        assert_refused(&run_release_command(&pair.b, &[]), "--accept conflicts");
         // Regression test: the hint suggested a command that released every module on the node.
         assert_refused(
             &run_release_command(&pair.b, &["pair"]),
-            "`understudy release pair --accept kept`",
+            "`understudy release pair --accept conflicts`",
         );
         assert!(kept.exists());
-        assert_release_command_succeeds(&pair.b, &["pair", "--accept", "kept"], &b, "older");
+        assert_release_command_succeeds(&pair.b, &["pair", "--accept", "conflicts"], &b, "older");
         pair.primary.take().expect("the engine is running").stop();
         assert_release_command_succeeds(&pair.a, &[], &a, "plain");
         let found = list_tree_differences(&a, &b, &Ignore::default());
         assert!(found.iter().all(|line| line.contains("mtime")), "{found:?}");
+    });
+}
+
+#[test]
+fn replica_of_a_development_build_is_refused_and_not_modified() {
+    run_scenario("old-format", LIMIT, |lab| {
+        let mut pair = Pair::start_in_sync(lab);
+        pair.secondary.take().expect("the engine is running").stop();
+        let root = pair.b.path_from_test_process(&pair.dir_b);
+        let line = "{\"schema\":3}\n";
+        let checksum = blake3::hash(line.as_bytes()).to_hex();
+        let identity = format!("{line}{{\"blake3\":\"{checksum}\"}}\n");
+        fs::write(root.join(".understudy/identity"), identity).expect("write");
+        let dir = pair.dir_b.to_str().expect("the path is UTF-8");
+        let list_files = || {
+            pair.b
+                .run(["find", dir, "-type", "f", "-printf", "%p %s %T@\\n"])
+        };
+        let before = list_files();
+
+        let receive = ["receive", dir, "--listen", "127.0.0.1:1", "--insecure"];
+        for arguments in [&receive[..], &["release"]] {
+            let output = understudy_command(&pair.b).args(arguments).output();
+            assert_refused(
+                &output.expect("run nsenter"),
+                "a development build wrote it",
+            );
+        }
+        assert_eq!(list_files(), before);
     });
 }

@@ -39,13 +39,13 @@ pub fn run_understudy(host: &Host, arguments: &[&str]) -> (Option<i32>, String) 
     (output.status.code(), String::from_utf8_lossy(&text).into())
 }
 
-/// Returns the trees that `understudy kept` lists on `host`, oldest first.
+/// Returns the trees that `understudy conflicts` lists on `host`, oldest first.
 fn list_conflict_copies(host: &Host, dir: &Path) -> Vec<PathBuf> {
-    let (_, text) = run_understudy(host, &["kept", "pair", "--json"]);
+    let (_, text) = run_understudy(host, &["conflicts", "pair", "--json"]);
     let listed: Value = serde_json::from_str(&text).unwrap_or_else(|_| panic!("{text}"));
-    let kept = bind_mount_backing_dir(host, dir).join(".understudy/kept");
+    let kept = bind_mount_backing_dir(host, dir).join(".understudy/conflicts");
     let tree = |copy: &Value| kept.join(copy["id"].as_str().expect("an ID")).join("tree");
-    listed["kept"]
+    listed["conflict_copies"]
         .as_array()
         .expect("a list")
         .iter()
@@ -67,7 +67,7 @@ fn assert_content(path: &Path, expected: &[u8]) {
 
 #[track_caller]
 fn assert_repaired((code, result): (Option<i32>, Value)) {
-    let remaining = result["left_count"].as_u64();
+    let remaining = result["remaining_count"].as_u64();
     assert_eq!((code, remaining), (Some(5), Some(0)), "{result}");
 }
 
@@ -156,7 +156,7 @@ fn repair_from_damaged_primary_saves_good_version_as_conflict_copy() {
         let id = copy.parent().and_then(Path::file_name).expect("an ID");
         let exported = pair.b.dir.join("exported");
         let (id, to) = (id.to_string_lossy(), exported.to_string_lossy());
-        let (code, text) = run_understudy(&pair.b, &["kept", "pair", "export", &id, &to]);
+        let (code, text) = run_understudy(&pair.b, &["conflicts", "pair", "export", &id, &to]);
         assert_eq!(code, Some(0), "{text}");
         let good = pair.b.path_from_test_process(&exported).join("d/one");
         fs::copy(good, pair.mount_path().join("d/one")).expect("copy it back");
@@ -316,7 +316,7 @@ fn repair_without_free_space_overwrites_nothing() {
         let mut pair = Pair::create_on_hosts(lab, a, b, dir_a, disk.join("data"));
         // With a snapshot, no resync would begin on a disk as full as this one will be.
         create_files_and_start_pair(&mut pair, &["file"], |receive| {
-            receive.args(["--keep-budget", "0"])
+            receive.args(["--snapshot-budget", "0"])
         });
         let rotten = corrupt_file_preserving_mtime(
             &bind_mount_backing_dir(&pair.a, &pair.dir_a).join("file"),
@@ -325,7 +325,7 @@ fn repair_without_free_space_overwrites_nothing() {
 
         // Make the directory of conflict copies immutable. Any file system error there must abort
         // the repair, as a full disk does.
-        let kept = pair.b.dir.join("backing/data/.understudy/kept");
+        let kept = pair.b.dir.join("backing/data/.understudy/conflicts");
         bind_mount_backing_dir(&pair.b, &pair.dir_b);
         pair.b.run([Path::new("chattr"), Path::new("+i"), &kept]);
         let (code, result) = run_verify(&pair.a, &["--repair"]);
@@ -353,7 +353,7 @@ fn repair_without_free_space_overwrites_nothing() {
         // The next replication session does not carry out the refused repair either.
         assert_eq!(run_understudy(&pair.a, &["resync", "pair"]).0, Some(0));
         assert_content(&pair.replica_path().join("file"), &patterned_bytes(SIZE));
-        let kept = bind_mount_backing_dir(&pair.b, &pair.dir_b).join(".understudy/kept");
+        let kept = bind_mount_backing_dir(&pair.b, &pair.dir_b).join(".understudy/conflicts");
         assert_eq!(fs::read_dir(kept).expect("list").count(), 0);
 
         assert_repaired(run_verify(&pair.a, &["--repair", "--no-preserve"]));
@@ -458,7 +458,7 @@ fn verify_with_preserve_option_recommends_exporting_conflict_copy() {
         let (code, text) = run_understudy(&pair.a, &["verify", "pair", "--preserve"]);
         assert_eq!(code, Some(5), "{text}");
         assert!(
-            text.contains("kept pair export") && !text.contains("--preserve"),
+            text.contains("conflicts pair export") && !text.contains("--preserve"),
             "{text}"
         );
     });

@@ -311,16 +311,16 @@ fn writers_of_one_file_share_writes_of_the_activity_log() {
         rig.pair.secondary.take().expect("it is running").stop();
         rig.pair.start_with_mount_options(&["--ack", "fsync"]);
         rig.disk.set_profile(Some(Profile::HDD)).expect("set");
-        let before = rig.pair.read_counter("dirty_log_flushes");
+        let before = rig.pair.read_counter("activity_log_flushes");
         let mut fio = Command::new("fio");
         fio.args(["--name=scatter", "--ioengine=libaio", "--iodepth=32"])
             .args(["--direct=1", "--bs=4k", "--rw=write:4092k"])
             .args([format!("--number_ios={REGIONS}"), "--fallocate=none".into()])
             .args(["--filename".as_ref(), path.as_os_str()]);
         testbed::run_checked(&mut fio, "").expect("fio succeeds");
-        let flushes = rig.pair.read_counter("dirty_log_flushes") - before;
+        let flushes = rig.pair.read_counter("activity_log_flushes") - before;
         assert!((1..=REGIONS / 2).contains(&flushes), "{flushes}");
-        assert!(rig.pair.read_counter("dirty_log_slots") >= REGIONS);
+        assert!(rig.pair.read_counter("activity_log_slots") >= REGIONS);
         rig.pair.stop_and_compare();
     });
 }

@@ -202,20 +202,20 @@ impl Rig {
 
     fn query_snapshot_status(&self) -> Value {
         let kept: Value =
-            serde_json::from_str(&self.cli_stdout_on_secondary(&["kept", "pair", "--json"]))
+            serde_json::from_str(&self.cli_stdout_on_secondary(&["conflicts", "pair", "--json"]))
                 .expect("JSON");
-        kept["consistent"][0].clone()
+        kept["snapshot"][0].clone()
     }
 
     fn run_snapshot_restore(&self) -> Output {
-        self.run_cli_on_secondary(&["kept", "pair", "restore"])
+        self.run_cli_on_secondary(&["conflicts", "pair", "restore"])
     }
 
     #[track_caller]
     fn assert_snapshot_restores(&self) {
         assert_eq!(
             self.query_snapshot_status()["state"],
-            "kept",
+            "available",
             "{}",
             self.query_snapshot_status()
         );
@@ -230,7 +230,7 @@ impl Rig {
     fn assert_reports_no_snapshot(&self) {
         assert_eq!(
             self.query_snapshot_status()["state"],
-            "given_up",
+            "abandoned",
             "{}",
             self.query_snapshot_status()
         );
@@ -315,7 +315,7 @@ fn after_a_power_cut_the_snapshot_is_crash_consistent() {
             rig.interrupt_resync();
             rig.start_secondary(rig.secondary_engine_builder());
             assert_eq!(rig.query_snapshot_status()["crash_consistent"], true);
-            for verb in ["kept", "status"] {
+            for verb in ["conflicts", "status"] {
                 let text = rig.cli_stdout_on_secondary(&[verb, "pair"]);
                 assert!(text.contains("crash-consistent"), "{text}");
             }
@@ -342,7 +342,10 @@ fn a_disabled_snapshot_is_reported() {
         let mut rig = Rig::new(lab);
         rig.stop_secondary();
         rig.make_replicas_diverge();
-        let receive = |rig: &Rig| rig.secondary_engine_builder().args(["--keep-budget", "0"]);
+        let receive = |rig: &Rig| {
+            rig.secondary_engine_builder()
+                .args(["--snapshot-budget", "0"])
+        };
         rig.resync_until_secondary_exits(receive(&rig).env(FAIL, BEFORE_COMPLETION));
         rig.start_secondary(receive(&rig));
         rig.assert_reports_no_snapshot();
@@ -381,7 +384,7 @@ fn check_fault_at_each_snapshot_step(name: &'static str, fault: Fault) {
             rig.make_replicas_diverge();
             let mut engine_builder = rig.secondary_engine_builder().env(FAIL, BEFORE_COMPLETION);
             if point.starts_with("snapshot-abandon") {
-                engine_builder = engine_builder.args(["--keep-budget", "64KiB"]);
+                engine_builder = engine_builder.args(["--snapshot-budget", "64KiB"]);
             }
             rig.resync_until_secondary_exits(fault.inject_at_fail_point(engine_builder, point));
             rig.cut_secondary_power();
@@ -488,7 +491,7 @@ fn snapshot_restore_can_be_repeated_after_a_fault_at_any_step() {
                     fault.inject_at_fail_point(rig.secondary_engine_builder(), point),
                 );
                 let injected = rig.count_injected_faults();
-                assert_eq!(rig.query_snapshot_status()["state"], "kept");
+                assert_eq!(rig.query_snapshot_status()["state"], "available");
                 assert!(!rig.run_snapshot_restore().status.success());
                 assert_eq!(rig.count_injected_faults(), injected + 1);
                 if fault == Fault::Crash {

@@ -84,12 +84,12 @@ fn make_varied_file_changes(root: &Path) {
 /// Returns the secondary's snapshot status.
 fn query_snapshot_status(pair: &Pair) -> Value {
     let output = understudy_command(&pair.b)
-        .args(["kept", "pair", "--json"])
+        .args(["conflicts", "pair", "--json"])
         .output()
         .expect("run nsenter");
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     let value: Value = serde_json::from_str(&text).unwrap_or_default();
-    value["consistent"][0].clone()
+    value["snapshot"][0].clone()
 }
 
 /// Starts a resync, waits until it has changed some data, and kills the primary.
@@ -118,7 +118,7 @@ fn interrupt_resync(pair: &mut Pair) {
 
 fn run_snapshot_restore(pair: &Pair, arguments: &[&str]) -> std::process::Output {
     understudy_command(&pair.b)
-        .args(["kept", "pair", "restore"])
+        .args(["conflicts", "pair", "restore"])
         .args(arguments)
         .output()
         .expect("run nsenter")
@@ -224,7 +224,7 @@ fn check_snapshot_restore_after_primary_loss(
 
 #[test]
 fn snapshot_is_restored_on_ext4() {
-    check_snapshot_restore_after_primary_loss("put-back", "ext4", SecondaryFault::Nothing);
+    check_snapshot_restore_after_primary_loss("restore-snapshot", "ext4", SecondaryFault::Nothing);
 }
 
 #[test]
@@ -258,7 +258,7 @@ fn resync_completes_when_snapshot_exceeds_space_limit() {
         make_varied_file_changes(&pair.mount_path());
         pair.secondary = Some(
             pair.secondary_engine_command()
-                .args(["--keep-budget", "1MiB"])
+                .args(["--snapshot-budget", "1MiB"])
                 .spawn(),
         );
         pair.secondary().wait_ready();

@@ -309,7 +309,7 @@ fn run_release_command_with_faults(pair: &mut Pair, faults: &PerHost) -> PerHost
     let run = |fault: &str| {
         let mut release = understudy_command(&pair.b);
         release
-            .args(["release", "--accept", "kept"])
+            .args(["release", "--accept", "conflicts"])
             .env(VARIABLE, fault);
         release.output().expect("run nsenter")
     };

@@ -32,7 +32,7 @@ fn export(pair: &Pair, copy: &Path, to: &str, expected_code: i32) -> String {
     let id = copy.parent().and_then(Path::file_name).expect("an ID");
     let to = pair.b.dir.join(to);
     let (id, to) = (id.to_string_lossy(), to.to_string_lossy());
-    let (code, text) = run_understudy(&pair.b, &["kept", "pair", "export", &id, &to]);
+    let (code, text) = run_understudy(&pair.b, &["conflicts", "pair", "export", &id, &to]);
     assert_eq!(code, Some(expected_code), "{text}");
     text
 }
@@ -193,7 +193,7 @@ fn deep_tree_is_copied_and_removed_with_bounded_memory_and_descriptors() {
             .and_then(Path::file_name)
             .expect("an ID")
             .to_string_lossy();
-        let (_, text) = run_understudy(&pair.b, &["kept", "pair", "remove", &id]);
+        let (_, text) = run_understudy(&pair.b, &["conflicts", "pair", "remove", &id]);
         assert!(!copy.exists(), "{text}");
     });
 }

@@ -34,7 +34,7 @@ fn unrelated_replica_is_refused_then_saved_as_conflict_copy() {
         pair.wait_in_sync();
         assert!(!pair.replica_path().join("theirs").exists());
         // Regression check: the data used to be overwritten without a conflict copy.
-        let kept = fs::read_dir(pair.dir_b.join(".understudy/kept"))
+        let kept = fs::read_dir(pair.dir_b.join(".understudy/conflicts"))
             .expect("the conflict copy directory exists")
             .flatten()
             .next()

@@ -170,14 +170,14 @@ fn verify_finds_and_repairs_out_of_band_changes() {
         }
         let (code, _) = run_verify(&pair.b, &[]);
         assert_eq!(code, Some(3), "verify must be run on the primary");
-        // A repair reports the differences that it found, and `left_count` is the number that
+        // A repair reports the differences that it found, and `remaining_count` is the number that
         // remain afterwards.
         let (code, report) = run_verify(&pair.a, &["--repair"]);
         assert_eq!(
             (
                 code,
                 list_reported_differences(&report),
-                report["left_count"].as_u64()
+                report["remaining_count"].as_u64()
             ),
             (Some(5), expected.map(String::from).to_vec(), Some(0)),
             "{report}"
@@ -235,7 +235,7 @@ fn verify_under_load_reports_only_real_differences() {
         );
         let (code, report) = run_verify(&pair.a, &["--repair"]);
         assert_eq!(
-            (code, report["left_count"].as_u64()),
+            (code, report["remaining_count"].as_u64()),
             (Some(5), Some(0)),
             "{report}"
         );

@@ -16,7 +16,7 @@ fn incompatible_protocol_version_is_refused() {
             .spawn();
         secondary.wait_ready();
         let mut primary = pair.primary_engine_command().spawn();
-        primary.assert_reports_reason_for_not_replicating(&["version"]);
+        primary.assert_reports_reason_for_not_replicating(&["incompatible protocol versions"]);
         assert!(!pair.dir_b.join("file").exists());
     });
 }

@@ -144,7 +144,7 @@ fn migrate_from_unit(pair: &Pair) {
     run_documented_commands(
         &[one],
         &[
-            "understudy config push",
+            "understudy config apply",
             "understudy promote shop --accept first",
         ],
     );
@@ -162,6 +162,11 @@ fn migrate_from_keepalived(pair: &Pair) {
         .iter()
         .for_each(|node| drop(node.run_shell_command(KEEPALIVED)));
     for node in [one, two] {
+        // The replica of a mirror without data needs file handles, which the root's overlay lacks.
+        node.run_shell_command(
+            "cd /var/lib/understudy; mkdir -p -m 700 generations /srv/generations; \
+             mount --bind /srv/generations generations",
+        );
         node.run_shell_command("systemctl start shop; systemctl enable --now keepalived");
         wait_for_response_then_submit_order(pair, VIRTUAL_IP, "node1: tea milk", "");
     }
@@ -171,7 +176,7 @@ fn migrate_from_keepalived(pair: &Pair) {
     );
     run_documented_commands(
         &[one],
-        &["understudy config check", "understudy config push"],
+        &["understudy config check", "understudy config apply"],
     );
     run_documented_commands(&[two, one], &["systemctl disable --now keepalived"]);
     run_documented_commands(&[one], &["understudy promote edge --accept first"]);
@@ -198,7 +203,7 @@ fn migrate_from_pacemaker(pair: &Pair) {
         "understudy module create shop --from mirror --set directory=/srv/shop --set \
          unit=shop.service --set address=10.0.0.100/24",
         "understudy config check",
-        "understudy config push",
+        "understudy config apply",
         "pcs resource disable shop-address --wait",
         "pcs property set maintenance-mode=true",
         "understudy promote shop --accept first",

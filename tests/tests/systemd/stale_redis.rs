@@ -129,7 +129,7 @@ pub fn set_up_redis_module(pair: &Pair) {
     );
     one.run_shell_command(
         "understudy module create cache --from-unit redis-server.service --set \
-         directory=/var/lib/redis --set address=10.0.0.100/24 && understudy config push",
+         directory=/var/lib/redis --set address=10.0.0.100/24 && understudy config apply",
     );
     // Until the module's first start, systemd still allows the redis service to be started by hand.
     one.run_shell_command("systemctl restart redis-server && systemctl disable --now redis-server");
@@ -177,7 +177,7 @@ fn assert_systemd_drop_ins_are_removed(one: &Machine, two: &Machine) {
 
     one.run_shell_command("rm -r /etc/understudy/modules/cache && understudy reload");
     one.run_shell_command(&is_removed);
-    two.run_shell_command("systemctl stop understudy && understudy release --accept kept");
+    two.run_shell_command("systemctl stop understudy && understudy release --accept conflicts");
     two.run_shell_command(&is_removed);
     two.run_shell_command("systemctl start redis-server && [ $(redis-cli GET key) = third ]");
 }

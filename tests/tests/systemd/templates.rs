@@ -149,7 +149,7 @@ fn create_module(pair: &Pair, application: &Application) {
     }
     pair.nodes[0].run_shell_command(&format!(
         "set -e; understudy module create app {} --set address=10.0.0.100/24 --set strict=yes
-        understudy config push
+        understudy config apply
         understudy promote app --accept first || {{ understudy log app; exit 1; }}",
         application.settings
     ));

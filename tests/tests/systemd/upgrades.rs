@@ -236,7 +236,7 @@ fn run_procedures<W: Workload>(pair: Pair, client: W) {
             node.reboot();
             wait_until(
                 node,
-                "understudy status | grep 'stopped for the maintenance'",
+                &format!("understudy status {module} | grep 'stopped for the maintenance'"),
             );
         }
         run_documented(node, "understudy maintenance off");

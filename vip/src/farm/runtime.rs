@@ -122,7 +122,7 @@ pub struct FarmStatus {
     pub serving: bool,
     pub servers: Vec<ServerStatus>,
     /// The most recent local error. The failed operation is being retried.
-    pub trouble: Option<String>,
+    pub error: Option<String>,
     /// One sentence for each node that is incompatible with this one.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub conflicts: Vec<String>,
@@ -662,7 +662,7 @@ impl Farm {
                 .map_or(0, |map| map.stamp.epoch),
             serving: self.is_serving(),
             servers,
-            trouble: (self.repair_error.clone())
+            error: (self.repair_error.clone())
                 .or_else(|| self.load_error.clone())
                 .or_else(|| self.announce_error.clone()),
             conflicts: self

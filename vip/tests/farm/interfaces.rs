@@ -213,11 +213,11 @@ fn renamed_interface_resets_no_connection_while_rules_cannot_be_loaded() {
     std::fs::remove_file(&link).unwrap();
     run_ip(&servers, 2, "link set eth0 name lan0");
     wait_until("loading the rules has failed", || {
-        servers.farm_status(2).trouble.is_some()
+        servers.farm_status(2).error.is_some()
     });
     std::os::unix::fs::symlink(&nft, &link).unwrap();
     wait_until("the rules are loaded", || {
-        servers.farm_status(2).trouble.is_none()
+        servers.farm_status(2).error.is_none()
     });
     connections.wait_for_responses();
     assert_connections_survived(&connections.stop(), &[]);

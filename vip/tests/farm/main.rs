@@ -369,7 +369,7 @@ fn externally_removed_rules_and_addresses_are_restored() {
                 .iter()
                 .any(|notice| notice.contains("they were restored"))
         });
-        assert_eq!(servers.farm_status(number).trouble, None);
+        assert_eq!(servers.farm_status(number).error, None);
     };
     // Test both the ARP responder and another server.
     for number in [1, 2] {

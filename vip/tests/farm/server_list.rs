@@ -36,7 +36,7 @@ fn wait_until_in_force(servers: &Servers, numbers: &[usize]) {
         let status = servers.farm_status(*number);
         assert_eq!(status.servers.len(), numbers.len(), "{status:?}");
         assert!(
-            status.conflicts.is_empty() && status.trouble.is_none(),
+            status.conflicts.is_empty() && status.error.is_none(),
             "{status:?}"
         );
     }

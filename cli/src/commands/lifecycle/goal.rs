@@ -4,8 +4,8 @@
 use crate::args::Global;
 use crate::model::{ModuleOnNode, ModuleStatus};
 use crate::{node, output, render};
-use cluster::api::{self, LogRequest, LogResponse, Request};
-use cluster::module::events::{Entry, EventKind};
+use cluster_api::events::{Entry, EventKind};
+use cluster_api::{self as api, LogRequest, LogResponse, Request};
 use cluster_core::failover::{ReasonCode, State};
 use serde_json::json;
 use std::io::IsTerminal;
@@ -17,28 +17,6 @@ use std::time::Duration;
 /// How long to wait for the second half of a handover: after a stop, for the other node to serve;
 /// after a switchover, for the old primary to become secondary.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The reason codes of a waiting node that cannot proceed until an operator intervenes or the other
-/// node returns.
-const BLOCKING_REASON_CODES: [ReasonCode; 17] = [
-    ReasonCode::DirectoryUnavailable,
-    ReasonCode::FirstStart,
-    ReasonCode::Split,
-    ReasonCode::Unrelated,
-    ReasonCode::Unusable,
-    ReasonCode::Exhausted,
-    ReasonCode::MayLag,
-    ReasonCode::FailoverOff,
-    ReasonCode::PeerUnwilling,
-    ReasonCode::Outdated,
-    ReasonCode::Inconsistent,
-    ReasonCode::LeaseAtPeer,
-    ReasonCode::PowerCut,
-    ReasonCode::SecondaryWaits,
-    ReasonCode::ConsentNeeded,
-    ReasonCode::Refused,
-    ReasonCode::CheckWaits,
-];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CommandKind {
@@ -134,7 +112,7 @@ impl Goal {
             // the blocked nodes may only be waiting for that node.
             Progress::Blocked(_)
                 if status.nodes.iter().any(|node_status| {
-                    node_status.is_in_transition() && node_status.trouble.is_none()
+                    node_status.is_in_transition() && node_status.last_failure.is_none()
                 }) =>
             {
                 Progress::Pending
@@ -199,15 +177,17 @@ impl Goal {
                 node_status.state, node_status.node, node_status.reason
             )
         };
-        let is_blocking = BLOCKING_REASON_CODES
-            .iter()
-            .any(|code| node_status.reason_code == *code);
+        let is_blocking = node_status
+            .reason_code
+            .known()
+            .and_then(ReasonCode::obstacle)
+            .is_some();
         let was_unreachable =
             (self.before.state_on_node(&node_status.node)).is_some_and(|before| !before.reachable);
         match node_status.state.known() {
             _ if self.has_failed_too_often(node_status) => Progress::Failed(reason()),
-            // `trouble` is set when the node keeps retrying and failing for the same reason.
-            Some(State::Wait | State::Second) if node_status.trouble.is_some() => {
+            // `last_failure` is set when the node keeps retrying and failing for the same reason.
+            Some(State::Wait | State::Second) if node_status.last_failure.is_some() => {
                 Progress::Blocked(reason())
             }
             _ if node_status.is_in_transition() => Progress::Pending,
@@ -235,7 +215,9 @@ impl Goal {
         let hands_over = self.before.is_mirror()
             && self.targets.len() == 1
             && was_primary
-            && self.before.can_fail_over.now;
+            && self.before.can_fail_over.now
+            && self.before.can_fail_over.reason_code
+                != cluster_api::codes::FailoverReason::AfterDependency;
         let peer_is_serving = status
             .other_node(&node_status.node)
             .is_none_or(ModuleOnNode::is_serving);
@@ -527,7 +509,7 @@ mod tests {
         );
         let in_transition = build_module_status(&[
             ("a", "ALONE", "transient", "starting_application", "2"),
-            ("b", "WAIT", "not_ready", "peer_unwilling", "2"),
+            ("b", "WAIT", "not_ready", "peer_ineligible", "2"),
         ]);
         assert_eq!(
             both.evaluate_progress(&in_transition, &[], NOW),
@@ -568,14 +550,14 @@ mod tests {
             start.evaluate_progress(&retrying, &[], NOW),
             Progress::Pending
         );
-        retrying.nodes[1].trouble =
-            serde_json::from_value(json!({ "of": "copy", "why": "no such directory" }))
+        retrying.nodes[1].last_failure =
+            serde_json::from_value(json!({ "component": "copy", "reason": "no such directory" }))
                 .expect("valid last failure");
         assert_eq!(
             start.evaluate_progress(&retrying, &[], NOW),
             Progress::Blocked("SECOND on b: r".into())
         );
-        (retrying.nodes[1].session, retrying.nodes[1].trouble) = (Some(true), None);
+        (retrying.nodes[1].session, retrying.nodes[1].last_failure) = (Some(true), None);
         assert_eq!(
             start.evaluate_progress(&retrying, &[], NOW),
             Progress::Completed
@@ -602,7 +584,7 @@ mod tests {
         );
         let exhausted = build_module_status(&[
             ("a", "STOP", "not_ready", "exhausted", "2"),
-            ("b", "WAIT", "not_ready", "looking", "2"),
+            ("b", "WAIT", "not_ready", "awaiting_peer", "2"),
         ]);
         assert_eq!(
             build_goal(CommandKind::Start, &["a"], &before).evaluate_progress(&exhausted, &[], NOW),
@@ -705,7 +687,7 @@ mod tests {
         ]);
         let aborted = [
             build_log_entry("a", "swap"),
-            build_log_entry("a", "handover_given_up"),
+            build_log_entry("a", "handover_aborted"),
         ];
         assert_eq!(
             swap.evaluate_progress(&back, &aborted, NOW),
@@ -736,7 +718,7 @@ mod tests {
         ]);
         let promote = build_goal(CommandKind::Promote, &["a"], &before);
         let requesting = build_module_status(&[
-            ("a", "WAIT", "transient", "asking", "2"),
+            ("a", "WAIT", "transient", "awaiting_grant", "2"),
             ("b", "STOP", "not_ready", "stopped", "1"),
         ]);
         assert_eq!(

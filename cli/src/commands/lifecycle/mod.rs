@@ -8,11 +8,13 @@ use crate::args::{
 };
 use crate::model::ModuleStatus;
 use crate::{node, output, render};
-use cluster::api::{
-    self, CommandResponse, FirstStartReport, NodeDataSummary, NodeFailure, Request,
+use cluster_api::codes::FailureCode;
+use cluster_api::health::data_loss::{describe_data_loss, format_directory_paths};
+use cluster_api::{
+    CommandResponse, FirstStartReport, ModuleCommand, NodeDataSummary, NodeFailure, Request,
 };
-use cluster::health::data_loss::{describe_data_loss, format_directory_paths};
 use cluster_core::failover::ReasonCode;
+use cluster_ops::wait::{self, Wait};
 use fsrepl::engine::options::EngineResult;
 use fsrepl_types::report::{Failure, FailureKind};
 use goal::{CommandKind, Goal, LogFollower, Progress};
@@ -21,13 +23,13 @@ use std::time::{Duration, Instant};
 
 /// Interval between status polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a command must remain blocked before it is reported as unable to proceed.
-const BLOCKED_TIMEOUT: Duration = Duration::from_secs(4);
 /// The label printed before the description of the data loss, after a promotion that has succeeded.
 const LOSS_ACCEPTED: &str = "accepted as lost";
 /// The label printed before the description of the data loss, while the result of the promotion is
 /// not known.
 const LOSS_PENDING: &str = "lost if the promotion succeeds";
+/// The label printed before the data that a switchover would not move.
+const LEFT_BEHIND: &str = "the command needs --yes, because data may stay behind";
 
 pub fn start_module(args: &StartArgs, global: &Global) -> EngineResult {
     let ModuleNodeArgs { module, node, pace } = &args.target;
@@ -59,11 +61,29 @@ pub fn restart_module(args: &ModuleNodeArgs, global: &Global) -> EngineResult {
 }
 
 pub fn switch_over_module(args: &SwapArgs, global: &Global) -> EngineResult {
-    Invocation {
+    let mut invocation = Invocation {
         to: args.to.as_deref(),
+        is_confirmed: args.yes,
         ..Invocation::new(CommandKind::Swap, &args.module, None, &args.pace)
+    };
+    let result = invocation.execute(global);
+    let can_ask = !global.json && std::io::IsTerminal::is_terminal(&std::io::stdin());
+    match result {
+        Err(failure)
+            if can_ask
+                && failure.specific_code.as_deref()
+                    == Some(FailureCode::ConfirmationRequired.into()) =>
+        {
+            output::print_line(&output::to_single_line(&format!(
+                "warning: {}",
+                failure.reason
+            )));
+            super::apply::confirm(&failure.operation, &failure.reason, false, global)?;
+            invocation.is_confirmed = true;
+            invocation.execute(global)
+        }
+        result => result,
     }
-    .execute(global)
 }
 
 pub fn promote_node(args: &PromoteArgs, global: &Global) -> EngineResult {
@@ -106,6 +126,8 @@ struct Invocation<'a> {
     to: Option<&'a str>,
     /// The value of `--source`: the node whose files are used after offline edits.
     source: Option<&'a str>,
+    /// The value of `--yes`: a switchover may leave unreplicated data behind.
+    is_confirmed: bool,
     wait_options: &'a OperationOptions,
 }
 
@@ -124,12 +146,13 @@ impl<'a> Invocation<'a> {
             replace: None,
             to: None,
             source: None,
+            is_confirmed: false,
             wait_options,
         }
     }
 
     fn send_to_daemon(&self, dry_run: bool, global: &Global) -> Result<CommandResponse, Failure> {
-        let command = api::ModuleCommand {
+        let command = ModuleCommand {
             module: self.module.to_owned(),
             node: self.node.map(str::to_owned),
             accept: self.accept.map(Into::into),
@@ -138,6 +161,8 @@ impl<'a> Invocation<'a> {
             on: None,
             to: self.to.map(str::to_owned),
             source: self.source.map(str::to_owned),
+            confirmed: self.is_confirmed,
+            sequence: None,
         };
         node::call_daemon(
             global,
@@ -156,7 +181,12 @@ impl<'a> Invocation<'a> {
         }
         if self.wait_options.dry_run {
             let response = self.send_to_daemon(true, global)?;
-            self.print_data_loss(response.loss.as_deref(), LOSS_PENDING, global);
+            let label = if self.accept.is_some() {
+                LOSS_PENDING
+            } else {
+                LEFT_BEHIND
+            };
+            self.print_data_loss(response.loss.as_deref(), label, global);
             self.print_start_notes(&before, &response, global);
             print_dry_run(self.module, self.kind.subcommand_name(), &response, global);
             return Ok(());
@@ -250,13 +280,13 @@ impl<'a> Invocation<'a> {
     }
 
     fn print_data_loss(&self, loss: Option<&str>, label: &str, global: &Global) {
-        let (Some(accept), Some(loss)) = (self.accept, loss) else {
+        let Some(loss) = loss else {
             return;
         };
         let text = format!("{label}: {loss}");
         if global.json {
             output::print_json(
-                &json!({ "event": "loss", "accept": cluster_core::failover::Accept::from(accept), "text": text }),
+                &json!({ "event": "loss", "accept": self.accept.map(cluster_core::failover::Accept::from), "text": text }),
             );
         } else {
             output::print_line(&output::to_single_line(&text));
@@ -268,7 +298,7 @@ impl<'a> Invocation<'a> {
         let verb = self.kind.subcommand_name();
         if global.json {
             let event =
-                json!({ "event": "ordered", "module": self.module, "verb": verb, "nodes": nodes });
+                json!({ "event": "accepted", "module": self.module, "verb": verb, "nodes": nodes });
             print_command_event(event, response);
         } else if response.changed != Some(false) {
             output::print_line(&format!(
@@ -286,52 +316,43 @@ impl<'a> Invocation<'a> {
         started: Instant,
         global: &Global,
     ) -> Result<ModuleStatus, Failure> {
-        let mut blocked_since: Option<Instant> = None;
         let mut status = goal.before.clone();
-        loop {
+        let timeout = self.wait_options.timeout.saturating_sub(started.elapsed());
+        let result = Wait::new("", timeout).poll(|| {
             // The daemon may be restarting. The command continues regardless, so a failed poll is
             // ignored.
             if let Ok(module) = node::fetch_module_status(global, self.module) {
                 status = module;
             }
-            let progress = goal.evaluate_progress(
+            let entries = log_follower.poll_entries(POLL_INTERVAL);
+            Ok(
+                match goal.evaluate_progress(&status, entries, started.elapsed()) {
+                    Progress::Completed => wait::Progress::Done,
+                    Progress::Failed(reason) => wait::Progress::Failed(reason),
+                    // A short timeout must not turn a passing state into a refusal.
+                    Progress::Blocked(reason) if started.elapsed() < self.wait_options.timeout => {
+                        wait::Progress::Blocked(reason)
+                    }
+                    Progress::Blocked(_) | Progress::Pending => {
+                        wait::Progress::Working(String::new())
+                    }
+                },
+            )
+        });
+        let Err(Failure { kind, reason, .. }) = result else {
+            log_follower.poll_entries(Duration::from_millis(1));
+            return Ok(status);
+        };
+        Err(match kind {
+            FailureKind::TimedOut => self.timeout_error(log_follower),
+            FailureKind::Refused => self.build_failure_with_hint(
+                kind,
+                "cannot proceed without intervention",
+                &reason,
                 &status,
-                log_follower.poll_entries(POLL_INTERVAL),
-                started.elapsed(),
-            );
-            if !matches!(progress, Progress::Blocked(_)) {
-                blocked_since = None;
-            }
-            match progress {
-                Progress::Completed => {
-                    log_follower.poll_entries(Duration::from_millis(1));
-                    return Ok(status);
-                }
-                Progress::Failed(reason) => {
-                    return Err(self.build_failure_with_hint(
-                        FailureKind::Failed,
-                        "failed",
-                        &reason,
-                        &status,
-                    ));
-                }
-                Progress::Blocked(reason)
-                    if blocked_since.get_or_insert_with(Instant::now).elapsed()
-                        >= BLOCKED_TIMEOUT =>
-                {
-                    return Err(self.build_failure_with_hint(
-                        FailureKind::Refused,
-                        "cannot proceed without intervention",
-                        &reason,
-                        &status,
-                    ));
-                }
-                _ if started.elapsed() >= self.wait_options.timeout => {
-                    return Err(self.timeout_error(log_follower));
-                }
-                _ => {}
-            }
-        }
+            ),
+            _ => self.build_failure_with_hint(kind, "failed", &reason, &status),
+        })
     }
 
     fn build_failure_with_hint(
@@ -465,6 +486,7 @@ pub fn check_all_nodes_accepted(module: &str, response: &CommandResponse) -> Eng
     // The other commands have further arguments, and can be repeated on all nodes.
     let next_step = match verb.as_str() {
         "start" | "stop" => format!("run `understudy {verb} {module} --node {node}`"),
+        "failover" | "checks" => "it adopts the setting".to_owned(),
         _ => "repeat the command".to_owned(),
     };
     let hint = format!(
@@ -484,7 +506,7 @@ pub fn print_dry_run(module: &str, verb: &str, response: &CommandResponse, globa
     if global.json {
         let event = json!({
             "event": "dry_run", "module": module, "verb": verb, "nodes": response.nodes, "failed": response.failed,
-            "chain": response.chain, "last_time": response.last_time,
+            "steps": response.steps, "last_outage": response.last_outage,
         });
         return print_command_event(event, response);
     }
@@ -501,11 +523,11 @@ pub fn print_dry_run(module: &str, verb: &str, response: &CommandResponse, globa
         )));
     }
     let numbered_steps = response
-        .chain
+        .steps
         .iter()
         .zip(1..)
         .map(|(step, number)| format!("{number}. {step}"));
-    for line in numbered_steps.chain(response.last_time.clone()) {
+    for line in numbered_steps.chain(response.last_outage.clone()) {
         output::print_line(&output::to_single_line(&line));
     }
 }
@@ -539,7 +561,7 @@ fn print_initial_sync_report(
         output::print_json(&event);
         return Ok(());
     }
-    for entry in &report.sides {
+    for entry in &report.nodes {
         let files = entry
             .has
             .iter()
@@ -548,7 +570,7 @@ fn print_initial_sync_report(
             .chain(files)
             .for_each(|line| output::print_line(&output::to_single_line(&line)));
     }
-    if report.doubt.is_none() || replace.is_some() {
+    if report.warning.is_none() || replace.is_some() {
         output::print_line(&output::to_single_line(&describe_initial_sync(
             module, &report,
         )));
@@ -605,7 +627,7 @@ fn format_node_data(node_data: &NodeDataSummary) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use cluster::api::DataSummary;
+    use cluster_api::DataSummary;
 
     #[test]
     fn formats_node_data_summaries() {

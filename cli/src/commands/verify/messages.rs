@@ -104,7 +104,7 @@ pub fn describe_next_steps(subject: &Subject, status: &VerifyStatus) -> String {
         )
     } else {
         format!(
-            "export the conflict copies:\n    understudy kept {} export ID DIR",
+            "export the conflict copies:\n    understudy conflicts {} export ID DIR",
             subject.name
         )
     };
@@ -142,7 +142,7 @@ pub fn format_conflict_copies(subject: &Subject, status: &VerifyStatus) -> Strin
             .unwrap_or_default();
         text += &format!(
             "the version{directory} on {} was saved as conflict copy {} ({}, {}); see \
-             `understudy kept {}`\n",
+             `understudy conflicts {}`\n",
             node.unwrap_or_else(|| format!("the {}", saved.side)),
             saved.copy.id,
             render::format_count(saved.copy.files, "file"),
@@ -204,10 +204,10 @@ pub fn verify_status_to_result(
             subject.format_verify_command("--preserve")
         )
     } else {
-        format!("the conflict copies (`understudy kept {name}` lists them)")
+        format!("the conflict copies (`understudy conflicts {name}` lists them)")
     };
     let differences = render::format_count(count, "difference");
-    let (cause, hint) = match status.left_count {
+    let (cause, hint) = match status.remaining_count {
         None => (
             format!("verify found {differences} and cannot determine which copy is correct"),
             format!(
@@ -226,7 +226,7 @@ pub fn verify_status_to_result(
             format!("repaired {differences} with the data from {source}"),
             format!(
                 "check the data and the disks before you remove the overwritten version, which \
-                 `understudy kept {name}` lists"
+                 `understudy conflicts {name}` lists"
             ),
         ),
         Some(remaining) => (

@@ -1,11 +1,11 @@
 //! `understudy verify`: compares both copies and repairs one from the other.
 //!
-//! An engine only ever repairs the secondary from the primary. To repair from the secondary, this
-//! command swaps the roles first, so that no data changes under a running application (ADR 62).
+//! A repair from the secondary includes a switchover, so the daemon performs it as an operation.
 
 mod messages;
 
 use super::declines::ResyncDeclineTracker;
+use super::operation;
 use crate::args::{Global, ResyncArgs, VerifyArgs};
 use crate::engine::Request;
 use crate::engine::api::{
@@ -14,13 +14,16 @@ use crate::engine::api::{
 use crate::model::ModuleStatus;
 use crate::replica::Replica;
 use crate::{node, output, render};
-use cluster::api::{self, CommandResponse, EngineRequest, EngineResponse};
-use cluster_core::failover::State;
+use cluster_api::operation::{Intent, RepairTask, Task};
+use cluster_api::{self as api, CommandResponse, EngineRequest, EngineResponse};
+use cluster_ops::journal::Event;
+use cluster_ops::repair;
 use fsrepl::engine::options::EngineResult;
 use fsrepl::verify::Side;
 use fsrepl_types::report::{Failure, FailureKind};
 use indicatif::{ProgressBar, ProgressStyle};
 use messages::Subject;
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use signal_hook::consts::{SIGINT, SIGTERM};
@@ -33,8 +36,6 @@ use std::time::{Duration, Instant};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The time allowed for a swap and the resync that follows it.
-const SWAP_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Returns the exit code, which is non-zero after a successful repair, because the copies differed.
 pub fn run_verify_command(args: &VerifyArgs, global: &Global) -> Result<ExitCode, Failure> {
@@ -61,7 +62,6 @@ pub fn run_verify_command(args: &VerifyArgs, global: &Global) -> Result<ExitCode
         subject,
         source,
         started: Instant::now(),
-        interrupted: Arc::default(),
     };
     command.execute()
 }
@@ -74,7 +74,7 @@ pub fn run_full_resync(
     global: &Global,
 ) -> Result<Vec<ConflictCopy>, Failure> {
     let subject = look_up_replica_roles(replica.name(), args.directory.as_deref(), global)?;
-    let primary = Primary::new(replica, &subject, Side::Primary, global);
+    let primary = Primary::new(replica, &subject, global);
     let mut request = VerifyRequest::full_resync();
     if args.no_preserve {
         request.preserve = Preserve::Nothing;
@@ -199,14 +199,13 @@ struct Primary<'a> {
 }
 
 impl<'a> Primary<'a> {
-    /// Creates a client for the engine on the node that had the role `side` at the start of the
-    /// command.
-    fn new(replica: &'a Replica, subject: &'a Subject, side: Side, global: &'a Global) -> Self {
+    /// Creates a client for the engine that was the primary at the start of the command.
+    fn new(replica: &'a Replica, subject: &'a Subject, global: &'a Global) -> Self {
         Primary {
             replica,
             subject,
-            node: subject.node_name(side),
-            is_local: side == Side::Primary && matches!(replica, Replica::Local(_)),
+            node: subject.node_name(Side::Primary),
+            is_local: matches!(replica, Replica::Local(_)),
             global,
         }
     }
@@ -265,22 +264,16 @@ struct Verification<'a> {
     /// The role that the source of a repair had when the command started.
     source: Side,
     started: Instant,
-    interrupted: Arc<AtomicBool>,
 }
 
 impl Verification<'_> {
     fn execute(&self) -> Result<ExitCode, Failure> {
         let args = self.args;
-        for signal in [SIGINT, SIGTERM] {
-            // If the handler cannot be installed, an interruption leaves the verification running,
-            // as `status` shows.
-            let _ = signal_hook::flag::register(signal, self.interrupted.clone());
-        }
         let needs_swap = self.source == Side::Secondary;
         if needs_swap {
             // Request a dry run of the switchover, in order to fail before the comparison if the
             // real one would be refused.
-            self.request_switchover(true)?;
+            self.preview_switchover()?;
         }
         if args.repair {
             self.print_text(&messages::describe_repair_plan(
@@ -289,37 +282,81 @@ impl Verification<'_> {
                 args,
             ));
         }
-        let mut status =
-            self.run_verify_on_node(Side::Primary, self.build_first_verify_request())?;
-        if args.no_wait {
-            let name = &self.subject.name;
-            self.print_text(&format!(
-                "started; `understudy status {name}` shows when it has ended\n"
-            ));
-            self.print_json(&status);
-            return Ok(ExitCode::SUCCESS);
-        }
-        self.print_text(&render::render_verify_report(&status));
-        self.print_text(&messages::format_conflict_copies(&self.subject, &status));
-        let has_differences = status.phase == VerifyPhase::Done && status.difference_count > 0;
-        if has_differences && !args.repair {
-            self.print_text(&messages::describe_next_steps(&self.subject, &status));
-        }
-        if has_differences && needs_swap && !args.dry_run {
-            self.switch_over_and_wait_for_sync()?;
-            let repaired = self.run_verify_on_node(Side::Secondary, self.build_repair_request())?;
-            self.print_text(&messages::format_conflict_copies(&self.subject, &repaired));
-            status = merge_verify_and_repair_status(status, repaired);
-        }
+        let status = match &self.subject.nodes {
+            Some(nodes) if needs_swap && !args.dry_run => self.repair_from_secondary(nodes)?,
+            _ => {
+                let status = self.run_verify_on_primary()?;
+                if args.no_wait {
+                    let name = &self.subject.name;
+                    self.print_text(&format!(
+                        "started; `understudy status {name}` shows when it has ended\n"
+                    ));
+                    self.print_json(&status);
+                    return Ok(ExitCode::SUCCESS);
+                }
+                self.print_comparison(&status);
+                status
+            }
+        };
         self.print_json(&status);
         match messages::verify_status_to_result(&self.subject, self.source, &status) {
             Ok(()) => Ok(ExitCode::SUCCESS),
-            Err(found) if found.kind == FailureKind::Differs && status.left_count == Some(0) => {
+            Err(found)
+                if found.kind == FailureKind::Differs && status.remaining_count == Some(0) =>
+            {
                 self.print_text(&format!("{}\nNext, {}.\n", found.reason, found.hint));
                 Ok(ExitCode::from(found.kind.exit_code()))
             }
             Err(failure) => Err(failure),
         }
+    }
+
+    fn print_comparison(&self, status: &VerifyStatus) {
+        self.print_text(&render::render_verify_report(status));
+        self.print_text(&messages::format_conflict_copies(&self.subject, status));
+        if status.phase == VerifyPhase::Done && status.difference_count > 0 && !self.args.repair {
+            self.print_text(&messages::describe_next_steps(&self.subject, status));
+        }
+    }
+
+    /// Lets the daemon compare the copies, swap the roles and repair the previous primary.
+    fn repair_from_secondary(
+        &self,
+        [primary, secondary]: &[String; 2],
+    ) -> Result<VerifyStatus, Failure> {
+        let intent = Intent {
+            task: Task::Repair(RepairTask {
+                module: self.subject.name.clone(),
+                directory: self.subject.directory.clone(),
+                damaged: primary.clone(),
+                source: secondary.clone(),
+                comparison: self.build_first_verify_request(),
+                repair: self.build_repair_request(),
+            }),
+            timeout: self.args.timeout,
+        };
+        let name_nodes = |mut status: VerifyStatus, ran_on| {
+            set_node_names_of_conflict_copies(&mut status, &self.subject, ran_on);
+            status
+        };
+        let show = |event: &Event| match event {
+            _ if self.global.json => {}
+            Event::Note { name, value } if name == repair::COMPARISON => {
+                let status = VerifyStatus::deserialize(value).into_iter();
+                status.for_each(|status| self.print_comparison(&name_nodes(status, Side::Primary)));
+            }
+            _ => operation::print_event(event, "", self.global),
+        };
+        let outcome: repair::Outcome = operation::perform(intent, self.global, show)?;
+        let comparison = name_nodes(outcome.comparison, Side::Primary);
+        let Some(repaired) = outcome
+            .repair
+            .map(|status| name_nodes(status, Side::Secondary))
+        else {
+            return Ok(comparison);
+        };
+        self.print_text(&messages::format_conflict_copies(&self.subject, &repaired));
+        Ok(merge_verify_and_repair_status(comparison, repaired))
     }
 
     fn build_repair_request(&self) -> VerifyRequest {
@@ -357,20 +394,22 @@ impl Verification<'_> {
         }
     }
 
-    /// Runs a verify on the node that had the role `on` when the command started.
-    fn run_verify_on_node(
-        &self,
-        on: Side,
-        request: VerifyRequest,
-    ) -> Result<VerifyStatus, Failure> {
-        let primary = Primary::new(self.replica, &self.subject, on, self.global);
-        let started = primary.send_request(Request::Verify(request))?;
+    /// Runs a verify on the node that was the primary when the command started.
+    fn run_verify_on_primary(&self) -> Result<VerifyStatus, Failure> {
+        let interrupted = Arc::<AtomicBool>::default();
+        for signal in [SIGINT, SIGTERM] {
+            // If the handler cannot be installed, an interruption leaves the verification running,
+            // as `status` shows.
+            let _ = signal_hook::flag::register(signal, interrupted.clone());
+        }
+        let primary = Primary::new(self.replica, &self.subject, self.global);
+        let started = primary.send_request(Request::Verify(self.build_first_verify_request()))?;
         if self.args.no_wait {
             return Ok(started);
         }
         let mut is_stopping = false;
         let mut status = primary.wait_for_verify(|| {
-            if !is_stopping && (self.interrupted.load(SeqCst) || self.has_timed_out()) {
+            if !is_stopping && (interrupted.load(SeqCst) || self.has_timed_out()) {
                 is_stopping = true;
                 primary.send_request::<VerifyStopped>(Request::VerifyStop {})?;
             }
@@ -385,7 +424,7 @@ impl Verification<'_> {
                 "use a longer --timeout",
             ));
         }
-        set_node_names_of_conflict_copies(&mut status, &self.subject, on);
+        set_node_names_of_conflict_copies(&mut status, &self.subject, Side::Primary);
         Ok(status)
     }
 
@@ -393,69 +432,15 @@ impl Verification<'_> {
         self.started.elapsed() > self.args.timeout
     }
 
-    /// Requests a switchover from the original primary. That node refuses if it has lost the
-    /// primary role in the meantime.
-    fn request_switchover(&self, dry_run: bool) -> EngineResult {
+    /// Fails if the primary would refuse a switchover.
+    fn preview_switchover(&self) -> EngineResult {
         let request = api::Request::Swap(api::ModuleCommand {
             module: self.subject.name.clone(),
             node: self.subject.node_name(Side::Primary).map(str::to_owned),
-            dry_run,
+            dry_run: true,
             ..api::ModuleCommand::default()
         });
         node::call_daemon::<CommandResponse>(self.global, &request, node::REQUEST_TIMEOUT).map(drop)
-    }
-
-    /// Makes the source the primary and waits until the pair is in sync.
-    fn switch_over_and_wait_for_sync(&self) -> EngineResult {
-        let (name, source) = (
-            &self.subject.name,
-            self.subject.node_name_or_role_name(Side::Secondary),
-        );
-        let fail = |kind, cause: &str| {
-            let operation = format!("cannot repair {name} from {source}");
-            let hint = format!("see `understudy status {name}`, then run this command again");
-            Err(Failure::new(kind, operation, cause, hint))
-        };
-        if self.interrupted.load(SeqCst) {
-            return fail(
-                FailureKind::Failed,
-                "interrupted before the primary and secondary roles were swapped",
-            );
-        }
-        self.print_text(&format!(
-            "swapping the roles, so that {source} becomes the primary\n"
-        ));
-        self.request_switchover(false)?;
-        let deadline = Instant::now() + SWAP_TIMEOUT;
-        let mut was_primary = false;
-        loop {
-            // The daemon may be restarted meanwhile; the swap continues.
-            let module = node::fetch_module_status(self.global, name).ok();
-            match module.as_ref().and_then(ModuleStatus::primary_node) {
-                Some(primary) if primary.node != source && was_primary => {
-                    let cause = "the module returned to the previous primary, because of \
-                                 `failback` or because the application failed";
-                    return fail(FailureKind::Failed, cause);
-                }
-                Some(primary) if primary.node != source => {}
-                Some(primary) if primary.state == State::Prim => return Ok(()),
-                Some(_) => was_primary = true,
-                None => {}
-            }
-            if self.interrupted.load(SeqCst) {
-                return fail(
-                    FailureKind::Failed,
-                    "interrupted while the primary and secondary roles were being swapped",
-                );
-            }
-            if self.has_timed_out() || Instant::now() > deadline {
-                return fail(
-                    FailureKind::TimedOut,
-                    "timed out waiting for the nodes to swap roles and resync",
-                );
-            }
-            std::thread::sleep(POLL_INTERVAL);
-        }
     }
 
     fn print_text(&self, text: &str) {
@@ -496,7 +481,7 @@ fn merge_verify_and_repair_status(mut before: VerifyStatus, after: VerifyStatus)
         reason: after.reason,
         reason_code: after.reason_code,
         repair: true,
-        left_count: is_done.then_some(after.left_count.unwrap_or(0)),
+        remaining_count: is_done.then_some(after.remaining_count.unwrap_or(0)),
         seconds: before.seconds + after.seconds,
         ..before
     }

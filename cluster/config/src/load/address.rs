@@ -168,7 +168,7 @@ pub(super) fn read_farm(
             if !is_valid {
                 value.reject_value(
                     "is so short that one lost heartbeat could count as a failure",
-                    "use at least four times the heartbeat interval (`pulse` in [times] of \
+                    "use at least four times the heartbeat interval (`heartbeat_interval` in [times] of \
                      cluster.toml)",
                 );
             }

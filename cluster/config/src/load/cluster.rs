@@ -94,15 +94,15 @@ fn read_timing_profile(root: &Section<'_>) -> Option<Profile> {
         return profile_name.map(|_| profile);
     };
     let fields: [(&'static str, &mut Duration); 11] = [
-        ("pulse", &mut profile.heartbeat_interval),
+        ("heartbeat_interval", &mut profile.heartbeat_interval),
         ("degrade", &mut profile.degrade),
         ("promote", &mut profile.promote),
-        ("patience", &mut profile.peer_timeout),
+        ("consent_timeout", &mut profile.consent_timeout),
         ("resend", &mut profile.resend),
-        ("witness_away", &mut profile.witness_away),
-        ("witness_pulse", &mut profile.witness_poll_interval),
-        ("look", &mut profile.startup_wait),
-        ("hold", &mut profile.suspend_timeout),
+        ("witness_timeout", &mut profile.witness_timeout),
+        ("witness_poll_interval", &mut profile.witness_poll_interval),
+        ("startup_wait", &mut profile.startup_wait),
+        ("suspend_timeout", &mut profile.suspend_timeout),
         ("settle", &mut profile.settle),
         ("disk_timeout", &mut profile.disk_timeout),
     ];

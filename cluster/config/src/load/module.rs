@@ -1,6 +1,7 @@
 //! Parses `module.toml`, and checks for conflicts and invalid dependencies between modules.
 
 use super::{MODULE_FILE, ModuleContext, address, application, read_directory_path, volume};
+use crate::Threshold;
 use crate::read::{Section, Value};
 use crate::{
     Backup, Boot, CheckKind, Cluster, Module, ModuleKind, Problem, ReplicateConfig, Schedule,
@@ -25,12 +26,12 @@ const COMMON_KEYS: [&str; 10] = [
     "virtual_ip",
     "application",
     "check",
-    "alike",
+    "audit",
     "variables",
 ];
 
 /// The keys that are valid only for a mirror.
-const MIRROR_KEYS: [&str; 13] = [
+const MIRROR_KEYS: [&str; 16] = [
     "backup",
     "preferred_node",
     "failback",
@@ -39,7 +40,10 @@ const MIRROR_KEYS: [&str; 13] = [
     "volume",
     "resync_max_rate",
     "verify_interval",
-    "keep_budget",
+    "space_warning",
+    "inode_warning",
+    "local_paths",
+    "snapshot_budget",
     "low_latency",
     "transport",
     "idmap",
@@ -101,8 +105,8 @@ pub(super) fn read_module(
         .map(|section| application::read_application(&section, &context));
     let checks =
         application::read_checks(root, &context, (name, &virtual_ips), application.is_some());
-    let alike = root
-        .get("alike")
+    let audit = root
+        .get("audit")
         .map(|value| application::read_script_path(&value, &context));
     let backup = (kind == ModuleKind::Mirror)
         .then(|| root.read_section("backup"))
@@ -135,7 +139,10 @@ pub(super) fn read_module(
         is_dataless: mirror.is_dataless,
         resync_max_rate: mirror.resync_max_rate,
         verify_interval: mirror.verify_interval,
-        snapshot_budget: mirror.keep_budget,
+        space_warning: mirror.space_warning,
+        inode_warning: mirror.inode_warning,
+        local_paths: mirror.local_paths,
+        snapshot_budget: mirror.snapshot_budget,
         low_latency: mirror.low_latency,
         idmap: mirror.idmap,
         transport: mirror.transport,
@@ -143,7 +150,7 @@ pub(super) fn read_module(
         virtual_ips,
         application: load::none_if_setting_is_invalid(application)?,
         checks,
-        drift_check: load::none_if_setting_is_invalid(alike)?,
+        audit: load::none_if_setting_is_invalid(audit)?,
         backup: load::none_if_setting_is_invalid(backup)?,
         variables,
         farm: if kind == ModuleKind::Farm {
@@ -229,7 +236,10 @@ struct MirrorKeys {
     is_dataless: bool,
     resync_max_rate: Option<u64>,
     verify_interval: Option<Duration>,
-    keep_budget: Option<u64>,
+    space_warning: Option<Threshold>,
+    inode_warning: Option<Threshold>,
+    local_paths: Vec<PathBuf>,
+    snapshot_budget: Option<u64>,
     low_latency: bool,
     idmap: bool,
     transport: Transport,
@@ -255,7 +265,10 @@ fn read_mirror_settings(
             is_dataless: false,
             resync_max_rate: None,
             verify_interval: None,
-            keep_budget: None,
+            space_warning: None,
+            inode_warning: None,
+            local_paths: Vec::new(),
+            snapshot_budget: None,
             low_latency: false,
             idmap: false,
             transport: Transport::default(),
@@ -292,14 +305,40 @@ fn read_mirror_settings(
         .map(|value| value.parse_with(parse::RATE, parse::parse_rate));
     // Only root can open the image of a volume, so no user can make its copies differ.
     let has_directories = !is_dataless && replicate.iter().any(|entry| entry.volume.is_none());
+    let read_threshold = |key, expected, parse_amount: fn(&str) -> Option<u64>| {
+        root.get(key)?
+            .parse_with(expected, |text| match text.strip_suffix('%') {
+                Some(number) => (number.trim().parse().ok())
+                    .filter(|percent| *percent <= 100)
+                    .map(Threshold::Percent),
+                None => parse_amount(text).map(Threshold::Absolute),
+            })
+    };
+    let expected = "a whole percentage or a size, such as \"10%\" or \"5GiB\"";
+    let space_warning = read_threshold("space_warning", expected, crate::parse_size);
+    let expected = "a whole percentage or a number, such as \"10%\" or \"5000\"";
+    let inode_warning = read_threshold("inode_warning", expected, |text| text.parse().ok());
+    // Scripts receive the paths separated by colons.
+    let is_local_path = |text: &str| {
+        let path = Path::new(text);
+        path.is_absolute() && path.file_name().is_some() && !text.contains([':', '\n'])
+    };
+    let expected = "an absolute path below the root, without a colon";
+    let local_paths =
+        (root.get("local_paths")).and_then(|value| value.read_text_list(expected, is_local_path));
+    let local_paths = local_paths
+        .into_iter()
+        .flatten()
+        .map(PathBuf::from)
+        .collect();
     let verify_interval = match root.get("verify_interval") {
         Some(value) => value
             .parse_duration(true)
             .filter(|interval| !interval.is_zero()),
         None => has_directories.then_some(DEFAULT_VERIFY_INTERVAL),
     };
-    let keep_budget = root
-        .get("keep_budget")
+    let snapshot_budget = root
+        .get("snapshot_budget")
         .map(|value| value.parse_with(parse::BUDGET, parse::parse_size_limit));
     let (low_latency, idmap, start_after_power_cut) = (
         flag("low_latency"),
@@ -314,7 +353,10 @@ fn read_mirror_settings(
         is_dataless,
         resync_max_rate: resync_max_rate.unwrap_or_default(),
         verify_interval,
-        keep_budget: keep_budget.unwrap_or_default(),
+        space_warning,
+        inode_warning,
+        local_paths,
+        snapshot_budget: snapshot_budget.unwrap_or_default(),
         low_latency: low_latency?,
         idmap: idmap?,
         transport: transport?,

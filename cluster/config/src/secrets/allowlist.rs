@@ -11,16 +11,16 @@ use toml::{Table, Value};
 const PUBLIC_KEYS: [(&str, &str); 17] = [
     (
         "",
-        "schema name key_file profile kind nodes boot alike depends_on preferred_node failback \
-         ack resync_max_rate keep_budget transport idmap low_latency start_after_power_cut \
-         verify_interval",
+        "schema name key_file profile kind nodes boot audit depends_on preferred_node failback \
+         ack resync_max_rate snapshot_budget transport idmap low_latency start_after_power_cut \
+         verify_interval space_warning inode_warning local_paths",
     ),
     ("node", "name addresses serial removed"),
     ("node.addresses", "bind advertise roles"),
     ("ports", "heartbeat control http health console"),
     (
         "times",
-        "pulse degrade promote patience resend witness_away witness_pulse look hold settle \
+        "heartbeat_interval degrade promote consent_timeout resend witness_timeout witness_poll_interval startup_wait suspend_timeout settle \
          disk_timeout",
     ),
     (

@@ -59,7 +59,7 @@ pub struct Key {
     /// The kind of value that is accepted.
     pub kind: ValueKind,
     /// A description of the value.
-    pub meaning: String,
+    pub description: String,
     /// The default value. Without a value or a default, the lines that use the key are written as
     /// comments.
     pub default: Option<String>,
@@ -70,7 +70,7 @@ pub struct Key {
     /// File patterns used to detect a directory value that was not set: the value becomes the
     /// directory that contains a matching file. `*` matches any name.
     #[serde(default)]
-    pub beside: Vec<String>,
+    pub marker_files: Vec<String>,
 }
 
 impl Key {
@@ -135,7 +135,7 @@ pub enum Error {
     },
     /// A value is invalid for its key.
     #[error(
-        "{key} = '{value}' is not {expected}: {key} is the {meaning}, for example {key}={example}"
+        "{key} = '{value}' is not {expected}: {key} is the {description}, for example {key}={example}"
     )]
     BadValue {
         key: String,
@@ -144,7 +144,7 @@ pub enum Error {
         /// A description of the valid values.
         expected: &'static str,
         /// The key's description.
-        meaning: String,
+        description: String,
         /// An example of a valid value.
         example: String,
     },
@@ -273,7 +273,7 @@ pub(crate) fn is_plain_template_variable(name: &str) -> bool {
 /// rejects `value`. A module does not record its template, so one that accepts the value suffices.
 pub(crate) fn find_key_rejecting_variable(name: &str, value: &str) -> Option<&'static Key> {
     // These are lists, of which a key supplies only the first item.
-    if name.starts_with("ALIKE_") {
+    if name.starts_with("DRIFT_") {
         return None;
     }
     let rejects = |key: &Key| {
@@ -305,7 +305,7 @@ fn validate_values(template: &Template, values: &Values) -> Result<(), Error> {
                 key: key.clone(),
                 value: value.clone(),
                 expected: known.kind.describe_valid_values(),
-                meaning: known.meaning.clone(),
+                description: known.description.clone(),
                 example: known.example.clone(),
             });
         }
@@ -322,7 +322,7 @@ fn validate_values(template: &Template, values: &Values) -> Result<(), Error> {
         format!(
             "'{}', the {} (--set {}={})",
             key.name,
-            key.meaning,
+            key.description,
             key.name,
             shell_quote(&key.example)
         )
@@ -408,24 +408,24 @@ macro_rules! template_source {
 
 /// All templates, in display order.
 const SOURCES: &[TemplateSource] = &[
-    template_source!("mirror": "start" "stop" "probe" "check-running" + "lib.sh" "generic.sh" "alike"),
+    template_source!("mirror": "start" "stop" "probe" "check-running" + "lib.sh" "generic.sh" "audit"),
     template_source!("farm": "start" "stop" "check-running" + "lib.sh" "generic.sh"),
     template_source!("service": "start" "stop" "check-running" + "lib.sh" "generic.sh"),
-    template_source!("postgresql": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "alike"),
-    template_source!("mysql": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "mysql.sh" "alike"),
-    template_source!("mariadb": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "mysql.sh" "alike"),
-    template_source!("oracle": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "alike"),
-    template_source!("firebird": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "alike"),
-    template_source!("sqlserver": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "alike"),
+    template_source!("postgresql": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "audit"),
+    template_source!("mysql": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "mysql.sh" "audit"),
+    template_source!("mariadb": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "mysql.sh" "audit"),
+    template_source!("oracle": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "audit"),
+    template_source!("firebird": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "audit"),
+    template_source!("sqlserver": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "audit"),
     template_source!("nginx": "start" "stop" "check-http" "server.sh" + "lib.sh" "web.sh"),
     template_source!("apache": "start" "stop" "check-http" "server.sh" + "lib.sh" "web.sh"),
-    template_source!("docker": "start" "stop" "probe" "check-container" "server.sh" "compose.sh" + "lib.sh" "container.sh" "alike"),
-    template_source!("podman": "start" "stop" "probe" "check-container" "server.sh" + "lib.sh" "container.sh" "alike"),
-    template_source!("kvm": "start" "stop" "probe" "check-guest" "server.sh" + "lib.sh"),
-    template_source!("nfs": "start" "stop" "probe" "check-server" "server.sh" + "lib.sh" "alike"),
-    template_source!("samba": "start" "stop" "probe" "check-server" "server.sh" + "lib.sh" "alike"),
-    template_source!("samba-nfs": "start" "stop" "probe" "server.sh" + "lib.sh" "alike"),
-    template_source!("k3s": "start" "stop" "probe" "check-api" "server.sh" + "lib.sh" "alike"),
+    template_source!("docker": "start" "stop" "probe" "check-container" "server.sh" "compose.sh" + "lib.sh" "container.sh" "audit"),
+    template_source!("podman": "start" "stop" "probe" "check-container" "server.sh" + "lib.sh" "container.sh" "audit"),
+    template_source!("kvm": "start" "stop" "probe" "check-guest" "server.sh" + "lib.sh" "audit"),
+    template_source!("nfs": "start" "stop" "probe" "check-server" "server.sh" + "lib.sh" "audit"),
+    template_source!("samba": "start" "stop" "probe" "check-server" "server.sh" + "lib.sh" "audit"),
+    template_source!("samba-nfs": "start" "stop" "probe" "server.sh" + "lib.sh" "audit"),
+    template_source!("k3s": "start" "stop" "probe" "check-api" "server.sh" + "lib.sh" "audit"),
 ];
 
 // Value kinds and substitution. A value that is rejected here would make the generated module

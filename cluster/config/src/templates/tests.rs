@@ -37,7 +37,7 @@ fn list_referenced_scripts(module: &toml::Table) -> Vec<String> {
     let checks = module["check"].as_array().unwrap();
     found.extend(
         module
-            .get("alike")
+            .get("audit")
             .map(|script| script.as_str().unwrap().to_owned()),
     );
     found.extend(
@@ -75,7 +75,7 @@ fn assert_valid_module(template: &Template, files: &[RenderedFile]) {
         "preferred_node",
         "failback",
         "boot",
-        "alike",
+        "audit",
         "ack",
         "replicate",
         "virtual_ip",

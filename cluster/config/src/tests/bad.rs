@@ -33,7 +33,7 @@ fn all_cluster_errors_are_reported_together() {
 name = "my cluster"
 profile = "lann"
 [times]
-pulse = "1"
+heartbeat_interval = "1"
 degrade = 5
 [[node]]
 name = "a"
@@ -135,8 +135,9 @@ fn inconsistent_nodes_are_rejected() {
 
 #[test]
 fn inconsistent_timeouts_are_rejected() {
-    let problems =
-        collect_cluster_problems(&CLUSTER.replace("[quorum]", "[times]\npulse = \"1s\"\n[quorum]"));
+    let problems = collect_cluster_problems(
+        &CLUSTER.replace("[quorum]", "[times]\nheartbeat_interval = \"1s\"\n[quorum]"),
+    );
     insta::assert_snapshot!(problems.join("\n"));
 }
 
@@ -608,4 +609,16 @@ fn module_directory_name_must_be_valid() {
         dir.format_problem_lines(load_module(dir.path(), "none", &cluster))[0]
             .contains("No such file")
     );
+}
+
+#[test]
+fn key_from_a_development_build_is_rejected_with_its_new_name() {
+    let old_keys = "pulse patience witness_away witness_pulse look hold".split(' ');
+    let times: String = old_keys.map(|key| format!("{key} = '1s'\n")).collect();
+    let mut problems = collect_cluster_problems(&format!("schema = 1\n[times]\n{times}"));
+    problems.extend(collect_module_problems(&format!(
+        "alike = 'start'\nkeep_budget = '1GiB'\n{MODULE}"
+    )));
+    problems.retain(|problem| problem.contains("it has been renamed to `"));
+    assert_eq!(problems.len(), 8, "{problems:#?}");
 }

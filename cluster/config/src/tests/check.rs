@@ -126,7 +126,7 @@ fn unsuitable_fence_times_are_reported() {
     };
     assert_eq!(findings(""), "");
     assert!(findings("delay = \"0s\"").contains("power each other off"));
-    assert!(findings("delay = \"30s\"").contains("raise `hold` in [times]"));
+    assert!(findings("delay = \"30s\"").contains("raise `suspend_timeout` in [times]"));
 }
 
 #[test]

@@ -11,6 +11,7 @@ fn example_node_properties(node: &str) -> NodeFacts {
         group: Some("postgres".into()),
     };
     NodeFacts {
+        module_nodes: Default::default(),
         node: node.into(),
         version: "1.2.3".into(),
         cluster: "c".into(),

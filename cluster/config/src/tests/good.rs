@@ -175,7 +175,7 @@ node = [
     { name = "a", addresses = [{ bind = "192.168.0.1", advertise = "203.0.113.1", roles = ["heartbeat"] }, "fd00::1"] },
     { name = "b", addresses = [{ bind = "203.0.113.2", roles = ["heartbeat"] }, "fd00::2"] },
 ]
-times = { pulse = "500ms", settle = "2m" }
+times = { heartbeat_interval = "500ms", settle = "2m" }
 ports = { heartbeat = 7500, http = 8080 }
 quorum = { kind = "tiebreaker", address = "192.168.0.254" }
 fence = { command = ["fence/ipmi", "--off"], timeout = "10s" }
@@ -506,7 +506,7 @@ fn mirror_specific_keys_load() {
          nodes = [\"node2\", \"node1\"]\n\
          ack = \"disk\"\n\
          resync_max_rate = \"100MiB/s\"\n\
-         keep_budget = \"2GiB\"\n\
+         snapshot_budget = \"2GiB\"\n\
          low_latency = true\n\
          start_after_power_cut = true\n\
          failback = true\n\

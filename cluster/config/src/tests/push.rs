@@ -303,7 +303,7 @@ fn push_is_rejected_if_it_omits_quorum_or_adds_witness_without_key() {
     };
     assert!(
         push_error(CLUSTER, &without_quorum)
-            .contains("the pushed configuration has no [quorum], but this node has one")
+            .contains("the received configuration has no [quorum], but this node has one")
     );
     assert!(push_error(&without_quorum, CLUSTER).contains("a witness whose key this node lacks"));
     assert_eq!(
@@ -321,6 +321,10 @@ fn set_mode(path: &Path, mode: u32) {
 
 fn read_mode(path: &Path) -> u32 {
     path.metadata().unwrap().mode() & 0o7777
+}
+
+fn install_config(dir: &Path, images: &[FileImage]) -> Result<(), PushError> {
+    install_config_with_keys(dir, images, &[])
 }
 
 fn push(source: &TempConfigDir, target: &TempConfigDir) -> Result<(), PushError> {

@@ -15,7 +15,7 @@ use crate::users::{UserError, Users};
 use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use cluster::api::SCHEMA;
+use cluster_api::SCHEMA;
 use fsrepl_types::report::{Failure, FailureKind};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;

@@ -2,7 +2,8 @@
 
 use crate::login::AuthenticatedUser;
 use cluster::daemon::console::DaemonHandle;
-use cluster::module::events::{EventKind, LogEvent};
+use cluster::module::events::LogEvent;
+use cluster_api::events::EventKind;
 use cluster_core::failover::ReasonCode;
 use std::net::IpAddr;
 

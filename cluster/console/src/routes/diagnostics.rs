@@ -9,9 +9,9 @@ use crate::blocking::Workload;
 use crate::limits;
 use crate::response::HttpFailure;
 use crate::router::Call;
-use cluster::api::{self, Request, SCHEMA};
 use cluster::daemon::console::DaemonHandle;
-use cluster::module::events::Entry;
+use cluster_api::events::Entry;
+use cluster_api::{self as api, Request, SCHEMA};
 use cluster_core::NodeId;
 use fsrepl_types::report::FailureKind;
 
@@ -94,7 +94,7 @@ pub async fn send_test_notifications(
 ) -> Result<NotifyTestResponse, HttpFailure> {
     let results = console
         .run_blocking(Workload::Read, |daemon| {
-            let outcomes = cluster::health::notify::send_test_notification(
+            let outcomes = cluster::notify::send_test_notification(
                 &daemon.notify_config(),
                 &daemon.cluster().name,
                 daemon.node_name(),

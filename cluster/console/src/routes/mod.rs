@@ -82,7 +82,7 @@ pub fn build_api_routes() -> ApiRouter<Console> {
         )
         .add_route(
             &Method::GET,
-            "/api/v1/modules/{module}/sides",
+            "/api/v1/modules/{module}/first-start",
             viewer,
             "Describes each node's data before the first start",
             modules::describe_existing_data_on_each_node,
@@ -96,7 +96,7 @@ pub fn build_api_routes() -> ApiRouter<Console> {
         )
         .add_route(
             &Method::GET,
-            "/api/v1/modules/{module}/kept",
+            "/api/v1/modules/{module}/conflicts",
             viewer,
             "Lists the conflict copies on all nodes",
             modules::list_conflict_copies,
@@ -117,7 +117,7 @@ pub fn build_api_routes() -> ApiRouter<Console> {
         )
         .add_route(
             &Method::GET,
-            "/api/v1/modules/{module}/whose",
+            "/api/v1/modules/{module}/lookup",
             viewer,
             "Returns the farm server to which a client is assigned",
             modules::find_server_assigned_to_client,
@@ -159,7 +159,7 @@ pub fn build_api_routes() -> ApiRouter<Console> {
         )
         .add_route(
             &Method::DELETE,
-            "/api/v1/modules/{module}/kept",
+            "/api/v1/modules/{module}/conflicts",
             admin,
             "Permanently deletes a conflict copy",
             storage::remove_conflict_copy,
@@ -170,6 +170,20 @@ pub fn build_api_routes() -> ApiRouter<Console> {
             operator,
             "Begins or ends the maintenance of a node",
             nodes::switch_maintenance,
+        )
+        .add_route(
+            &Method::POST,
+            "/api/v1/acknowledgements",
+            operator,
+            "Acknowledges warnings, or withdraws their acknowledgement",
+            nodes::acknowledge_warnings,
+        )
+        .add_route(
+            &Method::POST,
+            "/api/v1/cancellations",
+            operator,
+            "Asks an operation to end at its next safe point",
+            nodes::cancel_operation,
         )
         // The configuration names commands that run as root, so only administrators may change it.
         .add_route(

@@ -11,11 +11,11 @@ use crate::response::{HttpFailure, decode_response};
 use crate::router::Call;
 use crate::session::require_role;
 use crate::users::Role;
-use cluster::api::history::History;
-use cluster::api::setup::{ModuleCheckResult, NewModule, Templates};
-use cluster::api::status::ClusterStatus;
-use cluster::api::{self, Request, SCHEMA};
 use cluster::daemon::console::DaemonHandle;
+use cluster_api::history::History;
+use cluster_api::setup::{ModuleCheckResult, NewModule, Templates};
+use cluster_api::status::ClusterStatus;
+use cluster_api::{self as api, Request, SCHEMA};
 use fsrepl::engine::control::{self, api as engine};
 use fsrepl::engine::options::Ack;
 use serde_json::json;
@@ -39,7 +39,7 @@ pub async fn describe_existing_data_on_each_node(
         .await?;
     if principal.role < Role::Admin {
         found
-            .sides
+            .nodes
             .iter_mut()
             .filter_map(|side| side.has.as_mut())
             .for_each(|has| has.newest_files.clear());
@@ -66,12 +66,14 @@ pub async fn list_conflict_copies(
             .daemon
             .build_unknown_module_failure(&path_params.module)
     })?;
-    let mut kept = module.kept.clone();
+    let mut conflict_copies = module.conflict_copies.clone();
     if principal.role < Role::Admin {
-        kept.iter_mut().for_each(|tree| tree.renamed_in.clear());
+        conflict_copies
+            .iter_mut()
+            .for_each(|tree| tree.renamed_in.clear());
         return Ok(ConflictCopyList {
             schema: SCHEMA,
-            kept,
+            conflict_copies,
         });
     }
     for node in module
@@ -91,22 +93,18 @@ pub async fn list_conflict_copies(
             .execute_read::<api::EngineResponse<engine::ConflictCopies>>(Request::Engine(to))
             .await
         {
-            kept.retain(|tree| tree.node != node);
-            kept.extend(
-                remote
-                    .answer
-                    .kept
-                    .into_iter()
-                    .map(|tree| engine::ConflictCopyInfo {
-                        node: node.clone(),
-                        ..tree
-                    }),
-            );
+            conflict_copies.retain(|tree| tree.node != node);
+            conflict_copies.extend(remote.answer.conflict_copies.into_iter().map(|tree| {
+                engine::ConflictCopyInfo {
+                    node: node.clone(),
+                    ..tree
+                }
+            }));
         }
     }
     Ok(ConflictCopyList {
         schema: SCHEMA,
-        kept,
+        conflict_copies,
     })
 }
 
@@ -119,11 +117,11 @@ pub async fn get_replication_lag(
         ..
     }: ConsoleCall<ModuleParam, NoParams>,
 ) -> Result<LagResponse, HttpFailure> {
-    let ahead = matches!(
+    let can_lag = matches!(
         console.daemon.find_module(&path_params.module)?.ack,
         Ack::Fsync | Ack::Async
     );
-    let lag = if ahead {
+    let lag = if can_lag {
         let query = move |daemon: &DaemonHandle| daemon.query_primary_lag(&path_params.module);
         console.run_blocking(Workload::Lag, query).await?
     } else {
@@ -131,7 +129,7 @@ pub async fn get_replication_lag(
     };
     Ok(LagResponse {
         schema: SCHEMA,
-        ahead,
+        can_lag,
         lag,
     })
 }
@@ -156,7 +154,7 @@ pub async fn find_server_assigned_to_client(
     }: ConsoleCall<ModuleParam, ClientParam>,
 ) -> Result<api::ClientOwners, HttpFailure> {
     console
-        .execute_read(Request::Whose {
+        .execute_read(Request::Lookup {
             module: path_params.module,
             client: input.client,
         })

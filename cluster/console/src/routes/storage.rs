@@ -8,8 +8,8 @@ use crate::api::{
 use crate::blocking::Workload;
 use crate::response::{HttpFailure, decode_response};
 use crate::router::Call;
-use cluster::api::{EngineRequest, EngineResponse, Request, SCHEMA};
 use cluster::daemon::console::DaemonHandle;
+use cluster_api::{EngineRequest, EngineResponse, Request, SCHEMA};
 use fsrepl::engine::control::api as engine;
 use fsrepl_types::volume::device_path;
 
@@ -74,7 +74,7 @@ pub async fn remove_conflict_copy(
             module,
             node: Some(node),
             directory: None,
-            request: engine::Request::KeptRemove { id },
+            request: engine::Request::RemoveConflictCopy { id },
         }))
     };
     let removed: EngineResponse<engine::RemoveResponse> =

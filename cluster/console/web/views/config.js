@@ -232,10 +232,10 @@ export function configEditor(module) {
   const applyFiles = () => attempt(async () => loaded.file && showPlan(t("apply_files", { node: state.user?.node }), { module, digest: loaded.file.digest }, [], []));
   // The forms show the files, which differ from the running configuration after an interrupted change.
   const renderPending = () => {
-    const findings = (state.status?.to_look_at ?? []).filter(({ code }) => PENDING_CODES.includes(code));
+    const pending = (state.status?.conditions ?? []).filter(({ code }) => PENDING_CODES.includes(code));
     const others = state.user?.consoles.filter(({ node }) => node !== state.user?.node) ?? [];
-    return findings.length > 0 && !state.isApplyingChange && h("section", { class: "callout warning" },
-      findings.map(({ text }) => h("p", { lang: "en" }, prose(text))),
+    return pending.length > 0 && !state.isApplyingChange && h("section", { class: "callout warning" },
+      pending.map(({ text }) => h("p", { lang: "en" }, prose(text))),
       h("p", {}, t("apply_files_hint"), others.map(({ node, url }) => [" ", h("a", { href: url + location.hash }, node)])),
       h("button", { id: "apply-files", onclick: applyFiles }, t("apply_files", { node: state.user?.node })));
   };

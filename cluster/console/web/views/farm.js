@@ -11,7 +11,7 @@ function findServer(module) {
   const describe = (/** @type {Api.ClientAssignment} */ { protocol, port, last_port, server }) =>
     h("li", {}, `${protocol} ${port}${last_port ? `-${last_port}` : ""}: ${server ?? t("no_server")}`);
   const submit = onSubmit(async ({ client }) => {
-    const { rules } = await request("GET /modules/{module}/whose", { module }, { client });
+    const { rules } = await request("GET /modules/{module}/lookup", { module }, { client });
     openDialog(client, h("ul", {}, rules.map(describe)), dialogButtons());
   });
   openDialog(t("find_server"),
@@ -28,5 +28,5 @@ export function farmShares(module) {
       commandButton(module, "drain", { id: `drain-${name}`, input: { node: name, on: !drained } }));
   return servers.length > 0 && card(t("shares"),
     h("ul", { class: "rows" }, servers.map(row)),
-    h("button", { id: "whose", onclick: () => findServer(module.name) }, t("find_server")));
+    h("button", { id: "lookup", onclick: () => findServer(module.name) }, t("find_server")));
 }

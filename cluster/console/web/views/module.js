@@ -6,12 +6,12 @@ import { formatDuration, formatSize } from "../format.js";
 import { t, translateCode } from "../i18n.js";
 import { isInMaintenance, isUninitialized, rateReplication } from "../model.js";
 import { buildLink } from "../router.js";
-import { findModule, getDetails, hasRole, listFindings } from "../state.js";
+import { findModule, getDetails, hasRole } from "../state.js";
 import { activityLog, recentActivity, runningTasks, withEvents } from "./activity.js";
 import { HISTORY_PAUSE_MS, historyCharts, loadHistory } from "./chart.js";
+import { conditionBanners } from "./conditions.js";
 import { configEditor } from "./config.js";
 import { farmShares } from "./farm.js";
-import { findingList } from "./overview.js";
 import { storageTab } from "./storage.js";
 import { commandButton, healthSummary, isOffered, moduleBadges, moduleFacts, moduleRegion } from "./summary.js";
 import { badge, card, icon, prose, stateBadge, table, time } from "./widgets.js";
@@ -32,8 +32,8 @@ const memberBox = (member) => h("section", { class: member.reachable ? "node" : 
   h("header", {}, icon("server"), h("h3", {}, member.node), member.node_maintenance && badge("warning", t("maintenance")), stateBadge(member)),
   h("p", { lang: "en" }, member.reason),
   member.reachable && [
-    member.trouble && h("p", { class: "callout warning" }, `${t("earlier_failure")} `, h("span", { lang: "en" }, prose(member.trouble.why))),
-    member.said && !member.trouble?.why.includes(member.said) && h("pre", { lang: "en" }, member.said),
+    member.last_failure && h("p", { class: "callout warning" }, `${t("earlier_failure")} `, h("span", { lang: "en" }, prose(member.last_failure.reason))),
+    member.application_output && !member.last_failure?.reason.includes(member.application_output) && h("pre", { lang: "en" }, member.application_output),
     member.congestion && h("p", { class: "callout warning" },
       t("congested", { size: formatSize(member.congestion.bytes), time: formatDuration(member.congestion.seconds) })),
     h("p", { class: "quiet" }, member.data && `${translateCode("data.", member.data)} · `, member.since && [t("since"), " ", time(member.since)]),
@@ -94,14 +94,14 @@ function summaryTab(name) {
     if (canLag) {
       const response = await request("GET /modules/{module}/lag", { module: name }).catch(() => null);
       getDetails(name).lag = response?.lag;
-      canLag = response?.ahead ?? true;
+      canLag = response?.can_lag ?? true;
     }
     await loadHistory(name);
   };
   return withPolling(HISTORY_PAUSE_MS, load, withEvents(name, [
     moduleRegion(name, healthSummary),
     runningTasks(name),
-    region(() => findingList(listFindings(name))),
+    moduleRegion(name, conditionBanners),
     card(t("nodes"), moduleRegion(name, members), moduleRegion(name, moduleFacts), region(() => historyCharts(name))),
     moduleRegion(name, farmShares),
     moduleRegion(name, checks),

@@ -1,14 +1,14 @@
 // The last steps of the setup: a new module, its initial data, and a test switchover.
 import { request } from "../api.js";
 import { attempt, confirmAction, describeError, onSubmit } from "../dialog.js";
-import { byId, h, keyedRegion, region, setContent } from "../dom.js";
+import { byId, h, keyedRegion, setContent } from "../dom.js";
 import { t, translateCode } from "../i18n.js";
-import { getHealth, isUninitialized } from "../model.js";
+import { isUninitialized } from "../model.js";
 import { buildLink } from "../router.js";
-import { findModule, listFindings } from "../state.js";
+import { findModule, listConditions, state } from "../state.js";
 import { runningTasks, withEvents } from "./activity.js";
+import { conditionBanners, needsAttention } from "./conditions.js";
 import { members } from "./module.js";
-import { findingList } from "./overview.js";
 import { commandButton, healthSummary, moduleRegion, remedyButton } from "./summary.js";
 import { card, field, prose, selectField, setupHeading } from "./widgets.js";
 
@@ -26,7 +26,7 @@ const renderFinding = ({ severity, node, text }) =>
  * @param {{ name?: string, values?: Record<string, string>, proposal?: Api.UnitProposal }} detected
  */
 function moduleForm(template, { name = template.name, values: initial = {}, proposal } = {}) {
-  const isDetected = (/** @type {Api.Key} */ key) => key.beside.length > 0 || ["node", "nodes"].includes(key.name);
+  const isDetected = (/** @type {Api.Key} */ key) => key.marker_files.length > 0 || ["node", "nodes"].includes(key.name);
   const isCommon = (/** @type {Api.Key} */ key) => key.required || key.kind === "address" || isDetected(key) || key.name in initial;
   const renderKey = (/** @type {Api.Key} */ key) => h("div", { class: "stack" },
     field(translateCode("template_key.", key.name), {
@@ -36,7 +36,7 @@ function moduleForm(template, { name = template.name, values: initial = {}, prop
       required: key.required,
       "aria-describedby": `found-${key.name}`,
       placeholder: isDetected(key) ? t("detected") : key.default || t("example", key),
-    }, key.meaning),
+    }, key.description),
     h("div", { id: `found-${key.name}`, class: "live" }));
   const more = h("details", {}, h("summary", {}, t("more")), h("div", { class: "fields" }, template.keys.filter((key) => !isCommon(key)).map(renderKey)));
   const submit = onSubmit(async ({ [NAME_FIELD]: name, ...fields }, form) => {
@@ -136,9 +136,9 @@ export function firstStartScreen(name) {
     if (from === to) {
       return module.can_fail_over.now && h("section", { class: "card" }, h("p", {}, t("proof_how")), commandButton(module, "swap", { style: "primary" }));
     }
-    // Only an OK summary shows that the checks pass on the new primary.
-    if (getHealth(module).level !== "ok") {
-      const refusesClients = listFindings(name).some(({ code }) => code === "application_unreachable");
+    // Warnings that can be acknowledged, such as the first conflict copy, say nothing about the application.
+    if (state.status?.causes.some((cause) => cause.modules.includes(name) && needsAttention(cause) && !cause.can_acknowledge)) {
+      const refusesClients = listConditions(name).some(({ code }) => code === "application_unreachable");
       return h("section", { class: "card" }, h("p", {}, t("not_proved", { name, from, to })),
         refusesClients && h("p", {}, t("refused_clients_hint", { to }), " ", h("a", { href: buildLink("module", name, "config") }, t("configuration"))),
         h("div", { class: "row" },
@@ -163,7 +163,7 @@ export function firstStartScreen(name) {
         ? h("section", { class: "card" }, h("p", {}, t("side_how")),
           moduleRegion(name, (module) => remedyButton(module, "first_start") || healthSummary(module)))
         : withEvents(name, [moduleRegion(name, renderTest), moduleRegion(name, healthSummary), runningTasks(name),
-          region(() => findingList(listFindings(name))), card(t("nodes"), moduleRegion(name, members))]),
+          moduleRegion(name, conditionBanners), card(t("nodes"), moduleRegion(name, members))]),
     ];
   });
 }

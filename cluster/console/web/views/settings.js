@@ -63,9 +63,9 @@ function certificateCard(node) {
 }
 
 const testNotifications = () => attempt(async () => {
-  const { told } = await request("POST /notices");
-  const results = h("ul", {}, told.map(({ who, error }) => h("li", {}, `${who}: ${error ?? t("sent")}`)));
-  openDialog(t("table.notify"), told.length > 0 ? results : h("p", {}, t("no_recipients")), dialogButtons());
+  const { results } = await request("POST /notices");
+  const list = h("ul", {}, results.map(({ channel, error }) => h("li", {}, `${channel}: ${error ?? t("sent")}`)));
+  openDialog(t("table.notify"), results.length > 0 ? list : h("p", {}, t("no_recipients")), dialogButtons());
 });
 
 /** A plain link would lack the session token, so the bundle is fetched first. */

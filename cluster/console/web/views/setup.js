@@ -42,7 +42,7 @@ function serverStep(name) {
 }
 
 /** @param {Api.SetupProgress} progress */
-function invitationStep({ step, invitation, trouble }) {
+function invitationStep({ step, invitation, error }) {
   const isForNode = step === "other" || invitation?.witness === false;
   /** @type {(witness: boolean, label: string, isPrimary: boolean) => Node} */
   const inviteButton = (witness, label, isPrimary) => h("button", {
@@ -57,7 +57,7 @@ function invitationStep({ step, invitation, trouble }) {
       h("p", {}, prose(t(isForNode ? "on_other" : "on_witness"))),
       facts([t("first_address"), copyable(invitation.to)], [t("code"), copyable(invitation.code, { id: "code" })]),
       h("p", { class: "quiet" }, prose(t("invited", invitation)))),
-    trouble && h("p", { class: "callout warning", role: "alert" }, trouble),
+    error && h("p", { class: "callout warning", role: "alert" }, error),
     h("div", { class: "row" },
       step === "witness" && !invitation?.witness && inviteButton(true, t("invite_witness"), !invitation),
       invitation?.witness !== false && inviteButton(false, t(isForNode ? "invite_other" : "without_witness"), isForNode)),

@@ -59,7 +59,7 @@ const confirmRemoval = (module, node, { id, time: created }) => confirmAction(
   { title: t("delete_copy"), label: t("delete_permanently"), isDestructive: true },
   h("p", { class: "callout critical" }, t("delete_copy_warning", { node, time: formatTime(created) })),
   async () => {
-    const { bytes } = await request("DELETE /modules/{module}/kept", { module }, { node, id });
+    const { bytes } = await request("DELETE /modules/{module}/conflicts", { module }, { node, id });
     showToast(t("copy_deleted", { size: formatSize(bytes) }));
   });
 
@@ -67,29 +67,29 @@ const confirmRemoval = (module, node, { id, time: created }) => confirmAction(
  * @param {Api.Module} module
  * @param {Api.ModuleOnNode} member
  */
-function conflictCopiesOnNode({ name, kept }, { node, reachable }) {
-  const local = kept.filter((part) => part.node === node).sort((a, b) => b.time.localeCompare(a.time));
+function conflictCopiesOnNode({ name, conflict_copies }, { node, reachable }) {
+  const local = conflict_copies.filter((part) => part.node === node).sort((a, b) => b.time.localeCompare(a.time));
   // The entries with the same ID are the parts of one copy, one for each directory.
   const copies = [...new Set(local.map(({ id }) => id))].map((id) => local.filter((part) => part.id === id));
   const renderPart = (/** @type {Api.ConflictCopyInfo} */ part) => [
     h("p", {}, part.directory && `${part.directory}: `,
-      h("strong", {}, t("amount", { files: part.files, size: formatSize(part.bytes) })), ", ", t(part.whole ? "kept_whole" : "kept_changed")),
-    part.large_files && h("p", { class: "quiet" }, t("kept_blocks", { files: part.large_files.count, exact: part.large_files.exact })),
+      h("strong", {}, t("amount", { files: part.files, size: formatSize(part.bytes) })), ", ", t(part.whole ? "conflict_copies_whole" : "conflict_copies_changed")),
+    part.large_files && h("p", { class: "quiet" }, t("conflict_copies_blocks", { files: part.large_files.count, exact: part.large_files.exact })),
     newestFiles(getDetails(name).conflictCopies?.find((other) => other.node === node && other.path === part.path)?.newest_files),
   ];
   const renderCopy = (/** @type {Api.ConflictCopyInfo[]} */ parts) => h("div", { class: "stack" },
     h("p", {}, time(parts[0].time), `: ${parts[0].reason}`),
     parts.map(renderPart),
-    h("p", { class: "quiet" }, t("kept_how", { node }), " ", copyable(`understudy kept ${name} export ${parts[0].id} DIR`)),
+    h("p", { class: "quiet" }, t("conflict_copies_how", { node }), " ", copyable(`understudy conflicts ${name} export ${parts[0].id} DIR`)),
     reachable && hasRole("admin") && !state.isDisconnected &&
       h("button", { id: `delete-${node}-${parts[0].id}`, class: "danger", onclick: () => confirmRemoval(name, node, parts[0]) }, t("delete_copy")));
   return h("section", { class: "card" }, h("h3", {}, node),
-    copies.length > 0 ? copies.map(renderCopy) : h("p", { class: "quiet" }, t(reachable ? "kept_none" : "unreachable")));
+    copies.length > 0 ? copies.map(renderCopy) : h("p", { class: "quiet" }, t(reachable ? "conflict_copies_none" : "unreachable")));
 }
 
 /** @param {Api.Module} module */
-const conflictCopies = (module) => card(t("kept"),
-  h("p", { class: "quiet" }, t("kept_meaning")),
+const conflictCopies = (module) => card(t("conflict_copies"),
+  h("p", { class: "quiet" }, t("conflict_copies_meaning")),
   h("div", { class: "columns" }, module.nodes.map((member) => conflictCopiesOnNode(module, member))));
 
 /** @param {string} module */
@@ -102,9 +102,9 @@ export function storageTab(module) {
   let listed = "";
   const loadNewestFiles = async () => {
     const status = findModule(module);
-    const current = JSON.stringify([status?.kept, status?.nodes.map(({ reachable }) => reachable)]);
-    if (!hasRole("admin") || !status?.kept.length || current === listed) return;
-    getDetails(module).conflictCopies = (await request("GET /modules/{module}/kept", { module })).kept;
+    const current = JSON.stringify([status?.conflict_copies, status?.nodes.map(({ reachable }) => reachable)]);
+    if (!hasRole("admin") || !status?.conflict_copies.length || current === listed) return;
+    getDetails(module).conflictCopies = (await request("GET /modules/{module}/conflicts", { module })).conflict_copies;
     listed = current;
   };
   return [

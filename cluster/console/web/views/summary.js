@@ -17,16 +17,15 @@ const REMEDIES = {
   all_drained: ["drain", { on: false }],
   checks_off: ["checks", { on: true }],
   drained: ["drain", { on: false }],
-  engine_outdated: ["swap"],
   exhausted: ["reset"],
-  failed_there: ["reset"],
+  failed_on_peer: ["reset"],
   failover_off: ["failover", { on: true }],
   gave_up: ["reset"],
   maintenance: ["maintenance", { on: false }],
   newest_stopped: ["start"],
   peer_gave_up: ["reset"],
   peer_stopped: ["start"],
-  promotion_waits: ["promote"],
+  promotion_required: ["promote"],
   stopped: ["start"],
 };
 
@@ -91,18 +90,23 @@ export const moduleBadges = (module) => [
   h("span", { class: "quiet" }, translateCode("kind.", module.kind)),
 ];
 
+/** @param {Api.Module} module */
+export function resyncGauge({ resync }) {
+  if (!resync) return null;
+  const [done, total] = resync.bytes_total ? [resync.bytes_done, resync.bytes_total] : [resync.files_done, resync.files_total];
+  return h("div", { class: "gauge" }, h("progress", { max: total || 1, value: done, "aria-label": t("resync") }),
+    h("span", {}, !resync.eta_seconds ? t("resync") : t("time_left", { time: formatDuration(resync.eta_seconds) })));
+}
+
 /**
  * Shows the situation, the data loss and the next step.
  * @param {Api.Module} module
  */
 export function healthSummary(module) {
-  const { level, code, what, lost, todo } = getHealth(module);
-  const { resync } = module;
-  const [done, total] = resync?.bytes_total ? [resync.bytes_done, resync.bytes_total] : [resync?.files_done, resync?.files_total];
+  const { level, code, situation, data_loss, next_step } = getHealth(module);
   return h("section", { class: `callout health ${level}` },
-    h("div", { lang: "en" }, h("p", {}, h("strong", {}, prose(what))), lost && h("p", {}, prose(lost)), todo && h("p", {}, prose(todo))),
-    resync && h("div", { class: "gauge" }, h("progress", { max: total || 1, value: done, "aria-label": t("resync") }),
-      h("span", {}, !resync.eta_seconds ? t("resync") : t("time_left", { time: formatDuration(resync.eta_seconds) }))),
+    h("div", { lang: "en" }, h("p", {}, h("strong", {}, prose(situation))), data_loss && h("p", {}, prose(data_loss)), next_step && h("p", {}, prose(next_step))),
+    resyncGauge(module),
     remedyButton(module, code));
 }
 
@@ -119,14 +123,16 @@ export function lastBackup(module) {
 }
 
 /**
- * Shows the fullest file system of each node.
- * @param {Api.Module} module
+ * Shows the fullest file system of a module on any of `members`.
+ * @param {string} name
+ * @param {Api.ModuleOnNode[]} members
+ * @param {boolean} [isCompact]
  */
-const freeSpace = (module) => module.nodes.map(({ node, reachable }) => {
-  const spaces = (getDetails(module.name).history?.space ?? []).filter((space) => reachable && space.node === node);
+export function fullestSpace(name, members, isCompact) {
+  const spaces = (getDetails(name).history?.space ?? []).filter((space) => members.some(({ node, reachable }) => reachable && space.node === node));
   const [fullest] = spaces.sort((a, b) => a.free_bytes / a.total_bytes - b.free_bytes / b.total_bytes);
-  return h("div", { class: "row" }, node, fullest ? spaceGauge(fullest.free_bytes, fullest.total_bytes) : h("span", { class: "quiet" }, t("not_measured")));
-});
+  return fullest ? spaceGauge(fullest.free_bytes, fullest.total_bytes, isCompact) : h("span", { class: "quiet" }, t("not_measured"));
+}
 
 /** @param {Api.Module} module */
 export function moduleFacts(module) {
@@ -138,5 +144,5 @@ export function moduleFacts(module) {
       isMirror && !module.dataless && [t("protected_paths"), module.directories.map((path) => h("div", {}, copyable(path)))],
       module.virtual_ips.length > 0 && [t("virtual_ip"), module.virtual_ips.map(describeAddress)],
       isMirror && [t("last_backup"), lastBackup(module)]),
-    isMirror && facts([t("free_space"), freeSpace(module)]));
+    isMirror && facts([t("free_space"), module.nodes.map((member) => h("div", { class: "row" }, member.node, fullestSpace(module.name, [member])))]));
 }

@@ -4,7 +4,7 @@ import { h } from "../dom.js";
 import { t, translateCode } from "../i18n.js";
 import { isNodeInMaintenance, rateQuorum, rateReplication } from "../model.js";
 import { hasRole, state } from "../state.js";
-import { badge, copyable, icon, stateBadge } from "./widgets.js";
+import { badge, copyable, icon } from "./widgets.js";
 
 /**
  * @param {import("../model.js").Tone} tone
@@ -23,20 +23,18 @@ const networkLink = ({ network, state: linkState }) =>
 function nodeBox(status, { node, reachable, version, networks }) {
   const isInMaintenance = isNodeInMaintenance(status, node);
   const url = state.user?.consoles.find((other) => other.node === node)?.url;
-  const roles = status.modules.flatMap((module) => module.nodes
-    .filter((member) => member.node === node)
-    .map((member) => h("li", {}, module.name, stateBadge(member))));
+  const hasModules = status.modules.some((module) => module.nodes.some((member) => member.node === node));
   const toggleMaintenance = () => previewNodeMaintenance(node, !isInMaintenance);
   return h("section", { class: reachable ? "node" : "node lost", id: `node-${node}` },
-    h("header", {}, icon("server"), h("h3", { id: `node-name-${node}` }, node),
+    h("header", {}, icon("server"), h("h2", { id: `node-name-${node}` }, node),
       !reachable ? badge("critical", t("unreachable")) : isInMaintenance ? badge("warning", t("maintenance")) : badge("ok", t("online"))),
-    h("p", { class: "quiet" }, url && copyable(new URL(url).hostname), version && ` ${t("version", { version })}`),
-    reachable && h("ul", { class: "roles" }, roles),
-    status.nodes.length !== 2 && networks.map(networkLink),
-    // The status reports the maintenance of a node only through its modules.
-    reachable && roles.length > 0 && hasRole("operator") && !state.isDisconnected && h("button",
-      { id: `maintenance-${node}`, "aria-describedby": `node-name-${node}`, onclick: toggleMaintenance },
-      t(isInMaintenance ? "command.maintenance_off" : "command.maintenance_on")));
+    h("div", { class: "row" },
+      h("p", { class: "quiet" }, url && copyable(new URL(url).hostname), version && ` ${t("version", { version })}`),
+      // The status reports the maintenance of a node only through its modules.
+      reachable && hasModules && hasRole("operator") && !state.isDisconnected && h("button",
+        { id: `maintenance-${node}`, "aria-describedby": `node-name-${node}`, onclick: toggleMaintenance },
+        t(isInMaintenance ? "command.maintenance_off" : "command.maintenance_on"))),
+    status.nodes.length !== 2 && networks.map(networkLink));
 }
 
 /**
@@ -54,7 +52,7 @@ function quorumBox(status) {
   if (status.quorum.kind === "none") return h("p", { class: "quiet center" }, t("no_quorum"));
   const { tone, label } = rateQuorum(status);
   return h("div", { class: `quorum ${tone}` },
-    h("section", { class: "node" }, h("header", {}, icon("witness"), h("h3", {}, translateCode("quorum.", status.quorum.kind)), badge(tone, t(label)))));
+    h("section", { class: "node" }, h("header", {}, icon("witness"), h("h2", {}, translateCode("quorum.", status.quorum.kind)), badge(tone, t(label)))));
 }
 
 /** @param {Api.Cluster} status */

@@ -89,12 +89,14 @@ export const table = (headings, rows) => h("table", {},
 /**
  * @param {number} freeBytes
  * @param {number} totalBytes
+ * @param {boolean} isCompact Omits the total from the label.
  */
-export function spaceGauge(freeBytes, totalBytes) {
+export function spaceGauge(freeBytes, totalBytes, isCompact = false) {
   const text = t("free_of", { free: formatSize(freeBytes), total: formatSize(totalBytes) });
   // Whole percentages keep the markup stable while the application writes.
   const usedPercent = Math.round(100 - (100 * freeBytes) / (totalBytes || 1));
-  return h("div", { class: "gauge" }, h("progress", { class: usedPercent >= 90 && "warning", max: 100, value: usedPercent, "aria-label": text }), h("span", {}, text));
+  return h("div", { class: "gauge" }, h("progress", { class: usedPercent >= 90 && "warning", max: 100, value: usedPercent, "aria-label": text }),
+    h("span", {}, isCompact ? formatSize(freeBytes) : text));
 }
 
 /**

@@ -28,12 +28,24 @@ pub struct EngineReport {
     /// Set if the primary's engine is terminating. It fails requests with errors until the
     /// application has exited.
     pub exit_cause: Option<Cause>,
+    /// True if the engine has been told to give up its role, and takes no further requests.
+    pub is_retired: bool,
     /// True if the secondary has refused to replicate from the primary.
     pub refused: bool,
     /// True if the primary has shut down cleanly, so that both copies are equal and clean.
     pub primary_stopped_cleanly: bool,
     /// The engine's explanation of its state.
     pub reason: String,
+}
+
+impl EngineReport {
+    /// Returns true if the engine is a primary that is neither fenced nor suspended.
+    pub fn is_acknowledging_writes(&self) -> bool {
+        self.primary
+            && !self.is_retired
+            && self.exit_cause.is_none()
+            && self.suspend_reason.is_none()
+    }
 }
 
 impl Controller {
@@ -83,7 +95,10 @@ impl Controller {
         // progress, its script has probably forced the unmount, and is left to finish.
         if report.is_mount_disconnected
             && !previous.is_mount_disconnected
-            && matches!(self.machine.phase(), Phase::HandStop | Phase::StopApp)
+            && matches!(
+                self.machine.phase(),
+                Phase::SwitchoverStop | Phase::StoppingApplication
+            )
             && self.machine.reason_and_code().1 == ReasonCode::Unmounted
         {
             self.kill_application_now();

@@ -47,7 +47,7 @@ impl Controller {
             }
             // This node has just won arbitration, which has already fenced the peer if that was
             // necessary.
-            if step.from == Phase::Asking {
+            if step.from == Phase::AwaitingGrant {
                 return false;
             }
         }

@@ -53,7 +53,7 @@ impl Controller {
         });
         // No query is sent during a pause of the daemon, so most of a pause does not count.
         let elapsed = now.saturating_sub(isolation.measured_at);
-        isolation.unconfirmed_for += elapsed.min(profile.witness_away);
+        isolation.unconfirmed_for += elapsed.min(profile.witness_timeout);
         isolation.measured_at = now;
         if has_disk_failed && isolation.unconfirmed_for >= profile.suspend_timeout {
             self.isolation = None;
@@ -86,7 +86,7 @@ mod tests {
     use crate::controller::{EngineReport, IdentityChange, Input, Stored};
     use crate::failover::{AdvertisedState, Machine, Phase, Policy, State};
     use crate::heartbeat::Profile;
-    use crate::node_health::{Component, Condition, HealthLevel};
+    use crate::node_health::{Component, ComponentHealth, HealthLevel};
     use crate::quorum::witness::Record;
     use crate::replica::{Candidate, Generation, Replica};
     use uuid::Uuid;
@@ -96,7 +96,7 @@ mod tests {
     const GENERATION: Generation = Uuid::from_u128(1);
 
     /// Returns an in-sync primary that has lost its peer, and whose engine has not reported that.
-    fn isolate_primary(kind: QuorumKind, holder: LeaseHolder, disk: Condition) -> Controller {
+    fn isolate_primary(kind: QuorumKind, holder: LeaseHolder, disk: ComponentHealth) -> Controller {
         let machine = Machine::new(LOCAL, "b", Policy::new(kind, Profile::LAN), Moment::ZERO);
         let mut controller = Controller::new(machine, LOCAL, PEER, 1);
         let mut replica = Replica::new_initial_primary(GENERATION);
@@ -126,8 +126,8 @@ mod tests {
         controller
     }
 
-    fn hung_disk() -> Condition {
-        Condition::Failed("the disk hangs".into())
+    fn hung_disk() -> ComponentHealth {
+        ComponentHealth::Failed("the disk hangs".into())
     }
 
     fn witness_response(primary: NodeId) -> LeaseEvent {
@@ -190,8 +190,11 @@ mod tests {
     fn primary_that_holds_the_lease_or_has_no_failed_disk_keeps_its_role() {
         for (holder, disk) in [
             (LeaseHolder::Here, hung_disk()),
-            (LeaseHolder::Quorum, Condition::Suspect("it is slow".into())),
-            (LeaseHolder::Quorum, Condition::Healthy),
+            (
+                LeaseHolder::Quorum,
+                ComponentHealth::Suspect("it is slow".into()),
+            ),
+            (LeaseHolder::Quorum, ComponentHealth::Healthy),
         ] {
             let controller = isolate_primary(QuorumKind::Witness, holder, disk);
             assert_eq!(run_until_killed(controller, None), None);
@@ -210,7 +213,7 @@ mod tests {
     /// Meanwhile the application kept running, and the status reported a split brain.
     #[test]
     fn superseded_primary_with_stalled_disk_kills_its_engine() {
-        let disk = Condition::Suspect("it is slow".into());
+        let disk = ComponentHealth::Suspect("it is slow".into());
         let mut controller = isolate_primary(QuorumKind::Witness, LeaseHolder::Quorum, disk);
         let mut replica = Replica::default();
         replica.sync_from(&controller.stored.replica);

@@ -184,7 +184,7 @@ impl Controller {
         if self
             .lease
             .last_notice
-            .is_some_and(|at| self.now.saturating_sub(at) < policy.profile.witness_away * 4)
+            .is_some_and(|at| self.now.saturating_sub(at) < policy.profile.witness_timeout * 4)
         {
             return;
         }

@@ -17,6 +17,7 @@ mod engine;
 mod fence;
 mod isolation;
 mod lease;
+mod withdrawal;
 
 pub use engine::EngineReport;
 pub use fsrepl_types::identity::IdentityChange;
@@ -26,7 +27,7 @@ pub use lease::LeaseState;
 use crate::failover::{
     Accept, Action, Command, Event, Machine, OnFailure, Phase, ReasonCode, State, Step,
 };
-use crate::node_health::{Component, Condition};
+use crate::node_health::{Component, ComponentHealth};
 use crate::quorum::lease::{LeaseEvent, LeaseMessage};
 use crate::quorum::witness::WitnessRequest;
 use crate::quorum::{ConsentRequest, ConsentResponse, decide_consent_to_peer_request};
@@ -37,6 +38,7 @@ use isolation::Isolation;
 use std::collections::VecDeque;
 use std::time::Duration;
 use strum::{IntoStaticStr, VariantNames};
+use withdrawal::Withdrawal;
 
 /// The time after a forced `stop` at which the application is killed.
 const FORCE_STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -97,6 +99,10 @@ pub enum Input {
     AddressesFailed(String),
     /// The named virtual address was lost, and is not restored until it is added again.
     AddressLost(String),
+    /// Another host has announced this virtual address ([`Controller::watches_claims_since`]).
+    AddressClaimed(String),
+    /// Both nodes have completed a flush at this time.
+    FlushConfirmed(Moment),
 }
 
 /// The context passed to the application's scripts: the current state, the next state and the cause
@@ -199,6 +205,11 @@ pub enum Effect {
     AddAddresses(ScriptContext),
     /// Releases the virtual addresses.
     RemoveAddresses(ScriptContext),
+    /// Removes the virtual addresses from the interfaces, because another host announces this one. No
+    /// script is run.
+    WithdrawAddresses(String),
+    /// Like [`Effect::AddAddresses`], after a withdrawal.
+    RestoreAddresses(ScriptContext),
     /// Starts the application (→ [`Event::AppStarted`], [`Event::AppFailed`]).
     StartApplication(ScriptContext),
     /// Takes the place of [`Effect::StartApplication`] during maintenance. Nothing is started, but
@@ -249,8 +260,8 @@ impl Refusal {
             includes_hint: matches!(
                 step.reason_code,
                 ReasonCode::OtherConfiguration
-                    | ReasonCode::PeerUnwilling
-                    | ReasonCode::PeerServes
+                    | ReasonCode::PeerIneligible
+                    | ReasonCode::PeerServing
                     | ReasonCode::AlreadySecondary
                     | ReasonCode::Stopped
                     | ReasonCode::Replaced
@@ -318,6 +329,8 @@ pub struct Controller {
     isolation: Option<Isolation>,
     stopping: StopProgress,
     wants_addresses: bool,
+    withdrawal: Withdrawal,
+    flush_confirmed_at: Option<Moment>,
     action: ScriptAction,
     last_refusal: Option<Refusal>,
     /// The description of the latest failure or stall of a disk. The state machine's copy cannot be
@@ -352,6 +365,8 @@ impl Controller {
             isolation: None,
             stopping: StopProgress::Idle,
             wants_addresses: false,
+            withdrawal: Withdrawal::Inactive,
+            flush_confirmed_at: None,
             action: ScriptAction::Start,
             last_refusal: None,
             last_disk_failure: String::new(),
@@ -427,6 +442,8 @@ impl Controller {
                     self.dispatch_to_state_machine(Event::AppFailed(reason));
                 }
             }
+            Input::AddressClaimed(address) => self.handle_address_claim(address),
+            Input::FlushConfirmed(at) => self.flush_confirmed_at = Some(at),
             Input::AddressLost(name) => {
                 // If the peer does not take over, the next start must add the address again.
                 self.wants_addresses = false;
@@ -510,6 +527,7 @@ impl Controller {
         self.report_degraded_state_to_witness();
         self.exchange_checkpoint_with_witness();
         self.limit_isolation_of_blocked_primary();
+        self.advance_withdrawal();
         if let StopProgress::Forced(since) = self.stopping
             && self.now.saturating_sub(since) > FORCE_STOP_TIMEOUT
         {
@@ -536,12 +554,12 @@ impl Controller {
             }
             // The disks are measured through the engine, so these are results for an earlier one.
             Event::Health(Component::Disk | Component::Engine, _) if !self.engine_running => return,
-            Event::Health(Component::Engine, Condition::Failed(_)) => {
+            Event::Health(Component::Engine, ComponentHealth::Failed(_)) => {
                 self.effects.push(Effect::KillEngine)
             }
             Event::Health(
                 Component::Disk,
-                Condition::Suspect(reason) | Condition::Failed(reason),
+                ComponentHealth::Suspect(reason) | ComponentHealth::Failed(reason),
             ) => self.last_disk_failure.clone_from(reason),
             Event::AppStopped => self.stopping = StopProgress::Idle,
             Event::Command(_) => self.last_refusal = None,
@@ -647,8 +665,8 @@ impl Controller {
             Action::StartApplication => return self.start_application(step),
             Action::StopApplication => {
                 self.stopping = StopProgress::Requested;
-                let stays_stopped =
-                    self.machine.decision_inputs().stop_requested || step.to == Phase::StopApp;
+                let stays_stopped = self.machine.decision_inputs().stop_requested
+                    || step.to == Phase::StoppingApplication;
                 Effect::StopApplication(self.script_context_for_transition(
                     step,
                     if stays_stopped {
@@ -682,7 +700,7 @@ impl Controller {
             if !self.report.primary {
                 self.clear_engine_state();
             }
-        } else if self.machine.phase() != Phase::Asking {
+        } else if self.machine.phase() != Phase::AwaitingGrant {
             self.queue.push_back(Event::Quiesced);
         }
     }
@@ -852,7 +870,7 @@ impl Controller {
         // application is still being stopped here.
         party.serving |= party.replica.is_dataless
             && party.replica.lease_holder == LeaseHolder::Here
-            && matches!(self.machine.phase(), Phase::Fencing | Phase::StopSeal);
+            && matches!(self.machine.phase(), Phase::Fencing | Phase::StoppingEngine);
         // The requester omits this adjustment, because its arbitration depends on its reboot.
         request.from.replica = view.policy.favour_async_primary(request.from.replica);
         let response = decide_consent_to_peer_request(

@@ -3,7 +3,7 @@
 
 use super::State;
 use crate::heartbeat::Presence;
-use crate::node_health::{Component, Condition, HealthLevel};
+use crate::node_health::{Component, ComponentHealth, HealthLevel};
 use crate::quorum::witness::Record;
 use crate::replica::{Candidate, Replica};
 use schemars::JsonSchema;
@@ -14,7 +14,6 @@ use strum::{Display, IntoStaticStr};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdvertisedState {
     /// The information about the node that the election of a primary uses.
-    #[serde(rename = "party")]
     pub candidate: Candidate,
     pub state: State,
     /// True if the node has stopped serving and is waiting for the peer to take over.
@@ -44,7 +43,7 @@ pub enum Event {
     /// The reason why one of this node's directories cannot be used, or `None` once all can.
     DirectoryUnavailable(Option<String>),
     /// The condition of one of this node's components has changed.
-    Health(Component, Condition),
+    Health(Component, ComponentHealth),
     /// The state that the peer advertises.
     Peer(AdvertisedState),
     /// The reachability of the peer.

@@ -145,7 +145,7 @@ impl Machine {
     /// primary, the earliest time of a delayed failback. Returns `None` if neither is pending.
     pub fn next_attempt(&self) -> Option<Moment> {
         match self.view.phase {
-            Phase::Pausing | Phase::Returning => self.deadline,
+            Phase::RestartDelay | Phase::Returning => self.deadline,
             Phase::Waiting if self.code == ReasonCode::Exhausted => {
                 Some(self.view.restart_budget.cooldown_end())
             }
@@ -234,7 +234,8 @@ impl Machine {
                 view.in_sync = true;
                 view.replication = true;
                 view.was_in_sync = !view.phase.is_primary();
-                view.was_handed_over &= matches!(view.phase, Phase::HandStop | Phase::Returning);
+                view.was_handed_over &=
+                    matches!(view.phase, Phase::SwitchoverStop | Phase::Returning);
                 Some(Trigger::InSync)
             }
             Event::Suspended(reason) => {
@@ -499,32 +500,32 @@ impl Machine {
         let view = &mut self.view;
         if to == Phase::Waiting
             || to == Phase::Stopped
-            || to == Phase::HandOffer
-            || to == Phase::StopSeal
+            || to == Phase::SwitchoverOffer
+            || to == Phase::StoppingEngine
         {
             // The engine has exited or is about to.
             view.in_sync = false;
             view.replication = false;
         }
-        if matches!(to, Phase::Waiting | Phase::Stopped | Phase::Asking) {
+        if matches!(to, Phase::Waiting | Phase::Stopped | Phase::AwaitingGrant) {
             view.health.clear_engine_measurements();
         }
         if to == Phase::Joining && view.phase == Phase::Waiting {
             view.was_in_sync = false;
         }
-        if to == Phase::Asking {
+        if to == Phase::AwaitingGrant {
             view.was_handed_over = view
                 .reachable_peer()
                 .is_some_and(|advertised| advertised.offers);
         }
         if view.phase == Phase::Stopped
-            || matches!(to, Phase::Joining | Phase::Asking | Phase::Promoting)
+            || matches!(to, Phase::Joining | Phase::AwaitingGrant | Phase::Promoting)
         {
             view.unmounted = None;
         }
         // An unmount is a failure only if it stops the module. A stop script may cause one in any swap.
         if let Some(reason) = &view.unmounted
-            && matches!(to, Phase::StopSeal | Phase::Stopped)
+            && matches!(to, Phase::StoppingEngine | Phase::Stopped)
             && !view.stop_requested
         {
             view.last_failure = Some(LastFailure {

@@ -18,7 +18,7 @@ mod view;
 pub use event::{Accept, Action, AdvertisedState, Command, Event, OnFailure, Timer, Trigger};
 pub use history::FailoverHistory;
 pub use machine::{Machine, Step};
-pub use reason_code::ReasonCode;
+pub use reason_code::{Obstacle, ReasonCode};
 pub use table::{Row, render_transition_table_markdown};
 pub use view::{FailedComponent, Guard, LastFailure, View};
 
@@ -105,7 +105,7 @@ pub enum Phase {
     /// The node is determining its role.
     Waiting,
     /// The node has requested promotion and is waiting for permission from the peer or the quorum.
-    Asking,
+    AwaitingGrant,
     /// Promotion was granted, and the engine is starting as primary.
     Promoting,
     /// The application is starting.
@@ -117,26 +117,26 @@ pub enum Phase {
     /// The application is being stopped for a local restart.
     Restarting,
     /// The application has failed repeatedly, so its next start is delayed.
-    Pausing,
+    RestartDelay,
     /// The node is a secondary that is not in sync yet.
     Joining,
     /// The node is a secondary that is in sync.
     Second,
     /// Switchover: the application is stopping.
-    HandStop,
+    SwitchoverStop,
     /// Switchover: the engine accepts no more operations and is draining.
-    HandSeal,
+    SwitchoverDrain,
     /// Switchover: the primary role has been offered to the peer.
-    HandOffer,
+    SwitchoverOffer,
     /// A switchover is being reversed, because the application cannot run here. The engine stays
     /// primary until the peer is in sync and takes the role back.
     Returning,
     /// The node has lost the right to serve and is fencing itself.
     Fencing,
     /// The module is stopping, step 1: the application is stopping.
-    StopApp,
+    StoppingApplication,
     /// The module is stopping, step 2: the engine is completing its last writes.
-    StopSeal,
+    StoppingEngine,
     /// Stopping as secondary: the primary is being notified.
     Leaving,
 }
@@ -146,22 +146,22 @@ impl Phase {
     pub const ALL: [Phase; 19] = [
         Phase::Stopped,
         Phase::Waiting,
-        Phase::Asking,
+        Phase::AwaitingGrant,
         Phase::Promoting,
         Phase::Starting,
         Phase::Alone,
         Phase::Prim,
         Phase::Restarting,
-        Phase::Pausing,
+        Phase::RestartDelay,
         Phase::Joining,
         Phase::Second,
-        Phase::HandStop,
-        Phase::HandSeal,
-        Phase::HandOffer,
+        Phase::SwitchoverStop,
+        Phase::SwitchoverDrain,
+        Phase::SwitchoverOffer,
         Phase::Returning,
         Phase::Fencing,
-        Phase::StopApp,
-        Phase::StopSeal,
+        Phase::StoppingApplication,
+        Phase::StoppingEngine,
         Phase::Leaving,
     ];
 
@@ -170,18 +170,24 @@ impl Phase {
     pub fn state(self, in_sync: bool) -> State {
         match self {
             Phase::Stopped => State::Stop,
-            Phase::Waiting | Phase::Asking | Phase::Promoting | Phase::Returning => State::Wait,
-            Phase::Fencing | Phase::HandOffer | Phase::StopSeal => State::Wait,
+            Phase::Waiting | Phase::AwaitingGrant | Phase::Promoting | Phase::Returning => {
+                State::Wait
+            }
+            Phase::Fencing | Phase::SwitchoverOffer | Phase::StoppingEngine => State::Wait,
             Phase::Alone => State::Alone,
             Phase::Prim => State::Prim,
-            Phase::Starting | Phase::Restarting | Phase::Pausing if in_sync => State::Prim,
-            Phase::HandStop | Phase::HandSeal | Phase::StopApp if in_sync => State::Prim,
+            Phase::Starting | Phase::Restarting | Phase::RestartDelay if in_sync => State::Prim,
+            Phase::SwitchoverStop | Phase::SwitchoverDrain | Phase::StoppingApplication
+                if in_sync =>
+            {
+                State::Prim
+            }
             Phase::Starting
             | Phase::Restarting
-            | Phase::Pausing
-            | Phase::HandStop
-            | Phase::HandSeal
-            | Phase::StopApp => State::Alone,
+            | Phase::RestartDelay
+            | Phase::SwitchoverStop
+            | Phase::SwitchoverDrain
+            | Phase::StoppingApplication => State::Alone,
             Phase::Joining | Phase::Second | Phase::Leaving => State::Second,
         }
     }
@@ -199,8 +205,8 @@ impl Phase {
     /// Returns true if the engine is, or is becoming, a primary that accepts operations.
     pub fn is_primary(self) -> bool {
         use Phase::{
-            Alone, HandSeal, HandStop, Pausing, Prim, Promoting, Restarting, Returning, Starting,
-            StopApp,
+            Alone, Prim, Promoting, RestartDelay, Restarting, Returning, Starting,
+            StoppingApplication, SwitchoverDrain, SwitchoverStop,
         };
         matches!(
             self,
@@ -209,21 +215,30 @@ impl Phase {
                 | Alone
                 | Prim
                 | Restarting
-                | Pausing
-                | HandStop
-                | HandSeal
+                | RestartDelay
+                | SwitchoverStop
+                | SwitchoverDrain
                 | Returning
-                | StopApp
+                | StoppingApplication
         )
     }
 
     /// Returns true if the module is stopped, stopping or handing over, and therefore would not
     /// accept promotion.
     pub fn is_stopping_or_handing_over(self) -> bool {
-        use Phase::{HandOffer, HandSeal, HandStop, Leaving, StopApp, StopSeal, Stopped};
+        use Phase::{
+            Leaving, Stopped, StoppingApplication, StoppingEngine, SwitchoverDrain,
+            SwitchoverOffer, SwitchoverStop,
+        };
         matches!(
             self,
-            Stopped | HandStop | HandSeal | HandOffer | StopApp | StopSeal | Leaving
+            Stopped
+                | SwitchoverStop
+                | SwitchoverDrain
+                | SwitchoverOffer
+                | StoppingApplication
+                | StoppingEngine
+                | Leaving
         )
     }
 }

@@ -13,21 +13,17 @@ pub enum ReasonCode {
     Alone,
     Degraded,
     Up,
-    #[strum(serialize = "found")]
     Adopted,
     Drained,
     Maintenance,
     NodeMaintenance,
     Stopped,
-    #[strum(serialize = "unknown")]
     NotReported,
     Unreachable,
 
     // Transitions.
     Starting,
-    #[strum(serialize = "looking")]
     AwaitingPeer,
-    #[strum(serialize = "asking")]
     AwaitingGrant,
     TakingOver,
     Promoting,
@@ -35,18 +31,14 @@ pub enum ReasonCode {
     SplitAccepted,
     StartingApplication,
     Joining,
-    #[strum(serialize = "peer_leads")]
     PeerElected,
-    PeerServes,
+    PeerServing,
     PeerIdle,
-    #[strum(serialize = "gave_way")]
     Yielded,
-    #[strum(serialize = "resting")]
     Backoff,
     Swap,
     Failback,
     HandingOver,
-    #[strum(serialize = "sealing")]
     Quiescing,
     Offered,
     HandedOver,
@@ -65,32 +57,25 @@ pub enum ReasonCode {
     Unmounted,
     StartFailed,
     Returning,
-    #[strum(serialize = "handover_given_up")]
     HandoverAborted,
     EngineFailed,
     EngineDied,
-    #[strum(serialize = "engine_ended")]
     EngineExited,
     ReplicationLost,
-    #[strum(serialize = "follow_refused")]
     ReplicationRefused,
     PeerLost,
-    #[strum(serialize = "holding")]
     Suspended,
-    #[strum(serialize = "held_too_long")]
     SuspendTimeout,
     Fenced,
     Superseded,
     SplitLost,
     Refused,
-    #[strum(serialize = "not_asked")]
     QuorumQueryFailed,
 
     // Waiting for the peer.
     Outdated,
-    #[strum(serialize = "right_at_peer")]
     LeaseAtPeer,
-    SecondaryWaits,
+    AwaitingPrimary,
     ConsentNeeded,
     PowerCut,
     MayLag,
@@ -102,7 +87,7 @@ pub enum ReasonCode {
     SplitServing,
     Unrelated,
     Unusable,
-    PeerUnwilling,
+    PeerIneligible,
     FailoverOff,
     Exhausted,
     GaveUp,
@@ -116,20 +101,15 @@ pub enum ReasonCode {
 
     // Refused commands.
     SwapNotReady,
-    #[strum(serialize = "word_needed")]
     AcceptRequired,
-    #[strum(serialize = "follows")]
     AlreadySecondary,
-    #[strum(serialize = "serves")]
     AlreadyPrimary,
-    #[strum(serialize = "already_asking")]
     AlreadyAwaitingGrant,
 
     // Log events.
     AddressFailed,
     AddressLost,
     AddressRestored,
-    #[strum(serialize = "address_rival")]
     AddressConflict,
     ResetFailed,
     Application,
@@ -139,20 +119,18 @@ pub enum ReasonCode {
     NodeHealth,
     DirectoryInUse,
     DirectoryCutOff,
-    StillHeld,
+    ProcessUnkillable,
     FarmChanged,
     FarmFailed,
-    #[strum(serialize = "mount_put_back")]
     MountRestored,
     WritebackRestarted,
     VolumeChanged,
-    #[strum(serialize = "ordered")]
     ConsoleCommand,
     PeerFenced,
     PeerReplaced,
     ReplacedReturned,
-    #[strum(serialize = "put_back")]
     SnapshotRestored,
+    AuditFailed,
     StaleInstance,
     StaleCheckFailed,
     UnitGuardFailed,
@@ -160,4 +138,44 @@ pub enum ReasonCode {
     BackupDone,
     BackupFailed,
     OfflineEdits,
+}
+
+/// The reason why a module makes no progress by itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Obstacle {
+    /// An event may still remove it, such as the return of the peer. Otherwise an operator must.
+    Circumstances,
+    /// An operator must decide or repair something.
+    NeedsOperator,
+}
+
+impl ReasonCode {
+    /// Returns what keeps a node with this reason from starting. Every command that waits uses this.
+    pub fn obstacle(self) -> Option<Obstacle> {
+        use ReasonCode::*;
+        match self {
+            FirstStart | Split | SplitServing | Unrelated | Unusable | DirectoryUnavailable
+            | GaveUp | CheckStop | Replaced => Some(Obstacle::NeedsOperator),
+            Exhausted | MayLag | FailoverOff | PeerIneligible | Outdated | Inconsistent
+            | LeaseAtPeer | PowerCut | AwaitingPrimary | ConsentNeeded | Refused | CheckWaits
+            | OtherConfiguration | ResyncBlocked | FenceFailed => Some(Obstacle::Circumstances),
+            InSync | Alone | Degraded | Up | Adopted | Drained | Maintenance | NodeMaintenance
+            | Stopped | NotReported | Unreachable | Starting | AwaitingPeer | AwaitingGrant
+            | TakingOver | Promoting | Accepted | SplitAccepted | StartingApplication | Joining
+            | PeerElected | PeerServing | PeerIdle | Yielded | Backoff | Swap | Failback
+            | HandingOver | Quiescing | Offered | HandedOver | HandingBack | Stopping | Leaving
+            | Restart | RestartPause | Killing | ApplicationFailed | CheckFailover | DiskFailed
+            | ClientNetworkFailed | Unmounted | StartFailed | Returning | HandoverAborted
+            | EngineFailed | EngineDied | EngineExited | ReplicationLost | ReplicationRefused
+            | PeerLost | Suspended | SuspendTimeout | Fenced | Superseded | SplitLost
+            | QuorumQueryFailed | SwapNotReady | AcceptRequired | AlreadySecondary
+            | AlreadyPrimary | AlreadyAwaitingGrant | AddressFailed | AddressLost
+            | AddressRestored | AddressConflict | ResetFailed | Application | Output
+            | CheckFailed | CheckPassed | NodeHealth | DirectoryInUse | DirectoryCutOff
+            | ProcessUnkillable | FarmChanged | FarmFailed | MountRestored | WritebackRestarted
+            | VolumeChanged | ConsoleCommand | PeerFenced | PeerReplaced | ReplacedReturned
+            | SnapshotRestored | AuditFailed | StaleInstance | StaleCheckFailed
+            | UnitGuardFailed | ScratchFailed | BackupDone | BackupFailed | OfflineEdits => None,
+        }
+    }
 }

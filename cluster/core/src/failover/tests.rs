@@ -1,6 +1,6 @@
 use super::*;
 use crate::heartbeat::{Presence, Profile};
-use crate::node_health::{Component, Condition, HealthLevel};
+use crate::node_health::{Component, ComponentHealth, HealthLevel};
 use crate::quorum::QuorumKind;
 use crate::replica::{Candidate, DataState, LeaseHolder, Replica};
 use crate::{Moment, NodeId};
@@ -84,7 +84,7 @@ fn make_primary_machine(kind: QuorumKind) -> Machine {
         Event::Peer(make_advertised_state(2, &second, State::Wait)),
     );
     machine.handle_event(moment_at_ms(0), Event::Command(Command::Start));
-    assert_eq!(machine.phase(), Phase::Asking);
+    assert_eq!(machine.phase(), Phase::AwaitingGrant);
     machine.handle_event(moment_at_ms(10), Event::Granted);
     machine.handle_event(moment_at_ms(20), Event::EngineUp);
     machine.handle_event(moment_at_ms(30), Event::AppStarted);
@@ -285,7 +285,7 @@ fn primary_completes_its_stop_even_if_refused_permission_to_run_alone() {
     let mut machine = make_primary_machine(QuorumKind::Witness);
     machine.handle_event(moment_at_ms(100), Event::Command(Command::StopAll));
     machine.handle_event(moment_at_ms(110), Event::AppStopped);
-    assert_eq!(machine.phase(), Phase::StopSeal);
+    assert_eq!(machine.phase(), Phase::StoppingEngine);
     let steps = machine.handle_event(moment_at_ms(200), Event::Refused("newer data".into()));
     assert_eq!(
         (machine.phase(), collect_actions(&steps)),
@@ -329,7 +329,7 @@ fn old_primary_does_not_request_promotion_after_handover() {
     );
     successor.handle_event(moment_at_ms(121), Event::Presence(Presence::Lost));
     successor.handle_event(moment_at_ms(121), Event::Replica(other));
-    assert_eq!(successor.phase(), Phase::Asking);
+    assert_eq!(successor.phase(), Phase::AwaitingGrant);
     old_primary.consent_to_generation(next);
     successor.handle_event(
         moment_at_ms(130),
@@ -338,7 +338,7 @@ fn old_primary_does_not_request_promotion_after_handover() {
     successor.handle_event(moment_at_ms(131), Event::Presence(Presence::Reachable));
     assert_eq!(
         successor.phase(),
-        Phase::Asking,
+        Phase::AwaitingGrant,
         "the response is still in flight"
     );
 }
@@ -371,7 +371,7 @@ fn promotion_needs_the_loss_of_replication_and_of_all_heartbeats() {
         "no promotion while the peer is reachable"
     );
     machine.handle_event(moment_at_ms(1500), Event::Presence(Presence::Lost));
-    assert_eq!(machine.phase(), Phase::Asking);
+    assert_eq!(machine.phase(), Phase::AwaitingGrant);
 
     let mut machine = make_secondary_machine(QuorumKind::Witness);
     machine.handle_event(moment_at_ms(1500), Event::Presence(Presence::Lost));
@@ -407,19 +407,19 @@ fn switchover_proceeds_in_steps_and_can_be_aborted() {
     );
     machine.handle_event(moment_at_ms(300), Event::Quiesced);
     assert!(machine.advertised_state().offers && !machine.advertised_state().candidate.willing);
-    let mut given_up = machine.clone();
+    let mut abandoned = machine.clone();
     let mut local = machine.decision_inputs().replica.clone();
     local.consent_to_generation(Uuid::from_u128(2));
     machine.handle_event(moment_at_ms(310), Event::Replica(local));
     machine.handle_event(moment_at_ms(310), Event::Consented);
     assert_eq!(machine.phase(), Phase::Waiting);
-    given_up.handle_event(moment_at_ms(10_000), Event::Tick);
+    abandoned.handle_event(moment_at_ms(10_000), Event::Tick);
     assert_eq!(
-        given_up.phase(),
-        Phase::Asking,
+        abandoned.phase(),
+        Phase::AwaitingGrant,
         "the offer expired, so the node requests promotion again"
     );
-    let refused = given_up.handle_event(moment_at_ms(10_010), Event::Command(Command::Swap));
+    let refused = abandoned.handle_event(moment_at_ms(10_010), Event::Command(Command::Swap));
     assert!(refused[0].is_refusal() && refused[0].reason_code == ReasonCode::SwapNotReady);
 }
 
@@ -435,7 +435,7 @@ fn make_primary_after_switchover(policy: Policy) -> Machine {
     offer.candidate.willing = false;
     machine.handle_event(moment_at_ms(100), Event::Peer(offer));
     machine.handle_event(moment_at_ms(110), Event::Replication(false));
-    assert_eq!(machine.phase(), Phase::Asking);
+    assert_eq!(machine.phase(), Phase::AwaitingGrant);
     machine.handle_event(moment_at_ms(120), Event::Granted);
     machine.handle_event(moment_at_ms(130), Event::EngineUp);
     machine.handle_event(
@@ -456,7 +456,7 @@ fn failed_switchover_is_reverted_once_old_primary_is_in_sync() {
     let steps = machine.handle_event(moment_at_ms(200), Event::AppFailed("exit 1".into()));
     assert_eq!(
         (machine.phase(), collect_actions(&steps)),
-        (Phase::HandStop, vec![Action::StopApplication])
+        (Phase::SwitchoverStop, vec![Action::StopApplication])
     );
     let steps = machine.handle_event(moment_at_ms(210), Event::AppStopped);
     assert_eq!(
@@ -482,7 +482,7 @@ fn failed_switchover_is_reverted_once_old_primary_is_in_sync() {
     );
     let mut stopped = machine.clone();
     stopped.handle_event(moment_at_ms(300), Event::Command(Command::Stop));
-    assert_eq!(stopped.phase(), Phase::StopSeal);
+    assert_eq!(stopped.phase(), Phase::StoppingEngine);
     // Losing the peer does not abort the handover back to it, because the application has failed on
     // this node.
     machine.handle_event(moment_at_ms(300), Event::Presence(Presence::Lost));
@@ -501,7 +501,7 @@ fn failed_switchover_is_reverted_once_old_primary_is_in_sync() {
     let steps = machine.handle_event(moment_at_ms(600), Event::InSync);
     assert_eq!(
         (machine.phase(), collect_actions(&steps)),
-        (Phase::HandSeal, vec![Action::Quiesce])
+        (Phase::SwitchoverDrain, vec![Action::Quiesce])
     );
 }
 
@@ -513,9 +513,9 @@ fn primary_role_returns_only_to_eligible_peer_that_handed_it_over() {
     };
     let mut unwilling = make_primary_after_switchover(policy);
     let (old_primary, _) = make_in_sync_replicas();
-    let mut given_up = make_advertised_state(1, &old_primary, State::Wait);
-    given_up.candidate.willing = false;
-    unwilling.handle_event(moment_at_ms(150), Event::Peer(given_up));
+    let mut abandoned = make_advertised_state(1, &old_primary, State::Wait);
+    abandoned.candidate.willing = false;
+    unwilling.handle_event(moment_at_ms(150), Event::Peer(abandoned));
     unwilling.handle_event(moment_at_ms(200), Event::AppFailed("exit 1".into()));
     assert_eq!(
         (unwilling.phase(), unwilling.reason_and_code().1),
@@ -614,7 +614,7 @@ fn failures_escalate_from_restart_to_failover_to_retries() {
     machine.handle_event(moment_at_ms(180_000), Event::AppFailed("exit 1".into()));
     assert_eq!(
         (machine.phase(), machine.reason_and_code().1),
-        (Phase::HandStop, ReasonCode::ApplicationFailed)
+        (Phase::SwitchoverStop, ReasonCode::ApplicationFailed)
     );
     alone.handle_event(moment_at_ms(180_000), Event::Suspended("silent".into()));
     alone.handle_event(moment_at_ms(180_010), Event::Degraded);
@@ -664,7 +664,7 @@ fn restart_backoff_outlasts_a_transient_failure() {
         if collect_actions(&steps).contains(&Action::StartApplication) {
             starts.push(now.as_millis() as u64);
         }
-        if machine.phase() == Phase::Pausing {
+        if machine.phase() == Phase::RestartDelay {
             assert!(
                 machine.reason_and_code().0.starts_with(
                     "the application failed again (the port is taken); restarting it in "
@@ -687,14 +687,14 @@ fn commands_interrupt_the_restart_backoff() {
         }
         assert_eq!(
             (machine.phase(), machine.reason_and_code().1),
-            (Phase::Pausing, ReasonCode::RestartPause)
+            (Phase::RestartDelay, ReasonCode::RestartPause)
         );
         machine
     };
     for (command, next) in [
         (Command::Restart, Phase::Starting),
-        (Command::Swap, Phase::HandStop),
-        (Command::StopAll, Phase::StopApp),
+        (Command::Swap, Phase::SwitchoverStop),
+        (Command::StopAll, Phase::StoppingApplication),
     ] {
         let mut machine = pausing();
         let steps = machine.handle_event(moment_at_ms(300), Event::Command(command));
@@ -863,7 +863,7 @@ fn restarted_secondary_needs_accept_flag_if_peer_disk_is_unreadable() {
 #[test]
 fn last_primary_starts_although_peer_disk_is_unreadable() {
     let machine = make_restarted_node_with_unreadable_peer_disk(make_in_sync_replicas().0, true);
-    assert_eq!(machine.phase(), Phase::Asking);
+    assert_eq!(machine.phase(), Phase::AwaitingGrant);
 }
 
 #[test]
@@ -879,11 +879,11 @@ fn operator_can_promote_in_sync_secondary_while_peer_disk_is_unreadable() {
     machine.handle_event(moment_at_ms(50), Event::Replication(true));
     simulate_peer_with_unreadable_disk(&mut machine);
     assert_eq!(machine.phase(), Phase::Waiting);
-    assert_eq!(promote(&mut machine, None), Phase::Asking);
+    assert_eq!(promote(&mut machine, None), Phase::AwaitingGrant);
 }
 
 fn fail_component(machine: &mut Machine, component: Component) -> Vec<Step> {
-    let condition = Condition::Failed("it is broken".into());
+    let condition = ComponentHealth::Failed("it is broken".into());
     machine.handle_event(moment_at_ms(100), Event::Health(component, condition))
 }
 
@@ -902,9 +902,9 @@ fn primary_with_failed_disk_resigns_and_offers_its_role() {
         Phase::Starting,
         Phase::Prim,
         Phase::Restarting,
-        Phase::Pausing,
-        Phase::HandStop,
-        Phase::HandSeal,
+        Phase::RestartDelay,
+        Phase::SwitchoverStop,
+        Phase::SwitchoverDrain,
     ] {
         let mut machine = make_primary_machine(QuorumKind::None);
         machine.decision_inputs_mut().phase = phase;
@@ -947,7 +947,7 @@ fn primary_with_failed_client_network_stops_the_application_cleanly() {
     assert_eq!(collect_actions(&steps), [Action::StopApplication]);
     assert_eq!(
         (machine.phase(), machine.reason_and_code().1),
-        (Phase::HandStop, ReasonCode::ClientNetworkFailed)
+        (Phase::SwitchoverStop, ReasonCode::ClientNetworkFailed)
     );
 }
 
@@ -972,8 +972,8 @@ fn failed_component_causes_no_handover_unless_it_is_safe_and_allowed() {
 #[test]
 fn handover_waits_until_the_peer_is_healthy() {
     for (component, next) in [
-        (Component::Disk, Phase::HandOffer),
-        (Component::ClientNetwork, Phase::HandStop),
+        (Component::Disk, Phase::SwitchoverOffer),
+        (Component::ClientNetwork, Phase::SwitchoverStop),
     ] {
         for level in [HealthLevel::Suspect, HealthLevel::Failed] {
             let mut machine = make_primary_machine(QuorumKind::Witness);
@@ -995,7 +995,7 @@ fn handover_waits_until_the_peer_is_healthy() {
 fn peer_that_has_just_returned_is_not_taken_for_healthier() {
     for (level, next) in [
         (HealthLevel::Suspect, Phase::Prim),
-        (HealthLevel::Healthy, Phase::HandStop),
+        (HealthLevel::Healthy, Phase::SwitchoverStop),
     ] {
         let mut machine = make_primary_machine(QuorumKind::Witness);
         machine.handle_event(moment_at_ms(100), Event::Presence(Presence::Lost));
@@ -1011,7 +1011,10 @@ fn peer_that_has_just_returned_is_not_taken_for_healthier() {
 #[test]
 fn suspect_disk_is_advertised_but_causes_no_handover() {
     let mut machine = make_primary_machine(QuorumKind::Witness);
-    let event = Event::Health(Component::Disk, Condition::Suspect("it is slow".into()));
+    let event = Event::Health(
+        Component::Disk,
+        ComponentHealth::Suspect("it is slow".into()),
+    );
     machine.handle_event(moment_at_ms(100), event);
     assert_eq!(
         (machine.phase(), machine.advertised_state().health),
@@ -1041,7 +1044,7 @@ fn switchover_to_a_suspect_peer_is_refused() {
 fn switchover_is_aborted_if_the_peer_becomes_suspect_but_a_stop_is_not() {
     for (command, next) in [
         (Command::Swap, Phase::Starting),
-        (Command::Stop, Phase::HandSeal),
+        (Command::Stop, Phase::SwitchoverDrain),
     ] {
         let mut machine = make_primary_machine(QuorumKind::Witness);
         machine.handle_event(moment_at_ms(100), Event::Command(command));

@@ -20,10 +20,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LastFailure {
     /// The component that failed.
-    #[serde(rename = "of")]
     pub component: FailedComponent,
     /// The component's error message.
-    #[serde(rename = "why")]
     pub reason: String,
 }
 
@@ -180,16 +178,20 @@ impl View {
         })
     }
 
+    /// Returns true if this node would become primary, provided that no check suspends the module.
+    pub fn is_willing_apart_from_checks(&self) -> bool {
+        !self.phase.is_stopping_or_handing_over()
+            && !self.is_cooling_down()
+            && self.replaced.is_none()
+            && self.unavailable.is_none()
+    }
+
     /// Returns this node as a candidate for the primary role.
     pub fn to_primary_candidate(&self) -> Candidate {
         Candidate {
             node: self.node,
             replica: self.policy.adjust_for_election(self.replica.clone()),
-            willing: !self.phase.is_stopping_or_handing_over()
-                && !self.is_cooling_down()
-                && self.blocking_check.is_none()
-                && self.replaced.is_none()
-                && self.unavailable.is_none(),
+            willing: self.is_willing_apart_from_checks() && self.blocking_check.is_none(),
             serving: self.phase.is_primary(),
         }
     }
@@ -199,7 +201,7 @@ impl View {
         AdvertisedState {
             candidate: self.to_primary_candidate(),
             state: self.phase.state(self.in_sync),
-            offers: self.phase == Phase::HandOffer,
+            offers: self.phase == Phase::SwitchoverOffer,
             stops_all: self.stops_all && self.phase.is_stopping_or_handing_over(),
             health: self.health.worst().level(),
             failovers: self
@@ -240,7 +242,7 @@ impl View {
         let may_promote = || match self.promotion_blocker() {
             None if is_arbitrated || self.replica.role == Role::Primary => true,
             // In these cases, only the operator's `promote` leads to this phase.
-            None | Some(PromotionBlocker::FailoverOff) => self.phase == Phase::Asking,
+            None | Some(PromotionBlocker::FailoverOff) => self.phase == Phase::AwaitingGrant,
             Some(_) => false,
         };
         if peer.replica.is_unreadable && !may_promote() {
@@ -390,7 +392,7 @@ impl View {
                     && !self.policy.kind.remembers_which_node_may_be_primary()
                     && !self.was_in_sync =>
             {
-                Some(PromotionBlocker::SecondaryWaits)
+                Some(PromotionBlocker::AwaitingPrimary)
             }
             // This comes last, because it is the only blocker that `promote` lifts without `--accept`.
             DataState::Uptodate if secondary && !self.policy.failover => {
@@ -508,7 +510,7 @@ pub enum PromotionBlocker {
     FailoverOff,
     /// This node is a restarted secondary, and no quorum records whether the primary continued
     /// alone in the meantime.
-    SecondaryWaits,
+    AwaitingPrimary,
 }
 
 /// A condition of the failover transition table, evaluated on a [`View`].
@@ -646,7 +648,7 @@ guards! {
     LOST_CONSENT_NEEDED "peer lost, this node may not fence it" |view| is_peer_lost(view) && view.promotion_needs_peer_consent();
     LOST_MAY_LAG "peer lost, replication was asynchronous" |view| is_promotion_blocked_by(view, PromotionBlocker::MayLag);
     LOST_FAILOVER_OFF "peer lost, failover off" |view| is_promotion_blocked_by(view, PromotionBlocker::FailoverOff);
-    LOST_SECONDARY "peer lost, restarted secondary without a quorum record" |view| is_promotion_blocked_by(view, PromotionBlocker::SecondaryWaits);
+    LOST_SECONDARY "peer lost, restarted secondary without a quorum record" |view| is_promotion_blocked_by(view, PromotionBlocker::AwaitingPrimary);
     LOST_MAY_PROMOTE "peer lost, this node may be promoted" |view| is_peer_lost(view) && view.may_promote_without_peer();
     ALL_LOST "replication and all heartbeats lost" |view| is_peer_lost(view) && !view.replication;
     ALL_LOST_MAY_PROMOTE "replication and all heartbeats lost, this node may be promoted" |view| is_peer_lost(view) && !view.replication && view.may_promote_without_peer();

@@ -45,11 +45,9 @@ pub struct Heartbeat {
     pub network: u8,
     /// The last heartbeat that the sender received from the recipient on each network. It proves
     /// that the reverse path works and that this heartbeat is fresh.
-    #[serde(rename = "heard")]
     pub echoes: Vec<HeartbeatId>,
     /// The version of the sender's advertised module state. The state itself is sent separately, so
     /// the heartbeat's size does not depend on the number of modules.
-    #[serde(rename = "facts")]
     pub state_version: u64,
     /// The loss of the recipient's heartbeats on this network, as measured by the sender. It is
     /// never omitted, because fields are encoded by position.
@@ -75,7 +73,6 @@ pub struct HeartbeatId {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerSerials {
     /// The sender's serial number (raised when a server is replaced).
-    #[serde(rename = "own")]
     pub sender: u32,
     /// The recipient's serial number, as known to the sender.
     pub expected: u32,

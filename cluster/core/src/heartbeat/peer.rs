@@ -483,7 +483,7 @@ impl Link {
             _ if self.echoed == 0
                 || self.unechoed >= profile.degrade && self.silence < profile.degrade / 2 =>
             {
-                LinkState::Deaf
+                LinkState::OneWay
             }
             _ => LinkState::Up,
         }

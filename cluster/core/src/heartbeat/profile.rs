@@ -6,9 +6,8 @@ use std::time::Duration;
 /// The timings of one cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Profile {
-    /// The interval between heartbeats (`pulse`). Several must be lost in a row before a timeout
+    /// The interval between heartbeats. Several must be lost in a row before a timeout
     /// expires.
-    #[serde(rename = "pulse")]
     pub heartbeat_interval: Duration,
     /// The silence on the replication connection after which the primary requests permission to
     /// continue degraded. It is shorter than `promote`, so that after a link failure the primary
@@ -17,28 +16,24 @@ pub struct Profile {
     pub degrade: Duration,
     /// The silence on all networks after which the secondary may request promotion.
     pub promote: Duration,
-    /// How long to wait for the peer's response before querying the quorum (`patience`). It covers
+    /// How long to wait for the peer's response before querying the quorum. It covers
     /// a few round trips, because the peer's consent is preferable: it is recorded on the peer's
     /// disk and does not load the witness.
-    #[serde(rename = "patience")]
-    pub peer_timeout: Duration,
+    pub consent_timeout: Duration,
     /// The interval between retransmissions of an unanswered request.
     pub resend: Duration,
     /// The silence after which the witness counts as unavailable. An in-sync pair then moves the
     /// failover lease (the right to continue without the peer) to the primary. It is long enough
     /// for a restart of the witness to have no effect.
-    pub witness_away: Duration,
-    /// The interval between requests to the witness during normal operation (`witness_pulse`). It
+    pub witness_timeout: Duration,
+    /// The interval between requests to the witness during normal operation. It
     /// limits the load that idle clusters cause.
-    #[serde(rename = "witness_pulse")]
     pub witness_poll_interval: Duration,
-    /// How long to wait for the peer after startup before it counts as lost (`look`). Two machines
+    /// How long to wait for the peer after startup before it counts as lost. Two machines
     /// rarely finish booting in the same second.
-    #[serde(rename = "look")]
     pub startup_wait: Duration,
-    /// The time after which suspended requests fail with an error (`hold`), so that an application
+    /// The time after which suspended requests fail with an error, so that an application
     /// never hangs indefinitely.
-    #[serde(rename = "hold")]
     pub suspend_timeout: Duration,
     /// How long the pair must be healthy before a module fails back to its preferred node.
     pub settle: Duration,
@@ -66,9 +61,9 @@ impl Profile {
         heartbeat_interval: ms(25),
         degrade: ms(150),
         promote: ms(250),
-        peer_timeout: ms(30),
+        consent_timeout: ms(30),
         resend: ms(50),
-        witness_away: ms(1_000),
+        witness_timeout: ms(1_000),
         witness_poll_interval: ms(250),
         startup_wait: ms(3_000),
         suspend_timeout: ms(30_000),
@@ -81,9 +76,9 @@ impl Profile {
         heartbeat_interval: ms(100),
         degrade: ms(1_000),
         promote: ms(1_500),
-        peer_timeout: ms(150),
+        consent_timeout: ms(150),
         resend: ms(200),
-        witness_away: ms(3_000),
+        witness_timeout: ms(3_000),
         witness_poll_interval: ms(1_000),
         startup_wait: ms(5_000),
         suspend_timeout: ms(60_000),
@@ -97,9 +92,9 @@ impl Profile {
         heartbeat_interval: ms(250),
         degrade: ms(11_000),
         promote: ms(13_000),
-        peer_timeout: ms(500),
+        consent_timeout: ms(500),
         resend: ms(500),
-        witness_away: ms(20_000),
+        witness_timeout: ms(20_000),
         witness_poll_interval: ms(2_000),
         startup_wait: ms(20_000),
         suspend_timeout: ms(120_000),
@@ -113,9 +108,9 @@ impl Profile {
         heartbeat_interval: ms(250),
         degrade: ms(5_000),
         promote: ms(7_500),
-        peer_timeout: ms(1_000),
+        consent_timeout: ms(1_000),
         resend: ms(1_000),
-        witness_away: ms(15_000),
+        witness_timeout: ms(15_000),
         witness_poll_interval: ms(2_000),
         startup_wait: ms(15_000),
         suspend_timeout: ms(120_000),
@@ -138,20 +133,24 @@ impl Profile {
     /// if they are invalid.
     pub fn validation_error(&self) -> Option<&'static str> {
         if self.heartbeat_interval.is_zero() {
-            Some("the heartbeat interval `pulse` must be greater than 0")
+            Some("the heartbeat interval `heartbeat_interval` must be greater than 0")
         } else if self.degrade < self.heartbeat_interval * 4 {
             Some(
-                "the timeout `degrade` must be at least four times the heartbeat interval `pulse`, \
+                "the timeout `degrade` must be at least four times the heartbeat interval `heartbeat_interval`, \
                  so that one lost heartbeat does not count as a failure",
             )
-        } else if self.promote < self.degrade + self.peer_timeout.max(self.heartbeat_interval * 2) {
+        } else if self.promote
+            < self.degrade + self.consent_timeout.max(self.heartbeat_interval * 2)
+        {
             Some(
-                "the timeout `promote` must exceed the timeout `degrade` by at least `patience` \
+                "the timeout `promote` must exceed the timeout `degrade` by at least `consent_timeout` \
                  (the wait for the peer's consent) and by at least two heartbeat intervals \
-                 (`pulse`), so that a link failure does not move the application",
+                , so that a link failure does not move the application",
             )
         } else if self.suspend_timeout < self.promote {
-            Some("the I/O suspension limit `hold` must not be shorter than the timeout `promote`")
+            Some(
+                "the I/O suspension limit `suspend_timeout` must not be shorter than the timeout `promote`",
+            )
         } else if self.disk_timeout < MIN_DISK_TIMEOUT {
             Some("`disk_timeout` must be at least 4 s, because disks are probed every 3 s")
         } else {

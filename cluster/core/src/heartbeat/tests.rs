@@ -129,8 +129,8 @@ fn receiving_side_detects_a_one_way_link() {
     assert_eq!(
         pair.take_changes(),
         [
-            PeerChange::Link(0, LinkState::Deaf),
-            PeerChange::Link(1, LinkState::Deaf)
+            PeerChange::Link(0, LinkState::OneWay),
+            PeerChange::Link(1, LinkState::OneWay)
         ]
     );
     assert_eq!(pair.two.reachability(), Presence::Lost);

@@ -134,7 +134,7 @@ impl FailoverLease {
             registered_at: now,
             quorum_queried_at: None,
             message_sent_at: None,
-            arming_timeout: profile.witness_away * 10,
+            arming_timeout: profile.witness_timeout * 10,
             is_pinned: false,
         }
     }
@@ -322,7 +322,7 @@ impl FailoverLease {
 
     fn handle_timers(&mut self, now: Moment, actions: &mut Vec<LeaseAction>) {
         let quorum_unreachable =
-            now.saturating_sub(self.quorum_seen_at) >= self.profile.witness_away;
+            now.saturating_sub(self.quorum_seen_at) >= self.profile.witness_timeout;
         match self.stage {
             Stage::HeldByPrimary if self.kind == QuorumKind::None => {
                 self.on_quorum_reachable(now, Uuid::nil(), 0, actions)

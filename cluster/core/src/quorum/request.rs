@@ -353,7 +353,7 @@ impl LeadRequest {
             heartbeat_interval,
             degrade,
             promote,
-            peer_timeout,
+            consent_timeout,
             ..
         } = self.profile;
         let Some((first, last)) = self.pongs else {
@@ -373,7 +373,7 @@ impl LeadRequest {
         let late_after = if serving {
             promote.saturating_sub(degrade)
         } else {
-            peer_timeout + min_reachable
+            consent_timeout + min_reachable
         };
         let is_late = self.is_late || first.saturating_sub(self.started_at) > late_after;
         // The tiebreaker must have replied to pings throughout the required period, not just once.
@@ -409,7 +409,7 @@ impl LeadRequest {
     /// rebooted, because it delays a switchover or suspended I/O while the witness is down.
     fn objection_timeout(&self) -> Duration {
         if self.consent_request.from.replica.rebooted {
-            self.profile.witness_away
+            self.profile.witness_timeout
         } else {
             self.profile.resend * 2
         }
@@ -463,7 +463,7 @@ impl LeadRequest {
         let timeout = if self.peer_seen {
             self.objection_timeout()
         } else {
-            self.profile.peer_timeout
+            self.profile.consent_timeout
         };
         self.consent_request.from.replica.rebooted && now.saturating_sub(self.started_at) < timeout
     }
@@ -492,13 +492,13 @@ impl LeadRequest {
         {
             return None;
         }
-        let peer_timed_out = now.saturating_sub(self.started_at) >= self.profile.peer_timeout;
+        let peer_timed_out = now.saturating_sub(self.started_at) >= self.profile.consent_timeout;
         match (self.kind, &self.witness_response) {
             (QuorumKind::Witness, WitnessResponse::Granted) => granted(Granter::Witness),
             // The witness refused, because it has allowed the peer to continue. Wait before giving
             // up: the peer may still respond that it has abandoned that generation.
             (QuorumKind::Witness, WitnessResponse::Refused(at, _))
-                if now.saturating_sub(*at) >= self.profile.peer_timeout =>
+                if now.saturating_sub(*at) >= self.profile.consent_timeout =>
             {
                 Some(LeadDecision::Refused {
                     reason: "the quorum has already allowed the other node to continue",
@@ -575,7 +575,7 @@ impl LeadRequest {
         if self.consent.is_some() {
             return true;
         }
-        let peer_timed_out = now.saturating_sub(self.started_at) >= self.profile.peer_timeout;
+        let peer_timed_out = now.saturating_sub(self.started_at) >= self.profile.consent_timeout;
         self.may_use_arbiter()
             && (self.consent_request.from.serving || peer_timed_out && !self.has_peer_refused(now))
     }

@@ -453,7 +453,7 @@ fn lease_holder_needs_witness_confirmation_only_after_reboot() {
     );
     assert_eq!(
         start_primary_role_request(QuorumKind::None, &mut primary, 2)
-            .handle_event(LAN.peer_timeout, ArbitrationEvent::Tick)
+            .handle_event(LAN.consent_timeout, ArbitrationEvent::Tick)
             .1,
         granted(Granter::LocalLease)
     );
@@ -789,7 +789,7 @@ fn registration_is_in_progress_until_the_witness_is_unreachable() {
     lease.handle_event(now, &LeaseEvent::Witness(reply));
     lease.handle_event(now, &LeaseEvent::Message(LeaseMessage::Given(1)));
     assert!(lease.is_transfer_in_progress());
-    lease.handle_event(LAN.witness_away, &LeaseEvent::Tick);
+    lease.handle_event(LAN.witness_timeout, &LeaseEvent::Tick);
     assert!(!lease.is_transfer_in_progress());
 }
 

@@ -34,7 +34,6 @@ pub struct PastGeneration {
     /// The ID of the generation.
     pub generation: Generation,
     /// True if this node was its primary.
-    #[serde(rename = "led")]
     pub was_primary: bool,
 }
 
@@ -56,7 +55,6 @@ pub struct Replica {
     /// True after a clean shutdown, when all data is on both disks.
     pub clean: bool,
     /// True if this copy cannot have lost an acknowledged write that was only in the page cache.
-    #[serde(rename = "whole")]
     pub has_all_acked_writes: bool,
     /// True if the host has rebooted since it entered the current generation, so the disk may have
     /// been rolled back.
@@ -64,13 +62,11 @@ pub struct Replica {
     /// A generation that has been requested and not yet granted or refused.
     pub intent: Option<Generation>,
     /// Generations that were requested and then abandoned.
-    #[serde(rename = "tried")]
     pub abandoned_intents: Vec<Generation>,
     /// The generation that this node allowed the peer to start without it, which made this copy
     /// outdated.
     pub yielded_to: Option<Generation>,
     /// The holder of the failover lease, which may start the next generation.
-    #[serde(rename = "right")]
     pub lease_holder: LeaseHolder,
     /// True if the module is configured without data on this node
     /// ([`crate::failover::Policy::adjust_for_arbitration`]).

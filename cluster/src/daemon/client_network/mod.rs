@@ -14,7 +14,7 @@ use super::mailbox::{ClientPaths, ModuleMessage};
 use super::node::{ModuleHandle, Node};
 use cluster_config::{Cluster, Module, ModuleKind, Quorum, VirtualIp};
 use cluster_core::NodeId;
-use cluster_core::node_health::{Component, Condition};
+use cluster_core::node_health::{Component, ComponentHealth};
 use crossbeam::channel::{RecvTimeoutError, Sender, bounded};
 use echo::EchoMonitor;
 use lookup::PlacedAddress;
@@ -94,7 +94,7 @@ struct WatchedModule {
     /// For each virtual IP, true if the node has had an own address in its subnet.
     had_own_subnet: BTreeMap<IpAddr, bool>,
     /// The last condition that the module's current thread has been sent.
-    reported: Option<Condition>,
+    reported: Option<ComponentHealth>,
     reported_paths: ClientPaths,
 }
 
@@ -326,13 +326,13 @@ impl WatchedModule {
             .and_then(|name| interfaces.get(name))
         {
             Some(interface) => interface.state.condition().clone(),
-            None => Condition::Suspect(format!("no interface can be selected for {ip}")),
+            None => ComponentHealth::Suspect(format!("no interface can be selected for {ip}")),
         };
         // The last of equal conditions wins, so a link fault is named instead of the lost route.
         let condition = std::iter::once(self.routes.condition())
             .chain(self.placements.iter().map(to_condition))
-            .max_by_key(Condition::level)
-            .unwrap_or(Condition::Healthy);
+            .max_by_key(ComponentHealth::level)
+            .unwrap_or(ComponentHealth::Healthy);
         if self.reported.as_ref() == Some(&condition) {
             return;
         }

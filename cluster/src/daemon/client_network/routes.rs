@@ -3,7 +3,7 @@
 
 use super::reply_routes::RequiredRoutes;
 use super::state::Timing;
-use cluster_core::node_health::Condition;
+use cluster_core::node_health::ComponentHealth;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use vip::probe::KnownHost;
@@ -145,7 +145,7 @@ impl RouteState {
         self.has_fault() && self.ticks_unrouted <= limit
     }
 
-    pub fn condition(&self) -> Condition {
+    pub fn condition(&self) -> ComponentHealth {
         let reason = match (self.unrouted, self.lookup_faults.values().next()) {
             (Some(ip), _) => {
                 format!("the route through the gateway for the clients of {ip} was removed")
@@ -153,14 +153,14 @@ impl RouteState {
             (None, Some(fault)) => fault.clone(),
             (None, None) if self.ticks_until_recovered > 0 => {
                 let reason = "the routes to the clients have only just been restored";
-                return Condition::Suspect(reason.to_owned());
+                return ComponentHealth::Suspect(reason.to_owned());
             }
-            (None, None) => return Condition::Healthy,
+            (None, None) => return ComponentHealth::Healthy,
         };
         if self.is_suspect() {
-            Condition::Suspect(reason)
+            ComponentHealth::Suspect(reason)
         } else {
-            Condition::Failed(reason)
+            ComponentHealth::Failed(reason)
         }
     }
 }
@@ -171,7 +171,7 @@ mod tests {
 
     /// Runs one tick in which the interfaces with the indexes `gateways` have a gateway. The
     /// virtual IP is on the interface with the index 2.
-    fn run_tick(state: &mut RouteState, gateways: &[u32]) -> Condition {
+    fn run_tick(state: &mut RouteState, gateways: &[u32]) -> ComponentHealth {
         let to_host = |&index: &u32| KnownHost {
             index,
             ip: IpAddr::from([10, 0, 0, 254]),
@@ -188,7 +188,10 @@ mod tests {
         let mut state = RouteState::default();
         assert!(run_tick(&mut state, &[2]).is_healthy());
         for _ in 0..FAILED_TICKS {
-            assert!(matches!(run_tick(&mut state, &[]), Condition::Suspect(_)));
+            assert!(matches!(
+                run_tick(&mut state, &[]),
+                ComponentHealth::Suspect(_)
+            ));
         }
         assert!(run_tick(&mut state, &[]).has_failed());
         assert!(run_tick(&mut state, &[3]).is_healthy());

@@ -3,7 +3,7 @@
 //! pause of the daemon, however long, counts as one tick.
 
 use cluster_core::heartbeat::Profile;
-use cluster_core::node_health::Condition;
+use cluster_core::node_health::ComponentHealth;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -108,7 +108,7 @@ pub struct InterfaceState {
     lost_rounds: u32,
     ticks_until_probe: u32,
     ticks_until_recovered: u32,
-    condition: Condition,
+    condition: ComponentHealth,
 }
 
 impl InterfaceState {
@@ -121,12 +121,12 @@ impl InterfaceState {
             lost_rounds: 0,
             ticks_until_probe: 0,
             ticks_until_recovered: 0,
-            condition: Condition::Healthy,
+            condition: ComponentHealth::Healthy,
         }
     }
 
     /// Returns the result of the last tick.
-    pub fn condition(&self) -> &Condition {
+    pub fn condition(&self) -> &ComponentHealth {
         &self.condition
     }
 
@@ -233,9 +233,9 @@ impl InterfaceState {
                 if self.ticks_until_recovered == 0 {
                     self.lost_rounds = 0;
                 }
-                Condition::Suspect(format!("interface {} has only just recovered", self.name))
+                ComponentHealth::Suspect(format!("interface {} has only just recovered", self.name))
             }
-            None => Condition::Healthy,
+            None => ComponentHealth::Healthy,
         };
         self.take_due_probes()
     }
@@ -253,9 +253,9 @@ impl InterfaceState {
             self.record_lost_round();
         }
         self.condition = if has_failed || self.lost_rounds >= FAILED_PROBES {
-            Condition::Failed(reason)
+            ComponentHealth::Failed(reason)
         } else {
-            Condition::Suspect(reason)
+            ComponentHealth::Suspect(reason)
         };
         self.ticks_without_link = self.ticks_without_link.saturating_add(1);
         self.ticks_until_recovered = self.timing.recovery;
@@ -334,7 +334,7 @@ impl InterfaceState {
     }
 
     /// Returns the condition that the missing responses imply, or `None` if they imply no fault.
-    fn evaluate_silence(&self) -> Option<Condition> {
+    fn evaluate_silence(&self) -> Option<ComponentHealth> {
         let reason = || format!("no host responds on interface {}", self.name);
         let Some(silent_rounds) = self.count_silent_rounds() else {
             // The daemon may have started during the fault. That proves no failure, but this node
@@ -343,7 +343,7 @@ impl InterfaceState {
                 neighbor.role == Role::Infrastructure && neighbor.unanswered >= SUSPECT_PROBES
             };
             let is_suspect = self.neighbors.values().any(is_missed);
-            return is_suspect.then(|| Condition::Suspect(reason()));
+            return is_suspect.then(|| ComponentHealth::Suspect(reason()));
         };
         // Earlier interruptions count only during another one, so that a recovery takes effect at
         // once. The response to the latest probe may still arrive.
@@ -355,9 +355,9 @@ impl InterfaceState {
         let has_failed = silent_rounds.max(lost_rounds) >= FAILED_PROBES;
         let is_suspect = silent_rounds >= SUSPECT_PROBES || lost_rounds >= SUSPECT_LOST_ROUNDS;
         if has_failed && self.has_independent_host(ESTABLISHED_RESPONSES) {
-            Some(Condition::Failed(reason()))
+            Some(ComponentHealth::Failed(reason()))
         } else if is_suspect && self.has_independent_host(1) {
-            Some(Condition::Suspect(reason()))
+            Some(ComponentHealth::Suspect(reason()))
         } else {
             None
         }
@@ -399,11 +399,11 @@ impl InterfaceState {
 
 /// Returns the letter that stands for `condition` in the history of a test.
 #[cfg(test)]
-pub fn to_initial(condition: &Condition) -> char {
+pub fn to_initial(condition: &ComponentHealth) -> char {
     match condition {
-        Condition::Healthy => 'H',
-        Condition::Suspect(_) => 'S',
-        Condition::Failed(_) => 'F',
+        ComponentHealth::Healthy => 'H',
+        ComponentHealth::Suspect(_) => 'S',
+        ComponentHealth::Failed(_) => 'F',
     }
 }
 

@@ -1,9 +1,11 @@
 //! Encodes metrics in the text format that Prometheus reads. `docs/http.md` lists every metric.
 
-use crate::api::backup::BackupStatus;
-use crate::api::history::Space;
-use crate::api::status::{FarmOnNode, Finding, HealthSummary, Level};
 use crate::daemon::mailbox::ModuleSnapshot;
+use cluster_api::backup::BackupStatus;
+use cluster_api::health::Condition;
+use cluster_api::health::Level;
+use cluster_api::history::Space;
+use cluster_api::status::{FarmOnNode, HealthSummary};
 use cluster_core::failover::{Readiness, State};
 use cluster_core::heartbeat::{LinkState, Presence};
 use fsrepl::engine::control::api::{Resync, Status, group_conflict_copies};
@@ -178,7 +180,7 @@ fn write_node_metrics(out: &mut MetricWriter<'_>, metrics: &Metrics) -> fmt::Res
     )
 }
 
-/// Writes the health summaries and the findings, so that alerts agree with `status`.
+/// Writes the health summaries and the conditions, so that alerts agree with `status`.
 fn write_summary_metrics(out: &mut MetricWriter<'_>, metrics: &Metrics) -> fmt::Result {
     let summaries = || {
         (metrics.modules.iter())
@@ -199,20 +201,22 @@ fn write_summary_metrics(out: &mut MetricWriter<'_>, metrics: &Metrics) -> fmt::
         "Reason code of the health summary; always 1",
         summaries().map(|(labels, health)| (with_label(labels, "code", health.code.as_str()), 1.0)),
     )?;
-    // Several findings can have the same labels, but a series may appear only once.
-    let findings: BTreeSet<Labels> = (metrics.findings.iter())
-        .map(|finding| {
+    // Several conditions can have the same labels, but a series may appear only once.
+    let conditions: BTreeSet<Labels> = (metrics.conditions.iter())
+        .map(|condition| {
             vec![
-                ("module", finding.module.clone()),
-                ("code", finding.code.as_str().to_owned()),
-                ("level", finding.level.to_string().to_lowercase()),
+                ("module", condition.module.clone()),
+                ("node", condition.node.clone()),
+                ("code", condition.code.as_str().to_owned()),
+                ("level", condition.level.to_string().to_lowercase()),
+                ("acknowledged", condition.acknowledged.to_string()),
             ]
         })
         .collect();
     out.write_gauge(
-        "finding",
-        "An issue that needs attention; always 1",
-        findings.into_iter().map(|labels| (labels, 1.0)),
+        "condition",
+        "A current problem or note, as in the status; always 1",
+        conditions.into_iter().map(|labels| (labels, 1.0)),
     )
 }
 
@@ -422,7 +426,7 @@ fn write_application_health_metrics(
             .map(move |module| (build_module_labels(module), bool_to_gauge(extract(module))))
     };
     out.write_gauge(
-        "module_serves",
+        "module_serving",
         "1 while the health URL returns 200 OK",
         all(|module| module.snapshot.accepts_clients()),
     )?;
@@ -576,13 +580,13 @@ fn write_engine_metrics(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) -
             "Operations from the other node applied by this replication engine",
         ),
         (
-            "engine_dirty_log_flushes",
-            "dirty_log_flushes",
+            "engine_activity_log_flushes",
+            "activity_log_flushes",
             "Synchronous writes of the activity log",
         ),
         (
-            "engine_dirty_log_hot_hits",
-            "dirty_log_hot_hits",
+            "engine_activity_log_hits",
+            "activity_log_hits",
             "Activity log lookups that needed no write because the region was already active",
         ),
     ];
@@ -619,13 +623,13 @@ fn write_engine_metrics(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) -
         })
     };
     out.write_gauge(
-        "engine_on_way_bytes",
+        "engine_lag_bytes",
         "Replication lag: bytes in operations that the other node has not acknowledged",
-        numbers("on_way_bytes"),
+        numbers("lag_bytes"),
     )?;
-    let age = numbers("on_way_milliseconds").map(|(labels, age)| (labels, age / 1000.0));
+    let age = numbers("lag_milliseconds").map(|(labels, age)| (labels, age / 1000.0));
     out.write_gauge(
-        "engine_on_way_seconds",
+        "engine_lag_seconds",
         "Replication lag: age of the oldest operation that the other node has not acknowledged",
         age,
     )?;
@@ -635,9 +639,9 @@ fn write_engine_metrics(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) -
         numbers("objects"),
     )?;
     out.write_gauge(
-        "engine_dirty_log_slots",
+        "engine_activity_log_slots",
         "Activity log slots in use",
-        numbers("dirty_log_slots"),
+        numbers("activity_log_slots"),
     )
 }
 
@@ -652,10 +656,10 @@ fn write_conflict_copy_metrics(
     let trees = || {
         modules
             .iter()
-            .filter_map(|module| Some((module, &module.engine.as_ref()?.kept)))
+            .filter_map(|module| Some((module, &module.engine.as_ref()?.conflict_copies)))
     };
     out.write_gauge(
-        "kept_trees",
+        "conflict_copies",
         "Number of conflict copies",
         trees().map(|(module, trees)| {
             (
@@ -670,7 +674,11 @@ fn write_conflict_copy_metrics(
             trees.iter().map(|tree| tree.bytes as f64).sum(),
         )
     });
-    out.write_gauge("kept_bytes", "Total size of the conflict copies", bytes)
+    out.write_gauge(
+        "conflict_copy_bytes",
+        "Total size of the conflict copies",
+        bytes,
+    )
 }
 
 fn write_farm_metrics(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) -> fmt::Result {
@@ -688,12 +696,12 @@ fn write_farm_metrics(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) -> 
         }),
     )?;
     let in_trouble = |farm: &FarmOnNode| {
-        farm.trouble.is_some() || farm.map.as_ref().is_some_and(|map| map.trouble.is_some())
+        farm.error.is_some() || farm.map.as_ref().is_some_and(|map| map.error.is_some())
     };
     let trouble = farms()
         .map(|(module, farm)| (build_module_labels(module), bool_to_gauge(in_trouble(farm))));
     out.write_gauge(
-        "farm_trouble",
+        "farm_failure",
         "1 while an update of the load balancing on this server has failed and is being retried",
         trouble,
     )?;
@@ -721,7 +729,7 @@ fn write_peer_metrics(out: &mut MetricWriter<'_>, metrics: &Metrics) -> fmt::Res
         )
     });
     out.write_gauge(
-        "peer_heard",
+        "peer_reachable",
         "1 while the other node's heartbeats arrive on at least one network",
         reachable,
     )?;
@@ -769,8 +777,8 @@ pub struct Metrics {
     pub quorum: String,
     /// The modules of this node.
     pub modules: Vec<ModuleMetrics>,
-    /// The issues that need attention, as in `status`.
-    pub findings: Vec<Finding>,
+    /// The conditions, as in `status`.
+    pub conditions: Vec<Condition>,
     /// The other nodes.
     pub peers: Vec<PeerMetrics>,
     /// The connection counts of the HTTP ports.

@@ -27,12 +27,12 @@ use super::auxiliary::{AuxiliaryFaults, Feature};
 use super::console::{ConsoleService, DaemonHandle};
 use super::node::{ModuleHandle, Node};
 use super::operator;
-use crate::api::status::ClusterStatus;
 use axum::extract::ConnectInfo;
 use axum::{Extension, Router};
 use axum_server::Server;
 use axum_server::accept::Accept;
 use axum_server::tls_rustls::{RustlsAcceptor, RustlsConfig};
+use cluster_api::status::ClusterStatus;
 use cluster_config::ModuleKind;
 use cluster_core::heartbeat::Presence;
 use fsrepl::engine::control::api::Status;
@@ -531,7 +531,7 @@ impl ResponseSource for NodeSource {
             node: node.name().to_owned(),
             quorum: node.config.quorum().backend().to_string(),
             modules: collect_all_module_metrics(node, &status),
-            findings: status.findings.unwrap_or_default(),
+            conditions: status.conditions,
             peers: collect_peer_metrics(node),
             connections: self.port_slots.connection_stats().to_vec(),
         }
@@ -591,7 +591,7 @@ fn collect_module_metrics(
         name: name.clone(),
         health: status
             .module(name)
-            .and_then(|module| module.verdict.clone()),
+            .and_then(|module| module.summary.clone()),
         age: snapshot.since.as_deref().and_then(elapsed_since_rfc3339),
         flush_age: node.status_store.flush_age(name),
         restarts: node.status_store.restart_count(name),

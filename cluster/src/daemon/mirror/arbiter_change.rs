@@ -12,7 +12,7 @@ impl Mirror {
 
     /// Passes a suspension or confirmation of the arbiter to the controller.
     pub(super) fn update_arbiter_suspension(&mut self) {
-        let is_suspended = self.node.changes.is_arbiter_suspended(&self.module.name);
+        let is_suspended = self.node.is_arbiter_suspended(&self.module.name);
         if is_suspended == self.is_arbiter_suspended() {
             return;
         }

@@ -83,7 +83,7 @@ struct OfflineState {
 impl OfflineState {
     fn read(module: &str, directories: &[DirectoryOptions], state: &Path) -> OfflineState {
         create_default_directories(module, directories, state);
-        let copies = conflict_commands::list_readable_copies_offline(directories).kept;
+        let copies = conflict_commands::list_readable_copies_offline(directories).conflict_copies;
         let mut unavailable = None;
         let identity = open_offline_replica(module, directories, state).map(|mut offline| {
             let mut identity = offline.identity().cloned();
@@ -109,7 +109,7 @@ fn open_offline_replica(
     state: &Path,
 ) -> Result<OfflineReplica, Failure> {
     let leftovers = VolumeLeftovers::find(module, directories);
-    let replica = OfflineReplica::open(directories, state);
+    let replica = OfflineReplica::open(module, directories, state);
     for DirectoryOptions { path, .. } in directories {
         if let Err(failure) = mount::uncover_unless_replica(path) {
             tracing::debug!(module, %failure, "failed to uncover a directory without a replica");
@@ -157,15 +157,20 @@ impl LocalReplica {
     /// Runs `operation` on the directories and the state directory, with a time limit.
     fn access_disks<T: Send + 'static>(
         &self,
-        operation: impl FnOnce(&[DirectoryOptions], &Path) -> T + Send + 'static,
+        operation: impl FnOnce(&str, &[DirectoryOptions], &Path) -> T + Send + 'static,
     ) -> Result<T, Failure> {
         if self.is_blocked() {
             return Err(self.worker.not_responding());
         }
-        let (directories, state) = (self.directories.clone(), self.state.clone());
+        let (module, directories, state) = (
+            self.module.clone(),
+            self.directories.clone(),
+            self.state.clone(),
+        );
         let paths: Vec<PathBuf> = directories.iter().map(|one| one.path.clone()).collect();
         // A record that is written to a scratch layer would be discarded with it.
-        let run = move || mount::scratch::run_below(&paths, || operation(&directories, &state));
+        let run =
+            move || mount::scratch::run_below(&paths, || operation(&module, &directories, &state));
         self.worker.run(run)?.map_err(|err| {
             let operation = "cannot access the replica below its scratch layer";
             Failure::from_io(operation, &err, "")
@@ -254,10 +259,10 @@ impl LocalReplica {
         self.identity.is_some()
     }
 
-    /// Returns a clause for each directory whose disk was replaced or restored.
+    /// Returns a clause for each directory that makes the replica inconsistent.
     pub fn describe_changed_disks(&self) -> Vec<String> {
         self.identity.as_ref().map_or_else(Vec::new, |identity| {
-            super::changed_disks::describe_changed_disks(&identity.directories, &self.directories)
+            super::changed_disks::describe_changed_disks(identity, &self.directories)
         })
     }
 
@@ -283,8 +288,7 @@ impl LocalReplica {
     /// Reads the replica's metadata from disk. No engine may be running. If no directory can be
     /// read, the last known metadata is kept.
     pub fn read_from_disk(&mut self) {
-        let module = self.module.clone();
-        let read = self.access_disks(move |all, state| OfflineState::read(&module, all, state));
+        let read = self.access_disks(OfflineState::read);
         let failure = match read {
             Ok(found) => {
                 self.conflict_copies = found.conflict_copies;
@@ -346,7 +350,7 @@ impl LocalReplica {
             return Err(self.worker.not_responding());
         }
         crate::watchdog::declare_wait(std::time::Duration::MAX);
-        let mut offline = OfflineReplica::open(&self.directories, &self.state)?;
+        let mut offline = OfflineReplica::open(&self.module, &self.directories, &self.state)?;
         let result = offline.restore_snapshot(dry_run);
         self.identity = offline.identity().cloned();
         result
@@ -392,7 +396,7 @@ impl LocalReplica {
         self.make_directories_writable_except(&[]);
     }
 
-    /// Like [`LocalReplica::make_directories_writable`], for the paths that `kept` does not have.
+    /// Like [`LocalReplica::make_directories_writable`], for the paths that `conflicts` does not have.
     pub fn make_directories_writable_except(&self, kept: &[DirectoryOptions]) {
         fn list_paths(directory: &DirectoryOptions) -> impl Iterator<Item = &Path> {
             std::iter::once(&*directory.path).chain(directory.volume_mount_point())
@@ -524,9 +528,9 @@ impl LocalReplica {
                 "wait until the daemon has stopped the application",
             ));
         }
-        let (module, change) = (self.module.clone(), change.clone());
-        let identity = self.access_disks(move |directories, state| {
-            open_offline_replica(&module, directories, state)
+        let change = change.clone();
+        let identity = self.access_disks(move |module, directories, state| {
+            open_offline_replica(module, directories, state)
                 .and_then(|mut offline| offline.record_identity_change(&change).cloned())
         })??;
         self.identity = Some(identity);

@@ -3,7 +3,6 @@
 
 use super::super::mailbox::{AddressOperation, ModuleMessage, QuorumResponse};
 use super::engine::EngineStartError;
-use super::withdrawal::Withdrawal;
 use super::{
     Mirror, PRIMARY_EXIT_TIMEOUT, PendingPromotion, SECONDARY_EXIT_TIMEOUT,
     WITNESS_OVERRIDE_TIMEOUT,
@@ -213,16 +212,9 @@ impl Mirror {
                 }
             }
             Effect::SendToWitness(request) => self.send_to_witness(request),
-            Effect::AddAddresses(context) => {
-                if let Err(cause) = self.acquire_virtual_ips(context.into()) {
-                    self.status_store.log_notice(
-                        &self.module.name,
-                        &format!("failed to add the virtual address: {cause}"),
-                        ReasonCode::AddressFailed,
-                    );
-                    inputs.push_back(Input::AddressesFailed(cause.to_string()));
-                }
-            }
+            Effect::AddAddresses(context) => drop(self.add_addresses(context, inputs)),
+            Effect::WithdrawAddresses(claimed) => self.withdraw_addresses(&claimed),
+            Effect::RestoreAddresses(context) => self.restore_withdrawn_addresses(context, inputs),
             Effect::RemoveAddresses(context) => self.release_virtual_ips(context.into()),
             Effect::StartApplication(context) => {
                 match self.stale.kill_application_started_during_mount() {
@@ -564,7 +556,7 @@ impl Mirror {
             && self.engine.is_none()
             && !matches!(
                 self.controller.failover_state_machine().phase(),
-                Phase::Asking | Phase::Promoting
+                Phase::AwaitingGrant | Phase::Promoting
             )
         {
             self.disk.make_directories_read_only();
@@ -613,7 +605,7 @@ impl Mirror {
         };
         let (mailbox, timeout) = (
             self.mailbox.clone(),
-            self.node.config.cluster.profile.witness_away,
+            self.node.config.cluster.profile.witness_timeout,
         );
         self.node.peers.outboxes.spawn_job(move || {
             if let Ok(reply) = witness.send_request(set, &request, timeout) {
@@ -639,7 +631,7 @@ impl Mirror {
             .filter(|address| address.script.is_none())
             .map(to_address_manager_config)
             .collect();
-        if wanted.is_empty() || matches!(self.withdrawal, Withdrawal::Withdrawn(_)) {
+        if wanted.is_empty() || self.controller.are_virtual_ips_withdrawn() {
             return Ok(());
         }
         self.node
@@ -650,6 +642,22 @@ impl Mirror {
                 Some(self.build_address_lease()),
             )
             .map(drop)
+    }
+
+    /// Acquires the virtual IPs for the controller, and returns true on success.
+    pub(super) fn add_addresses(
+        &self,
+        context: ScriptContext,
+        inputs: &mut VecDeque<Input>,
+    ) -> bool {
+        let Err(cause) = self.acquire_virtual_ips(context.into()) else {
+            return true;
+        };
+        let text = format!("failed to add the virtual address: {cause}");
+        self.status_store
+            .log_notice(&self.module.name, &text, ReasonCode::AddressFailed);
+        inputs.push_back(Input::AddressesFailed(cause.to_string()));
+        false
     }
 
     pub(super) fn release_virtual_ips(&self, context: CallContext) {

@@ -3,8 +3,8 @@
 use super::super::mailbox::ModuleMessage;
 use super::fence::FenceError;
 use super::{APP_KILL_TIMEOUT, ENGINE_KILL_TIMEOUT, ENGINE_RETIRE_TIMEOUT, Mirror};
+use crate::daemon::environment::runs_different_binary;
 use crate::daemon::pending_changes::reload_engine;
-use crate::daemon::warnings::runs_different_binary;
 use crate::engine::{
     Engine, EngineExit, EngineSpec, ProcessEvent, RoleSpec, SettingsRequest, request_settings,
 };
@@ -105,7 +105,25 @@ impl Mirror {
 
     fn build_engine_spec(&self, role: RoleSpec) -> EngineSpec {
         let config = &self.node.config;
-        EngineSpec::from_config(&config.cluster, &self.module, config.local_id, role)
+        let is_primary = matches!(role, RoleSpec::Primary(_));
+        let mut spec =
+            EngineSpec::from_config(&config.cluster, &self.module, config.local_id, role);
+        if is_primary
+            && self
+                .status_store
+                .desired_state(&self.module.name)
+                .restore
+                .is_unmounted()
+        {
+            for volume in spec
+                .directories
+                .iter_mut()
+                .flat_map(|directory| &mut directory.volume)
+            {
+                (volume.mount, volume.mount_options) = (None, Vec::new());
+            }
+        }
+        spec
     }
 
     /// Passes the settings that can change at run time to an engine that an earlier daemon started.
@@ -116,7 +134,7 @@ impl Mirror {
         let is_reachable = request_settings(&paths.run, module, SettingsRequest::Report {}).is_ok();
         let written = paths.update_spec(module, |spec| {
             // The previous arbiter may still hold the failover lease.
-            if self.node.changes.is_arbiter_suspended(module) {
+            if self.node.is_arbiter_suspended(module) {
                 (current.quorum, current.fence) = (spec.quorum.clone(), spec.fence.clone());
             }
             // Without a reload, the engine reads the file only before an arbitration, so it would
@@ -365,7 +383,7 @@ impl Mirror {
 }
 
 /// Converts an engine's status for the controller.
-fn to_engine_report(view: &EngineView) -> EngineReport {
+pub(super) fn to_engine_report(view: &EngineView) -> EngineReport {
     EngineReport {
         primary: view.is_primary(),
         serving: view.serving,
@@ -379,6 +397,7 @@ fn to_engine_report(view: &EngineView) -> EngineReport {
             .as_ref()
             .map(|holding| holding.reason.clone()),
         exit_cause: view.exit_cause(),
+        is_retired: view.is_retired,
         refused: view.has_refused_primary(),
         primary_stopped_cleanly: !view.is_primary()
             && view.reason_code == EngineReason::PrimaryStopped,

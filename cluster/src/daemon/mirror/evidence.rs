@@ -5,10 +5,10 @@
 //! is sent to the peer.
 
 use super::Mirror;
-use crate::api::codes::FindingCode;
-use crate::daemon::evidence_expiry::max_evidence_age;
 use crate::daemon::mailbox::ModuleSnapshot;
 use crate::engine::PROBE_INTERVAL;
+use cluster_api::health::ConditionCode;
+use cluster_api::health::store::Monitor;
 use cluster_config::FailurePolicy;
 use cluster_core::failover::Phase;
 use cluster_core::heartbeat::Profile;
@@ -16,6 +16,16 @@ use cluster_core::node_health::Component;
 use fsrepl::engine::control::api::WriteHealth;
 use fsrepl::engine::options::Ack;
 use std::time::{Duration, Instant, SystemTime};
+
+/// The reason why writes are not known to work.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum WriteProblem {
+    DiskFull,
+    /// No recent write was flushed on both nodes.
+    Unconfirmed,
+    /// A request of the application, or a commit in a volume, has been pending for too long.
+    Blocked,
+}
 
 /// The measurements of one module on its primary.
 pub(super) struct Evidence {
@@ -35,7 +45,8 @@ pub(super) struct Evidence {
 impl Evidence {
     pub(super) fn new(profile: &Profile) -> Evidence {
         Evidence {
-            max_age: max_evidence_age(profile),
+            // One probe may be missed, and the next one may be delayed as long as a heartbeat.
+            max_age: PROBE_INTERVAL * 2 + profile.promote,
             writes: WriteHealth::default(),
             local_flush_at: None,
             confirmed_at: None,
@@ -90,16 +101,16 @@ impl Evidence {
 
     /// Returns the reason why writes are not known to work, if any. A flush on both nodes is
     /// expected only if `is_in_sync`.
-    fn find_write_problem(&self, now: Instant, is_in_sync: bool) -> Option<FindingCode> {
+    fn find_write_problem(&self, now: Instant, is_in_sync: bool) -> Option<WriteProblem> {
         let is_recent = |at: Instant| now.duration_since(at) < self.max_age;
         // The engine underestimates the age of a request by up to one probe interval.
         let max_blocked = (self.max_age - PROBE_INTERVAL).as_secs_f64();
         if self.writes.is_full {
-            Some(FindingCode::DiskFull)
+            Some(WriteProblem::DiskFull)
         } else if is_in_sync && !self.confirmed_at.is_some_and(is_recent) {
-            Some(FindingCode::WritesUnconfirmed)
+            Some(WriteProblem::Unconfirmed)
         } else if self.writes.blocked_seconds >= max_blocked {
-            Some(FindingCode::RequestsBlocked)
+            Some(WriteProblem::Blocked)
         } else {
             None
         }
@@ -113,11 +124,11 @@ impl Evidence {
     /// considered, because the application may serve its clients for a long time with one.
     fn last_success_of_stalled_writes(&self, now: Instant, is_in_sync: bool) -> Option<Instant> {
         match self.find_write_problem(now, is_in_sync)? {
-            FindingCode::WritesUnconfirmed => self.confirmed_at,
-            FindingCode::RequestsBlocked => {
+            WriteProblem::Unconfirmed => self.confirmed_at,
+            WriteProblem::Blocked => {
                 now.checked_sub(Duration::try_from_secs_f64(self.writes.blocked_seconds).ok()?)
             }
-            _ => None,
+            WriteProblem::DiskFull => None,
         }
     }
 }
@@ -191,6 +202,36 @@ impl Mirror {
         (self.status_store).set_write_confirmed_at(&self.module.name, evidence.confirmed_at);
     }
 
+    /// Publishes the state of the write path. A good result expires with its measurement, so that it is
+    /// withdrawn even if this thread is blocked.
+    fn publish_write_conditions(&self) {
+        let (evidence, name, node) = (&self.evidence, &self.module.name, self.node.name());
+        let is_in_sync = self.controller.failover_state_machine().phase() == Phase::Prim;
+        let problem = (evidence.find_write_problem(Instant::now(), is_in_sync))
+            .filter(|_| evidence.is_serving);
+        let condition = problem.map(|problem| match problem {
+            WriteProblem::Unconfirmed => Monitor::Writes.describe_expiry(name, node),
+            WriteProblem::DiskFull => self.build_condition(
+                ConditionCode::DiskFull,
+                format!("Writes of {name} fail on {node} for lack of space, inodes or quota."),
+            ),
+            WriteProblem::Blocked => self.build_condition(
+                ConditionCode::WritesStalled,
+                format!("A file system request of {name} has been pending on {node} for several seconds."),
+            ),
+        });
+        let confirmed_at = evidence
+            .confirmed_at
+            .filter(|_| is_in_sync && problem.is_none());
+        let expires_at = confirmed_at.map(|at| at + evidence.max_age);
+        (self.status_store).publish_conditions(
+            Monitor::Writes,
+            name,
+            Vec::from_iter(condition),
+            expires_at,
+        );
+    }
+
     /// Adds the conclusions from the measurements to `status`.
     pub(super) fn add_evidence_to_status(&self, status: &mut ModuleSnapshot) {
         let evidence = &self.evidence;
@@ -199,12 +240,10 @@ impl Mirror {
             || self.controller.has_all_acked_writes() == Some(false)
             || self.disk.is_replica() && !self.disk.replica_state().has_all_acked_writes;
         status.may_lack_writes &= !self.module.is_dataless;
+        self.publish_write_conditions();
         if !evidence.is_serving {
             return;
         }
-        let is_in_sync = self.controller.failover_state_machine().phase() == Phase::Prim;
-        let problem = evidence.find_write_problem(Instant::now(), is_in_sync);
-        status.write_problem = problem.map(Into::into);
         status.resync_stalled = evidence.is_resync_stalled();
         // Neither an address that a script routes nor one on the loopback interface is observed.
         status.missing_addresses = (self.module.virtual_ips.iter())
@@ -234,7 +273,7 @@ mod tests {
     #[test]
     fn writes_are_confirmed_only_by_a_recent_flush_on_both_nodes() {
         let (mut evidence, start) = (Evidence::new(&Profile::LAN), Instant::now());
-        let unconfirmed = Some(FindingCode::WritesUnconfirmed);
+        let unconfirmed = Some(WriteProblem::Unconfirmed);
         assert_eq!(evidence.find_write_problem(start, true), unconfirmed);
         assert_eq!(evidence.find_write_problem(start, false), None);
         evidence.record_completed_resync(start);
@@ -267,8 +306,8 @@ mod tests {
     fn successful_probe_hides_neither_a_full_disk_nor_blocked_requests() {
         let (mut evidence, now) = (Evidence::new(&Profile::LAN), Instant::now());
         for (is_full, blocked_seconds, expected) in [
-            (true, 0.0, Some(FindingCode::DiskFull)),
-            (false, 5.0, Some(FindingCode::RequestsBlocked)),
+            (true, 0.0, Some(WriteProblem::DiskFull)),
+            (false, 5.0, Some(WriteProblem::Blocked)),
             (false, 3.0, None),
         ] {
             let writes = WriteHealth {

@@ -4,8 +4,8 @@
 use super::Mirror;
 use crate::daemon::mailbox::ApplicationSearch;
 use crate::module::presence::ApplicationPresence;
-use cluster_core::failover::{Command, Event, Phase, State, View};
-use cluster_core::heartbeat::Presence;
+use cluster_core::failover::{Command, Event, Phase, View};
+use cluster_core::hold::Hold;
 use crossbeam::channel::Sender;
 
 impl Mirror {
@@ -52,35 +52,29 @@ impl Mirror {
         self.update_check_enablement();
     }
 
-    /// Makes a secondary adopt the maintenance and restore state of its primary. A node that has
-    /// missed the command must not start the application after a failover.
+    /// Makes a secondary adopt the maintenance and restore state of its primary.
     pub(super) fn follow_maintenance_of_primary(&mut self) {
-        let view = self.decision_inputs();
-        // The last status of an unreachable primary would undo a later command.
-        if !matches!(view.phase, Phase::Joining | Phase::Second)
-            || view.presence != Presence::Reachable
-        {
-            return;
-        }
         let (name, remote) = (
             &self.module.name,
             self.status_store.remote_status(self.peer),
         );
-        let primary = (remote.as_ref().and_then(|one| one.modules.get(name)))
-            .map(|one| &one.snapshot)
-            .filter(|one| one.state.known().is_some_and(State::is_primary));
-        let Some(primary) = primary else {
+        let peer = remote
+            .as_ref()
+            .and_then(|status| Some(&status.modules.get(name)?.snapshot));
+        let Some((peer, state)) = peer.and_then(|peer| Some((peer, peer.state.known()?))) else {
             return;
+        };
+        let hold = Hold {
+            maintenance: peer.maintenance,
+            restore: peer.restore,
         };
         let mut has_changed = false;
         self.status_store.update_desired_state(name, |desired| {
-            let before = (desired.restore, desired.maintenance);
-            desired.restore = primary.restore;
-            // A restore is reported as maintenance too.
-            if !primary.restore.is_in_progress() {
-                desired.maintenance = primary.maintenance;
-            }
-            has_changed = (desired.restore, desired.maintenance) != before;
+            let adopted = desired
+                .hold()
+                .follow_peer(self.decision_inputs(), state, hold);
+            has_changed = adopted != desired.hold();
+            desired.set_hold(adopted);
         });
         if has_changed {
             self.update_module_maintenance();
@@ -118,9 +112,14 @@ impl Mirror {
 
     /// Starts the module as soon as it has stopped, unless it is running normally.
     pub(super) fn resume(&mut self) {
-        use Phase::{Leaving, StopApp, StopSeal, Stopped};
+        use Phase::{Leaving, Stopped, StoppingApplication, StoppingEngine};
         let view = self.decision_inputs();
-        if view.stop_requested || matches!(view.phase, Stopped | StopApp | StopSeal | Leaving) {
+        if view.stop_requested
+            || matches!(
+                view.phase,
+                Stopped | StoppingApplication | StoppingEngine | Leaving
+            )
+        {
             self.maintenance.request_start();
         }
     }

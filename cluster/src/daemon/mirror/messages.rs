@@ -10,7 +10,7 @@ use crate::module::checks::CheckEvent;
 use cluster_core::controller::Input;
 use cluster_core::failover::{Command, Event, OnFailure, Phase, ReasonCode, Step};
 use cluster_core::heartbeat::Presence;
-use cluster_core::node_health::{Component, Condition};
+use cluster_core::node_health::{Component, ComponentHealth};
 use fsrepl::engine::control;
 use fsrepl::engine::control::api::{Request, RestoreResponse, SCHEMA};
 use fsrepl_types::identity::IdentityChange;
@@ -147,7 +147,7 @@ impl Mirror {
         }
     }
 
-    pub(super) fn on_health_change(&mut self, component: Component, condition: Condition) {
+    pub(super) fn on_health_change(&mut self, component: Component, condition: ComponentHealth) {
         let health = &self
             .controller
             .failover_state_machine()
@@ -160,9 +160,13 @@ impl Mirror {
             self.disk.probe_state_directory();
         }
         let text = match (&condition, component) {
-            (Condition::Healthy, Component::Disk) => "the disks are responding again",
-            (Condition::Healthy, Component::Engine) => "the replication engine is responding again",
-            (Condition::Healthy, Component::ClientNetwork) => "the client network works again",
+            (ComponentHealth::Healthy, Component::Disk) => "the disks are responding again",
+            (ComponentHealth::Healthy, Component::Engine) => {
+                "the replication engine is responding again"
+            }
+            (ComponentHealth::Healthy, Component::ClientNetwork) => {
+                "the client network works again"
+            }
             (condition, _) => condition.reason(),
         };
         (self.status_store).log_notice(&self.module.name, text, ReasonCode::NodeHealth);
@@ -231,7 +235,7 @@ impl Mirror {
             return control::call_engine(
                 &self.node.config.paths.run,
                 &name,
-                &Request::KeptRestore { dry_run },
+                &Request::RestoreSnapshot { dry_run },
                 mirror::RESTORE_TIMEOUT,
             );
         }
@@ -273,7 +277,7 @@ impl Mirror {
         Ok(RestoreResponse {
             schema: SCHEMA,
             dry_run,
-            put_back: result,
+            restored: result,
         })
     }
 
@@ -298,7 +302,7 @@ impl Mirror {
         }
         self.feed_event_to_controller(Event::Command(command));
         match self.controller.take_refusal() {
-            Some(refusal) => Err(refusal),
+            Some(refusal) => Err(self.name_incomplete_directories(refusal)),
             None => Ok(self
                 .controller
                 .failover_state_machine()
@@ -308,10 +312,24 @@ impl Mirror {
         }
     }
 
+    /// Shows what `--accept` would serve.
+    fn name_incomplete_directories(&self, mut refusal: Refusal) -> Refusal {
+        for clause in self
+            .disk
+            .describe_changed_disks()
+            .iter()
+            .filter(|_| refusal.required_accept.is_some())
+        {
+            refusal.reason = format!("{}; {clause}", refusal.reason);
+        }
+        refusal
+    }
+
     fn dry_run_command(&self, command: Command) -> Result<(String, Option<ReasonCode>), Refusal> {
         let steps = self
             .controller
-            .dry_run(self.node.time_since_daemon_start(), command)?;
+            .dry_run(self.node.time_since_daemon_start(), command)
+            .map_err(|refusal| self.name_incomplete_directories(refusal))?;
         let describe = |step: &Step| {
             if step.actions.is_empty() {
                 step.reason.clone()
@@ -336,7 +354,7 @@ impl Mirror {
     fn on_application_event(&mut self, event: AppEvent) {
         match &event {
             AppEvent::Started => self.checks.set_application_running(true),
-            AppEvent::StillHeld(processes) => {
+            AppEvent::ProcessUnkillable(processes) => {
                 tracing::error!(
                     module = self.module.name,
                     processes,

@@ -32,8 +32,10 @@
 
 mod arbiter_change;
 mod changed_disks;
+mod conditions;
 mod data;
 mod deferred;
+mod dependencies;
 mod disk_worker;
 mod effects;
 mod engine;
@@ -58,27 +60,30 @@ mod volumes;
 mod withdrawal;
 
 pub use data::LocalReplica;
+pub use mount_problems::find_unreplicated_mounts;
 pub use scratch::discard_scratch_layers;
 
 use super::mailbox::{ClientPaths, ModuleMessage};
 use super::maintenance::Maintenance;
+use super::module_audit::ModuleAudit;
 use super::next_attempt::NextAttempt;
 use super::node::{LocalConfig, Node, build_state_event};
 use super::parts;
 use super::status_store::StatusStore;
-use crate::api::backup::RestoreState;
-use crate::api::codes::FailoverReason;
-use crate::api::status::WriteGuarantee;
-use crate::api::status::{CanFailOver, ModuleState, Service};
 use crate::daemon::mailbox::{ModuleSnapshot, collect_check_statuses};
 use crate::daemon::quorum_poller::QuorumPoller;
 use crate::engine::Engine;
 use crate::fencer::Fencer;
 use crate::io_queue::BoundedReader;
 use crate::module::application::ApplicationRunner;
-use crate::module::checks::{Checks, DriftCheck, DriftValues};
+use crate::module::audit::DriftValues;
+use crate::module::checks::Checks;
 use crate::module::limits::DIGEST_READ_TIMEOUT;
 use crate::net::heartbeats::HeartbeatService;
+use cluster_api::backup::RestoreState;
+use cluster_api::codes::FailoverReason;
+use cluster_api::status::WriteGuarantee;
+use cluster_api::status::{CanFailOver, ModuleState, Service};
 use cluster_config::load::compute_module_digest;
 use cluster_config::{Module, ModuleKind};
 use cluster_core::NodeId;
@@ -107,7 +112,6 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 use verification::Verification;
-use withdrawal::Withdrawal;
 
 /// A promotion request in flight. Dropping it cancels the request.
 struct PendingPromotion {
@@ -160,7 +164,7 @@ pub struct Mirror {
     client_checks: Checks,
     client_paths: ClientPaths,
     peer_is_serving: bool,
-    _drift_check: Option<DriftCheck>,
+    audit: Option<ModuleAudit>,
     drift_values: DriftValues,
     scripted: ScriptedAddresses,
     stale: StaleGuard,
@@ -170,7 +174,6 @@ pub struct Mirror {
     restore: RestoreState,
     /// The earliest time at which a stray virtual IP may be removed.
     next_stray_removal: Instant,
-    withdrawal: Withdrawal,
     /// Shared with the address manager. Its lock is a leaf lock.
     pauses: Arc<Mutex<PauseDetector>>,
     /// True if the directory is protected by a read-only mount while the module is not running.
@@ -219,19 +222,8 @@ impl Mirror {
             parts::build_check_context(node, module),
             parts::create_check_event_forwarder(&mailbox),
         )?;
-        let drift_sender = mailbox.clone();
-        let start_drift_check = |script| {
-            DriftCheck::start(
-                script,
-                parts::build_check_context(node, module),
-                move |lines| drop(drift_sender.send(ModuleMessage::Drift(lines))),
-            )
-        };
-        let _drift_check = module
-            .drift_check
-            .as_deref()
-            .map(start_drift_check)
-            .transpose()?;
+        let start_audit = |_| ModuleAudit::start(node, module, mailbox.clone());
+        let audit = module.audit.as_ref().map(start_audit).transpose()?;
         let scripted = ScriptedAddresses::start(node, module, &mailbox)?;
         Ok(Mirror {
             node: node.clone(),
@@ -284,12 +276,11 @@ impl Mirror {
             client_checks,
             client_paths: ClientPaths::default(),
             peer_is_serving: false,
-            _drift_check,
+            audit,
             drift_values: DriftValues::new(),
             scripted,
             stale: StaleGuard::new(node, module),
             next_stray_removal: Instant::now(),
-            withdrawal: Withdrawal::Inactive,
             pauses: Arc::new(Mutex::new(PauseDetector::new(
                 node.config.cluster.profile.promote,
                 Instant::now(),
@@ -381,6 +372,7 @@ impl Mirror {
         self.poll_quorum();
         self.poll_unavailable_directories();
         self.poll_fence_result();
+        self.report_evidence_of_role();
         self.feed_input_to_controller(Input::Tick);
         self.poll_secondary_probe();
         self.update_node_maintenance();
@@ -391,7 +383,6 @@ impl Mirror {
         self.start_verify_if_due();
         self.remove_stray_addresses();
         self.track_pauses();
-        self.reconcile_address_withdrawal();
         self.update_systemd_drop_ins();
         if self.controller.failover_state_machine().phase() == Phase::Second {
             self.stale.reconcile_secondary();
@@ -469,17 +460,6 @@ impl Mirror {
             self.peer_is_serving = peer_is_serving;
             self.client_checks.set_application_running(peer_is_serving);
         }
-        let silent_addresses = (self.client_paths.silent_addresses.iter())
-            .filter(|_| peer_is_serving)
-            .map(|ip| format!("{ip} no longer responds to ping"));
-        let unreached = self
-            .client_checks
-            .status()
-            .into_iter()
-            .filter(|check| check.ok == Some(false))
-            .map(|check| check.output)
-            .chain(silent_addresses)
-            .collect();
         let mut snapshot = build_module_status(
             &self.controller,
             &self.module,
@@ -493,9 +473,8 @@ impl Mirror {
             service.guarantee =
                 Some(WriteGuarantee::for_module(&self.module, is_cache_lost).into());
         }
-        snapshot.engine_outdated = self.engine.is_some() && self.engine_outdated;
         snapshot.engine_pid = self.view.as_ref().map(|view| view.pid);
-        snapshot.unreached = unreached;
+        self.add_dependencies_to_status(&mut snapshot);
         snapshot.default_routes = self.client_paths.format_default_routes();
         snapshot.next_attempt = self
             .next_attempt
@@ -515,8 +494,8 @@ impl Mirror {
             );
         }
         snapshot.addressed = self.controller.should_hold_virtual_ips()
-            && !matches!(self.withdrawal, Withdrawal::Withdrawn(_));
-        self.add_address_conflicts_to_status(&mut snapshot);
+            && !self.controller.are_virtual_ips_withdrawn();
+        snapshot.conditions = self.list_conditions(&snapshot);
         self.add_evidence_to_status(&mut snapshot);
         self.add_mount_problems_to_status(&mut snapshot);
         self.add_verification_to_status(&mut snapshot);
@@ -531,33 +510,12 @@ impl Mirror {
         snapshot.scratch_error.clone_from(&self.scratch.error);
         snapshot.is_arbiter_suspended = self.is_arbiter_suspended();
         snapshot.drift_values = self.drift_values.clone();
-        self.node.publish_module_status(
-            &self.module.name,
-            snapshot,
-            Some(machine.advertised_state()),
-        );
-    }
-
-    /// Adds the other holders of the virtual IPs if this node should hold them, and otherwise the
-    /// virtual IPs that are on its interfaces nevertheless.
-    fn add_address_conflicts_to_status(&self, status: &mut ModuleSnapshot) {
-        let manager = &self.node.addresses;
-        for virtual_ip in &self.module.virtual_ips {
-            // An address that a script routes may be configured on both nodes permanently.
-            if virtual_ip.script.is_some() {
-                continue;
-            }
-            let ip = virtual_ip.address;
-            if self.controller.should_hold_virtual_ips() {
-                let holders = manager.list_other_holders(ip);
-                if !holders.is_empty() {
-                    let macs: Vec<String> = holders.iter().map(ToString::to_string).collect();
-                    status.other_address_holders.insert(ip.to_string(), macs);
-                }
-            } else if let Some(found) = manager.find_local_address(ip) {
-                let address = format!("{ip}/{}", found.prefix);
-                status.stray_addresses.insert(address, found.interface);
-            }
+        let (node, name) = (&self.node, &self.module.name);
+        let advertised = machine.advertised_state();
+        let publish = |snapshot| node.publish_module_status(name, snapshot, Some(advertised));
+        match &mut self.audit {
+            Some(audit) => audit.follow_service(node, name, snapshot, publish),
+            None => publish(snapshot),
         }
     }
 }
@@ -659,7 +617,7 @@ fn build_module_status(
         data: Some(data.into()),
         generation: disk.replica_state().current,
         phase: format!("{phase:?}"),
-        trouble: machine.decision_inputs().last_failure.clone(),
+        last_failure: machine.decision_inputs().last_failure.clone(),
         session: Some(machine.decision_inputs().replication),
         transport: view.and_then(|view| view.transport.clone()),
         congestion: view.and_then(|view| view.congestion),
@@ -676,8 +634,11 @@ fn build_module_status(
         serves: serves && !health.is_storage_failed(),
         resync: view.and_then(|view| view.resync.clone()),
         directories: view.map_or_else(Vec::new, |view| view.directories.clone()),
-        kept: view.map_or_else(|| disk.conflict_copies().to_vec(), |view| view.kept.clone()),
-        can_fail_over: assess_failover_readiness(machine, controller.failover_lease_state()),
+        conflict_copies: view.map_or_else(
+            || disk.conflict_copies().to_vec(),
+            |view| view.conflict_copies.clone(),
+        ),
+        can_fail_over: assess_failover_readiness(machine, controller.failover_lease_state(), false),
         failover_on: machine.decision_inputs().policy.failover,
         checks_on: true,
         checks: if module.checks.is_empty() {
@@ -694,7 +655,7 @@ fn build_module_status(
 /// Adds the last failure to the status, if the status would otherwise look healthy or show only the
 /// failure's consequence and not its cause.
 fn add_last_failure_to_status(mut status: ModuleSnapshot, machine: &Machine) -> ModuleSnapshot {
-    let Some(failure) = status.trouble.clone() else {
+    let Some(failure) = status.last_failure.clone() else {
         return status;
     };
     match machine.phase() {
@@ -717,9 +678,14 @@ fn add_last_failure_to_status(mut status: ModuleSnapshot, machine: &Machine) -> 
     status
 }
 
-fn assess_failover_readiness(machine: &Machine, lease: &LeaseState) -> CanFailOver {
+fn assess_failover_readiness(
+    machine: &Machine,
+    lease: &LeaseState,
+    peer_awaits_dependency: bool,
+) -> CanFailOver {
     let view = machine.decision_inputs();
     let no = CanFailOver::not_possible;
+    let is_peer_ready = view.is_peer_ready_for_promotion() || peer_awaits_dependency;
     match machine.phase().state(view.in_sync) {
         State::Prim | State::Second if view.policy.is_async && !view.policy.failover => no(
             "the secondary may lack the latest changes (ack = async), so failover is manual",
@@ -735,11 +701,11 @@ fn assess_failover_readiness(machine: &Machine, lease: &LeaseState) -> CanFailOv
         State::Prim if view.presence != Presence::Reachable => {
             no("the peer is unreachable", FailoverReason::PeerLost)
         }
-        State::Prim if view.is_peer_ready_for_promotion() && view.peer_config_differs => no(
+        State::Prim if is_peer_ready && view.peer_config_differs => no(
             "the secondary has a different configuration for this module",
             FailoverReason::OtherConfiguration,
         ),
-        State::Prim if !view.is_peer_ready_for_promotion() => no(
+        State::Prim if !is_peer_ready => no(
             "the secondary has not yet confirmed that it can run the application",
             FailoverReason::SecondaryNotReady,
         ),
@@ -756,6 +722,10 @@ fn assess_failover_readiness(machine: &Machine, lease: &LeaseState) -> CanFailOv
             "the quorum is unreachable: until it returns, the primary can continue but the \
              secondary cannot be promoted",
             FailoverReason::QuorumUnreachable,
+        ),
+        State::Prim if !view.is_peer_ready_for_promotion() => CanFailOver::possible(
+            "the secondary takes over together with the modules on which this one depends",
+            FailoverReason::AfterDependency,
         ),
         State::Prim => CanFailOver::possible("the secondary is in sync", FailoverReason::InSync),
         State::Second if machine.phase() == Phase::Second => {

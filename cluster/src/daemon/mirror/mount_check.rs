@@ -60,18 +60,18 @@ impl MountCheck {
 mod tests {
     use super::*;
 
-    /// Regression test: a stop in phase `Asking` left the directories writable.
+    /// Regression test: a stop in phase `AwaitingGrant` left the directories writable.
     #[test]
     fn only_a_phase_change_bypasses_the_check_delay() {
         let at = Instant::now();
         let mut check = MountCheck {
             at,
-            phase: Phase::Asking,
+            phase: Phase::AwaitingGrant,
             watch: None,
             changed_at: None,
         };
         assert!(check.is_outdated(Phase::Stopped, at));
-        assert!(!check.is_outdated(Phase::Asking, at));
-        assert!(check.is_outdated(Phase::Asking, at + CHECK_DELAY));
+        assert!(!check.is_outdated(Phase::AwaitingGrant, at));
+        assert!(check.is_outdated(Phase::AwaitingGrant, at + CHECK_DELAY));
     }
 }

@@ -42,7 +42,10 @@ impl PauseDetector {
 impl Mirror {
     pub(super) fn track_pauses(&self) {
         let mut pauses = self.pauses.lock();
-        pauses.record_tick(Instant::now(), |since| self.is_role_confirmed_since(since));
+        pauses.record_tick(Instant::now(), |since| {
+            self.controller
+                .is_role_confirmed_since(self.node.to_moment(since))
+        });
     }
 }
 

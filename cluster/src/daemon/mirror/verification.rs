@@ -4,9 +4,9 @@
 
 use super::Mirror;
 use super::mount_problems::MAX_LISTED_PATHS;
-use crate::api::codes::FindingCode;
-use crate::api::status::VerifyState;
 use crate::daemon::mailbox::{ModuleSnapshot, format_rfc3339};
+use cluster_api::health::{Condition, ConditionCode};
+use cluster_api::status::VerifyState;
 use cluster_core::failover::{Phase, ReasonCode};
 use cluster_core::verification::VerifyRecord;
 use fsrepl::engine::control::api::{Request, VerifyRequest, VerifyStatus};
@@ -65,70 +65,99 @@ impl Mirror {
         let Some(set) = (self.disk.replica_set_id()).filter(|_| !self.module.is_dataless) else {
             return;
         };
-        let (state, config) = (&mut self.verification, &self.node.config);
-        let directories = Vec::from_iter(self.module.replicate.iter().map(|entry| &*entry.name));
-        if state.record.select_replica_set(set) {
-            state.writable_views.clear();
+        if self.verification.record.select_replica_set(set) {
+            self.verification.writable_views.clear();
         }
-        let log = |code: FindingCode, text: &str| {
-            let code = OpenEnum::<ReasonCode>::from_name(code.into());
-            self.status_store.log_notice(&self.module.name, text, code);
-        };
+        self.record_exposures();
+        self.record_verify_results();
+        (self.status_store).save_verify_record(&self.module.name, &self.verification.record);
+    }
+
+    fn log_condition(&self, code: ConditionCode, text: &str) {
+        let code = OpenEnum::<ReasonCode>::from_name(code.into());
+        self.status_store.log_notice(&self.module.name, text, code);
+    }
+
+    /// Merges the peer's record, and notes whether a container can bypass replication on either node.
+    fn record_exposures(&mut self) {
+        let (state, config, name) = (&mut self.verification, &self.node.config, &self.module.name);
         let known_exposures = state.record.count_exposures();
         let remote = self.status_store.remote_status(self.peer);
-        let peer = (remote.as_ref()).and_then(|remote| remote.modules.get(&self.module.name));
+        let peer = (remote.as_ref()).and_then(|remote| remote.modules.get(name));
         state.record.merge(
             peer.map_or(&VerifyRecord::default(), |peer| {
                 &peer.snapshot.verify_record
             }),
             &[config.node_name(), config.cluster.node_name(self.peer)],
-            &directories,
+            &Vec::from_iter(self.module.replicate.iter().map(|entry| &*entry.name)),
         );
-
-        let views = self
-            .node
-            .writable_views
-            .lock()
-            .get(&self.module.name)
-            .cloned();
-        if views.is_some() && state.writable_views.is_empty() {
+        let views = self.node.writable_views.lock().get(name).cloned();
+        let has_begun = views.is_some() && state.writable_views.is_empty();
+        if has_begun {
             state.record.record_exposure(config.node_name());
-            let text = format!(
-                "a container or mount namespace on {} can modify the files without replication",
-                config.node_name()
-            );
-            log(FindingCode::UnreplicatedMount, &text);
         }
-        let is_exposed =
-            views.is_some() || peer.is_some_and(|peer| !peer.snapshot.writable_views.is_empty());
+        let mut remote_conditions = remote.iter().flat_map(|remote| &remote.conditions);
+        let is_exposed = views.is_some()
+            || remote_conditions
+                .any(|one| one.module == *name && one.code == ConditionCode::ReplicationBypassed);
         state.writable_views = views.unwrap_or_default();
         // An exposure of the peer may have begun and ended since the last update.
         let is_unchanged = state.record.count_exposures() == known_exposures;
         let since = state.protected_since_ms.filter(|_| is_unchanged);
         state.protected_since_ms = (!is_exposed).then(|| since.unwrap_or_else(read_clock_ms));
-
-        if let Some(view) = self.view.as_ref().filter(|view| view.is_primary()) {
-            for directory in directories.iter().filter(|_| view.in_sync) {
-                state.record.record_first_copy(directory, read_clock_ms());
-            }
-            let were_equal = state.record.count_differences() == 0;
-            for (directory, &outcome) in &view.verified {
-                if state.recorded.insert(directory.clone(), outcome) != Some(outcome) {
-                    (state.record).record_outcome(directory, outcome, state.protected_since_ms);
-                    state.postpone(RESULT_LIFETIME, self.module.verify_interval);
-                }
-            }
-            if were_equal && state.record.count_differences() > 0 {
-                log(
-                    FindingCode::CopiesDiffer,
-                    "verify has found that the copies differ",
-                );
-            }
-            // The retry of a failed verify must not end the warning, but only its completion.
-            let is_running = view.verifying || view.verifying_automatically;
-            state.has_failed = view.verify_failed || state.has_failed && is_running;
+        if has_begun {
+            // The module's log is readable by viewers, so only the daemon's log names the process.
+            tracing::warn!(
+                module = name,
+                view = state.writable_views[0],
+                "replication can be bypassed"
+            );
+            self.log_condition(
+                ConditionCode::ReplicationBypassed,
+                &self.describe_exposure().text,
+            );
         }
-        (self.status_store).save_verify_record(&self.module.name, &state.record);
+    }
+
+    fn describe_exposure(&self) -> Condition {
+        let text = format!(
+            "On {}, a container or mount namespace can modify the files of {} without replication.",
+            self.node.name(),
+            self.module.name
+        );
+        let views = self
+            .verification
+            .writable_views
+            .iter()
+            .take(MAX_LISTED_PATHS);
+        (self.build_condition(ConditionCode::ReplicationBypassed, text))
+            .with_paths(views.cloned().collect())
+    }
+
+    fn record_verify_results(&mut self) {
+        let Some(view) = self.view.as_ref().filter(|view| view.is_primary()) else {
+            return;
+        };
+        let state = &mut self.verification;
+        for entry in self.module.replicate.iter().filter(|_| view.in_sync) {
+            state.record.record_first_copy(&entry.name, read_clock_ms());
+        }
+        let were_equal = state.record.count_differences() == 0;
+        for (directory, &outcome) in &view.verified {
+            if state.recorded.insert(directory.clone(), outcome) != Some(outcome) {
+                (state.record).record_outcome(directory, outcome, state.protected_since_ms);
+                state.postpone(RESULT_LIFETIME, self.module.verify_interval);
+            }
+        }
+        // The retry of a failed verify must not end the warning, but only its completion.
+        let is_running = view.verifying || view.verifying_automatically;
+        state.has_failed = view.verify_failed || state.has_failed && is_running;
+        if were_equal && state.record.count_differences() > 0 {
+            self.log_condition(
+                ConditionCode::CopiesDiffer,
+                "verify has found that the copies differ",
+            );
+        }
     }
 
     /// Starts an automatic verify if one is due, and if the peer has been reachable for the `settle` time.
@@ -168,20 +197,39 @@ impl Mirror {
     }
 
     pub(super) fn add_verification_to_status(&self, status: &mut ModuleSnapshot) {
-        let Verification {
-            record,
-            writable_views,
-            ..
-        } = &self.verification;
-        status.writable_views =
-            Vec::from_iter(writable_views.iter().take(MAX_LISTED_PATHS).cloned());
+        let (state, record) = (&self.verification, &self.verification.record);
+        let (name, node) = (&self.module.name, self.node.name());
+        if !state.writable_views.is_empty() {
+            status.conditions.push(self.describe_exposure());
+        }
         status.verify_record = record.clone();
         // Only the primary draws conclusions, because the secondary learns of a new result later.
         let Some(view) = self.view.as_ref().filter(|view| view.is_primary()) else {
             return;
         };
         let differences = record.count_differences().max(view.unrepaired_differences);
-        status.unrepaired_differences = Some(differences).filter(|count| *count > 0);
+        if differences > 0 {
+            let text = format!(
+                "The copies of {name} differ (differences found by the last verify: {differences}), and \
+                 either may be the damaged one."
+            );
+            (status.conditions).push(Condition::new(ConditionCode::CopiesDiffer, name, "", text));
+        }
+        let is_overdue = |interval| record.is_overdue(interval, read_clock_ms());
+        let cause = if state.has_failed {
+            Some(format!("because the data on {node} cannot be read"))
+        } else if record.has_unverified_exposure() && state.protected_since_ms.is_some() {
+            Some(
+                "since a container or mount namespace could modify them without replication".into(),
+            )
+        } else {
+            (self.module.verify_interval.is_some_and(is_overdue))
+                .then(|| "for twice the `verify_interval`".into())
+        };
+        status.conditions.extend(cause.map(|cause| {
+            let text = format!("The copies of {name} have not been compared {cause}.");
+            Condition::new(ConditionCode::CopiesUnverified, name, "", text)
+        }));
         let format_time = |ms| format_rfc3339(UNIX_EPOCH + Duration::from_millis(ms));
         let verify = VerifyState {
             running: view.verifying || view.verifying_automatically,
@@ -189,10 +237,6 @@ impl Mirror {
                 .verified_at_ms()
                 .filter(|ms| *ms < MAX_TIME_MS)
                 .map(format_time),
-            required: record.has_unverified_exposure(),
-            overdue: (self.module.verify_interval)
-                .is_some_and(|interval| record.is_overdue(interval, read_clock_ms())),
-            failed: self.verification.has_failed,
         };
         status.verify = Some(verify).filter(|verify| *verify != VerifyState::default());
     }

@@ -1,7 +1,7 @@
 //! Stores the last configuration that was completely in effect, which a rollback restores, and the
 //! history by which a node notices that it has missed a change (ADR 87).
 
-use crate::api::apply::History;
+use cluster_api::apply::History;
 use cluster_config::push::{FileImage, compute_revision, pack_config_dir};
 use fsrepl::durable;
 use parking_lot::Mutex;

@@ -1,10 +1,10 @@
 //! The backups whose output a client polls. The pipes are read only during a poll, so a slow client
 //! slows the command down instead of filling a buffer.
 
-use crate::api::backup::BackupOutput;
 use crate::module::process::CommandSpec;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use cluster_api::backup::BackupOutput;
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, Signal, kill_process};

@@ -5,6 +5,7 @@ use crate::net::NodeIdentity;
 use crate::shared_value::SharedValue;
 use cluster_config::{Cluster, Network, NodeConfig};
 use cluster_core::NodeId;
+use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
@@ -35,6 +36,20 @@ impl LocalConfig {
     /// Returns this node's entry in `cluster.toml`.
     pub fn local_node(&self) -> &NodeConfig {
         (self.cluster.node_with_id(self.local_id)).expect("the local node should be in the cluster")
+    }
+
+    /// Returns the program and the arguments that run `subcommand` with this node's directories.
+    pub fn build_command_line(&self, subcommand: &str) -> Vec<OsString> {
+        let mut command = vec![self.paths.program.clone().into(), subcommand.into()];
+        for (option, path) in [
+            ("--config", &self.dir),
+            ("--state", &self.paths.state),
+            ("--run", &self.paths.run),
+        ] {
+            let path = std::path::absolute(path).unwrap_or_else(|_| path.clone());
+            command.extend([option.into(), path.into()]);
+        }
+        command
     }
 
     /// Returns the identity that this node presents to others.

@@ -1,6 +1,6 @@
 //! The events and requests that the daemon passes to the web console.
 
-use crate::api::ConsoleLink;
+use cluster_api::ConsoleLink;
 use fsrepl_types::report::Failure;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -15,7 +15,7 @@ pub trait ConsoleHooks: Send + Sync {
     /// The daemon accepts requests before that.
     fn wait_until_started(&self);
 
-    /// Merges the state that another node has sent in a [`crate::api::Request::Users`].
+    /// Merges the state that another node has sent in a [`cluster_api::Request::Users`].
     ///
     /// # Errors
     /// Fails if `text` is invalid or the users cannot be stored.

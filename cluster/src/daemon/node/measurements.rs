@@ -1,6 +1,6 @@
 //! The recent measurements of one mirror on this node.
 
-use crate::api::history::{SampleValues, Space};
+use cluster_api::history::{SampleValues, Space};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};

@@ -8,20 +8,24 @@ mod changes;
 mod config;
 mod console;
 mod engine_cache;
+mod health;
 mod maintenance;
 mod measurements;
 mod modules;
+mod operations;
 mod peers;
 mod quorum;
 mod running;
 
 pub use backup_sessions::BackupSessions;
-pub use changes::{ApplyLock, ConfigChangeState, LOCK_TIMEOUT, LockError};
+pub use changes::ConfigChangeState;
 pub use config::LocalConfig;
 pub use console::ConsoleHooks;
+pub use health::HealthState;
 pub use maintenance::MaintenanceState;
 pub use measurements::{HISTORY_LENGTH, Measurements, SAMPLE_INTERVAL};
 pub use modules::{LocalFarm, ModuleHandle, Modules, PeerUpdate};
+pub use operations::Operations;
 pub use peers::Peers;
 pub use quorum::QuorumAccess;
 pub use running::RunningConfig;
@@ -29,12 +33,15 @@ pub use running::RunningConfig;
 use super::auxiliary::AuxiliaryFaults;
 use super::mailbox::ModuleSnapshot;
 use super::status_store::StatusStore;
-use crate::api::status::Warning;
 use crate::arbiter::{ArbiterSettings, ClusterArbiter};
-use crate::health::notify::Notifier;
-use crate::module::events::{EventKind, LogEvent};
+use crate::module::events::LogEvent;
+use crate::notify::Notifier;
 use crate::redaction::SecretStore;
+use cluster_api::events::EventKind;
+use cluster_api::health::Condition;
+use cluster_api::health::store::Monitor;
 use cluster_core::failover::{AdvertisedState, ReasonCode, State};
+use cluster_core::heartbeat::Presence;
 use cluster_core::{Moment, NodeId};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -50,6 +57,10 @@ pub struct Node {
     pub running: RunningConfig,
     /// The state of configuration changes.
     pub changes: ConfigChangeState,
+    /// The locks of operations, and the operations that this node coordinates.
+    pub operations: Operations,
+    /// Serialises the changes of the modules' switches.
+    pub switch_changes: Mutex<()>,
     /// The maintenance of this node, and the running package manager.
     pub maintenance: MaintenanceState,
     /// The backups whose output a client is receiving.
@@ -72,8 +83,8 @@ pub struct Node {
     pub quorum: QuorumAccess,
     /// The secrets that are masked in the console and in support bundles.
     pub secrets: SecretStore,
-    /// The warnings about scripts that another user can change.
-    pub unsafe_scripts: Mutex<Vec<Warning>>,
+    /// The assessment of the conditions, and their acknowledgements.
+    pub health: HealthState,
     /// For each module, the processes that can bypass the write protection of its directories.
     pub writable_views: Mutex<BTreeMap<String, Vec<String>>>,
     /// The time at which this daemon started.
@@ -81,9 +92,44 @@ pub struct Node {
 }
 
 impl Node {
+    /// Returns true if node `id` is reachable. A daemon that has just started may receive a node's
+    /// status before its first valid heartbeat, and that node counts as reachable.
+    pub fn is_reachable(&self, id: NodeId) -> bool {
+        match self
+            .peers
+            .heartbeats
+            .get()
+            .map_or(Presence::Unknown, |beats| beats.node_reachability(id))
+        {
+            Presence::Reachable => true,
+            Presence::Lost => false,
+            Presence::Unknown => {
+                id == self.config.local_id
+                    || self.status_store.remote_status(id).is_some_and(|remote| {
+                        remote.at.elapsed() < self.config.cluster.profile.promote
+                    })
+            }
+        }
+    }
+
+    /// Returns true if `module` must not use the quorum or the fence agent.
+    pub fn is_arbiter_suspended(&self, module: &str) -> bool {
+        self.changes.arbiter.is_unconfirmed(module) || self.operations.any(|lock| lock.pins_lease)
+    }
+
     /// Returns the time since this daemon started.
     pub fn time_since_daemon_start(&self) -> Moment {
         self.started_at.elapsed()
+    }
+
+    /// Converts `at` to the clock of [`Node::time_since_daemon_start`].
+    pub fn to_moment(&self, at: Instant) -> Duration {
+        at.saturating_duration_since(self.started_at)
+    }
+
+    /// The reverse of [`Node::to_moment`].
+    pub fn to_instant(&self, moment: Duration) -> Instant {
+        self.started_at + moment
     }
 
     /// Returns this node's name.
@@ -135,6 +181,27 @@ impl Node {
             return;
         };
         self.advertise_state(version);
+    }
+
+    /// Publishes the conditions of `monitor`, which count as unknown after `lifetime`. `module` is
+    /// empty for a monitor of the node.
+    pub fn publish_conditions(
+        &self,
+        monitor: Monitor,
+        module: &str,
+        conditions: Vec<Condition>,
+        lifetime: Option<Duration>,
+    ) {
+        let expires_at = lifetime.map(|lifetime| Instant::now() + lifetime);
+        (self.status_store).publish_conditions(monitor, module, conditions, expires_at);
+        self.update_conditions();
+    }
+
+    /// Expires the reports that are too old, and advertises any change to the other nodes.
+    pub fn update_conditions(&self) {
+        if let Some(version) = self.status_store.update_conditions() {
+            self.advertise_state(version);
+        }
     }
 
     /// Sends the state of the local modules, which has changed to `version`, to the other nodes.

@@ -1,8 +1,8 @@
 //! The modules that run on this node.
 
 use super::measurements::Measurements;
-use crate::api::status::FarmOnNode;
 use crate::daemon::mailbox::ModuleMessage;
+use cluster_api::status::FarmOnNode;
 use cluster_config::{Module, ModuleKind};
 use cluster_core::NodeId;
 use cluster_core::heartbeat::Presence;

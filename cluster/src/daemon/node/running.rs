@@ -2,10 +2,10 @@
 //! their last comparison with the files.
 
 use super::engine_cache::EngineCache;
-use crate::api::status::ConfigStatus;
 use crate::engine::RunningSettings;
 use crate::io_queue::IoQueue;
 use crate::shared_value::SharedValue;
+use cluster_api::status::ConfigStatus;
 use cluster_config::Notify;
 use fsrepl::event_flag::EventFlag;
 use parking_lot::Mutex;

@@ -1,25 +1,20 @@
 //! Validates a configuration on this node, and compares it with what the node runs.
 
 use super::config::collect_config_files;
-use crate::api::apply::{NodePreview, PreviewedChange, RemovedVolume};
+use super::{build_unusable_config_failure, storage_changes};
 use crate::arbiter::{QuorumClient, QuorumHandle};
 use crate::daemon::node::Node;
 use crate::daemon::pending_changes::{
     Files, list_pending_changes, list_unreported_engines, query_engine,
 };
 use crate::daemon::quorum_poller::probe_quorum;
+use cluster_api::apply::{NodePreview, PreviewedChange};
 use cluster_config::check::{self, ConfigFinding, Severity};
 use cluster_config::push::{Candidate, FileImage, compute_revision};
 use cluster_config::topology::list_mirror_nodes;
-use cluster_config::{Cluster, Module, Problem, Quorum, ReplicateConfig};
-use cluster_core::replica::Role;
-use fsrepl::engine::mount::has_engine_mount;
-use fsrepl::engine::records::registry::Registry;
-use fsrepl::engine::volume::has_user_files;
-use fsrepl::identity::META_DIR;
+use cluster_config::{Cluster, Module, Problem, Quorum};
 use fsrepl_net::wire::KeyRing;
-use fsrepl_types::report::{Failure, FailureKind};
-use std::path::PathBuf;
+use fsrepl_types::report::Failure;
 
 /// Returns the effects of installing `files`. With `checks_node`, also checks that this machine
 /// meets the requirements of the files that have changed.
@@ -33,18 +28,17 @@ pub fn preview_config(
 ) -> Result<NodePreview, Failure> {
     let invalid = |problems: Vec<Problem>| {
         let hint = "correct it; `understudy config check` lists all errors";
-        build_failure(node, Problem::summarize(&problems), hint)
+        build_unusable_config_failure(node, Problem::summarize(&problems), hint)
     };
     let dir = std::path::absolute(&node.config.dir)
-        .map_err(|err| build_failure(node, err.to_string(), ""))?;
+        .map_err(|err| build_unusable_config_failure(node, err.to_string(), ""))?;
     let revision = compute_revision(files);
     let current = collect_config_files(&node.config).map(|packed| packed.files);
     let is_installed = (current.as_deref()).is_ok_and(|local| compute_revision(local) == revision);
     let candidate = match is_installed {
         true => Candidate::installed(&dir),
-        false => {
-            Candidate::stage(&dir, files).map_err(|err| build_failure(node, err.to_string(), ""))?
-        }
+        false => Candidate::stage(&dir, files)
+            .map_err(|err| build_unusable_config_failure(node, err.to_string(), ""))?,
     };
     let staged_modules = candidate.validate().map_err(invalid)?;
     let cluster = candidate.load_cluster().map_err(invalid)?;
@@ -73,21 +67,22 @@ pub fn preview_config(
         changes: Vec::new(),
         unconfirmed_engines: Vec::new(),
         warnings,
-        removed_volumes: Vec::new(),
+        removed_storage: Vec::new(),
+        added_storage: Vec::new(),
     };
     for mut module in staged_modules {
         module.resolve_volume_directories(&node.config.paths.state);
-        for volume in list_removed_volumes(node, &module) {
-            preview.removed_volumes.push(RemovedVolume {
-                module: module.name.clone(),
-                has_image: !volume.is_image_missing(),
-                name: volume.name,
-            });
-        }
+        let removed = storage_changes::list_removed(node, &module);
+        (preview.removed_storage).extend(
+            removed
+                .iter()
+                .map(|table| storage_changes::describe_removed(node, &module, table)),
+        );
+        (preview.added_storage).extend(storage_changes::describe_added(node, &module, checks_node));
     }
     let files = Files::with_keys(node, cluster, modules.map_err(invalid)?).ok_or_else(|| {
         let hint = "run `understudy config check` there";
-        build_failure(node, "a key file is missing or invalid", hint)
+        build_unusable_config_failure(node, "a key file is missing or invalid", hint)
     })?;
     for (module, change) in list_pending_changes(node, &files) {
         preview.changes.push(PreviewedChange {
@@ -103,11 +98,6 @@ pub fn preview_config(
     Ok(preview)
 }
 
-fn build_failure(node: &Node, reason: impl Into<String>, hint: &str) -> Failure {
-    let operation = format!("the configuration cannot be used on {}", node.name());
-    Failure::new(FailureKind::Usage, operation, reason, hint)
-}
-
 /// Checks the requirements of `cluster.toml` and of the modules, as far as they have changed. An
 /// existing problem thus does not prevent an unrelated change. Returns the warnings.
 fn check_node(
@@ -118,7 +108,11 @@ fn check_node(
 ) -> Result<Vec<String>, Failure> {
     let Some(local) = cluster.node(node.name()) else {
         let hint = "to remove it, run `understudy node remove` on another node";
-        return Err(build_failure(node, "it does not list this node", hint));
+        return Err(build_unusable_config_failure(
+            node,
+            "it does not list this node",
+            hint,
+        ));
     };
     let state = &node.config.paths.state;
     modules.retain(|module| {
@@ -128,7 +122,7 @@ fn check_node(
     });
     (modules.iter_mut()).for_each(|module| module.resolve_volume_directories(state));
     for module in &modules {
-        check_superseded_directories(node, module)?;
+        storage_changes::check_superseded(node, module)?;
     }
     let has_cluster_changed = cluster.digest != node.config.digest.get();
     let mut findings = match has_cluster_changed {
@@ -143,9 +137,8 @@ fn check_node(
     let has_severity = |severity| move |finding: &&ConfigFinding| finding.severity == severity;
     if let Some(error) = findings.iter().find(has_severity(Severity::Error)) {
         let reason = format!("{}: {}", error.subject, error.text);
-        return Err(build_failure(node, reason, &error.hint));
+        return Err(build_unusable_config_failure(node, reason, &error.hint));
     }
-    (modules.iter()).try_for_each(|module| check_added_directories(node, module))?;
     (modules.iter()).try_for_each(|module| check_added_addresses(node, module))?;
     check_cluster_key(node, cluster)?;
     check_quorum(node, cluster)?;
@@ -177,93 +170,6 @@ fn announce_failback(node: &Node, cluster: &Cluster, module: &Module) -> Option<
     })
 }
 
-/// Returns the volumes of the loaded module whose images `module` does not use.
-fn list_removed_volumes(node: &Node, module: &Module) -> Vec<ReplicateConfig> {
-    let loaded = node.modules.get(&module.name);
-    let mut tables = loaded.map_or_else(Vec::new, |handle| handle.module.replicate.clone());
-    tables.retain(|old| {
-        old.volume.is_some()
-            && module
-                .replicate
-                .iter()
-                .all(|new| new.directory != old.directory)
-    });
-    tables
-}
-
-/// Rejects a return to files that have been copied into a volume, and have not changed with it.
-fn check_superseded_directories(node: &Node, module: &Module) -> Result<(), Failure> {
-    let registry = Registry::new(&node.config.paths.state);
-    for path in module.replicate.iter().map(|table| &table.directory) {
-        // The mount of an engine may block, and that engine has made the same check.
-        if !has_engine_mount(path)
-            && let Ok(path) = path.canonicalize()
-            && let Err(failure) = registry.ensure_not_retired(&path)
-        {
-            return Err(build_failure(node, failure.without_hint(), &failure.hint));
-        }
-    }
-    // A source that was never replicated has no record. The application would simply find it again.
-    let uncovers_source = |table: &ReplicateConfig| {
-        table.volume.as_ref().is_some_and(|volume| {
-            volume.mount.is_some() && volume.mount == volume.copy_from && !table.is_image_missing()
-        })
-    };
-    let name = &module.name;
-    if node.status_store.desired_state(name).started
-        && let Some(volume) = list_removed_volumes(node, module)
-            .into_iter()
-            .find(uncovers_source)
-    {
-        let reason = format!(
-            "without volume {}, {name} would use the old files in its `copy_from` again",
-            volume.name
-        );
-        let hint = format!(
-            "keep the volume; to give up what was written to it, run `understudy stop {name}` first"
-        );
-        return Err(build_failure(node, reason, &hint));
-    }
-    Ok(())
-}
-
-/// Rejects a new directory that has files on the secondary, which would refuse to replicate.
-fn check_added_directories(node: &Node, module: &Module) -> Result<(), Failure> {
-    let (_, statuses) = node.status_store.local_module_statuses_with_version();
-    let facts = statuses
-        .get(&module.name)
-        .and_then(|one| one.facts.as_ref());
-    let is_secondary = facts
-        .map(|facts| &facts.candidate.replica)
-        .is_some_and(|replica| replica.current.is_some() && replica.role != Role::Primary);
-    let Some(running) = node.modules.get(&module.name).filter(|_| is_secondary) else {
-        return Ok(());
-    };
-    // The source of a module's first directory is chosen at its first start.
-    if running.module.is_dataless {
-        return Ok(());
-    }
-    let is_new =
-        |path: &&PathBuf| (running.module.replicate.iter()).all(|one| one.directory != **path);
-    let mut added = module
-        .replicate
-        .iter()
-        .map(|one| &one.directory)
-        .filter(is_new);
-    match added.find(|path| !path.join(META_DIR).exists() && has_user_files(path)) {
-        Some(path) => Err(build_failure(
-            node,
-            format!(
-                "it is the secondary of {}, and has files in {}",
-                module.name,
-                path.display()
-            ),
-            "move them elsewhere, because the primary's content of a new directory is replicated",
-        )),
-        None => Ok(()),
-    }
-}
-
 /// Rejects a new virtual IP of a running module that is already in use on this node, because the
 /// module would remove it at once or at the next switchover.
 fn check_added_addresses(node: &Node, module: &Module) -> Result<(), Failure> {
@@ -282,7 +188,7 @@ fn check_added_addresses(node: &Node, module: &Module) -> Result<(), Failure> {
             address.ip, module.name, address.interface
         );
         let hint = "choose an unused address, or first remove this one from the node";
-        Err(build_failure(node, reason, hint))
+        Err(build_unusable_config_failure(node, reason, hint))
     })
 }
 
@@ -291,7 +197,7 @@ fn check_cluster_key(node: &Node, cluster: &Cluster) -> Result<(), Failure> {
     if KeyRing::load(&cluster.key_file).is_ok_and(|ring| ring != node.peers.keys.key_ring()) {
         let reason = format!("{} differs from the key in use", cluster.key_file.display());
         let hint = "restore the file, and change the key with `understudy key rotate`";
-        return Err(build_failure(node, reason, hint));
+        return Err(build_unusable_config_failure(node, reason, hint));
     }
     Ok(())
 }
@@ -304,10 +210,14 @@ fn check_quorum(node: &Node, cluster: &Cluster) -> Result<(), Failure> {
             return Ok(());
         }
         let hint = "to remove the quorum, keep the table and set `kind = \"none\"`";
-        return Err(build_failure(node, "it has no [quorum] table", hint));
+        return Err(build_unusable_config_failure(
+            node,
+            "it has no [quorum] table",
+            hint,
+        ));
     };
     let client = QuorumClient::from_config(quorum, &cluster.name, &node.config.paths.state)
-        .map_err(|err| build_failure(node, err.to_string(), ""))?;
+        .map_err(|err| build_unusable_config_failure(node, err.to_string(), ""))?;
     let is_unchanged = cluster.quorum == *running
         && client.key_fingerprint() == node.quorum.client.key_fingerprint();
     if !is_unchanged
@@ -315,7 +225,7 @@ fn check_quorum(node: &Node, cluster: &Cluster) -> Result<(), Failure> {
     {
         let reason = format!("cannot query {}: {cause}", quorum.description());
         let hint = "check its address, the files in [quorum], and any firewall in between";
-        return Err(build_failure(node, reason, hint));
+        return Err(build_unusable_config_failure(node, reason, hint));
     }
     Ok(())
 }

@@ -7,15 +7,15 @@ use super::{
     FIRST_REPORT_TIMEOUT, build_refusal_failure, build_usage_failure, first_start, maintenance,
     require_known_state, switchover,
 };
-use crate::api::{
+use crate::daemon::auxiliary::Feature;
+use crate::daemon::operator;
+use cluster_api::health::data_loss::describe_promotion_loss;
+use cluster_api::health::preview::{describe_last_outage, describe_steps_for_command_preview};
+use cluster_api::health::snapshot::build_snapshot_warning_before_promotion;
+use cluster_api::{
     ClientOwners, CommandResponse, ConsoleLink, EngineRequest, EngineResponse, ModuleCommand,
     NodeFailure, NodeOutcome, Request, SCHEMA, ShutdownResponse,
 };
-use crate::daemon::auxiliary::Feature;
-use crate::daemon::operator;
-use crate::health::data_loss::describe_promotion_loss;
-use crate::health::preview::{describe_last_outage, describe_steps_for_command_preview};
-use crate::health::snapshot::build_snapshot_warning_before_promotion;
 use cluster_config::{Module, ModuleKind};
 use cluster_core::NodeId;
 use cluster_core::failover::{Accept, Command, ReasonCode, State};
@@ -130,11 +130,15 @@ pub fn route_command(
         Target::All => run_command_on_all_nodes(node, &handle, request, args)?,
     };
     response.source = source;
+    response.loss = response
+        .nodes
+        .iter_mut()
+        .find_map(|outcome| outcome.loss.take());
     if matches!(request, Request::Promote(_) | Request::Maintenance(_)) || direction.is_some() {
         response.changed = Some(response.nodes.iter().any(|outcome| !outcome.unchanged));
     }
-    if let Some((status, _)) = (args.dry_run && response.changed != Some(false))
-        .then(|| operator::status::module_health(node, module))
+    if let Some(status) = (args.dry_run && response.changed != Some(false))
+        .then(|| operator::status::cached_module_status(node, module))
         .flatten()
     {
         let failback_node = handle
@@ -142,9 +146,9 @@ pub fn route_command(
             .preferred
             .filter(|_| handle.module.failback)
             .map(|id| node.config.cluster.node_name(id));
-        response.chain =
+        response.steps =
             describe_steps_for_command_preview(&status, request, &response.nodes, failback_node);
-        response.last_time = describe_last_outage(&status, &response.nodes);
+        response.last_outage = describe_last_outage(&status, &response.nodes);
         if let (Request::Promote(_), Some(accept), [target]) =
             (request, args.accept, &response.nodes[..])
             && accept != Accept::First
@@ -339,9 +343,10 @@ pub fn run_local_command(
             ));
         }
     };
-    if command == Command::Promote(Some(Accept::First)) {
-        super::migration::retire_old_replica_set(node, &handle, args.dry_run)?;
-    }
+    let loss = match command {
+        Command::Swap => switchover::check_unreplicated_data(node, &handle, args)?,
+        _ => None,
+    };
     // The dry run and the command share one timeout, so that the client does not give up first.
     let deadline = Instant::now() + COMMAND_TIMEOUT;
     let dry_run = || {
@@ -374,6 +379,7 @@ pub fn run_local_command(
     match response {
         Ok(Ok((text, code))) => Ok(NodeOutcome {
             reason_code: code.into(),
+            loss,
             ..effect(text)
         }),
         Ok(Err(refusal)) if refusal.is_redundant => Ok(NodeOutcome {
@@ -392,14 +398,14 @@ pub fn run_local_command(
                 required.map(|_| operator::status::local_conflict_copies(&node.config, &handle));
             let has_snapshot = kept
                 .as_ref()
-                .and_then(|kept| kept.consistent.as_ref())
+                .and_then(|kept| kept.snapshot.as_ref())
                 .is_some_and(|snapshot| snapshot.reason.is_none());
             let accept_hint = |accept: Accept| {
                 if accept == Accept::Inconsistent && has_snapshot {
                     // Suggest restoring the pre-resync snapshot first. Promoting the inconsistent
                     // copy would discard that snapshot, which is the only usable state.
                     return format!(
-                        "run `understudy kept {module} restore`, then `understudy promote \
+                        "run `understudy conflicts {module} restore`, then `understudy promote \
                          {module} --accept outdated`; to use the inconsistent data as it is, \
                          promote with `--accept inconsistent`"
                     );
@@ -580,7 +586,7 @@ pub fn create_console_login_link(node: &Node) -> Result<ConsoleLink, Failure> {
     })
 }
 
-/// Implements `understudy farm whose CLIENT_IP[:PORT] MODULE`.
+/// Implements `understudy farm lookup CLIENT_IP[:PORT] MODULE`.
 pub fn find_farm_servers_for_client(
     node: &Node,
     module: &str,

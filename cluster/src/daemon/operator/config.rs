@@ -1,4 +1,4 @@
-//! Compares, pushes and reloads the configuration, and replaces nodes.
+//! Compares and reloads the configuration, and replaces nodes.
 //!
 //! When a server has failed permanently, its successor takes over its node name, and the previous
 //! server is rejected if it ever returns.
@@ -8,19 +8,17 @@
 //! gets a full initial copy and the old data is never used.
 
 use super::super::node::{LocalConfig, Node};
-use super::push_failure::combine_push_failures;
 use super::{FIRST_REPORT_TIMEOUT, build_refusal_failure, require_known_state};
-use crate::api::{
-    ConfigChange, ConfigChanges, ConfigComparison, ConfigDiffResponse, ConfigFiles,
-    ConfigPushResponse, Diff, NodeConfigDiff, NodePushResult, NodeReplaceResponse,
-    NodeReplaceResult, Pong, PushOutcome, Request, SCHEMA, UnreachableNode,
-};
 use crate::daemon::auxiliary::Feature;
 use crate::daemon::mailbox::ModuleMessage;
 use crate::daemon::node::ModuleHandle;
 use crate::daemon::pending_changes::{Files, list_pending_changes, list_unapplied_cluster_keys};
 use crate::daemon::{config_monitor, operator, registry};
 use crate::net;
+use cluster_api::{
+    ConfigChange, ConfigChanges, ConfigComparison, ConfigDiffResponse, ConfigFiles, Diff,
+    NodeConfigDiff, NodeReplaceResponse, NodeReplaceResult, Pong, Request, SCHEMA, UnreachableNode,
+};
 use cluster_config::Module;
 use cluster_config::changes::Activation;
 use cluster_config::compare::NodeFacts;
@@ -48,24 +46,6 @@ pub fn collect_config_files(config: &LocalConfig) -> Result<ConfigFiles, Failure
     })
 }
 
-/// Replaces this node's configuration and reloads it.
-pub fn install_config(node: &Arc<Node>, files: &[FileImage]) -> Result<ConfigChanges, Failure> {
-    let key_files = node.running.key_files.lock();
-    cluster_config::push::install_config(&node.config.dir, files)
-        .map_err(|err| build_config_failure("cannot install the configuration", err))?;
-    drop(key_files);
-    node.changes.applied.mark_shared(compute_revision(files));
-    let mut applied = reload_config(node).map_err(|failure| Failure {
-        operation: format!("installed the files, but {}", failure.operation),
-        ..failure
-    })?;
-    (applied.changes).extend(super::push_notes::list_restricted_files(
-        &node.config.dir,
-        files,
-    ));
-    Ok(applied)
-}
-
 /// Returns all other nodes, or only the named one.
 fn other_nodes<'a>(
     node: &'a Node,
@@ -73,68 +53,6 @@ fn other_nodes<'a>(
 ) -> impl Iterator<Item = &'a cluster_config::NodeConfig> {
     node.config.cluster.nodes.iter().filter(move |member| {
         member.id != node.config.local_id && only.is_none_or(|name| name == member.name)
-    })
-}
-
-/// Pushes the configuration to other nodes. It is reloaded here first, so an invalid configuration
-/// never leaves this node. A failure on one node does not keep the others from receiving it.
-pub fn push_config(
-    node: &Arc<Node>,
-    only: Option<&str>,
-    dry_run: bool,
-) -> Result<ConfigPushResponse, Failure> {
-    let here = if dry_run {
-        None
-    } else {
-        let mut applied = reload_config(node)?;
-        (applied.changes).extend(super::push_notes::list_withheld_files(&node.config.dir));
-        Some(applied)
-    };
-    let packed = collect_config_files(&node.config)?.files;
-    let (mut nodes, mut failures, mut updated) = (Vec::new(), Vec::new(), Vec::new());
-    for member in other_nodes(node, only) {
-        let outcome = if dry_run {
-            diff_config_with_node(node, member.id, &packed).map(PushOutcome::Differs)
-        } else {
-            let request = Request::ConfigUnpack {
-                files: packed.clone(),
-            };
-            operator::call_node::<ConfigChanges>(node, member.id, &request)
-                .map(PushOutcome::Changed)
-        };
-        match outcome {
-            Ok(answer) => {
-                if !dry_run {
-                    updated.push(member.name.as_str());
-                }
-                nodes.push(NodePushResult {
-                    node: member.name.clone(),
-                    answer,
-                });
-            }
-            Err(failure) => failures.push((member.name.as_str(), failure)),
-        }
-    }
-    if !updated.is_empty() {
-        node.changes.applied.mark_shared(compute_revision(&packed));
-    }
-    if let Some(failure) = combine_push_failures(&failures, &updated) {
-        return Err(failure);
-    }
-    if nodes.is_empty() {
-        return Err(build_refusal_failure(
-            "cannot push the configuration",
-            match only {
-                Some(name) => format!("{name} is not one of the other nodes of this cluster"),
-                None => "the cluster has no other nodes".to_owned(),
-            },
-            "the nodes are listed in cluster.toml",
-        ));
-    }
-    Ok(ConfigPushResponse {
-        schema: SCHEMA,
-        here,
-        nodes,
     })
 }
 

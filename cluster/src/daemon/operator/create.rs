@@ -3,13 +3,15 @@
 
 use super::super::node::{LocalConfig, Node};
 use super::{build_refusal_failure, build_usage_failure, config};
-use crate::api::setup::{FieldFinding, ModuleCheckResult, NewModule, NodeService};
-use crate::api::{Diff, Request, SCHEMA};
 use crate::daemon::operator;
-use crate::health::describe_drift;
-use crate::module::checks::{DriftValues, read_drift_values};
+use crate::module::audit::{self, DriftValues};
 use crate::module::process::CommandSpec;
 use crate::module::systemd::{Systemd, SystemdError};
+use cluster_api::apply::{ApplyTask, Purpose, Source};
+use cluster_api::health::describe_drift;
+use cluster_api::operation::{Intent, Task};
+use cluster_api::setup::{FieldFinding, ModuleCheckResult, NewModule, NodeService};
+use cluster_api::{Diff, Request, SCHEMA};
 use cluster_config::check::{Severity, check_module};
 use cluster_config::compare::{
     NodeFacts, collect_node_properties_for_comparison, list_differences_between_nodes,
@@ -28,9 +30,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const FAILED_OPERATION: &str = "cannot create the module";
+/// The time for putting a new module into effect, which starts no application.
+const APPLY_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(30);
 /// The timeout for stopping a service. It is shorter than the calling node's request timeout.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
-/// The timeout of a template's `alike` script, which is also shorter than that request timeout.
+/// The timeout of a template's `audit` script, which is also shorter than that request timeout.
 const DRIFT_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn template_error_to_failure(err: templates::Error) -> Failure {
@@ -48,7 +52,7 @@ fn render_module(
     Ok(files)
 }
 
-/// Validates the module on all nodes. Unless this is a dry run, writes it, pushes it to the other
+/// Validates the module on all nodes. Unless this is a dry run, writes it, applies it on the other
 /// nodes, and only then stops conflicting services.
 pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheckResult, Failure> {
     // Serialise creations, because two modules that are valid on their own may conflict.
@@ -104,11 +108,11 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
     }
     if let [(one, values), (other, other_values)] = &drift_values[..] {
         let drift = describe_drift(&new.name, (one, values), (other, other_values));
-        let finding = drift.map(|text| FieldFinding {
+        let finding = drift.map(|drift| FieldFinding {
             severity: Severity::Warning,
             node: (*other).to_owned(),
             key: None,
-            text,
+            text: format!("{} {}", drift.text, drift.next_step),
         });
         // It is listed first, because it is easily missed among the routine warnings.
         report.findings.splice(..0, finding);
@@ -127,7 +131,7 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
             )
         }));
     }
-    // A configuration push transfers all files, so refuse if it would change more than this module.
+    // `config apply` transfers all files, so refuse if it would change more than this module.
     if let Some(other) = config::diff_config_with_nodes(node, None)?
         .nodes
         .iter()
@@ -141,7 +145,7 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
         return Err(build_refusal_failure(
             FAILED_OPERATION,
             err,
-            "see `understudy config diff`, and run `understudy config push` on the node with the \
+            "see `understudy config diff`, and run `understudy config apply` on the node with the \
              correct configuration",
         ));
     }
@@ -172,18 +176,20 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
         ));
     }
     write_module(&node.config.dir.join(MODULES_DIR).join(&new.name), &files)?;
-    let applied = if node.config.cluster.nodes.len() > 1 {
-        config::push_config(node, None, false).map(drop)
-    } else {
-        config::reload_config(node).map(drop)
+    let intent = Intent {
+        task: Task::Apply(ApplyTask {
+            source: Source::LocalFiles,
+            purpose: Purpose::Change,
+            consent: None,
+        }),
+        timeout: APPLY_TIMEOUT,
     };
-    let advice = format!(
-        "no service was stopped; the module's files were written on {}, so run `understudy config \
-         push` there",
-        node.name()
-    );
-    applied.map_err(|failure| Failure {
-        hint: advice,
+    super::coordinator::run_to_completion(node, &intent).map_err(|failure| Failure {
+        hint: format!(
+            "no service was stopped; unless the change was rolled back, the module's files are on \
+             {}, so run `understudy config apply` there",
+            node.name()
+        ),
         ..failure
     })?;
     // Stop the services concurrently, because the browser's connection would time out otherwise.
@@ -253,16 +259,17 @@ pub fn prepare_module_on_node(
     checked
 }
 
-/// Runs the `alike` script of a template that was written to `dir`. Returns `None` if it has none.
+/// Runs the `audit` script of a template that was written to `dir`. Returns `None` if it has none.
 fn run_drift_check(module: &Module, dir: &Path) -> Option<DriftValues> {
     // The run directory is usually mounted with `noexec`. The templates' scripts are shell scripts.
-    let script = dir.join(module.drift_check.as_ref()?.file_name()?);
+    let script = dir.join(module.audit.as_ref()?.file_name()?);
     let command = CommandSpec {
         command: vec!["sh".into(), script.into()],
         environment: module.variables.clone().into_iter().collect(),
         working_dir: dir.to_owned(),
     };
-    Some(read_drift_values(command.run(None, DRIFT_TIMEOUT)))
+    let result = audit::run_script(&command, DRIFT_TIMEOUT);
+    result.error.is_none().then_some(result.drift_values)
 }
 
 /// Disables the application's own services, because the module starts the application from now on.

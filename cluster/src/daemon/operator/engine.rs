@@ -32,8 +32,8 @@ pub fn forward_to_engine(
     let selected = select_directories(&module.name, &directories, only)?;
     let works_offline = match request {
         Request::ListConflictCopies {}
-        | Request::KeptRemove { .. }
-        | Request::KeptExport { .. } => true,
+        | Request::RemoveConflictCopy { .. }
+        | Request::ExportConflictCopy { .. } => true,
         Request::Status {}
         | Request::Sync {}
         | Request::Grow(_)
@@ -43,7 +43,7 @@ pub fn forward_to_engine(
         | Request::Verify(_)
         | Request::VerifyPoll {}
         | Request::VerifyStop {}
-        | Request::KeptWaive { .. } => false,
+        | Request::WaivePreservation { .. } => false,
         Request::Watch { .. }
         | Request::Record { .. }
         | Request::Fence {}
@@ -53,7 +53,7 @@ pub fn forward_to_engine(
         | Request::Quiesce {}
         | Request::ConnectNow {}
         | Request::Freeze { .. }
-        | Request::KeptRestore { .. } => {
+        | Request::RestoreSnapshot { .. } => {
             return Err(build_usage_failure(
                 "cannot send this request to the replication engine",
                 "the request is reserved for the daemon's internal use",

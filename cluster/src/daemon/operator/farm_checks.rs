@@ -1,8 +1,8 @@
 //! Combines the checks of a farm's members. Every member serves clients, so a problem on any of
 //! them belongs in the status of all.
 
-use crate::api::status::{CheckStatus, ModuleStatus};
 use crate::daemon::mailbox::ModuleSnapshot;
+use cluster_api::status::{CheckStatus, ModuleStatus};
 
 /// Adds the checks of the member `node` that are not known to pass, unless they are already listed.
 pub(super) fn add_checks_of_member(farm: &mut ModuleStatus, node: &str, member: &ModuleSnapshot) {

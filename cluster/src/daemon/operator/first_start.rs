@@ -7,11 +7,11 @@
 
 use super::super::node::{ModuleHandle, Node};
 use super::{build_refusal_failure, build_usage_failure};
-use crate::api::codes::SourceProblem;
-use crate::api::{
+use crate::daemon::operator;
+use cluster_api::codes::SourceProblem;
+use cluster_api::{
     DataSummary, DirectoryUsage, FirstStartReport, NodeDataSummary, Request, SCHEMA, SourceWarning,
 };
-use crate::daemon::operator;
 use cluster_config::ModuleKind;
 use cluster_core::NodeId;
 use fsrepl::apply::Exclude;
@@ -39,20 +39,16 @@ const MIN_AGE_DIFFERENCE: Duration = Duration::from_secs(3600);
 /// 1/`TOLERANCE_DIVISOR`, to allow for logs, caches and another version's files.
 const TOLERANCE_DIVISOR: u64 = 20;
 
-impl SourceProblem {
-    /// Describes the problem. `target` is the chosen source, and `other` would be overwritten.
-    fn describe(self, target: &str, other: &str) -> String {
-        match self {
-            SourceProblem::Empty => format!("{target} has no files, but {other} does"),
-            SourceProblem::Smaller => format!("{target} has less data than {other}"),
-            SourceProblem::Older => {
-                format!("the data on {target} is older than the data on {other}")
-            }
-            SourceProblem::NoSpace => format!(
-                "{other} lacks the free space for both a conflict copy of its own files and a \
-                 copy of the files on {target}"
-            ),
-        }
+/// Describes `problem`. `target` is the chosen source, and `other` would be overwritten.
+fn describe_source_problem(problem: SourceProblem, target: &str, other: &str) -> String {
+    match problem {
+        SourceProblem::Empty => format!("{target} has no files, but {other} does"),
+        SourceProblem::Smaller => format!("{target} has less data than {other}"),
+        SourceProblem::Older => format!("the data on {target} is older than the data on {other}"),
+        SourceProblem::NoSpace => format!(
+            "{other} lacks the free space for both a conflict copy of its own files and a copy of \
+             the files on {target}"
+        ),
     }
 }
 
@@ -293,8 +289,8 @@ pub fn compare_node_data_for_first_start(
         .ok()
         .zip(theirs.as_ref().ok())
         .and_then(|(source, theirs)| check_initial_sync_source_for_likely_mistake(source, theirs));
-    let doubt = problem.map(|problem| SourceWarning {
-        reason: problem.describe(&names[0], &names[1]),
+    let warning = problem.map(|problem| SourceWarning {
+        reason: describe_source_problem(problem, &names[0], &names[1]),
         reason_code: problem.into(),
     });
     let side = |(name, result): (&String, Result<DataSummary, Failure>)| match result {
@@ -315,8 +311,8 @@ pub fn compare_node_data_for_first_start(
         schema: SCHEMA,
         target,
         other,
-        sides,
-        doubt,
+        nodes: sides,
+        warning,
     })
 }
 
@@ -362,13 +358,13 @@ fn refuse_doubtful_sync_source_unless_confirmed(
     FirstStartReport {
         target,
         other,
-        doubt,
+        warning,
         ..
     }: &FirstStartReport,
     replace: Option<&str>,
 ) -> Result<(), Failure> {
     let operation = format!("cannot use {target} as the source of the initial data of {module}");
-    match (doubt, replace) {
+    match (warning, replace) {
         (_, Some(named)) if named != other => {
             let reason = format!(
                 "--replace names {named}, but the files that would be replaced are on {other}"
@@ -379,7 +375,7 @@ fn refuse_doubtful_sync_source_unless_confirmed(
                 &format!("use `--replace {other}`"),
             ))
         }
-        (Some(doubt), None) => {
+        (Some(warning), None) => {
             let hint = format!(
                 "if {other} has the correct files, run `understudy promote {module} --node \
                  {other} --accept first`; if {target} has them after all, run `understudy \
@@ -387,10 +383,10 @@ fn refuse_doubtful_sync_source_unless_confirmed(
             );
             Err(build_refusal_failure(
                 operation,
-                format!("{}; nothing was changed", doubt.reason),
+                format!("{}; nothing was changed", warning.reason),
                 &hint,
             )
-            .with_code(&doubt.reason_code))
+            .with_code(&warning.reason_code))
         }
         _ => Ok(()),
     }
@@ -586,8 +582,8 @@ mod tests {
 
     #[test]
     fn suspicious_sync_source_must_be_confirmed_with_replace_option() {
-        let query = |doubt: Option<&str>, replace| {
-            let doubt = doubt.map(|reason| SourceWarning {
+        let query = |warning: Option<&str>, replace| {
+            let warning = warning.map(|reason| SourceWarning {
                 reason: reason.into(),
                 reason_code: SourceProblem::Empty.into(),
             });
@@ -597,8 +593,8 @@ mod tests {
                     schema: SCHEMA,
                     target: "a".into(),
                     other: "b".into(),
-                    sides: Vec::new(),
-                    doubt,
+                    nodes: Vec::new(),
+                    warning,
                 },
                 replace,
             )

@@ -2,9 +2,9 @@
 //! across a change of the primary (ADR 104).
 
 use super::super::node::{HISTORY_LENGTH, ModuleHandle, Node, SAMPLE_INTERVAL};
-use super::{build_usage_failure, call_node_with_timeout, find_module, status};
-use crate::api::history::{History, LocalHistory, Sample, SampleValues};
-use crate::api::{Request, SCHEMA};
+use super::{build_usage_failure, call_node_with_timeout, find_module};
+use cluster_api::history::{History, LocalHistory, Sample, SampleValues};
+use cluster_api::{Request, SCHEMA};
 use fsrepl_types::report::Failure;
 use std::cmp::Reverse;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -35,7 +35,8 @@ pub fn collect_history(node: &Node, module: &str) -> Result<History, Failure> {
     let request = Request::LocalHistory {
         module: module.to_owned(),
     };
-    let remote: Option<LocalHistory> = status::is_reachable(node, peer)
+    let remote: Option<LocalHistory> = node
+        .is_reachable(peer)
         .then(|| call_node_with_timeout(node, peer, &request, PEER_TIMEOUT).ok())
         .flatten();
     let mut unreachable = Vec::new();

@@ -5,32 +5,62 @@
 //! rotation therefore needs neither a record nor a rollback, and the next rotation completes it.
 
 use super::keys::KeyKind;
-use super::{build_refusal_failure, execute_request_on_node};
-use crate::api::keys::{KeyRotation, KeyUpdate, NodeKeys, SecretKey};
-use crate::api::{Request, SCHEMA};
+use super::{build_refusal_failure, coordinator, execute_request_on_node};
 use crate::daemon::node::Node;
-use crate::net::{KeyFingerprints, compute_key_fingerprint};
+use crate::net::compute_key_fingerprint;
+use cluster_api::keys::KeyFingerprints;
+use cluster_api::keys::{KeyRotation, KeyUpdate, NodeKeys, SecretKey};
+use cluster_api::operation::OperationKind;
+use cluster_api::{Request, SCHEMA};
 use cluster_config::NodeConfig;
+use cluster_ops::Operation;
+use cluster_ops::wait::{Progress, Wait};
 use fsrepl::engine::control::decode_response;
 use fsrepl_net::wire::Key;
 use fsrepl_types::report::{Failure, FailureKind};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// The time that the mirrors have to reconnect with the new key and to get in sync again.
 pub const RESYNC_TIMEOUT: Duration = Duration::from_secs(240);
-/// The interval at which they are inspected meanwhile.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Replaces the cluster key on all nodes, and waits until every mirror has reconnected with it.
 ///
 /// # Errors
 /// A node is unreachable or not ready, in which case nothing has changed, or a step has failed.
 pub fn rotate_cluster_key(node: &Arc<Node>, dry_run: bool) -> Result<KeyRotation, Failure> {
+    run_rotation(node, KeyKind::Cluster, |operation| {
+        replace_key(node, operation, dry_run)
+    })
+}
+
+/// Runs `body` as an operation that excludes all others.
+pub fn run_rotation<T>(
+    node: &Arc<Node>,
+    kind: KeyKind,
+    body: impl FnOnce(&Operation<'_>) -> Result<T, Failure>,
+) -> Result<T, Failure> {
+    coordinator::run_in_thread(
+        node,
+        OperationKind::KeyRotation,
+        kind.operation(),
+        RESYNC_TIMEOUT,
+        |operation| {
+            coordinator::lock_cluster(node, operation)?;
+            body(operation)
+        },
+    )
+}
+
+fn replace_key(
+    node: &Arc<Node>,
+    operation: &Operation<'_>,
+    dry_run: bool,
+) -> Result<KeyRotation, Failure> {
     let members = &node.config.cluster.nodes;
     let kind = KeyKind::Cluster;
-    let inspected = inspect_all_nodes(node, kind, Duration::ZERO)?;
+    let inspected = inspect_all_nodes(node, operation, kind, Duration::ZERO)?;
     let rings = inspected.into_iter().map(|one| one.keys).collect();
     let key = Key::generate()
         .map_err(|err| Failure::new(FailureKind::Failed, kind.operation(), err.to_string(), ""))?;
@@ -51,10 +81,11 @@ pub fn rotate_cluster_key(node: &Arc<Node>, dry_run: bool) -> Result<KeyRotation
     }
     let repeat = |failure| advise_to_repeat(kind, failure);
     for (index, update) in steps {
+        operation.check_interruption().map_err(repeat)?;
         request_keys(node, &members[index], &Request::KeyUpdate(update)).map_err(repeat)?;
     }
     // This also detects an engine that has started in the meantime with an earlier key file.
-    inspect_all_nodes(node, kind, RESYNC_TIMEOUT).map_err(repeat)?;
+    inspect_all_nodes(node, operation, kind, RESYNC_TIMEOUT).map_err(repeat)?;
     let fingerprint = compute_key_fingerprint(&key);
     tracing::info!(fingerprint, "rotated the cluster key");
     rotation.fingerprint = Some(fingerprint);
@@ -77,33 +108,35 @@ pub fn request_keys(
 /// mirrors to get in sync.
 pub fn inspect_all_nodes(
     node: &Arc<Node>,
+    operation: &Operation<'_>,
     kind: KeyKind,
     timeout: Duration,
 ) -> Result<Vec<NodeKeys>, Failure> {
-    let deadline = Instant::now() + timeout;
     let request = match kind {
         KeyKind::Cluster => Request::KeyInspect {},
         KeyKind::Witness => Request::WitnessKeyInspect {},
     };
-    let inspect = |member: &NodeConfig| loop {
-        let response = request_keys(node, member, &request)?;
-        let Some(module) = &response.unsettled_module else {
-            return Ok(response);
-        };
-        if Instant::now() >= deadline {
-            return Err(build_refusal_failure(
-                kind.operation(),
-                format!(
+    let (members, mut inspected) = (&node.config.cluster.nodes, Vec::new());
+    operation.wait(Wait::new(operation.title(), timeout), || {
+        for member in &members[inspected.len()..] {
+            let response = request_keys(node, member, &request)?;
+            if let Some(module) = &response.unsettled_module {
+                let reason = format!(
                     "module {module} is not in sync on {}, or its replication connection still \
                      uses earlier settings",
                     member.name
-                ),
-                "wait until `understudy status` is OK, or stop the module on both nodes",
-            ));
+                );
+                let hint = "wait until `understudy status` is OK, or stop the module on both nodes";
+                return match timeout.is_zero() {
+                    true => Err(operation.fail(FailureKind::Refused, reason, hint)),
+                    false => Ok(Progress::Working(reason)),
+                };
+            }
+            inspected.push(response);
         }
-        std::thread::sleep(POLL_INTERVAL);
-    };
-    node.config.cluster.nodes.iter().map(inspect).collect()
+        Ok(Progress::Done)
+    })?;
+    Ok(inspected)
 }
 
 /// Adds the next step to the failure of a rotation that has begun.
@@ -112,10 +145,13 @@ pub fn advise_to_repeat(kind: KeyKind, failure: Failure) -> Failure {
         KeyKind::Cluster => "understudy key rotate",
         KeyKind::Witness => "understudy key rotate --witness",
     };
+    let first = match failure.hint.as_str() {
+        "" => "see `understudy status`",
+        hint => hint,
+    };
     Failure {
         hint: format!(
-            "{}; then run `{command}` again, because the old key may still be accepted",
-            failure.hint
+            "{first}; then run `{command}` again, because the old key may still be accepted"
         ),
         ..failure
     }
@@ -169,6 +205,7 @@ enum Phase {
 mod tests {
     use super::super::keys::apply_update;
     use super::*;
+    use crate::net::compute_ring_fingerprints;
     use fsrepl_net::wire::KeyRing;
 
     fn create_key(number: u8) -> Key {
@@ -180,7 +217,7 @@ mod tests {
     }
 
     fn plan(rings: &[KeyRing], number: u8) -> Option<Vec<(usize, KeyUpdate)>> {
-        let fingerprints = rings.iter().map(KeyFingerprints::of).collect();
+        let fingerprints = rings.iter().map(compute_ring_fingerprints).collect();
         plan_rotation(fingerprints, &create_key(number))
     }
 

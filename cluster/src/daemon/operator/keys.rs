@@ -1,16 +1,18 @@
 //! Changes the keys of this node's daemon and engines, at a reload or during a key rotation.
 
 use super::build_refusal_failure;
-use crate::api::SCHEMA;
-use crate::api::keys::{KeyUpdate, NodeKeys};
 use crate::arbiter::QuorumClient;
 use crate::daemon::node::Node;
 use crate::daemon::pending_changes::{CLUSTER_KEY, WITNESS_KEY, query_engine, reload_engine};
 use crate::daemon::{config_monitor, session_renewal};
 use crate::engine::is_daemon_managed;
 use crate::engine::{RunningSettings, SettingsRequest, load_key_ring, request_settings};
+use crate::net::SharedKeys;
 use crate::net::compute_key_fingerprint;
-use crate::net::{KeyFingerprints, SharedKeys};
+use crate::net::compute_ring_fingerprints;
+use cluster_api::SCHEMA;
+use cluster_api::keys::KeyFingerprints;
+use cluster_api::keys::{KeyUpdate, NodeKeys};
 use cluster_config::Quorum;
 use fsrepl::engine::control::list_running_engines;
 use fsrepl_net::wire::{Key, KeyRing};
@@ -109,7 +111,8 @@ fn update_engine(node: &Node, module: &str) {
     let Some(running) = query_engine(node, module) else {
         return;
     };
-    let has_current_keys = running.cluster_key == KeyFingerprints::of(&node.peers.keys.key_ring())
+    let has_current_keys = running.cluster_key
+        == compute_ring_fingerprints(&node.peers.keys.key_ring())
         && (running.witness_key.is_none()
             || running.witness_key == node.quorum.client.key_fingerprint());
     if has_current_keys {
@@ -207,7 +210,7 @@ pub fn update_keys(node: &Node, kind: KeyKind, update: &KeyUpdate) -> Result<Nod
 
 /// Returns the ring that `update` makes of `ring`, or `None` if it does not apply to that ring.
 pub fn apply_update(ring: &KeyRing, update: &KeyUpdate) -> Option<KeyRing> {
-    if KeyFingerprints::of(ring) != update.expected {
+    if compute_ring_fingerprints(ring) != update.expected {
         return None;
     }
     let added = (update.added.as_ref()).and_then(|key| Key::from_line(&key.0));
@@ -231,7 +234,7 @@ fn confirm_keys(node: &Node, kind: KeyKind) -> Result<NodeKeys, Failure> {
             "the key file of {name} differs from the keys in use"
         ));
     }
-    let (keys, run) = (KeyFingerprints::of(&ring), &node.config.paths.run);
+    let (keys, run) = (compute_ring_fingerprints(&ring), &node.config.paths.run);
     let has_keys = |engine| kind.is_confirmed_by(&engine, &keys);
     // An engine that was starting during the last update may have read the previous file.
     let confirms = |module: &str| {

@@ -1,18 +1,19 @@
 //! `understudy maintenance`, and the hook of the package manager (ADR 98).
 
-use super::status::is_reachable;
-use super::{FIRST_REPORT_TIMEOUT, build_refusal_failure, require_known_state};
-use crate::api::backup::{RestoreRequest, RestoreState, build_restore_lock_path};
-use crate::api::codes::{FailoverReason, FailureCode};
-use crate::api::maintenance::{ModuleMaintenance, NodeMaintenance, NodeMaintenanceRequest};
-use crate::api::{NodeOutcome, SCHEMA};
+use super::{FIRST_REPORT_TIMEOUT, build_refusal_failure, coordinator, require_known_state};
 use crate::daemon::mailbox::{ModuleMessage, ModuleSnapshot, PeerStatus};
 use crate::daemon::node::{ModuleHandle, Node};
+use cluster_api::codes::{FailoverReason, FailureCode};
+use cluster_api::maintenance::{ModuleMaintenance, NodeMaintenance, NodeMaintenanceRequest};
+use cluster_api::operation::OperationKind;
+use cluster_api::{NodeOutcome, Request, SCHEMA};
 use cluster_config::{Module, ModuleKind};
 use cluster_core::failover::{Readiness, ReasonCode, State};
 use cluster_core::maintenance::{Impact, LocalRole, OtherNodes, assess_impact};
 use crossbeam::channel::bounded;
 use fsrepl_types::report::Failure;
+use serde_json::Value;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// The longest time for which one call of its hook delays the package manager.
@@ -26,24 +27,25 @@ pub(super) fn switch_module(
     dry_run: bool,
 ) -> Result<NodeOutcome, Failure> {
     let name = &handle.module.name;
-    let before = node.status_store.desired_state(name);
-    if !is_on && before.restore == RestoreState::Replacing {
+    let before = node.status_store.desired_state(name).hold();
+    let Some(after) = before.switch_maintenance(is_on) else {
         let hint = format!("run `understudy restore {name}` with --resume or --undo");
         return Err(build_refusal_failure(
             format!("cannot end the maintenance of {name}"),
-            "a restore has replaced only some of its files",
+            "a restore or a volume check has changed only some of its files",
             &hint,
         ));
-    }
-    let cancels_restore = !is_on && before.restore == RestoreState::Preparing;
-    let unchanged = before.maintenance == is_on && !cancels_restore;
+    };
+    let unchanged = after == before;
     if !dry_run {
+        // A restore may have passed its commit point meanwhile.
         (node.status_store).update_desired_state(name, |desired| {
-            desired.maintenance = is_on;
-            if !is_on && desired.restore == RestoreState::Preparing {
-                // The incomplete copy still uses space.
-                desired.restore = RestoreState::Undoable;
-            }
+            desired.set_hold(
+                desired
+                    .hold()
+                    .switch_maintenance(is_on)
+                    .unwrap_or(desired.hold()),
+            )
         });
         let _ = handle.inputs.send(ModuleMessage::MaintenanceChanged);
     }
@@ -60,38 +62,39 @@ pub(super) fn switch_module(
     })
 }
 
-pub(super) fn refuse_if_restore_is_running(node: &Node, module: &str) -> Result<(), Failure> {
-    let lock = std::fs::File::open(build_restore_lock_path(&node.config.paths.run, module));
-    if lock.is_ok_and(|lock| lock.try_lock_shared().is_err()) {
-        let reason = format!("another restore is running on {}", node.name());
-        return Err(build_refusal_failure(
-            format!("cannot restore {module}"),
-            reason,
-            "wait until it has finished",
-        ));
-    }
-    Ok(())
+/// Begins or ends the maintenance of a node, while no other node can do so.
+pub(super) fn coordinate_node_request(
+    node: &Arc<Node>,
+    mut request: NodeMaintenanceRequest,
+) -> Result<Value, Failure> {
+    let name = request
+        .node
+        .clone()
+        .unwrap_or_else(|| node.name().to_owned());
+    let target = super::find_node(&node.config, &name)?;
+    let title = format_operation(&name, request.on == Some(true));
+    coordinator::run_in_thread(
+        node,
+        OperationKind::NodeMaintenance,
+        &title,
+        Duration::ZERO,
+        |operation| {
+            // A failing peer must not keep a node in maintenance, or out of it if an outage is accepted.
+            if request.on == Some(false) || request.accepts_outage {
+                operation.lock(std::slice::from_ref(&name), false)?;
+            } else {
+                let mut reports = coordinator::lock_cluster(node, operation)?;
+                reports.retain(|report| report.is_in_maintenance);
+                request.unavailable = reports.into_iter().map(|report| report.node).collect();
+            }
+            super::execute_request_on_node(node, target, &Request::NodeMaintenance(request))
+        },
+    )
 }
 
-/// Records the progress of a restore on this node.
-pub(super) fn set_restore_state(node: &Node, request: &RestoreRequest) -> Result<(), Failure> {
-    let (handle, mut is_cancelled) = (super::find_module(node, &request.module)?, false);
-    node.status_store
-        .update_desired_state(&request.module, |desired| {
-            is_cancelled = request.requires_restore && !desired.restore.is_in_progress();
-            if !is_cancelled {
-                desired.restore = request.state;
-            }
-        });
-    if is_cancelled {
-        return Err(build_refusal_failure(
-            format!("cannot restore {}", request.module),
-            "another command has cancelled the restore",
-            "",
-        ));
-    }
-    let _ = handle.inputs.send(ModuleMessage::MaintenanceChanged);
-    Ok(())
+fn format_operation(node: &str, is_on: bool) -> String {
+    let verb = if is_on { "begin" } else { "end" };
+    format!("cannot {verb} the maintenance of {node}")
 }
 
 /// Begins, ends or inspects the maintenance of this node.
@@ -103,17 +106,11 @@ pub(super) fn handle_node_request(
     let was_on = node.maintenance.is_on();
     let is_on = request.on.unwrap_or(was_on);
     let modules: Vec<ModuleMaintenance> = (node.modules.list().iter())
-        .filter_map(|handle| inspect_module(node, &handle.module, is_on))
+        .filter_map(|handle| inspect_module(node, &handle.module, is_on, &request.unavailable))
         .collect();
     let mut changed = false;
     if is_on != was_on {
-        let verb = if is_on { "begin" } else { "end" };
-        let operation = format!("cannot {verb} the maintenance of {}", node.name());
-        if node.changes.current_lock().is_some() {
-            let reason = "`understudy config apply` is in progress";
-            let failure = build_refusal_failure(operation, reason, "wait until it has finished");
-            return Err(failure.with_code(FailureCode::Busy));
-        }
+        let operation = format_operation(node.name(), is_on);
         let outage = modules.iter().find(|one| one.impact == Impact::Outage);
         if let Some(one) = outage.filter(|_| is_on && !request.accepts_outage) {
             let name = &one.module;
@@ -146,7 +143,12 @@ pub(super) fn handle_node_request(
     })
 }
 
-fn inspect_module(node: &Node, module: &Module, is_on: bool) -> Option<ModuleMaintenance> {
+fn inspect_module(
+    node: &Node,
+    module: &Module,
+    is_on: bool,
+    unavailable: &[String],
+) -> Option<ModuleMaintenance> {
     let local = node.status_store.local_module_status(&module.name)?;
     let started = node.status_store.desired_state(&module.name).started;
     let role = match local.state.known() {
@@ -157,7 +159,7 @@ fn inspect_module(node: &Node, module: &Module, is_on: bool) -> Option<ModuleMai
         Some(state) if state.is_primary() => LocalRole::Primary,
         _ => LocalRole::Standby,
     };
-    let others = assess_other_nodes(node, module, &local);
+    let others = assess_other_nodes(node, module, &local, unavailable);
     let needs_operator = matches!(
         local.reason_code.known(),
         Some(ReasonCode::Drained | ReasonCode::FirstStart | ReasonCode::Maintenance)
@@ -177,9 +179,19 @@ fn inspect_module(node: &Node, module: &Module, is_on: bool) -> Option<ModuleMai
     })
 }
 
-fn assess_other_nodes(node: &Node, module: &Module, local: &ModuleSnapshot) -> OtherNodes {
+fn assess_other_nodes(
+    node: &Node,
+    module: &Module,
+    local: &ModuleSnapshot,
+    unavailable: &[String],
+) -> OtherNodes {
     let others: Vec<PeerStatus> = (module.nodes.iter())
-        .filter(|&&id| id != node.config.local_id && is_reachable(node, id))
+        .filter(|&&id| id != node.config.local_id && node.is_reachable(id))
+        .filter(|&&id| {
+            unavailable
+                .iter()
+                .all(|name| name != node.config.cluster.node_name(id))
+        })
         .filter_map(|&id| {
             node.status_store
                 .remote_status(id)?

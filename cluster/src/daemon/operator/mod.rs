@@ -1,32 +1,37 @@
 //! Handles operator requests, either on this node or by forwarding them to the affected node.
 
-pub mod apply;
+mod acknowledge;
 mod apply_preview;
 pub mod backup;
 pub(super) mod commands;
 mod config;
+pub mod coordinator;
 pub mod create;
 mod engine;
 mod farm_checks;
 mod first_start;
 pub mod history;
+mod install_notes;
 mod key_rotation;
 mod keys;
+pub mod locks;
 mod maintenance;
-mod migration;
 mod offline_edits;
-mod push_failure;
-mod push_notes;
+pub mod settings;
 pub mod status;
+pub mod steps;
+mod storage_changes;
 mod switchover;
 mod witness_key;
 
 pub(super) use engine::query_engine_status as engine_status;
 
 use super::node::{LocalConfig, ModuleHandle, Node};
-use crate::api::codes::FailureCode;
-use crate::api::{EngineRequest, EngineResponse, LogRequest, LogResponse, Pong, Request, SCHEMA};
 use crate::net::{CallError, ErrorCode, Message};
+use cluster_api::codes::FailureCode;
+use cluster_api::maintenance::NodeMaintenanceRequest;
+use cluster_api::operation::{CancelResponse, OperationKind, Scope};
+use cluster_api::{EngineRequest, EngineResponse, LogRequest, LogResponse, Pong, Request, SCHEMA};
 use cluster_core::NodeId;
 use cluster_core::failover::State;
 use cluster_core::heartbeat::Presence;
@@ -57,8 +62,12 @@ pub(super) fn build_usage_failure(
 }
 
 /// Handles a request from the local command line, routing it to the affected nodes.
-pub fn dispatch_request(node: &Arc<Node>, request: Request) -> Result<Value, Failure> {
+pub fn dispatch_request(node: &Arc<Node>, mut request: Request) -> Result<Value, Failure> {
     wait_until_modules_loaded(node, &request)?;
+    settings::assign_sequence(node, &mut request)?;
+    if let Request::NodeMaintenance(change @ NodeMaintenanceRequest { on: Some(_), .. }) = request {
+        return maintenance::coordinate_node_request(node, change);
+    }
     if let Some(command) = request.module_command() {
         return to_json(commands::route_command(node, &request, command)?);
     }
@@ -78,10 +87,9 @@ pub fn dispatch_request(node: &Arc<Node>, request: Request) -> Result<Value, Fai
         Request::ConfigDiff { node: only } => {
             to_json(config::diff_config_with_nodes(node, only.as_deref())?)
         }
-        Request::ConfigPush {
-            node: only,
-            dry_run,
-        } => to_json(config::push_config(node, only.as_deref(), dry_run)?),
+        Request::Acknowledge(request) => {
+            to_json(acknowledge::acknowledge_warnings(node, &request)?)
+        }
         Request::ConfigFacts {} => to_json(config::compare_config_with_other_nodes(node)?),
         Request::NodeReplace {
             node: name,
@@ -92,7 +100,12 @@ pub fn dispatch_request(node: &Arc<Node>, request: Request) -> Result<Value, Fai
             maintenance::handle_package_run(node, pid, is_finished);
             to_json(Confirmed { schema: SCHEMA })
         }
-        Request::Apply(request) => apply::route_step(node, request),
+        Request::BeginOperation(intent) => to_json(coordinator::begin(node, &intent)?),
+        Request::CancelOperation(request) => to_json(CancelResponse {
+            schema: SCHEMA,
+            operation: locks::cancel(node, request.id)?,
+        }),
+        Request::Step(request) => steps::route_step(node, request),
         Request::WitnessKeyRotate { dry_run } => {
             to_json(witness_key::rotate_witness_key(node, dry_run)?)
         }
@@ -140,9 +153,7 @@ fn to_json(response: impl Serialize) -> Result<Value, Failure> {
 pub fn query_status_without_file_names(node: &Arc<Node>) -> Result<Value, Failure> {
     wait_until_modules_loaded(node, &Request::Status { module: None })?;
     let mut cluster_status = status::query_full_status(node, None);
-    for module in &mut cluster_status.modules {
-        module.remove_file_names();
-    }
+    cluster_status.remove_file_names();
     let mut response = json!(cluster_status);
     crate::redaction::mask_json(&node.secrets.refresh(), &mut response);
     Ok(response)
@@ -152,7 +163,11 @@ pub fn query_status_without_file_names(node: &Arc<Node>) -> Result<Value, Failur
 pub fn execute_request_locally(node: &Arc<Node>, request: Request) -> Result<Value, Failure> {
     wait_until_modules_loaded(node, &request)?;
     if let Some(command) = request.module_command() {
-        return to_json(commands::run_local_command(node, &request, command)?);
+        let run = || match request {
+            Request::Failover(_) | Request::Checks(_) => settings::switch(node, &request, command),
+            _ => commands::run_local_command(node, &request, command),
+        };
+        return to_json(locks::arbitrate_command(node, &request, command, run)?);
     }
     match request {
         Request::Status { module } => to_json(status::query_full_status(node, module.as_deref())),
@@ -168,23 +183,11 @@ pub fn execute_request_locally(node: &Arc<Node>, request: Request) -> Result<Val
         Request::SummarizeLocalData { module } => {
             to_json(first_start::summarize_local_data(node, &module)?)
         }
-        Request::RetireSources(request) => {
-            migration::retire_local_sources(node, &request)?;
-            to_json(Confirmed { schema: SCHEMA })
-        }
         Request::ModulePrepare(new) => to_json(create::prepare_module_on_node(&node.config, &new)?),
         Request::ReadLog(log_request) => to_json(read_log(node, &log_request)?),
         Request::Reload {} => to_json(config::reload_config(node)?),
-        Request::Apply(request) => apply::perform_step(node, &request),
+        Request::Step(request) => steps::perform_step(node, &request),
         Request::Backup(request) => backup::perform_step(node, &request),
-        Request::Restore(request) => {
-            maintenance::set_restore_state(node, &request)?;
-            to_json(Confirmed { schema: SCHEMA })
-        }
-        Request::RestoreProbe { module, .. } => {
-            maintenance::refuse_if_restore_is_running(node, &module)?;
-            to_json(Confirmed { schema: SCHEMA })
-        }
         Request::OfflineEdits(request) => offline_edits::perform_step(node, &request),
         Request::NodeMaintenance(request) => {
             to_json(maintenance::handle_node_request(node, &request)?)
@@ -198,7 +201,6 @@ pub fn execute_request_locally(node: &Arc<Node>, request: Request) -> Result<Val
             to_json(keys::update_keys(node, keys::KeyKind::Witness, &update)?)
         }
         Request::ConfigPack {} => to_json(config::collect_config_files(&node.config)?),
-        Request::ConfigUnpack { files } => to_json(config::install_config(node, &files)?),
         Request::ConfigFactsHere {} => {
             to_json(config::collect_local_facts_for_node_comparison(node))
         }
@@ -206,10 +208,20 @@ pub fn execute_request_locally(node: &Arc<Node>, request: Request) -> Result<Val
             to_json(config::record_node_replacement(node, &name, serial)?)
         }
         Request::Support { .. } => to_json(status::collect_support_bundle(node)),
-        Request::Whose { module, client } => to_json(commands::find_farm_servers_for_client(
+        Request::Lookup { module, client } => to_json(commands::find_farm_servers_for_client(
             node, &module, client,
         )?),
-        Request::Shutdown {} => to_json(commands::stop_all_modules(node)?),
+        Request::StoreAcknowledgements {
+            conditions,
+            is_acknowledged,
+        } => {
+            super::health::store_acknowledgements(node, &conditions, is_acknowledged);
+            to_json(Confirmed { schema: SCHEMA })
+        }
+        Request::Shutdown {} => {
+            locks::interrupt_for_shutdown(node);
+            to_json(commands::stop_all_modules(node)?)
+        }
         Request::Console {} => to_json(commands::create_console_login_link(node)?),
         Request::Users { text } => {
             node.console.merge_users(&node.config.dir, &text)?;
@@ -450,6 +462,15 @@ pub fn find_primary(node: &Node, module: &str) -> Option<NodeId> {
 
 /// Sends a request to a module's engine on the specified node, or by default on the primary.
 pub fn route_engine_request(node: &Arc<Node>, to: EngineRequest) -> Result<Value, Failure> {
+    if matches!(to.request, fsrepl::engine::control::api::Request::Grow(_)) {
+        let scope = Scope::for_module(OperationKind::Command, &to.module);
+        locks::admit(
+            node,
+            uuid::Uuid::nil(),
+            &scope,
+            &format!("cannot grow a volume of {}", to.module),
+        )?;
+    }
     let target = match &to.node {
         Some(name) => find_node(&node.config, name)?,
         None => find_primary(node, &to.module).unwrap_or(node.config.local_id),
@@ -472,4 +493,9 @@ pub fn send_request_to_local_engine(node: &Node, to: &EngineRequest) -> Result<V
         node: node.name().to_owned(),
         answer: response
     }))
+}
+
+fn build_unusable_config_failure(node: &Node, reason: impl Into<String>, hint: &str) -> Failure {
+    let operation = format!("the configuration cannot be used on {}", node.name());
+    Failure::new(FailureKind::Usage, operation, reason, hint)
 }

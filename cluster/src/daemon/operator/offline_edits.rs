@@ -5,9 +5,9 @@ use super::{
     FIRST_REPORT_TIMEOUT, build_refusal_failure, execute_request_on_node, find_module, find_node,
     require_known_state,
 };
-use crate::api::{ModuleCommand, OfflineEditsRequest, OfflineEditsStep, Request};
 use crate::daemon::mailbox::ModuleMessage;
 use crate::daemon::node::Node;
+use cluster_api::{ModuleCommand, OfflineEditsRequest, OfflineEditsStep, Request};
 use cluster_config::Module;
 use cluster_core::NodeId;
 use cluster_core::failover::{ReasonCode, State};

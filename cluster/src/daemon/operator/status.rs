@@ -1,19 +1,12 @@
-//! Builds the cluster status, the support bundle and the health notifications.
-//!
-//! The status is assembled from the status store. Notifications about a module are sent by the node
-//! that serves it, or by the first reachable node if none does.
+//! Builds the cluster status from the status store, and the support bundle.
 
 use super::super::node::{LocalConfig, ModuleHandle, Node};
-use crate::api::codes::{FailoverReason, FindingCode};
-use crate::api::status::{Address, ClusterStatus, ModuleOnNode, ModuleState};
-use crate::api::{EngineRequest, EngineResponse, SCHEMA, SupportBundle, status as api};
 use crate::daemon::mailbox::{ModuleSnapshot, PeerStatus, format_rfc3339};
-use crate::daemon::{config_monitor, key_mismatch, packet_loss, session_renewal, warnings};
-use crate::health::backup::BackupIncidents;
-use crate::health::incidents::IncidentDebouncer;
-use crate::health::notify::Notification;
-use crate::health::{HealthSummary, evaluate_module_health};
-use crate::{health, support};
+use crate::daemon::{config_monitor, environment, health};
+use crate::support;
+use cluster_api::codes::FailoverReason;
+use cluster_api::status::{Address, ClusterStatus, ModuleOnNode, ModuleState};
+use cluster_api::{EngineRequest, EngineResponse, SCHEMA, SupportBundle, status as api};
 use cluster_config::{Module, ModuleKind};
 use cluster_core::NodeId;
 use cluster_core::failover::{Readiness, ReasonCode, State};
@@ -22,14 +15,12 @@ use crossbeam::channel::{Receiver, bounded};
 use fsrepl::engine::control::api::{ConflictCopies, ConflictCopyInfo, Lag, Request, Status};
 use fsrepl::engine::control::call_engine;
 use fsrepl::engine::options::Ack;
-use fsrepl::panics::catch_panic;
 use fsrepl::snapshot;
 use fsrepl_types::report::DataState;
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
-use std::{io, thread};
+use std::thread;
+use std::time::{Duration, Instant};
 
 /// Timeout for engine queries, which are answered from memory.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -43,12 +34,12 @@ const LISTING_TIMEOUT: Duration = Duration::from_secs(300);
 /// Returns the status from memory, without querying engines. It lists only the newest conflict
 /// copies, and contains no file names, because the console shows it to viewers.
 pub fn cached_status(node: &Node) -> ClusterStatus {
-    build_status(node, None, |handle, stored| {
-        let mut module = build_module_status(node, handle, stored);
-        module.kept = list_conflict_copies(node, handle, None);
-        module.remove_file_names();
-        module
-    })
+    let mut status = build_status(node, |handle, stored| api::ModuleStatus {
+        conflict_copies: list_conflict_copies(node, handle, None),
+        ..build_module_status(node, handle, stored)
+    });
+    status.remove_file_names();
+    status
 }
 
 /// A cheap fingerprint of the inputs of the cached status. While it is unchanged, so is the status.
@@ -57,13 +48,14 @@ pub struct StatusFingerprint {
     changes: u64,
     nodes: Vec<api::NodeStatus>,
     farms: Vec<api::FarmOnNode>,
-    warnings: Vec<api::Warning>,
     is_quorum_reachable: Option<bool>,
+    operations: Vec<cluster_api::operation::OperationStatus>,
     /// The current minute, because some messages depend on the clock and the free space changes.
     minute: u64,
 }
 
 pub fn compute_status_fingerprint(node: &Node) -> StatusFingerprint {
+    health::poll_daemon(node);
     let farms: Vec<_> = node.modules.farms.lock().values().cloned().collect();
     let mut nodes = build_node_statuses(node);
     reset_heartbeat_age_of_healthy_links(&mut nodes);
@@ -77,8 +69,8 @@ pub fn compute_status_fingerprint(node: &Node) -> StatusFingerprint {
         changes: node.status_store.change_count(),
         nodes,
         farms: farms.iter().map(|farm| farm.status()).collect(),
-        warnings: collect_local_warnings(node),
         is_quorum_reachable: node.quorum.is_reachable(),
+        operations: node.operations.list(),
         minute: node.time_since_daemon_start().as_secs() / 60,
     }
 }
@@ -91,31 +83,6 @@ pub fn reset_heartbeat_age_of_healthy_links(nodes: &mut [api::NodeStatus]) {
         .flat_map(|node| &mut node.networks)
         .filter(|network| network.state == LinkState::Up);
     up.for_each(|network| network.silence_seconds = 0.0);
-}
-
-fn collect_local_warnings(node: &Node) -> Vec<api::Warning> {
-    let config = &node.config;
-    let retired = node.peers.replaced.message().map(|text| api::Warning {
-        code: FindingCode::NodeRetired.into(),
-        text,
-        path: None,
-    });
-    [
-        // A retired server must not get the new key.
-        retired.map_or_else(
-            || key_mismatch::collect_warnings(node),
-            |warning| vec![warning],
-        ),
-        packet_loss::collect_warnings(node),
-        session_renewal::collect_warnings(node),
-        warnings::collect_outdated_daemon_warnings(&config.paths.program),
-        warnings::collect_free_space_warnings(&config.paths.state, &config.paths.run),
-        warnings::collect_read_only_warnings(&config.paths.state),
-        node.faults.collect_warnings(),
-        node.notify.collect_warnings(),
-        node.unsafe_scripts.lock().clone(),
-    ]
-    .concat()
 }
 
 /// Returns the status of all modules, or of `only`, including the details that the engines provide
@@ -134,6 +101,7 @@ pub fn query_full_status(node: &Node, only: Option<&str>) -> ClusterStatus {
         .map(|handle| start_details_query(node, handle, deadline))
         .collect();
     config_monitor::refresh(node);
+    environment::examine(node);
     let peer_snapshots: BTreeMap<&str, snapshot::SnapshotStatus> = mirrors
         .iter()
         .filter_map(|handle| {
@@ -151,14 +119,14 @@ pub fn query_full_status(node: &Node, only: Option<&str>) -> ClusterStatus {
             ))
         })
         .collect();
-    build_status(node, only, |handle, stored| {
+    let mut status = build_status(node, |handle, stored| {
         let name = handle.module.name.as_str();
         let local = details.get(name);
         let copies = local.and_then(|local| local.copies.as_ref());
         api::ModuleStatus {
-            kept: list_conflict_copies(node, handle, copies),
-            consistent: copies.and_then(|copies| copies.consistent.clone()),
-            peer_consistent: peer_snapshots.get(name).cloned(),
+            conflict_copies: list_conflict_copies(node, handle, copies),
+            snapshot: copies.and_then(|copies| copies.snapshot.clone()),
+            peer_snapshot: peer_snapshots.get(name).cloned(),
             crash_consistent: copies.is_some_and(|copies| copies.crash_consistent),
             lag: local
                 .and_then(|local| local.lag)
@@ -166,7 +134,11 @@ pub fn query_full_status(node: &Node, only: Option<&str>) -> ClusterStatus {
             flush_age_seconds: (node.status_store.flush_age(name)).map(|age| age.as_secs_f64()),
             ..build_module_status(node, handle, stored)
         }
-    })
+    });
+    if let Some(name) = only {
+        status.retain_module(name);
+    }
+    status
 }
 
 /// The parts of a mirror's status that come from its engine or its disks.
@@ -211,21 +183,19 @@ fn start_details_query(
 
 fn build_status(
     node: &Node,
-    only: Option<&str>,
     module: impl Fn(&ModuleHandle, &PeerStatus) -> api::ModuleStatus,
 ) -> ClusterStatus {
+    health::poll_daemon(node);
     let (_, local_modules) = node.status_store.local_module_statuses_with_version();
     let handles: Vec<ModuleHandle> = node.modules.list();
-    let wanted = handles
-        .iter()
-        .filter(|handle| only.is_none_or(|name| name == handle.module.name));
     let mut status = ClusterStatus {
         schema: SCHEMA,
         cluster: node.config.cluster.name.clone(),
         node: node.name().to_owned(),
         version: node.config.version.clone(),
         config_digest: node.config.digest.get(),
-        modules: wanted
+        modules: handles
+            .iter()
             .filter_map(|handle| {
                 local_modules
                     .get(&handle.module.name)
@@ -234,36 +204,20 @@ fn build_status(
             .collect(),
         nodes: build_node_statuses(node),
         quorum: build_quorum_status(node),
-        warnings: collect_local_warnings(node),
-        findings: None,
+        operations: node.operations.list(),
+        ..ClusterStatus::default()
     };
-    status.findings = Some(health::collect_cluster_issues(&status));
-    for module in &mut status.modules {
-        module.verdict = Some(evaluate_module_health(
-            module,
-            &status.quorum,
-            SystemTime::now(),
-        ));
-    }
+    health::assess(node, &mut status);
     status
 }
 
-/// Returns a module's status and health summary from memory, without file names.
-pub fn module_health(node: &Node, name: &str) -> Option<(api::ModuleStatus, HealthSummary)> {
-    let handle = node.modules.get(name)?;
-    let mut module = build_module_status(
-        node,
-        &handle,
-        &PeerStatus {
-            facts: None,
-            snapshot: node.status_store.local_module_status(name)?,
-        },
-    );
-    // The statement about data loss depends on the conflict copies.
-    module.kept = list_conflict_copies(node, &handle, None);
-    module.remove_file_names();
-    let summary = evaluate_module_health(&module, &build_quorum_status(node), SystemTime::now());
-    Some((module, summary))
+/// Returns a module's status from memory, without its summary and conflict copies.
+pub fn cached_module_status(node: &Node, name: &str) -> Option<api::ModuleStatus> {
+    let stored = PeerStatus {
+        facts: None,
+        snapshot: node.status_store.local_module_status(name)?,
+    };
+    Some(build_module_status(node, &node.modules.get(name)?, &stored))
 }
 
 fn build_quorum_status(node: &Node) -> api::QuorumStatus {
@@ -286,27 +240,6 @@ pub fn is_lost(node: &Node, id: NodeId) -> bool {
             .is_some_and(|heartbeats| heartbeats.node_reachability(id) == Presence::Lost)
 }
 
-/// Returns true if node `id` is reachable. A daemon that has just started may receive a node's
-/// status before its first valid heartbeat, and that node counts as reachable.
-pub fn is_reachable(node: &Node, id: NodeId) -> bool {
-    match node
-        .peers
-        .heartbeats
-        .get()
-        .map_or(Presence::Unknown, |beats| beats.node_reachability(id))
-    {
-        Presence::Reachable => true,
-        Presence::Lost => false,
-        Presence::Unknown => {
-            id == node.config.local_id
-                || node
-                    .status_store
-                    .remote_status(id)
-                    .is_some_and(|remote| remote.at.elapsed() < node.config.cluster.profile.promote)
-        }
-    }
-}
-
 fn build_node_statuses(node: &Node) -> Vec<api::NodeStatus> {
     let one = |id: NodeId, name: &str| {
         let is_local = id == node.config.local_id;
@@ -323,7 +256,8 @@ fn build_node_statuses(node: &Node) -> Vec<api::NodeStatus> {
         let other = node.status_store.remote_status(id);
         api::NodeStatus {
             node: name.to_owned(),
-            reachable: is_reachable(node, id),
+            reachable: node.is_reachable(id),
+            unreachable_since: node.status_store.unreachable_since(id).map(format_rfc3339),
             config: match &other {
                 _ if is_local => node.running.status.get(),
                 Some(other) => other.config.clone(),
@@ -409,7 +343,7 @@ fn build_module_status(
             .collect();
     }
     if module.kind == ModuleKind::Farm {
-        for &id in module.nodes.iter().filter(|&&id| is_reachable(node, id)) {
+        for &id in module.nodes.iter().filter(|&&id| node.is_reachable(id)) {
             if let Some(other) = node.status_store.remote_status(id)
                 && let Some(shown) = other.modules.get(&module.name)
             {
@@ -467,7 +401,7 @@ fn build_module_state_on_node(
     local: &PeerStatus,
 ) -> ModuleOnNode {
     let other = node.status_store.remote_status(id);
-    let reachable = is_reachable(node, id);
+    let reachable = node.is_reachable(id);
     let snapshot = if id == node.config.local_id {
         Some(&local.snapshot)
     } else {
@@ -505,7 +439,7 @@ fn build_module_state_on_node(
         node: node.config.cluster.node_name(id).to_owned(),
         last_reported,
         reachable,
-        silent_since: node.status_store.unreachable_since(id).map(format_rfc3339),
+        unreachable_since: node.status_store.unreachable_since(id).map(format_rfc3339),
         version: if id == node.config.local_id {
             Some(node.config.version.clone())
         } else {
@@ -576,7 +510,7 @@ fn list_virtual_ips(node: &Node, handle: &ModuleHandle, local: &PeerStatus) -> V
                 .as_deref()
                 .is_some_and(addressed)
                 // A farm replaces an unreachable ARP owner, whose last report is then outdated.
-                && (handle.module.kind != ModuleKind::Farm || is_reachable(node, id))
+                && (handle.module.kind != ModuleKind::Farm || node.is_reachable(id))
         })
     };
     let missing = match holder {
@@ -607,8 +541,8 @@ fn query_local_lag(run: &Path, module: &Module) -> Option<Lag> {
         call_engine(run, &module.name, &Request::Status {}, ENGINE_TIMEOUT).ok()?;
     let counters = status.counters;
     Some(Lag {
-        bytes: *counters.get("on_way_bytes")?,
-        seconds: *counters.get("on_way_milliseconds")? as f64 / 1000.0,
+        bytes: *counters.get("lag_bytes")?,
+        seconds: *counters.get("lag_milliseconds")? as f64 / 1000.0,
     })
 }
 
@@ -617,9 +551,9 @@ pub fn query_primary_lag(node: &Node, name: &str) -> Option<Lag> {
     let primary = node
         .config
         .cluster
-        .node(&module_health(node, name)?.0.primary_node()?.node)?
+        .node(&cached_module_status(node, name)?.primary_node()?.node)?
         .id;
-    let request = crate::api::Request::Status {
+    let request = cluster_api::Request::Status {
         module: Some(name.to_owned()),
     };
     let mut status = if primary == node.config.local_id {
@@ -642,12 +576,12 @@ fn list_conflict_copies(
         let reported = || {
             node.status_store
                 .remote_status(id)
-                .and_then(|other| Some(other.modules.get(name)?.snapshot.kept.clone()))
+                .and_then(|other| Some(other.modules.get(name)?.snapshot.conflict_copies.clone()))
         };
         let local = || {
             engine
-                .map(|engine| engine.kept.clone())
-                .or_else(|| Some(node.status_store.local_module_status(name)?.kept))
+                .map(|engine| engine.conflict_copies.clone())
+                .or_else(|| Some(node.status_store.local_module_status(name)?.conflict_copies))
         };
         let copies = if id == node.config.local_id {
             local()
@@ -694,7 +628,7 @@ fn query_peer_resync_snapshot(
     if !(peer.reachable && is_inconsistent && local.is_serving()) {
         return None;
     }
-    let request = crate::api::Request::Engine(EngineRequest {
+    let request = cluster_api::Request::Engine(EngineRequest {
         module: handle.module.name.clone(),
         node: Some(peer.node),
         directory: None,
@@ -703,7 +637,7 @@ fn query_peer_resync_snapshot(
     let timeout = deadline.checked_duration_since(Instant::now())?;
     let response: EngineResponse<ConflictCopies> =
         super::call_node_with_timeout(node, id, &request, timeout).ok()?;
-    response.answer.consistent
+    response.answer.snapshot
 }
 
 /// Maximum bytes taken from all logs and system files together. The response must fit into one line
@@ -726,82 +660,5 @@ pub fn collect_support_bundle(node: &Node) -> SupportBundle {
         schema: SCHEMA,
         node: node.name().to_owned(),
         files,
-    }
-}
-
-/// The interval between health evaluations for notifications.
-const NOTIFY_POLL_INTERVAL: Duration = Duration::from_secs(2);
-
-/// Starts the thread that sends health notifications for as long as the daemon runs.
-pub fn spawn_health_notifier(node: &Arc<Node>) -> io::Result<()> {
-    let node = Arc::downgrade(node);
-    let poll_loop = move || {
-        let mut debouncers = BTreeMap::new();
-        while let Some(node) = node.upgrade() {
-            if node.notify.is_configured() {
-                // The debouncers affect only notifications, and are reset after a panic.
-                if catch_panic(|| notify_health_changes(&node, &mut debouncers)).is_none() {
-                    debouncers.clear();
-                }
-            }
-            drop(node);
-            thread::sleep(NOTIFY_POLL_INTERVAL);
-        }
-    };
-    thread::Builder::new()
-        .name("notify-watch".to_owned())
-        .spawn(poll_loop)
-        .map(drop)
-}
-
-fn notify_health_changes(
-    node: &Node,
-    debouncers: &mut BTreeMap<String, (IncidentDebouncer, BackupIncidents)>,
-) {
-    let names: Vec<String> = node.modules.names();
-    debouncers.retain(|name, _| names.contains(name));
-    for name in names {
-        let Some((module, summary)) = module_health(node, &name) else {
-            continue;
-        };
-        let serving: Vec<&str> = module
-            .nodes
-            .iter()
-            .filter(|on| on.is_serving())
-            .map(|on| on.node.as_str())
-            .collect();
-        // Track the serving node only for a mirror. A change in a farm's set of running servers
-        // must not be reported as a move of the service.
-        let location = if module.is_mirror() {
-            serving.join(" ")
-        } else {
-            String::new()
-        };
-        let (service, backups) = debouncers.entry(name.clone()).or_default();
-        let incident = service.update_and_detect_incident(&summary, &location, Instant::now());
-        let incidents = [
-            incident.map(|incident| (incident, summary)),
-            backups.update(&module),
-        ];
-        let sender = serving.first().copied().or_else(|| {
-            module
-                .nodes
-                .iter()
-                .find(|on| on.reachable)
-                .map(|on| on.node.as_str())
-        });
-        for (incident, health) in incidents
-            .into_iter()
-            .flatten()
-            .filter(|_| sender == Some(node.name()))
-        {
-            node.notify.queue_notification(&Notification {
-                cluster: node.config.cluster.name.clone(),
-                node: node.name().to_owned(),
-                module: name.clone(),
-                incident,
-                health,
-            });
-        }
     }
 }

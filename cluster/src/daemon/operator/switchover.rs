@@ -7,11 +7,17 @@
 use super::super::mailbox::Refusal;
 use super::super::node::{ModuleHandle, Node};
 use super::{build_usage_failure, find_node};
-use crate::api::{ModuleCommand, NodeOutcome, Request};
+use crate::daemon::mirror;
+use crate::daemon::module_audit::{self, Occasion};
+use cluster_api::codes::FailureCode;
+use cluster_api::health::ConditionCode;
+use cluster_api::{ModuleCommand, NodeOutcome, Request};
 use cluster_config::ModuleKind;
 use cluster_core::NodeId;
 use cluster_core::failover::Phase;
+use cluster_core::failover::State;
 use fsrepl_types::report::Failure;
+use std::sync::Arc;
 
 /// The nodes of a switchover.
 #[derive(Clone, Copy)]
@@ -83,19 +89,64 @@ pub(super) fn explain_if_redundant(
     refusal: Option<&Refusal>,
 ) -> Option<String> {
     use Phase::{
-        Alone, Asking, HandOffer, HandSeal, HandStop, Pausing, Prim, Promoting, Restarting,
-        Starting,
+        Alone, AwaitingGrant, Prim, Promoting, RestartDelay, Restarting, Starting, SwitchoverDrain,
+        SwitchoverOffer, SwitchoverStop,
     };
     let is_target = local == to;
     // Only a primary accepts a switchover.
     match refusal.map_or(Some(Prim), |refusal| refusal.phase)? {
-        Starting | Alone | Prim | Restarting | Pausing if is_target => {
+        Starting | Alone | Prim | Restarting | RestartDelay if is_target => {
             Some(format!("{to} is already primary"))
         }
-        Asking | Promoting if is_target => Some(format!("{to} is already being promoted")),
-        HandStop | HandSeal | HandOffer if !is_target => {
+        AwaitingGrant | Promoting if is_target => Some(format!("{to} is already being promoted")),
+        SwitchoverStop | SwitchoverDrain | SwitchoverOffer if !is_target => {
             Some(format!("a switchover to {to} is already in progress"))
         }
         _ => None,
     }
+}
+
+/// Repeats the audit on the primary, and returns the data that a switchover would leave behind.
+///
+/// # Errors
+/// There is such data or the audit has no result, and the command is neither confirmed nor a dry run.
+pub(super) fn check_unreplicated_data(
+    node: &Arc<Node>,
+    handle: &ModuleHandle,
+    args: &ModuleCommand,
+) -> Result<Option<String>, Failure> {
+    let module = &handle.module.name;
+    let is_moving = args.to.as_deref() != Some(node.name())
+        && (node.status_store.local_module_status(module))
+            .is_some_and(|status| status.state == State::Prim);
+    if args.confirmed || !is_moving {
+        return Ok(None);
+    }
+    module_audit::run_and_publish(node, &handle.module, Occasion::Switchover);
+    let mut conditions = module_audit::list_conditions(node, module);
+    conditions.retain(|one| {
+        one.code == ConditionCode::UnreplicatedData || module_audit::is_missing_result(one)
+    });
+    conditions.extend(mirror::find_unreplicated_mounts(
+        &handle.module,
+        node.name(),
+    ));
+    let loss = Vec::from_iter(conditions.iter().map(|one| one.text.as_str())).join(" ");
+    if loss.is_empty() || args.dry_run {
+        return Ok(Some(loss).filter(|loss| !loss.is_empty()));
+    }
+    let target = (args.to.as_ref()).map_or_else(String::new, |to| format!(" --to {to}"));
+    let failure = super::build_refusal_failure(
+        format!("cannot swap {module}"),
+        format!(
+            "data may stay behind on {}. {}",
+            node.name(),
+            loss.trim_end_matches('.')
+        ),
+        &format!(
+            "correct that as `understudy status` describes, or move the module regardless with \
+             `understudy swap {module}{target} --yes`"
+        ),
+    );
+    Err(failure.with_code(FailureCode::ConfirmationRequired))
 }

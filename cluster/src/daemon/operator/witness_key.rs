@@ -5,13 +5,17 @@
 //! cluster key, an interrupted rotation therefore needs no record, and the next one completes it.
 
 use super::build_refusal_failure;
-use super::key_rotation::{RESYNC_TIMEOUT, advise_to_repeat, inspect_all_nodes, request_keys};
+use super::key_rotation::{
+    RESYNC_TIMEOUT, advise_to_repeat, inspect_all_nodes, request_keys, run_rotation,
+};
 use super::keys::KeyKind;
-use crate::api::keys::{KeyRotation, KeyUpdate, NodeKeys, SecretKey};
-use crate::api::{Request, SCHEMA};
 use crate::daemon::node::Node;
-use crate::net::{KeyFingerprints, compute_key_fingerprint};
+use crate::net::compute_key_fingerprint;
 use crate::witness::{KeyRequest, KeyResponse};
+use cluster_api::keys::KeyFingerprints;
+use cluster_api::keys::{KeyRotation, KeyUpdate, NodeKeys, SecretKey};
+use cluster_api::{Request, SCHEMA};
+use cluster_ops::Operation;
 use fsrepl_net::wire::Key;
 use fsrepl_types::report::{Failure, FailureKind};
 use std::sync::Arc;
@@ -27,7 +31,17 @@ const WITNESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// A node or the witness is unreachable or not ready, in which case nothing has changed, or a step
 /// has failed.
 pub fn rotate_witness_key(node: &Arc<Node>, dry_run: bool) -> Result<KeyRotation, Failure> {
-    let inspected = inspect_all_nodes(node, KIND, Duration::ZERO)?;
+    run_rotation(node, KIND, |operation| {
+        check_and_replace_key(node, operation, dry_run)
+    })
+}
+
+fn check_and_replace_key(
+    node: &Arc<Node>,
+    operation: &Operation<'_>,
+    dry_run: bool,
+) -> Result<KeyRotation, Failure> {
+    let inspected = inspect_all_nodes(node, operation, KIND, Duration::ZERO)?;
     if (inspected.windows(2)).any(|pair| pair[0].witness != pair[1].witness) {
         return Err(build_refusal_failure(
             KIND.operation(),
@@ -46,7 +60,7 @@ pub fn rotate_witness_key(node: &Arc<Node>, dry_run: bool) -> Result<KeyRotation
         ));
     }
     let members = &node.config.cluster.nodes;
-    let fingerprint = (!dry_run).then(|| replace_key(node, inspected, in_use));
+    let fingerprint = (!dry_run).then(|| replace_key(node, operation, inspected, in_use));
     Ok(KeyRotation {
         schema: SCHEMA,
         nodes: members.iter().map(|member| member.name.clone()).collect(),
@@ -60,6 +74,7 @@ pub fn rotate_witness_key(node: &Arc<Node>, dry_run: bool) -> Result<KeyRotation
 /// last step of this rotation then fails, so it never retires a key that a node uses.
 fn replace_key(
     node: &Arc<Node>,
+    operation: &Operation<'_>,
     inspected: Vec<NodeKeys>,
     in_use: Vec<String>,
 ) -> Result<String, Failure> {
@@ -83,7 +98,7 @@ fn replace_key(
         request_keys(node, member, &Request::WitnessKeyUpdate(update))?;
     }
     // An engine that has started in the meantime may have read an earlier key file.
-    inspect_all_nodes(node, KIND, RESYNC_TIMEOUT)?;
+    inspect_all_nodes(node, operation, KIND, RESYNC_TIMEOUT)?;
     call_witness(node, &KeyRequest::RetireKeys { expected })?;
     tracing::info!(fingerprint, "rotated the witness key");
     Ok(fingerprint)

@@ -1,9 +1,10 @@
 //! Adds the conclusions about this node's part in a farm to the status that it publishes (ADR 75).
 
 use super::FarmMembership;
-use crate::api::status::FarmOnNode;
 use crate::daemon::mailbox::ModuleSnapshot;
 use crate::daemon::node::LocalFarm;
+use cluster_api::health::{report_farm_problem, report_other_holders};
+use cluster_api::status::FarmOnNode;
 use std::net::IpAddr;
 use std::time::Duration;
 use vip::farm::Farm;
@@ -55,6 +56,7 @@ impl FarmEvidence {
 
     /// Completes `snapshot`, whose `addressed` must already be set.
     pub(super) fn add_to_snapshot(&mut self, farm: &FarmMembership, snapshot: &mut ModuleSnapshot) {
+        let (name, node) = (&farm.module.name, farm.node.name());
         let status = LocalFarm::status(farm);
         let report = if status.runs {
             let start = || {
@@ -77,16 +79,17 @@ impl FarmEvidence {
             let now = farm.node.time_since_daemon_start();
             let mtu_mismatch =
                 (farm.farm.lock().as_ref()).and_then(|farm| farm.describe_mtu_mismatch(now));
-            snapshot.farm_problem =
-                describe_problem(&status, has_current_rules, &report.unconfirmed)
-                    .or(traffic_fault)
-                    .or(mtu_mismatch);
+            let problem = describe_problem(&status, has_current_rules, &report.unconfirmed)
+                .or(traffic_fault)
+                .or(mtu_mismatch);
+            (snapshot.conditions)
+                .extend(problem.map(|problem| report_farm_problem(name, node, &problem)));
         } else {
             self.rules_current_at = None;
         }
         for (ip, macs) in report.other_holders {
-            let macs = macs.iter().map(ToString::to_string).collect();
-            snapshot.other_address_holders.insert(ip.to_string(), macs);
+            let macs = Vec::from_iter(macs);
+            (snapshot.conditions).push(report_other_holders(name, node, ip, &macs));
         }
     }
 }
@@ -98,8 +101,8 @@ fn describe_problem(
     unconfirmed: &[IpAddr],
 ) -> Option<String> {
     let mut servers = status.map.iter().flat_map(|map| &map.servers);
-    if status.trouble.is_some() {
-        status.trouble.clone()
+    if status.error.is_some() {
+        status.error.clone()
     } else if let Some(server) = servers.find(|server| server.view == View::OneWay) {
         // A third server exchanges heartbeats with both, and cannot detect this by itself.
         Some(format!("{} does not receive its heartbeats", server.name))
@@ -147,7 +150,7 @@ mod tests {
         assert!(describe_problem(&status, false, &[]).is_some());
         let problem = describe_problem(&status, true, &[IpAddr::from([10, 0, 0, 100])]);
         assert!(problem.unwrap().contains("10.0.0.100"));
-        status.trouble = Some("nft is missing".to_owned());
-        assert_eq!(describe_problem(&status, false, &[]), status.trouble);
+        status.error = Some("nft is missing".to_owned());
+        assert_eq!(describe_problem(&status, false, &[]), status.error);
     }
 }

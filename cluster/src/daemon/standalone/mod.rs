@@ -17,10 +17,10 @@ use super::next_attempt::NextAttempt;
 use super::node::{LocalFarm, Node, build_state_event};
 use super::parts;
 use super::status_store::StatusStore;
-use crate::api::status;
 use crate::module::CallContext;
 use crate::module::application::{AppEvent, ApplicationRunner};
 use crate::module::checks::{CheckEvent, Checks};
+use cluster_api::status;
 use cluster_config::{FailurePolicy, Module, ModuleKind};
 use cluster_core::NodeId;
 use cluster_core::failover::{Command, Readiness, ReasonCode, State};
@@ -149,11 +149,11 @@ impl Standalone {
             ModuleMessage::App(AppEvent::Stopped) => {
                 self.handle_service_event(ServiceEvent::AppStopped)
             }
-            ModuleMessage::App(AppEvent::StillHeld(survivors)) => {
+            ModuleMessage::App(AppEvent::ProcessUnkillable(survivors)) => {
                 self.status_store.log_notice(
                     &self.module.name,
                     &format!("these processes of the application could not be killed: {survivors}"),
-                    ReasonCode::StillHeld,
+                    ReasonCode::ProcessUnkillable,
                 );
                 self.handle_service_event(ServiceEvent::AppStopped);
             }
@@ -702,12 +702,10 @@ impl LocalFarm for FarmMembership {
             .lock()
             .as_ref()
             .map(|farm| farm.status(self.node.time_since_daemon_start()));
-        let last_error = self
-            .last_error()
-            .or_else(|| status.as_ref()?.trouble.clone());
+        let last_error = self.last_error().or_else(|| status.as_ref()?.error.clone());
         status::FarmOnNode {
             runs: status.is_some(),
-            trouble: last_error,
+            error: last_error,
             drained: self.is_drained(),
             map: status,
         }

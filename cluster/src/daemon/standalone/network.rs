@@ -7,17 +7,17 @@
 use super::Standalone;
 use crate::daemon::mailbox::ClientPaths;
 use cluster_core::failover::ReasonCode;
-use cluster_core::node_health::Condition;
+use cluster_core::node_health::ComponentHealth;
 use vip::farm::{Farm, NetworkState};
 
 /// A farm server's access to the clients' network.
 #[derive(Default)]
 pub(super) struct NetworkHealth {
     /// The last report of the client network monitor, or `None` before the first one.
-    pub(super) measured: Option<Condition>,
+    pub(super) measured: Option<ComponentHealth>,
     /// The worse of `measured` and the farm's own finding. It is healthy while the module is
     /// stopped.
-    pub(super) published: Condition,
+    pub(super) published: ComponentHealth,
     pub(super) paths: ClientPaths,
 }
 
@@ -45,14 +45,14 @@ impl Standalone {
             Some(farm) => exchange_condition(farm, measured),
             // The fault may be the reason why the farm cannot start.
             None if self.machine.is_active() => measured.cloned().unwrap_or_default(),
-            None => Condition::Healthy,
+            None => ComponentHealth::Healthy,
         };
         if condition == self.network.published {
             return;
         }
         if self.machine.is_active() {
             let text = match &condition {
-                Condition::Healthy => "the client network works again",
+                ComponentHealth::Healthy => "the client network works again",
                 fault => fault.reason(),
             };
             (self.status_store).log_notice(&self.module.name, text, ReasonCode::NodeHealth);
@@ -62,22 +62,22 @@ impl Standalone {
 }
 
 /// Passes `measured` to the farm, and returns the worse of it and the farm's interface fault.
-fn exchange_condition(farm: &mut Farm, measured: Option<&Condition>) -> Condition {
+fn exchange_condition(farm: &mut Farm, measured: Option<&ComponentHealth>) -> ComponentHealth {
     // Without a measurement, an adopted farm keeps the state that the previous daemon left.
     if let Some(measured) = measured {
         farm.set_measured_network_state(match measured {
-            Condition::Healthy => NetworkState::Up,
-            Condition::Suspect(_) => NetworkState::Suspect,
-            Condition::Failed(_) => NetworkState::Down,
+            ComponentHealth::Healthy => NetworkState::Up,
+            ComponentHealth::Suspect(_) => NetworkState::Suspect,
+            ComponentHealth::Failed(_) => NetworkState::Down,
         });
     }
     let measured = measured.cloned().unwrap_or_default();
     match farm.interface_fault() {
         Some(reason) if !measured.has_failed() => {
             if farm.network_state() == NetworkState::Down {
-                Condition::Failed(reason.to_owned())
+                ComponentHealth::Failed(reason.to_owned())
             } else {
-                Condition::Suspect(reason.to_owned())
+                ComponentHealth::Suspect(reason.to_owned())
             }
         }
         _ => measured,

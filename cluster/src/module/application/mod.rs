@@ -85,7 +85,7 @@ pub enum AppEvent {
     Stopped,
     /// The described processes or unit survived a kill. [`ApplicationRunner::kill`] may be called
     /// again.
-    StillHeld(String),
+    ProcessUnkillable(String),
 }
 
 /// The callback that receives events. It is called from the runner's thread and must not block for
@@ -146,7 +146,7 @@ impl ApplicationRunner {
     }
 
     /// Kills the application and every process that holds the module's directories. Reports
-    /// [`AppEvent::Stopped`] or [`AppEvent::StillHeld`].
+    /// [`AppEvent::Stopped`] or [`AppEvent::ProcessUnkillable`].
     ///
     /// If no forced stop has been tried yet, the stop script is first run with force for up to
     /// [`super::limits::FORCE_STOP_TIMEOUT`], because the application may not be a local process

@@ -79,6 +79,7 @@ impl Fixture {
         let spec = ApplicationSpec {
             environment: Environment {
                 volumes: Vec::new(),
+                local_paths: Vec::new(),
                 module: "db".into(),
                 node: "node1".into(),
                 peer: "node2".into(),
@@ -697,7 +698,7 @@ fn unkillable_unit_is_not_reported_as_stopped() {
     running.app.kill(script_context_for_stop());
     assert_eq!(
         running.next_event(),
-        AppEvent::StillHeld("unit db.service is active (x, exit-code)".into())
+        AppEvent::ProcessUnkillable("unit db.service is active (x, exit-code)".into())
     );
     assert!(running.app.is_running());
     fs::remove_file(fixture.path("data/state.stuck")).unwrap();

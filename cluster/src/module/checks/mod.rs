@@ -1,16 +1,12 @@
 //! The health checks of a module.
 //!
 //! One thread schedules the probes and counts their results ([`scheduler`]). Each probe runs in its
-//! own short-lived thread, at most [`limits::MAX_CONCURRENT_PROBES`] at a time, so that a hung
+//! own short-lived thread, at most [`MAX_CONCURRENT_PROBES`](super::limits::MAX_CONCURRENT_PROBES) at a time, so that a hung
 //! probe does not delay the others. A probe that hangs counts as failed, even if its own timeout
 //! does not end it.
 //!
 //! Checks run while the application runs. Checks with `on_failure = "wait"` always run, because
 //! they determine when the module may serve.
-//!
-//! [`DriftCheck`] covers state that is not replicated but must be equal on both nodes, such as the
-//! application's files in `/etc`, user IDs and the program version. A script of the module prints
-//! it as `NAME = VALUE` lines, and `status` reports differences before they affect a failover.
 
 mod accept_stall;
 mod listener;
@@ -25,11 +21,10 @@ pub use runs::CheckRuns;
 
 use super::process::{CommandError, CommandSpec, RunOutput};
 use super::systemd::Systemd;
-use super::{CallContext, Environment, limits};
+use super::{CallContext, Environment};
 use cluster_config::{Check, FailurePolicy};
-use crossbeam::channel::{RecvTimeoutError, Sender, bounded, unbounded};
+use crossbeam::channel::{Sender, unbounded};
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -216,66 +211,4 @@ impl Drop for Checks {
     fn drop(&mut self) {
         self.send(SchedulerMessage::Shutdown);
     }
-}
-
-/// The `NAME = VALUE` pairs printed by the drift check script: unreplicated settings that must be
-/// equal on both nodes.
-pub type DriftValues = BTreeMap<String, String>;
-
-/// Periodically runs the script that prints the unreplicated settings that must be equal on both
-/// nodes. Dropping this stops it.
-pub struct DriftCheck {
-    _stop_sender: Sender<()>,
-}
-
-impl DriftCheck {
-    /// Starts running the script that prints the unreplicated settings. `on_change` receives the
-    /// script's values initially and whenever they change.
-    ///
-    /// # Errors
-    /// The thread cannot be started.
-    pub fn start(
-        script: &Path,
-        check_context: CheckContext,
-        on_change: impl Fn(DriftValues) + Send + 'static,
-    ) -> io::Result<DriftCheck> {
-        let (stop_sender, stop_receiver) = bounded(0);
-        let script = script.to_owned();
-        let work = move || {
-            let mut reported = DriftValues::new();
-            loop {
-                let run = check_context.run_script(&script, limits::DRIFT_CHECK_TIMEOUT);
-                let lines = read_drift_values(run);
-                if lines != reported {
-                    reported.clone_from(&lines);
-                    on_change(lines);
-                }
-                if stop_receiver.recv_timeout(limits::DRIFT_CHECK_INTERVAL)
-                    == Err(RecvTimeoutError::Disconnected)
-                {
-                    return;
-                }
-            }
-        };
-        thread::Builder::new().name("alike".into()).spawn(work)?;
-        Ok(DriftCheck {
-            _stop_sender: stop_sender,
-        })
-    }
-}
-
-/// Returns the values that a run of the drift check script has printed, or none if it failed.
-pub fn read_drift_values(run: Result<RunOutput, CommandError>) -> DriftValues {
-    (run.ok())
-        .filter(|result| result.exit.as_ref().is_some_and(|exit| exit.success()))
-        .map_or_else(DriftValues::new, |result| {
-            parse_unreplicated_settings(&result.output)
-        })
-}
-
-fn parse_unreplicated_settings(text: &str) -> DriftValues {
-    let pairs = text.lines().filter_map(|line| line.split_once(" = "));
-    pairs
-        .map(|(name, value)| (name.trim().to_owned(), value.trim().to_owned()))
-        .collect()
 }

@@ -40,7 +40,7 @@ fn entry_records_time_node_cause_and_consequence() {
     );
     assert_eq!(
         (&line["kind"], &line["state"], &line["reason_code"]),
-        (&"state".into(), &"PRIM".into(), &"holding".into())
+        (&"state".into(), &"PRIM".into(), &"suspended".into())
     );
     assert_eq!(
         (&line["reason"], &line["consequence"]),

@@ -31,8 +31,8 @@ use zeroize::Zeroizing;
 
 /// The protocol versions that this build supports.
 const VERSIONS: VersionRange = VersionRange {
-    oldest: 4,
-    newest: 4,
+    oldest: 5,
+    newest: 5,
 };
 
 /// Returns the versions that this node advertises.

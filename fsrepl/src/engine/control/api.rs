@@ -74,10 +74,8 @@ pub enum Request {
         wait_ms: u64,
     },
     /// Makes the secondary stop accepting replication.
-    #[serde(rename = "seal")]
     Quiesce {},
     /// Makes the primary connect immediately, because the peer's engine is now listening.
-    #[serde(rename = "dial")]
     ConnectNow {},
     /// Flushes all writes so far to stable storage. Returns [`SyncResponse`].
     Sync {},
@@ -89,32 +87,30 @@ pub enum Request {
         full: bool,
     },
     /// Lists the conflict copies. Returns [`ConflictCopies`].
-    #[serde(rename = "kept")]
     ListConflictCopies {},
     /// Permanently deletes a conflict copy from all directories. Returns [`RemoveResponse`].
-    KeptRemove {
+    RemoveConflictCopy {
         id: String,
     },
     /// Copies a conflict copy to the directory `to` or, if the replica has several directories, to
     /// one subdirectory of `to` for each. Returns [`ExportResponse`].
-    KeptExport {
+    ExportConflictCopy {
         id: String,
         to: PathBuf,
     },
     /// Restores the pre-resync snapshot after an interrupted resync. Returns [`RestoreResponse`].
-    KeptRestore {
+    RestoreSnapshot {
         #[serde(default)]
         dry_run: bool,
     },
     /// Allows the resync to proceed without the conflict copy that it is waiting for. Returns
     /// [`WaiveResponse`].
-    KeptWaive {
+    WaivePreservation {
         #[serde(default)]
         dry_run: bool,
     },
     /// Starts comparing both replicas. Returns [`VerifyStatus`], which `VerifyPoll` then updates.
     Verify(VerifyRequest),
-    #[serde(rename = "verify-look")]
     VerifyPoll {},
     VerifyStop {},
     /// Grows the selected volume. Returns [`GrowResponse`].
@@ -171,6 +167,24 @@ pub struct FreeSpace {
     /// The size of the file system, or 0 if it has no limit.
     #[serde(default)]
     pub total_bytes: u64,
+    #[serde(default)]
+    pub inodes: Inodes,
+}
+
+/// The inodes of a file system. Both numbers are 0 if it has no limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Inodes {
+    pub free: u64,
+    pub total: u64,
+}
+
+impl From<&rustix::fs::StatVfs> for Inodes {
+    fn from(usage: &rustix::fs::StatVfs) -> Inodes {
+        Inodes {
+            free: usage.f_favail,
+            total: usage.f_files,
+        }
+    }
 }
 
 /// The state of a block volume.
@@ -187,6 +201,8 @@ pub struct VolumeStatus {
     pub mount: Option<PathBuf>,
     /// The free space in the volume's file system, while it is mounted.
     pub free_bytes: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub inodes: Option<Inodes>,
     /// The space that the image occupies on its disk, or `None` if that is unknown.
     pub allocated_bytes: Option<u64>,
 }
@@ -202,6 +218,7 @@ impl VolumeStatus {
             filesystem: options.filesystem,
             mount: options.mount.clone(),
             free_bytes: None,
+            inodes: None,
             allocated_bytes: None,
         }
     }
@@ -315,10 +332,8 @@ pub struct EngineView {
     pub in_sync: bool,
     /// Whether the engine was quiesced or fenced, and so no longer serves requests.
     #[serde(default)]
-    #[serde(rename = "over")]
     pub is_retired: bool,
     /// Set while I/O is suspended.
-    #[serde(rename = "holding")]
     pub suspension: Option<Suspension>,
     /// The replication lag, while writers are being throttled because the link or the secondary
     /// cannot keep up.
@@ -352,13 +367,12 @@ pub struct EngineView {
     pub resync_failure: Option<ResyncFailure>,
     /// Recent messages for the operator about events other than state changes.
     #[serde(default)]
-    #[serde(rename = "told")]
     pub notices: Vec<EngineNotice>,
     #[serde(default)]
     pub resync: Option<Resync>,
     /// The newest conflict copies of this replica.
     #[serde(default)]
-    pub kept: Vec<ConflictCopyInfo>,
+    pub conflict_copies: Vec<ConflictCopyInfo>,
     #[serde(default)]
     pub identity: Option<Identity>,
     /// The state of each directory, for display, if there are several.
@@ -492,10 +506,10 @@ pub struct Status {
     pub resync: Option<Resync>,
     /// The latest verify since the engine started.
     pub verify: Option<VerifyStatus>,
-    pub consistent: Option<SnapshotStatus>,
+    pub snapshot: Option<SnapshotStatus>,
     /// The data is outdated and only guaranteed to hold flushed writes.
     pub crash_consistent: bool,
-    pub kept: Vec<ConflictCopyInfo>,
+    pub conflict_copies: Vec<ConflictCopyInfo>,
     pub counters: BTreeMap<String, u64>,
     /// The volumes that a primary has attached.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -600,9 +614,9 @@ pub fn group_conflict_copies(entries: &[ConflictCopyInfo]) -> Vec<Vec<&ConflictC
 #[serde(default)]
 pub struct ConflictCopies {
     pub schema: u32,
-    pub kept: Vec<ConflictCopyInfo>,
+    pub conflict_copies: Vec<ConflictCopyInfo>,
     /// The pre-resync snapshot of a running or interrupted resync.
-    pub consistent: Option<SnapshotStatus>,
+    pub snapshot: Option<SnapshotStatus>,
     /// The data is outdated and only guaranteed to hold flushed writes.
     pub crash_consistent: bool,
     /// A time at which this replica was in sync (RFC 3339); it may also have been in sync later.
@@ -636,7 +650,7 @@ pub struct DataAtRisk {
     pub newest_files: Vec<NewestFile>,
 }
 
-/// The response to [`Request::KeptExport`].
+/// The response to [`Request::ExportConflictCopy`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ExportResponse {
     pub schema: u32,
@@ -665,7 +679,7 @@ pub struct ExportResponse {
     pub mixed_files: Vec<String>,
 }
 
-/// The response to [`Request::KeptRemove`].
+/// The response to [`Request::RemoveConflictCopy`].
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RemoveResponse {
@@ -677,16 +691,16 @@ pub struct RemoveResponse {
     pub directory_names: Vec<String>,
 }
 
-/// The response to [`Request::KeptRestore`].
+/// The response to [`Request::RestoreSnapshot`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct RestoreResponse {
     pub schema: u32,
     pub dry_run: bool,
     /// The result of the rollback, or `None` for a dry run.
-    pub put_back: Option<RollbackReport>,
+    pub restored: Option<RollbackReport>,
 }
 
-/// The response to [`Request::KeptWaive`].
+/// The response to [`Request::WaivePreservation`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct WaiveResponse {
     pub schema: u32,
@@ -818,7 +832,7 @@ pub struct VerifyStatus {
     pub rechecked: u64,
     pub difference_count: u64,
     /// The number of differences that remain after a repair.
-    pub left_count: Option<u64>,
+    pub remaining_count: Option<u64>,
     pub conflict_copies: Vec<ConflictCopy>,
     pub seconds: f64,
     /// The differences found, up to a limit. They are omitted from [`Status`].
@@ -898,7 +912,7 @@ impl MergeResponses for ConflictCopies {
             ..ConflictCopies::default()
         };
         for (name, response) in responses {
-            merged.consistent = match (merged.consistent, response.consistent) {
+            merged.snapshot = match (merged.snapshot, response.snapshot) {
                 (Some(merged), Some(other)) => Some(merged.merge(other)),
                 (merged, other) => merged.or(other),
             };
@@ -906,11 +920,16 @@ impl MergeResponses for ConflictCopies {
             merged.directory_names.push(name.clone());
             merged.crash_consistent |= response.crash_consistent;
             merged
-                .kept
-                .extend(response.kept.into_iter().map(|tree| ConflictCopyInfo {
-                    directory: Some(name.clone()),
-                    ..tree
-                }));
+                .conflict_copies
+                .extend(
+                    response
+                        .conflict_copies
+                        .into_iter()
+                        .map(|tree| ConflictCopyInfo {
+                            directory: Some(name.clone()),
+                            ..tree
+                        }),
+                );
         }
         merged
     }
@@ -954,7 +973,9 @@ impl MergeResponses for VerifyStatus {
         .clone();
         let sum =
             |count: fn(&VerifyStatus) -> u64| responses.iter().map(|(_, item)| count(item)).sum();
-        let remaining = responses.iter().filter_map(|(_, item)| item.left_count);
+        let remaining = responses
+            .iter()
+            .filter_map(|(_, item)| item.remaining_count);
         let found = |(name, item): &(String, VerifyStatus)| {
             let named = |found: &DirectoryDifference| DirectoryDifference {
                 directory: Some(name.clone()),
@@ -970,7 +991,7 @@ impl MergeResponses for VerifyStatus {
             rate_bytes_per_second: sum(|item| item.rate_bytes_per_second),
             rechecked: sum(|item| item.rechecked),
             difference_count: sum(|item| item.difference_count),
-            left_count: remaining.clone().next().map(|_| remaining.sum()),
+            remaining_count: remaining.clone().next().map(|_| remaining.sum()),
             eta_seconds: responses
                 .iter()
                 .filter_map(|(_, item)| item.eta_seconds)
@@ -1025,11 +1046,11 @@ mod tests {
     #[test]
     fn merged_verify_combines_phases_and_differences() {
         let verify_status =
-            |phase: VerifyPhase, count: u64, left_count: Option<u64>| VerifyStatus {
+            |phase: VerifyPhase, count: u64, remaining_count: Option<u64>| VerifyStatus {
                 phase,
                 running: phase.is_running(),
                 difference_count: count,
-                left_count,
+                remaining_count,
                 differences: (0..count)
                     .map(|number| DirectoryDifference {
                         difference: Difference::new(
@@ -1050,7 +1071,7 @@ mod tests {
                 merged.running,
                 merged.phase,
                 merged.difference_count,
-                merged.left_count
+                merged.remaining_count
             ),
             (true, VerifyPhase::Comparing, 3, None)
         );
@@ -1060,7 +1081,7 @@ mod tests {
             verify_status(VerifyPhase::Done, 1, Some(0)),
         );
         assert_eq!(
-            (ended.running, ended.phase, ended.left_count),
+            (ended.running, ended.phase, ended.remaining_count),
             (false, VerifyPhase::Stopped, Some(0))
         );
     }
@@ -1069,10 +1090,15 @@ mod tests {
     #[test]
     fn engine_status_from_earlier_version_is_decoded() {
         let encoded = r#"{"version":3,"pid":9,"role":"primary","state":"WAIT","data":"uptodate","reason_code":"x","reason":"y","serving":true,
-            "session":false,"in_sync":false,"holding":null,"identity":null,"resync":null}"#;
+            "session":false,"in_sync":false,"suspension":null,"identity":null,"resync":null}"#;
         let view: EngineView = serde_json::from_str(encoded).unwrap();
         assert_eq!(
-            (view.state, view.cause, view.is_retired, view.kept.len()),
+            (
+                view.state,
+                view.cause,
+                view.is_retired,
+                view.conflict_copies.len()
+            ),
             (State::Wait, None, false, 0)
         );
     }
@@ -1081,7 +1107,7 @@ mod tests {
         let mut view = json!({
             "version": 3, "pid": 9, "role": role, "state": "WAIT", "data": "uptodate", "reason_code": code,
             "reason": "ending: cannot continue alone: refused the primary: no response", "serving": true, "session": false,
-            "in_sync": false, "holding": null, "identity": null,
+            "in_sync": false, "suspension": null, "identity": null,
         });
         view[more.0] = more.1;
         serde_json::from_value(view).unwrap()
@@ -1102,8 +1128,12 @@ mod tests {
             None
         );
         assert!(
-            build_view("secondary", "disk", ("cause", json!("primary_refused")))
-                .has_refused_primary()
+            build_view(
+                "secondary",
+                "disk_error",
+                ("cause", json!("primary_refused"))
+            )
+            .has_refused_primary()
         );
         assert!(!build_view("secondary", "waiting", ("cause", Value::Null)).has_refused_primary());
     }

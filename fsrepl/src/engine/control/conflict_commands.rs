@@ -1,4 +1,4 @@
-//! The operator's commands for conflict copies (`understudy kept`). They work both through an
+//! The operator's commands for conflict copies (`understudy conflicts`). They work both through an
 //! engine and on a directory without one.
 
 use super::api::{
@@ -45,7 +45,7 @@ pub(crate) fn list_copies(meta_dir: &OwnedFd, dir: &Path) -> Vec<ConflictCopyInf
         tracing::warn!(%err, "failed to list the conflict copies");
         Vec::new()
     });
-    let copies_dir = dir.join(META_DIR).join("kept");
+    let copies_dir = dir.join(META_DIR).join("conflicts");
     let to_status = |tree: Manifest| ConflictCopyInfo {
         path: copies_dir.join(&tree.id).join("tree"),
         id: tree.id,
@@ -113,7 +113,7 @@ fn copy_not_found_failure(verb: &str, id: &str) -> Failure {
         FailureKind::Failed,
         format!("cannot {verb} {id}"),
         "there is no conflict copy with that name",
-        "list the conflict copies with `understudy kept`",
+        "list the conflict copies with `understudy conflicts`",
     )
 }
 
@@ -244,8 +244,8 @@ pub fn list_copies_offline(dir: &Path) -> Result<ConflictCopies, Failure> {
     let identity = identity.as_ref();
     Ok(ConflictCopies {
         schema: SCHEMA,
-        kept: list_copies(&meta_dir, dir),
-        consistent: identity
+        conflict_copies: list_copies(&meta_dir, dir),
+        snapshot: identity
             .and_then(|identity| consistency::read_snapshot_status(&meta_dir, identity, None)),
         crash_consistent: identity
             .is_some_and(|identity| consistency::is_crash_consistent(&meta_dir, identity)),
@@ -365,7 +365,7 @@ pub fn handle_offline_request(
             let names = listed().map(|directory| directory.name.clone());
             encode_response(ConflictCopies::merge_if_several(names.zip(lists).collect()))
         }
-        Request::KeptRemove { id } => {
+        Request::RemoveConflictCopy { id } => {
             // Every directory must be readable, because a part would otherwise be left behind.
             let meta_dirs = (directories.iter())
                 .map(|directory| open_meta_dir(&directory.path))
@@ -374,7 +374,7 @@ pub fn handle_offline_request(
                 encode_response(remove_copy(locations, id)?)
             })
         }
-        Request::KeptExport { id, to } => {
+        Request::ExportConflictCopy { id, to } => {
             let meta_dirs = read_available_directories(directories.iter(), open_meta_dir)?;
             with_conflict_copy_dirs_offline(directories, meta_dirs, |locations| {
                 encode_response(export_copy(locations, id, to)?)
@@ -574,7 +574,7 @@ mod tests {
 
         fn part_path(&self, index: usize) -> PathBuf {
             let meta_dir = self.directories[index].path.join(META_DIR);
-            meta_dir.join("kept").join(ID)
+            meta_dir.join("conflicts").join(ID)
         }
 
         /// Creates a part with one file, which contains `index`.
@@ -592,12 +592,16 @@ mod tests {
 
         fn export(&self, to: &str) -> Result<ExportResponse, Failure> {
             let (id, to) = (ID.to_owned(), self.temp.path().join(to));
-            handle_offline_request(&self.directories, &[], &Request::KeptExport { id, to })
-                .map(|response| serde_json::from_value(response).unwrap())
+            handle_offline_request(
+                &self.directories,
+                &[],
+                &Request::ExportConflictCopy { id, to },
+            )
+            .map(|response| serde_json::from_value(response).unwrap())
         }
 
         fn remove(&self) -> Result<Value, Failure> {
-            let request = Request::KeptRemove { id: ID.to_owned() };
+            let request = Request::RemoveConflictCopy { id: ID.to_owned() };
             handle_offline_request(&self.directories, &[], &request)
         }
 
@@ -654,7 +658,7 @@ mod tests {
             let request = Request::ListConflictCopies {};
             handle_offline_request(&replica.directories, selected, &request)
         };
-        assert_eq!(list(&[0, 1]).unwrap()["kept"][0]["id"], ID);
+        assert_eq!(list(&[0, 1]).unwrap()["conflict_copies"][0]["id"], ID);
         assert!(list(&[1]).is_err());
         let response = replica.export("old").unwrap();
         assert!(!response.whole);

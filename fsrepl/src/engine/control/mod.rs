@@ -329,7 +329,7 @@ fn build_response(outcome: Result<Value, Failure>) -> Value {
     match outcome {
         Ok(result) => json!({ "schema": SCHEMA, "ok": true, "result": result }),
         Err(failure) => json!({ "schema": SCHEMA, "ok": false, "error": {
-            "exit": failure.kind.exit_code(), "what": failure.operation, "why": failure.reason, "cure": failure.hint,
+            "exit": failure.kind.exit_code(), "operation": failure.operation, "reason": failure.reason, "hint": failure.hint,
             "reason_code": failure.specific_code,
         }}),
     }
@@ -417,7 +417,7 @@ impl<'a> ControlClient<'a> {
         let kind = failure_kind_from_exit_code(&error["exit"]);
         Err(Failure {
             specific_code: error["reason_code"].as_str().map(Box::from),
-            ..Failure::new(kind, text("what"), text("why"), text("cure"))
+            ..Failure::new(kind, text("operation"), text("reason"), text("hint"))
         })
     }
 }

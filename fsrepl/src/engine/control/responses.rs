@@ -106,5 +106,6 @@ pub(crate) fn measure_free_space(directory: impl std::os::fd::AsFd) -> Result<Fr
         schema: SCHEMA,
         bytes: count_free_bytes(&usage),
         total_bytes: usage.f_blocks.saturating_mul(usage.f_frsize),
+        inodes: (&usage).into(),
     })
 }

@@ -38,7 +38,7 @@ use private::{PrivateTree, resolve_replicated_dir};
 use rustix::fd::OwnedFd;
 use rustix::fs::{AtFlags, StatxFlags, statat, statx};
 use rustix::io::Errno;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::time::Instant;
 use writeback::Writeback;
@@ -130,8 +130,9 @@ fn ensure_no_overlap(dirs: &[&Path]) -> Result<(), Failure> {
 /// leaves the others as they are.
 ///
 /// # Errors
-/// See [`read_replica_metadata_in_directory`] and [`IdentityStore::open`].
+/// See [`read_replica_metadata_in_directory`] and [`open_identity_store`].
 pub(super) fn load_replica_metadata(
+    name: &str,
     directories: &[DirectoryOptions],
     trees: &[PrivateTree],
     registry: &Registry,
@@ -142,13 +143,46 @@ pub(super) fn load_replica_metadata(
             .map_err(|err| replication_failure(tree.path(), err))?;
         read_replica_metadata_in_directory(directory, tree.path(), root, registry)
     };
-    IdentityStore::open(
-        directories
-            .iter()
-            .zip(trees)
-            .map(read)
-            .collect::<Result<_, _>>()?,
-    )
+    let locations = directories
+        .iter()
+        .zip(trees)
+        .map(read)
+        .collect::<Result<_, _>>()?;
+    open_identity_store(name, directories, locations, registry)
+}
+
+/// Combines the `locations` of `directories` with the directories of the replica `name` that new volumes
+/// replace (ADR 128).
+///
+/// # Errors
+/// Only such a directory has the identity and is unavailable, or see [`IdentityStore::open`].
+pub(super) fn open_identity_store(
+    name: &str,
+    directories: &[DirectoryOptions],
+    locations: Vec<Location>,
+    registry: &Registry,
+) -> Result<(IdentityStore, Option<Identity>), Failure> {
+    let open_source = |path: &PathBuf| {
+        // A record that is written to a scratch layer would be discarded with it.
+        if scratch::is_mounted(path) {
+            return Err(replication_failure(path, Errno::BUSY));
+        }
+        let tree = PrivateTree::open(&resolve_replicated_dir(path)?)?;
+        // Files can still be opened and renamed through the descriptor when the tree is closed.
+        let root = tree
+            .duplicate_root_fd()
+            .map_err(|err| replication_failure(path, err))?;
+        read_registered_location("", path, root, registry)
+    };
+    let is_new = |index: usize| locations[index].record.is_none();
+    let sources = (registry.list_unretired_sources(name, directories, is_new))
+        .and_then(|paths| paths.iter().map(open_source).collect());
+    let sources = match sources {
+        // The source then matters only on the node that creates the image, which reports this error.
+        Err(_) if !(0..locations.len()).all(is_new) => Vec::new(),
+        sources => sources?,
+    };
+    IdentityStore::open_with_sources(locations, sources)
 }
 
 /// Reads the copy of the identity in the directory `root`, whose canonical path is `path`.
@@ -176,7 +210,7 @@ pub(super) fn read_replica_metadata_in_directory(
 ///
 /// # Errors
 /// The copy is missing, unreadable or foreign. Typically, the source's disk is not mounted.
-pub fn read_metadata_of_volume_source(
+pub(super) fn read_metadata_of_volume_source(
     directory: &DirectoryOptions,
     registry: &Registry,
 ) -> Result<Option<Record>, Failure> {

@@ -296,12 +296,29 @@ pub fn resolve_device_and_path(mounts: &[Mount], dir: &Path) -> io::Result<(Stri
     if let Some(top) = mounts_stacked_on(mounts, dir)?.last() {
         return Ok((top.device.clone(), top.root.clone()));
     }
+    resolve_below_mounts(mounts, dir)
+}
+
+/// Like [`resolve_device_and_path`], but ignores the mounts on `dir` itself.
+fn resolve_below_mounts(mounts: &[Mount], dir: &Path) -> io::Result<(String, PathBuf)> {
     let containing_id = mount_id_of(dir.parent().unwrap_or(dir))?;
     let found = mounts
         .iter()
         .find(|mount| mount.id == containing_id)
         .and_then(|mount| Some((mount.device.clone(), path_in_fs(mount, dir)?)));
     found.ok_or_else(|| io::ErrorKind::NotFound.into())
+}
+
+/// Returns true if `path` leads into `dir`, or into a directory that a mount on `dir` hides, even through
+/// a bind mount. Both paths must be canonical.
+pub fn leads_into(path: &Path, dir: &Path) -> io::Result<bool> {
+    let mounts = list_mounts()?;
+    let (device, inner) = resolve_device_and_path(&mounts, path)?;
+    let layers = mounts_stacked_on(&mounts, dir)?.into_iter();
+    Ok(layers
+        .map(|mount| (mount.device.clone(), mount.root.clone()))
+        .chain([resolve_below_mounts(&mounts, dir)?])
+        .any(|(other, root)| other == device && inner.starts_with(root)))
 }
 
 /// Returns true if `top` is a bind mount of the same `dir` that `lower` shows.

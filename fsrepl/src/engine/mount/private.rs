@@ -3,10 +3,13 @@
 
 use super::mountinfo::{self, Mount};
 use crate::resolved_dir::ResolvedDir;
-use crate::sys::{MountAttributes, fd_path, set_mount_attributes};
+use crate::sys::{
+    MountAttributes, enter_new_mount_namespace, fd_path, run_in_disposable_thread,
+    set_mount_attributes,
+};
 use fsrepl_types::report::{Failure, FailureKind};
 use rustix::fs::{Mode, OFlags, openat};
-use rustix::mount::{OpenTreeFlags, open_tree};
+use rustix::mount::{OpenTreeFlags, UnmountFlags, open_tree};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
@@ -124,6 +127,21 @@ impl DetachedView {
     pub fn path(&self) -> PathBuf {
         fd_path(&self.mount)
     }
+}
+
+/// Opens the former replicated directory `dir` for reading, even if a volume is mounted over it. Returns
+/// `None` if its metadata is not found, as when its disk is not mounted.
+pub fn open_superseded_directory(dir: &Path) -> Option<OwnedFd> {
+    let open_below_mounts = || {
+        enter_new_mount_namespace()?;
+        let dir = ResolvedDir::resolve(dir)?;
+        // Each round removes a mount from this thread's copy of the namespace, or fails.
+        while !super::has_identity_file(&dir) {
+            dir.unmount(UnmountFlags::DETACH)?;
+        }
+        Ok(dir.open()?.into())
+    };
+    run_in_disposable_thread(open_below_mounts).ok()
 }
 
 /// Clones the mount and opens its root for reading, because `open_by_handle_at` rejects `O_PATH`

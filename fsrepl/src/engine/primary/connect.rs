@@ -144,7 +144,7 @@ pub fn connect_to_secondary(
     let (session, timeout) = (Uuid::new_v4(), options.begin_session());
     let hello = Hello::Ordered {
         session,
-        // The pins are local, and a secondary of an earlier version rejects an additional field.
+        // The pins are local.
         sender: Box::new(Identity {
             pinned: Vec::new(),
             ..identity.clone()

@@ -140,17 +140,17 @@ pub(crate) fn handle_primary_request(
             encode_response(DONE)
         }
         Request::ListConflictCopies {} => encode_response(list_conflict_copies(shared, &selected)),
-        Request::KeptExport { id, to } => encode_response(conflict_commands::export_copy(
+        Request::ExportConflictCopy { id, to } => encode_response(conflict_commands::export_copy(
             &list_copy_locations(shared),
             &id,
             &to,
         )?),
-        Request::KeptRemove { id } => {
+        Request::RemoveConflictCopy { id } => {
             let removed = conflict_commands::remove_copy(&list_copy_locations(shared), &id);
             shared.status.notify_watchers();
             encode_response(removed?)
         }
-        Request::KeptWaive { .. } => encode_response(WaiveResponse {
+        Request::WaivePreservation { .. } => encode_response(WaiveResponse {
             schema: SCHEMA,
             waived: false,
             snapshot: false,
@@ -164,7 +164,7 @@ pub(crate) fn handle_primary_request(
             schema: SCHEMA,
             stopped: shared.verify.request_stop(),
         }),
-        Request::Quiesce {} | Request::KeptRestore { .. } | Request::Freeze { .. } => {
+        Request::Quiesce {} | Request::RestoreSnapshot { .. } | Request::Freeze { .. } => {
             Err(Failure::new(
                 FailureKind::Refused,
                 "this operation applies only to a secondary",
@@ -205,7 +205,7 @@ fn list_conflict_copies(shared: &PrimaryShared, selected: &[usize]) -> ConflictC
         } = &shared.directories[index];
         let copies = ConflictCopies {
             schema: SCHEMA,
-            kept: conflict_commands::list_copies(meta_dir, &options.path),
+            conflict_copies: conflict_commands::list_copies(meta_dir, &options.path),
             last_sync: last_sync.clone(),
             ..ConflictCopies::default()
         };
@@ -240,7 +240,7 @@ fn wait_for_status_change(shared: &Arc<PrimaryShared>, seen: u64, timeout: Durat
         unrepaired_differences: (all
             .iter()
             .filter_map(|&index| shared.verify.summary(&[index])))
-        .map(|verify| verify.left_count.unwrap_or(verify.difference_count))
+        .map(|verify| verify.remaining_count.unwrap_or(verify.difference_count))
         .sum(),
         verified: shared.verify.list_outcomes(),
         verify_failed: shared.verify.has_job(VerifyJob::has_read_error),
@@ -260,7 +260,9 @@ fn wait_for_status_change(shared: &Arc<PrimaryShared>, seen: u64, timeout: Durat
         is_retired: shared.fenced.load(SeqCst),
         suspension,
         notices: shared.status.notices(),
-        kept: conflict_commands::summarize_newest_copies(list_conflict_copies(shared, &all).kept),
+        conflict_copies: conflict_commands::summarize_newest_copies(
+            list_conflict_copies(shared, &all).conflict_copies,
+        ),
         resync_failure,
         resync: read_resync_progress(shared),
         identity: Some(shared.identity.lock().clone()),
@@ -321,17 +323,17 @@ fn build_status(shared: &Arc<PrimaryShared>, selected: &[usize]) -> Status {
             counters.secondary_failures.load(Relaxed),
         ),
         ("on_way_operations", backlog.operations as u64),
-        ("on_way_bytes", backlog.bytes),
-        ("on_way_milliseconds", age.as_millis() as u64),
+        ("lag_bytes", backlog.bytes),
+        ("lag_milliseconds", age.as_millis() as u64),
     ];
     let mut counters: BTreeMap<_, _> = counters.map(|(key, count)| (key.to_owned(), count)).into();
     for directory in selected.iter().map(|&index| &shared.directories[index]) {
         let activity_log = directory.activity_log.counters();
         for (key, count) in [
             ("objects", directory.objects().table.len() as u64),
-            ("dirty_log_flushes", activity_log.flushes),
-            ("dirty_log_hot_hits", activity_log.active_hits),
-            ("dirty_log_slots", activity_log.slots_used),
+            ("activity_log_flushes", activity_log.flushes),
+            ("activity_log_hits", activity_log.active_hits),
+            ("activity_log_slots", activity_log.slots_used),
         ] {
             *counters.entry(key.to_owned()).or_default() += count;
         }
@@ -348,7 +350,7 @@ fn build_status(shared: &Arc<PrimaryShared>, selected: &[usize]) -> Status {
         ack: Some(shared.options.ack.into()),
         resync: read_resync_progress(shared).filter(|_| is_resyncing),
         verify: shared.verify.summary(selected),
-        kept: list_conflict_copies(shared, selected).kept,
+        conflict_copies: list_conflict_copies(shared, selected).conflict_copies,
         volumes: (selected.iter())
             .filter_map(|&index| shared.directories[index].volume.as_ref()?.status())
             .collect(),

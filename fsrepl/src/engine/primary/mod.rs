@@ -111,7 +111,8 @@ fn run_replicated(
         startup_probe::serve_health_requests(run, &options.name, &options.directories, trees)
     });
     let registry = Registry::new(&options.dirs.state);
-    let (identity_store, found) = load_replica_metadata(&options.directories, trees, &registry)?;
+    let (identity_store, found) =
+        load_replica_metadata(&options.name, &options.directories, trees, &registry)?;
     if options.clustered.is_some() {
         cover_backing_dirs(trees, &report)?;
     }
@@ -207,10 +208,8 @@ fn run_replicated(
             tracing::warn!(%err, "failed to cancel an unfinished move into a conflict copy");
         }
         registry.register(&options.name, tree.path(), set)?;
-        if let Some(volume) = &directory.options.volume {
-            registry.retire_volume_source(&options.name, volume)?;
-        }
     }
+    registry.retire_volume_sources(&options.name, &options.directories)?;
     let probed = (shared.directories.iter()).map(|one| (&*one.options.path, &one.meta_dir));
     let probes = DiskProbes::new(probed)
         .and_then(|disks| write_probe::WriteProbe::start(shared.clone(), disks))

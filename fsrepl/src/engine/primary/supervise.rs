@@ -1095,7 +1095,7 @@ impl Supervisor {
         }
         // A secondary whose disk has stalled is likely to stall again, which would block
         // applications most of the time.
-        let is_stalled = lost.code == EngineReason::ResyncStuck
+        let is_stalled = lost.code == EngineReason::ResyncStalled
             || lost.code == EngineReason::PeerStalled && !lost.suspended;
         self.stalled_resyncs = if is_stalled {
             self.stalled_resyncs + 1

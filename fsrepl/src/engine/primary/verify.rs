@@ -42,7 +42,7 @@ pub(crate) fn start_verify_job(
         ));
     }
     if !request.automatic {
-        shared.verify.stop_automatic_jobs();
+        shared.verify.stop_automatic_jobs(&shared.status);
     }
     let mut slot = shared.verify.jobs.lock();
     if slot.iter().any(|job| job.is_running()) {

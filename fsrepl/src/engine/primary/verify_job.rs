@@ -2,6 +2,7 @@
 //! [`super::verify`].
 
 use crate::engine::control::api::{self, MergeResponses, VerifyPhase as Phase};
+use crate::engine::status::StatusCell;
 use crate::limits::VERIFY_STOP_TIMEOUT;
 use crate::op::PreserveFailure;
 use crate::verify::{Difference, VerifyError, VerifyProgress};
@@ -10,7 +11,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed, Ordering::SeqCst};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 /// Holds the current or most recent verify job of each directory.
 #[derive(Default)]
@@ -136,7 +137,7 @@ impl VerifyJob {
             } else {
                 state.count
             },
-            left_count: state.remaining,
+            remaining_count: state.remaining,
             seconds: state.seconds.unwrap_or_else(|| progress.elapsed_seconds()),
             ..api::VerifyStatus::default()
         }
@@ -188,13 +189,15 @@ impl VerifySlot {
     }
 
     /// Stops an automatic verify, and waits a limited time for its end.
-    pub(crate) fn stop_automatic_jobs(&self) {
+    pub(crate) fn stop_automatic_jobs(&self, status: &StatusCell) {
         let jobs = self.jobs.lock().clone();
         let automatic = || jobs.iter().filter(|job| job.request.automatic);
         automatic().for_each(|job| job.stop.store(true, SeqCst));
         let deadline = Instant::now() + VERIFY_STOP_TIMEOUT;
+        let mut version = 0;
         while automatic().any(|job| job.is_running()) && Instant::now() < deadline {
-            std::thread::sleep(Duration::from_millis(5));
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            version = status.wait_for_change(version, remaining);
         }
     }
 

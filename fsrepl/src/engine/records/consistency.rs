@@ -203,7 +203,7 @@ pub(crate) fn read_snapshot_status(
     // The absence of a snapshot is inferred here instead of being recorded on disk, because the
     // disk may be full.
     let missing = |reason: String| SnapshotStatus {
-        state: SnapshotState::GivenUp,
+        state: SnapshotState::Abandoned,
         reason: Some(reason),
         generation: identity.current,
         since: estimate_last_session_start_time(meta_dir),
@@ -214,11 +214,11 @@ pub(crate) fn read_snapshot_status(
     let header = match snapshot::read_header(meta_dir) {
         Ok(Some(header)) if header.generation == identity.current => header,
         Ok(_) if budget == Some(0) => {
-            let reason = "`keep_budget` is 0";
+            let reason = "`snapshot_budget` is 0";
             return Some(missing(reason.into()));
         }
         Ok(_) => {
-            let reason = "the snapshot was waived, was disabled by `keep_budget`, or could not \
+            let reason = "the snapshot was waived, was disabled by `snapshot_budget`, or could not \
                  be written (see the secondary's log)";
             return Some(missing(reason.into()));
         }
@@ -227,8 +227,8 @@ pub(crate) fn read_snapshot_status(
     let is_crash =
         header.consistency_given_boot_id(&boot_id().unwrap_or_default()) == Consistency::Crash;
     let (state, reason) = match header.stage {
-        Stage::Prepared | Stage::Recording => (SnapshotState::Kept, None),
-        Stage::Abandoned(reason) => (SnapshotState::GivenUp, Some(reason)),
+        Stage::Prepared | Stage::Recording => (SnapshotState::Available, None),
+        Stage::Abandoned(reason) => (SnapshotState::Abandoned, Some(reason)),
     };
     Some(SnapshotStatus {
         state,

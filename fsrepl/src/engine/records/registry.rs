@@ -1,11 +1,11 @@
 //! The registry of this node's replicas. It is stored outside the data, so that a directory whose
 //! disk is not mounted is recognised as missing instead of being mistaken for an empty one.
 
+use crate::engine::options::DirectoryOptions;
 use crate::limits::IDENTITY_FILE;
 use crate::resolved_dir::canonicalize_or_original;
 use fsrepl_types::identity::Identity;
 use fsrepl_types::report::{Failure, FailureKind};
-use fsrepl_types::volume::VolumeOptions;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -65,28 +65,45 @@ impl Registry {
         self.store(dir, &record)
     }
 
-    /// Returns the canonical path and the record of the directory from which `volume` is filled,
-    /// if that directory used to belong to the replica `name`.
-    pub fn find_volume_source(
+    /// Returns the canonical paths of the directories of the replica `name` that the volumes among
+    /// `directories` have yet to replace. `is_selected` receives the index of each volume. A source that
+    /// is itself one of `directories` is not replaced.
+    pub fn list_unretired_sources(
         &self,
         name: &str,
-        volume: &VolumeOptions,
-    ) -> Result<Option<(PathBuf, ReplicaRecord)>, Failure> {
-        let Some(source) = &volume.copy_from else {
-            return Ok(None);
-        };
-        let dir = canonicalize_or_original(source);
-        let record = self.lookup(&dir)?.filter(|record| record.name == name);
-        Ok(record.map(|record| (dir, record)))
+        directories: &[DirectoryOptions],
+        is_selected: impl Fn(usize) -> bool,
+    ) -> Result<Vec<PathBuf>, Failure> {
+        let sources = (directories.iter().enumerate())
+            .filter(|(index, _)| is_selected(*index))
+            .filter_map(|(_, directory)| directory.volume.as_ref()?.copy_from.as_deref());
+        let mut paths = Vec::new();
+        for path in sources.map(canonicalize_or_original) {
+            let is_kept = |kept: &DirectoryOptions| canonicalize_or_original(&kept.path) == path;
+            if (self.lookup(&path)?).is_some_and(|record| record.name == name && !record.retired)
+                && !directories.iter().any(is_kept)
+                && !paths.contains(&path)
+            {
+                paths.push(path);
+            }
+        }
+        Ok(paths)
     }
 
-    /// Durably retires the directory that [`Registry::find_volume_source`] finds, if any (ADR 112).
-    pub fn retire_volume_source(&self, name: &str, volume: &VolumeOptions) -> Result<(), Failure> {
-        let Some((dir, mut record)) = self.find_volume_source(name, volume)? else {
-            return Ok(());
-        };
-        record.retired = true;
-        self.store(&dir, &record)
+    /// Durably retires the directories of the replica `name` that the volumes among `directories` replace
+    /// (ADR 112).
+    pub fn retire_volume_sources(
+        &self,
+        name: &str,
+        directories: &[DirectoryOptions],
+    ) -> Result<(), Failure> {
+        for dir in self.list_unretired_sources(name, directories, |_| true)? {
+            if let Some(mut record) = self.lookup(&dir)? {
+                record.retired = true;
+                self.store(&dir, &record)?;
+            }
+        }
+        Ok(())
     }
 
     /// Refuses `dir`, which must be canonical, if it is retired.
@@ -180,11 +197,8 @@ impl Registry {
         };
         if let Some(found) = found {
             // The name alone differs after a rename, and the set alone after a secondary has
-            // adopted its primary's. Up to schema 2, a directory was registered with its own set.
-            if found.name == record.name
-                || found.set == record.set
-                || (found.directories.iter()).any(|member| member.set == record.set)
-            {
+            // adopted its primary's.
+            if found.name == record.name || found.set == record.set {
                 return Ok(());
             }
             return Err(Failure::new(
@@ -254,7 +268,6 @@ fn build_unreadable_record_failure(path: &Path, reason: &str) -> Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fsrepl_types::identity::Member;
 
     #[test]
     fn replicas_can_be_registered_and_unregistered() {
@@ -322,12 +335,7 @@ mod tests {
             set,
             ..other.clone()
         };
-        let mut migrated = other.clone();
-        migrated.directories.push(Member {
-            set,
-            ..Member::added("dir")
-        });
-        for found in [adopted, renamed, migrated] {
+        for found in [adopted, renamed] {
             check(&found).unwrap();
         }
         registry.unregister(dir).unwrap();

@@ -53,7 +53,8 @@ pub fn run(options: ReceiveOptions, report: Reporter) -> EngineResult {
         Listen::Address(_) => None,
     };
     let registry = Registry::new(&options.dirs.state);
-    let (store, identity) = load_replica_metadata(&options.directories, &trees, &registry)?;
+    let (store, identity) =
+        load_replica_metadata(&options.name, &options.directories, &trees, &registry)?;
     if is_clustered {
         cover_backing_dirs(&trees, &report)?;
     }
@@ -259,23 +260,23 @@ fn handle_request(
         Request::ListConflictCopies {} => {
             encode_response(list_conflict_copies(secondary, &selected))
         }
-        Request::KeptExport { id, to } => encode_response(conflict_commands::export_copy(
+        Request::ExportConflictCopy { id, to } => encode_response(conflict_commands::export_copy(
             &list_copy_locations(secondary),
             &id,
             &to,
         )?),
-        Request::KeptRemove { id } => {
+        Request::RemoveConflictCopy { id } => {
             let removed = conflict_commands::remove_copy(&list_copy_locations(secondary), &id);
             secondary.status.notify_watchers();
             encode_response(removed?)
         }
-        Request::KeptRestore { dry_run } => encode_response(RestoreResponse {
+        Request::RestoreSnapshot { dry_run } => encode_response(RestoreResponse {
             schema: SCHEMA,
             dry_run,
-            put_back: secondary.restore_snapshot(dry_run)?,
+            restored: secondary.restore_snapshot(dry_run)?,
         }),
         // One request waives only the obstacle that the status reports.
-        Request::KeptWaive { dry_run } if secondary.waive_snapshot(dry_run) => {
+        Request::WaivePreservation { dry_run } if secondary.waive_snapshot(dry_run) => {
             encode_response(WaiveResponse {
                 schema: SCHEMA,
                 waived: true,
@@ -283,7 +284,7 @@ fn handle_request(
                 at_risk: Vec::new(),
             })
         }
-        Request::KeptWaive { dry_run } => encode_response(WaiveResponse {
+        Request::WaivePreservation { dry_run } => encode_response(WaiveResponse {
             schema: SCHEMA,
             snapshot: false,
             // Skipping the conflict copy affects all directories, so list them all.
@@ -351,8 +352,11 @@ fn list_conflict_copies(secondary: &Secondary, selected: &[usize]) -> ConflictCo
         let directory = &secondary.directories[index];
         let copies = ConflictCopies {
             schema: SCHEMA,
-            kept: conflict_commands::list_copies(&directory.meta_dir, &directory.options.path),
-            consistent: secondary.snapshot_status(directory),
+            conflict_copies: conflict_commands::list_copies(
+                &directory.meta_dir,
+                &directory.options.path,
+            ),
+            snapshot: secondary.snapshot_status(directory),
             crash_consistent: secondary.is_crash_consistent(directory),
             last_sync: secondary.identity().and_then(|identity| identity.last_sync),
             pending: Vec::from_iter(has_pending_conflict_copy(secondary).then(|| PendingCopy {
@@ -381,9 +385,9 @@ fn build_status(secondary: &Arc<Secondary>, selected: &[usize]) -> Status {
         peer: secondary.peer_address(),
         transport: secondary.transport_status(),
         generation: secondary.generation(),
-        consistent: copies.consistent,
+        snapshot: copies.snapshot,
         crash_consistent: copies.crash_consistent,
-        kept: copies.kept,
+        conflict_copies: copies.conflict_copies,
         by_directory: responses::list_status_by_directory(directories, selected, |index| {
             build_status(secondary, &[index])
         }),
@@ -402,12 +406,15 @@ fn wait_for_status_change(secondary: &Arc<Secondary>, seen: u64, timeout: Durati
     let session = secondary.has_session();
     let copies = secondary.directories.iter().map(|directory| {
         let copies = ConflictCopies {
-            kept: conflict_commands::list_copies(&directory.meta_dir, &directory.options.path),
+            conflict_copies: conflict_commands::list_copies(
+                &directory.meta_dir,
+                &directory.options.path,
+            ),
             ..ConflictCopies::default()
         };
         (directory.options.name.clone(), copies)
     });
-    let copies = ConflictCopies::merge_if_several(copies.collect()).kept;
+    let copies = ConflictCopies::merge_if_several(copies.collect()).conflict_copies;
     let mut view = EngineView {
         role: Role::Secondary.into(),
         serving: true,
@@ -417,7 +424,7 @@ fn wait_for_status_change(secondary: &Arc<Secondary>, seen: u64, timeout: Durati
         is_retired: secondary.is_quiesced(),
         resync_blocked: secondary.resync_blocked_reason(),
         notices: secondary.status.notices(),
-        kept: conflict_commands::summarize_newest_copies(copies),
+        conflict_copies: conflict_commands::summarize_newest_copies(copies),
         identity: secondary.identity(),
         ..responses::build_role_independent_engine_view(version, line, since)
     };

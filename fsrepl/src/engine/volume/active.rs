@@ -205,9 +205,26 @@ impl ActiveVolume {
         }
     }
 
-    /// Checks that the file system accepts changes, without making one.
+    /// Waits for a commit of the file system. Each request of a slow device may complete in time while
+    /// a commit waits for all of them, so only this measures what the application experiences.
+    fn wait_for_commit(&self) {
+        let Some(mount) = &self.mount else { return };
+        let time = |tv_nsec| rustix::fs::Timespec { tv_sec: 0, tv_nsec };
+        let times = rustix::fs::Timestamps {
+            last_access: time(rustix::fs::UTIME_NOW),
+            last_modification: time(rustix::fs::UTIME_OMIT),
+        };
+        // The other checks report a file system that has failed.
+        let _ =
+            rustix::fs::futimens(&mount.root, &times).and_then(|()| rustix::fs::fsync(&mount.root));
+    }
+
+    /// Checks that the file system accepts changes. It makes one only while the device is saturated.
     pub fn probe(&self) -> Result<ProbeReport, Failure> {
         self.adjust_backlog_limit();
+        if self.backlog_limit.lock().is_saturated() {
+            self.wait_for_commit();
+        }
         let mut report = self.measure().map_err(|err| {
             Failure::new(
                 FailureKind::Failed,
@@ -263,6 +280,7 @@ impl ActiveVolume {
         }
         let usage = fstatvfs(&mount.root)?;
         report.status.free_bytes = Some(count_free_bytes(&usage));
+        report.status.inodes = Some((&usage).into());
         report.is_full = is_file_system_full(&usage);
         Ok(report)
     }

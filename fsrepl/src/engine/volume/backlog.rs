@@ -14,6 +14,7 @@ use std::time::Instant;
 pub(super) struct BacklogLimit {
     bytes: u64,
     previous: Option<(Instant, WriteCounters)>,
+    is_saturated: bool,
 }
 
 impl BacklogLimit {
@@ -21,7 +22,13 @@ impl BacklogLimit {
         BacklogLimit {
             bytes: VOLUME_BACKLOG_INITIAL_BYTES,
             previous: None,
+            is_saturated: false,
         }
+    }
+
+    /// Returns true if the requests between the last two samples had to wait long.
+    pub fn is_saturated(&self) -> bool {
+        self.is_saturated
     }
 
     /// Records a sample, and returns the limit in bytes if it must be set.
@@ -34,7 +41,7 @@ impl BacklogLimit {
         };
         let requests = counters.requests.saturating_sub(before.requests);
         let latency = counters.latency.saturating_sub(before.latency);
-        let is_saturated =
+        self.is_saturated =
             requests > 0 && latency.div_f64(requests as f64) >= VOLUME_SATURATED_LATENCY;
         let written = counters.bytes.saturating_sub(before.bytes);
         // A small burst completes before it has crossed the link, so its duration says nothing.
@@ -47,7 +54,7 @@ impl BacklogLimit {
             VOLUME_BACKLOG_TIME
         };
         let measured = (rate * time.as_secs_f64()) as u64;
-        let lowest = if is_saturated {
+        let lowest = if self.is_saturated {
             VOLUME_BACKLOG_MIN_BYTES
         } else {
             self.bytes

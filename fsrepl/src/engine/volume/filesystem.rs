@@ -8,7 +8,7 @@ use std::fs::{self, File};
 use std::io;
 use std::os::fd::BorrowedFd;
 use std::os::unix::fs::FileExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
 /// The directories that are searched after `PATH`, which may lack them under `su` or cron.
@@ -62,16 +62,18 @@ fn summarize_output(output: &Output) -> String {
     line.chars().take(TOOL_OUTPUT_CHARS).collect()
 }
 
-/// Creates an empty file system in `image`, which must contain only zeros.
+/// Creates an empty file system in `image`, which is a file or a device. `is_zeroed` is true if it
+/// contains only zeros.
 ///
 /// Blocks and log sectors have the size of a page, so that the backing file system never has to
 /// read a page in order to write a part of it.
-pub(super) fn format(filesystem: Filesystem, image: &File) -> io::Result<()> {
+pub fn format(filesystem: Filesystem, image: &File, is_zeroed: bool) -> io::Result<()> {
     let options: &[&str] = match filesystem {
         // The discard shows mke2fs that the inode tables are zero, so the kernel does not write
         // them after the first mount.
-        Filesystem::Ext4 => &["-F", "-b", "4096", "-E", "discard,lazy_journal_init=1"],
-        Filesystem::Xfs => &["-s", "size=4096"],
+        Filesystem::Ext4 if is_zeroed => &["-F", "-b", "4096", "-E", "discard,lazy_journal_init=1"],
+        Filesystem::Ext4 => &["-F", "-b", "4096"],
+        Filesystem::Xfs => &["-f", "-s", "size=4096"],
     };
     let mut command = build_command(&format!("mkfs.{filesystem}"))?;
     // The image has no name yet.
@@ -103,6 +105,37 @@ pub(super) fn check(filesystem: Filesystem, device: &LoopDevice) -> io::Result<O
         Some(0) => Ok(None),
         Some(1..=3) => Ok(Some(report)),
         _ => Err(io::Error::other(format!("e2fsck failed: {report}"))),
+    }
+}
+
+/// Checks the whole unmounted file system on `device`, and repairs whatever the tool can, even if that
+/// discards damaged files. Returns the end of the tool's report, or `None` if it has found no error.
+pub fn repair(filesystem: Filesystem, device: &Path) -> io::Result<Option<String>> {
+    let run = |tool, options: &[&str]| -> io::Result<_> {
+        let output = build_command(tool)?.args(options).arg(device).output()?;
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        let skipped = text.chars().count().saturating_sub(TOOL_OUTPUT_CHARS);
+        Ok((
+            output.status.code(),
+            String::from_iter(text.trim_end().chars().skip(skipped)),
+        ))
+    };
+    let (is_repaired, report) = match filesystem {
+        Filesystem::Ext4 => match run("e2fsck", &["-f", "-y"])? {
+            (Some(0), _) => return Ok(None),
+            (code, report) => (matches!(code, Some(1..=3)), report),
+        },
+        // Only its dry run shows whether there were errors.
+        Filesystem::Xfs if run("xfs_repair", &["-n"])?.0 == Some(0) => return Ok(None),
+        Filesystem::Xfs => {
+            run("xfs_repair", &[]).map(|(code, report)| (code == Some(0), report))?
+        }
+    };
+    match is_repaired {
+        true => Ok(Some(report)),
+        false => Err(io::Error::other(format!(
+            "the file system was not repaired: {report}"
+        ))),
     }
 }
 

@@ -170,7 +170,7 @@ fn write_image(spec: &VolumeSpec) -> io::Result<()> {
     let image = File::from(rustix::fs::openat(&tree, ".", flags, mode)?);
     image.set_len(options.size)?;
     if let Some(kind) = options.filesystem {
-        filesystem::format(kind, &image)?;
+        filesystem::format(kind, &image, true)?;
         if let Some(source) = &options.copy_from {
             let device = LoopDevice::attach(&image, &spec.device)?;
             let copied = sys::run_in_disposable_thread(|| copy_files(kind, &device, source, spec));

@@ -15,6 +15,7 @@ mod loop_device;
 mod protocol;
 pub(crate) mod view;
 
+pub use filesystem::{format as format_filesystem, repair as repair_filesystem};
 pub use image::{ensure_space, has_user_files, list_mount_restrictions};
 
 use super::control::api::{GrowRequest, GrowResponse, VolumeStatus};

@@ -3,7 +3,6 @@ use crate::identity::{FILE, META_DIR, boot_id};
 use fsrepl_types::identity::Side;
 use fsrepl_types::report::DataState;
 use std::fs::{self, File};
-use std::path::Path;
 
 const ALL: [&str; 3] = ["data", "wal", "logs"];
 
@@ -232,6 +231,69 @@ fn empty_directory_cannot_replace_replicated_one_on_last_primary() {
     assert_eq!(secondary.data_state(), DataState::Inconsistent);
 }
 
+/// Regression test: the volume began a new replica set, which the quorum arbitrated separately.
+#[test]
+fn volumes_continue_the_replica_of_the_directories_that_they_replace() {
+    for side in [Side::Primary, Side::Secondary] {
+        let disks = Disks::in_sync(side);
+        let before = disks.load(&ALL);
+        let open_volume = || {
+            let source = disks.location("logs", "logs");
+            let volume = Location {
+                source: source.record.clone(),
+                ..disks.location("disk", "images")
+            };
+            let (store, identity) =
+                IdentityStore::open_with_sources(vec![volume], vec![source]).unwrap();
+            (store, identity.unwrap())
+        };
+        let (store, mut identity) = open_volume();
+        assert_eq!(
+            (identity.set, identity.current),
+            (before.set, before.current)
+        );
+        assert_eq!(
+            identity.data_state() == DataState::Uptodate,
+            side == Side::Primary
+        );
+
+        // A rollback of the configuration must find what was recorded meanwhile.
+        let next = Uuid::new_v4();
+        store
+            .store_change(&mut identity, &IdentityChange::RecordIntent(next))
+            .unwrap();
+        assert!(!disks.identity_file("images").exists());
+        let rolled_back = disks.load(&ALL);
+        assert_eq!(
+            (rolled_back.intent, rolled_back.directories),
+            (Some(next), before.directories)
+        );
+
+        let (store, mut identity) = open_volume();
+        identity.begin_generation(next, &[], boot_id().unwrap());
+        store.store(&identity).unwrap();
+        let (_, committed) = IdentityStore::open(vec![disks.location("disk", "images")]).unwrap();
+        assert_eq!(
+            committed.map(|found| (found.set, found.current)),
+            Some((before.set, next))
+        );
+        assert_eq!(disks.load(&ALL).current, before.current);
+    }
+}
+
+/// Regression test: the empty directory counted as a substitute for the one that the volume replaces.
+#[test]
+fn empty_directory_can_be_added_together_with_a_move_into_a_volume() {
+    let disks = Disks::in_sync(Side::Primary);
+    let volume = Location {
+        source: disks.location("logs", "logs").record,
+        ..disks.location("disk", "images")
+    };
+    let [data, wal, new] = ["data", "wal", "new"].map(|name| disks.location(name, name));
+    let (_, identity) = IdentityStore::open(vec![data, wal, volume, new]).unwrap();
+    assert_eq!(identity.unwrap().data_state(), DataState::Uptodate);
+}
+
 #[test]
 fn volume_replaces_a_directory_only_if_that_is_intact() {
     for name in ["logs", "disk"] {
@@ -342,95 +404,6 @@ fn remount_of_one_disk_counts_as_page_cache_loss_for_whole_replica() {
     assert!(!disks.load(&ALL).has_lost_page_cache(&boot));
     cache_marker::set(roots[1].as_fd(), false);
     assert!(disks.load(&ALL).has_lost_page_cache(&boot));
-}
-
-/// Writes `identity` in schema 2, the format of versions that ran one engine per directory.
-fn write_schema_2(file: &Path, identity: &Identity) {
-    let mut value = serde_json::to_value(identity).unwrap();
-    value["schema"] = 2.into();
-    value.as_object_mut().unwrap().remove("directories");
-    let line = format!("{value}\n");
-    let checksum = blake3::hash(line.as_bytes()).to_hex();
-    fs::create_dir_all(file.parent().unwrap()).unwrap();
-    fs::write(file, format!("{line}{{\"blake3\":\"{checksum}\"}}\n")).unwrap();
-}
-
-/// Returns the identities of three separate engines that were stopped in sync.
-fn create_legacy_per_directory_metadata(side: Side) -> [Identity; 3] {
-    let generation = Uuid::new_v4();
-    ALL.map(|name| {
-        let mut identity = Identity::for_new_replica_set(name);
-        identity.current = generation;
-        identity.record_in_sync(side, boot_id().unwrap());
-        identity.record_clean_close();
-        identity
-    })
-}
-
-fn adopt(identities: &[Identity]) -> (Disks, Identity) {
-    let disks = Disks(tempfile::tempdir().unwrap());
-    for (name, identity) in ALL.iter().zip(identities) {
-        write_schema_2(&disks.identity_file(name), identity);
-    }
-    let adopted = disks.load(&ALL[..identities.len()]);
-    (disks, adopted)
-}
-
-#[test]
-fn migrating_single_directory_from_schema_2_needs_no_full_resync() {
-    let [old, ..] = create_legacy_per_directory_metadata(Side::Secondary);
-    let (_disks, adopted) = adopt(std::slice::from_ref(&old));
-    assert_eq!(adopted.for_directory(0), Some(old));
-}
-
-#[test]
-fn legacy_metadata_is_merged_even_if_first_write_is_interrupted() {
-    let old = create_legacy_per_directory_metadata(Side::Secondary);
-    let (disks, adopted) = adopt(&old);
-    assert_eq!(
-        (adopted.set, adopted.data_state()),
-        (old[0].set, DataState::Uptodate)
-    );
-    assert!(
-        adopted.base.is_nil(),
-        "the first resync compares everything"
-    );
-    assert_eq!(adopted.directories[2].set, old[2].set);
-    disks.update(&ALL, |_| ());
-    write_schema_2(&disks.identity_file("data"), &old[0]);
-    assert_eq!(disks.load(&ALL), adopted);
-}
-
-#[test]
-fn legacy_metadata_merge_keeps_most_pessimistic_sync_state() {
-    let mut interrupted = create_legacy_per_directory_metadata(Side::Primary);
-    begin_generation(&mut interrupted[1]);
-    let (_disks, adopted) = adopt(&interrupted);
-    assert_eq!(
-        (adopted.current, adopted.data_state()),
-        (interrupted[1].current, DataState::Uptodate)
-    );
-    assert!(adopted.state.has_unreplicated_writes());
-
-    let mut yielded = create_legacy_per_directory_metadata(Side::Secondary);
-    yielded[2].mark_superseded_by_peer_generation(Uuid::new_v4());
-    assert_eq!(adopt(&yielded).1.data_state(), DataState::Outdated);
-
-    let mut torn = create_legacy_per_directory_metadata(Side::Secondary);
-    torn[1].begin_receiving(boot_id().unwrap());
-    assert_eq!(adopt(&torn).1.data_state(), DataState::Inconsistent);
-}
-
-/// Regression test: the missing directory was recorded as added, and was refused when it returned.
-#[test]
-fn legacy_metadata_is_not_merged_while_a_directory_is_unavailable() {
-    let (disks, _) = adopt(&create_legacy_per_directory_metadata(Side::Primary));
-    let locations = vec![
-        Location::unavailable("data", "data".into()),
-        disks.location("wal", "wal"),
-        disks.location("logs", "logs"),
-    ];
-    assert_eq!(IdentityStore::open(locations).unwrap().1, None);
 }
 
 #[test]

@@ -10,10 +10,8 @@ use uuid::Uuid;
 pub enum IdentityChange {
     /// Moves the failover lease (the permission to start the next generation). The change is
     /// refused unless the generation and the replication session number still match.
-    #[serde(rename = "right")]
     MoveLease {
         /// The new holder.
-        #[serde(rename = "right")]
         holder: LeaseHolder,
         /// The generation that both nodes are in.
         generation: Uuid,
@@ -38,14 +36,11 @@ pub enum IdentityChange {
     Resign,
     /// Records the intent to start this generation, before the peer or the quorum is asked for
     /// permission to start it. An existing intent is kept.
-    #[serde(rename = "intend")]
     RecordIntent(Uuid),
     /// Abandons the recorded intent to start a new generation.
-    #[serde(rename = "give_up")]
     AbandonIntent,
     /// Records these generations of the peer as obsolete, because an operator chose this node's
     /// data.
-    #[serde(rename = "outlive")]
     SupersedeGenerations(Vec<Uuid>),
     /// The peer has a new disk. Its old disk is rejected from now on.
     ReplacePeer,

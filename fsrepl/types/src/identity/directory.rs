@@ -41,6 +41,11 @@ pub enum MemberState {
 }
 
 impl Member {
+    /// Returns true if the directory holds data of the replica, however old or incomplete.
+    pub fn has_data(&self) -> bool {
+        !matches!(self.state, MemberState::Added | MemberState::Replaced)
+    }
+
     /// Describes a directory that has just been added to the module.
     pub fn added(name: &str) -> Member {
         Member {

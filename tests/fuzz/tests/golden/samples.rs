@@ -2,12 +2,9 @@
 
 use crate::{golden_path, read_golden};
 use fsrepl::engine::control::api as engine;
-use fsrepl::identity::{IdentityStore, Location, META_DIR};
 use fsrepl::{op, replica};
-use fsrepl_types::identity::{Identity, ReplicaState};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
 use std::error::Error;
 use std::fs;
 
@@ -96,11 +93,11 @@ pub const FORMATS: &[(&str, RoundTrip)] = &[
     ),
     (
         "socket-daemon-request",
-        reencode_json::<cluster::api::Request>,
+        reencode_json::<cluster_api::Request>,
     ),
     (
         "socket-daemon-command-result",
-        reencode_json::<cluster::api::CommandResponse>,
+        reencode_json::<cluster_api::CommandResponse>,
     ),
     (
         "socket-engine-request",
@@ -113,11 +110,11 @@ pub const FORMATS: &[(&str, RoundTrip)] = &[
     ),
     (
         "status-cluster",
-        reencode_json::<cluster::api::status::ClusterStatus>,
+        reencode_json::<cluster_api::status::ClusterStatus>,
     ),
     ("status-engine", reencode_json::<engine::Status>),
     ("status-farm", reencode_json::<vip::farm::FarmStatus>),
-    ("status-kept", reencode_json::<engine::ConflictCopies>),
+    ("status-conflicts", reencode_json::<engine::ConflictCopies>),
     ("status-verify", reencode_json::<engine::VerifyStatus>),
     (
         "status-estimate",
@@ -155,21 +152,13 @@ pub const FORMATS: &[(&str, RoundTrip)] = &[
         "disk-start-record",
         reencode_json::<cluster::module::application::StartRecord>,
     ),
-    (
-        "disk-event",
-        reencode_json::<cluster::module::events::Entry>,
-    ),
+    ("disk-event", reencode_json::<cluster_api::events::Entry>),
     (
         "disk-fence-attempt",
         reencode_json::<cluster_core::quorum::fence::Attempt>,
     ),
     ("disk-users", reencode_json::<cluster_console::users::Users>),
 ];
-
-/// The samples of old schemas of the replica's metadata file (`Identity`), which are still read but
-/// no longer written.
-const OLD_IDENTITY_SCHEMAS: &[(&str, u64)] =
-    &[("disk-identity-schema-1", 1), ("disk-identity-schema-2", 2)];
 
 fn reencode_json<T: Serialize + DeserializeOwned>(line: &str) -> Result<String> {
     Ok(serde_json::to_string(&serde_json::from_str::<T>(line)?)?)
@@ -212,67 +201,12 @@ fn golden_samples_reencode_unchanged() {
     assert!(failures.is_empty(), "a format has changed:\n{failures}");
 }
 
-/// Writes `content` as a replica's metadata file (`Identity`) and loads it.
-fn load_replica_metadata_file(content: &Value) -> Identity {
-    let temp = tempfile::tempdir().expect("create a directory");
-    let meta_dir = temp.path().join(META_DIR);
-    fs::create_dir(&meta_dir).expect("create the metadata directory");
-    let line = format!("{content}\n");
-    let checksum = json!({"blake3": blake3::hash(line.as_bytes()).to_hex().as_str()});
-    fs::write(meta_dir.join("identity"), format!("{line}{checksum}\n")).expect("write the file");
-    let root = fs::File::open(temp.path()).expect("open the directory");
-    let location =
-        Location::read("data", temp.path().to_owned(), root.into()).expect("read the file");
-    let (_, identity) = IdentityStore::open(vec![location]).expect("open the store");
-    identity.expect("the directory is a replica")
-}
-
-#[test]
-fn replica_metadata_in_old_schemas_is_still_loaded() {
-    for &(name, schema) in OLD_IDENTITY_SCHEMAS {
-        let samples = read_golden(&format!("samples/{name}.txt"));
-        assert!(!samples.is_empty(), "{name} has no samples");
-        for (line, number) in samples.lines().zip(1..) {
-            let mut sample: Value = serde_json::from_str(line).expect("the sample is JSON");
-            sample["schema"] = schema.into();
-            let identity = load_replica_metadata_file(&sample);
-
-            let mut expected = sample;
-            expected["directories"] = json!([
-                {"id": expected["node"], "name": "data", "set": expected["set"], "state": "current"}
-            ]);
-            if schema == 1 {
-                // Schema 1 stores flags instead of a replica state. `fsrepl` has a unit test for
-                // deriving the state from them.
-                assert_eq!(
-                    json!(identity.data_state()),
-                    expected["data"],
-                    "{name}.txt:{number}"
-                );
-                expected["state"] = json!(identity.state);
-                expected["conflict_copy"] = "not_required".into();
-            } else {
-                // The samples carry a different boot ID, so loading them marks the page cache as
-                // lost.
-                let state: ReplicaState =
-                    serde_json::from_value(expected["state"].take()).expect("a valid state");
-                expected["state"] = json!(state.mark_page_cache_lost());
-            }
-            let loaded = json!(identity);
-            for (key, value) in loaded.as_object().expect("an identity is an object") {
-                assert_eq!(value, &expected[key], "{name}.txt:{number}: {key}");
-            }
-        }
-    }
-}
-
 #[test]
 fn every_sample_file_belongs_to_a_format() {
     for entry in fs::read_dir(golden_path("samples")).expect("list the samples") {
         let path = entry.expect("read an entry").path();
         let stem = path.file_stem().expect("a file name");
-        let is_known = FORMATS.iter().any(|(name, _)| stem == *name)
-            || OLD_IDENTITY_SCHEMAS.iter().any(|(name, _)| stem == *name);
+        let is_known = FORMATS.iter().any(|(name, _)| stem == *name);
         assert!(is_known, "{} is not tested", path.display());
     }
 }

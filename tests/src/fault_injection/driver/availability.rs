@@ -25,6 +25,19 @@ impl Driver {
         }
     }
 
+    /// Leaves an outage alone until the client commits again, or until an OK would be a violation.
+    pub(super) fn monitor_outage(&mut self) {
+        let started_at = self.client.now();
+        while self.client.latest_commit().is_none_or(|at| at < started_at) {
+            if self.is_in_long_outage() {
+                self.sample_status();
+                // The sample counts only if a later commit fails too.
+                return std::thread::sleep(SAMPLE_INTERVAL);
+            }
+            std::thread::sleep(SAMPLE_INTERVAL / 10);
+        }
+    }
+
     /// Completes pending disk repairs, and returns the time at which all faults were healed. Before
     /// it returns, it waits without any operator action until the client commits and the status is
     /// settled on both nodes, or until [`LIVENESS_LIMIT`] has passed.

@@ -115,9 +115,7 @@ impl Rig {
         let status = self.site.nodes[node]
             .send_daemon_request_with_timeout("status", &json!({}), STATUS_TIMEOUT)
             .unwrap_or(Value::Null);
-        let findings = status["to_look_at"].as_array().into_iter().flatten();
-        std::iter::once(&status["modules"][0]["verdict"])
-            .chain(findings)
+        (status["conditions"].as_array().into_iter().flatten())
             .filter(|entry| entry["level"] != "ok")
             .filter_map(|entry| entry["code"].as_str().map(str::to_owned))
             .collect()

@@ -1,6 +1,6 @@
 //! Runs `docs/disaster-recovery.md`: both nodes are lost during a backup to a third host.
 
-use super::{run, wait_until};
+use super::{find_code_block, run, wait_until};
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use std::process::Stdio;
 use tests::cluster::{REACTION_TIMEOUT, Setup, Site};
@@ -13,15 +13,6 @@ const PAGES: [&str; 2] = [
 
 /// Returns the manual's code block that contains `text`, adapted to the test cluster.
 fn read_block(text: &str) -> String {
-    let mut blocks = PAGES
-        .iter()
-        .flat_map(|page| page.split("```").skip(1).step_by(2));
-    let block = blocks.find(|block| block.contains(text)).expect(text);
-    let lines: Vec<&str> = block
-        .lines()
-        .skip(1)
-        .map(|line| line.trim_start_matches("   "))
-        .collect();
     [
         ("/etc/understudy", "$CONFIG"),
         ("/etc/restic", "$LAB/restic"),
@@ -31,9 +22,10 @@ fn read_block(text: &str) -> String {
         (" db", " ledger"),
     ]
     .iter()
-    .fold(lines.join("\n"), |block, (from, to)| {
-        block.replace(from, to)
-    })
+    .fold(
+        find_code_block(&PAGES.concat(), text),
+        |block, (from, to)| block.replace(from, to),
+    )
 }
 
 #[test]
@@ -75,7 +67,7 @@ fn service_starts_on_a_new_machine_from_the_last_complete_backup() {
              cat >> module.toml <<'END'\n{table}\nEND\nunderstudy config apply"
             ),
         );
-        wait_until(a, "understudy status | grep 'last success'");
+        wait_until(a, "understudy status ledger | grep 'last success'");
 
         // The nodes cannot delete the history.
         run(a, "set -a; . restic/env; restic snapshots --json | grep -o '\"short_id\":\"[^\"]*' | cut -d'\"' -f4 > ids

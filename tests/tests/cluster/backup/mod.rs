@@ -16,6 +16,7 @@ use tests::lab::understudy_binary;
 ///
 /// - `fails CODE TEXT COMMAND...` requires that exit code, and that text in the output.
 /// - `listing DIR` describes a tree, including its content.
+/// - `worker` prints the PID of the process that performs this node's latest operation.
 const FUNCTIONS: &str = r#"
 fails() {
     code=$1 text=$2; shift 2; status=0; output=$("$@" 2>&1) || status=$?
@@ -25,10 +26,26 @@ listing() {
     (cd "$1" && find . -mindepth 1 -name '.understudy*' -prune -o -printf '%p %y %m %U %G %l\n' \
         -type f -printf '%p %n %s %T@\n' -exec md5sum {} + | sort)
 }
+worker() {
+    grep -o '"pid":[0-9]*' "$(ls -t $CONFIG/../run/node/operations/*.journal | head -n 1)" | tail -n 1 | cut -d: -f2
+}
 trap 'echo "failed: $BASH_COMMAND" >&2' ERR
 "#;
 
-fn with_witness() -> Setup {
+/// Returns the first code block of a page of the manual that contains `text`.
+pub(super) fn find_code_block(page: &str, text: &str) -> String {
+    let mut blocks = page.split("```").skip(1).step_by(2);
+    let block = blocks.find(|block| block.contains(text)).expect(text);
+    Vec::from_iter(
+        block
+            .lines()
+            .skip(1)
+            .map(|line| line.trim_start_matches("   ")),
+    )
+    .join("\n")
+}
+
+pub(super) fn with_witness() -> Setup {
     Setup {
         witness: true,
         ..Setup::DEFAULT
@@ -72,7 +89,7 @@ pub(super) fn spawn(node: &Node, script: &str) -> Child {
         .expect("run nsenter")
 }
 
-fn assert_succeeds(mut script: Child) {
+pub(super) fn assert_succeeds(mut script: Child) {
     assert!(script.wait().expect("wait for the script").success());
 }
 

@@ -28,7 +28,7 @@ fn edited_node_becomes_primary() {
         let [a, b] = &site.nodes;
         run(a, &format!("echo original > $DATA/note; {UNGUARD}"));
         start_and_expect(&site, "", 0, "original");
-        run(a, "understudy kept ledger | grep 'no conflict copies'");
+        run(a, "understudy conflicts ledger | grep 'no conflict copies'");
 
         run(a, UNGUARD);
         run(b, "echo edited > $DATA/note");
@@ -38,7 +38,7 @@ fn edited_node_becomes_primary() {
         );
         b.reexecute_daemon();
         start_and_expect(&site, "", 1, "edited");
-        run(a, "grep -r original $DATA/.understudy/kept");
+        run(a, "grep -r original $DATA/.understudy/conflicts");
 
         run(a, &format!("{UNGUARD}; echo first > $DATA/note"));
         run(
@@ -46,7 +46,7 @@ fn edited_node_becomes_primary() {
             "echo second > $DATA/note; fails 3 '--source NODE' understudy start ledger",
         );
         start_and_expect(&site, "--source a", 0, "first");
-        run(b, "grep -r second $DATA/.understudy/kept");
+        run(b, "grep -r second $DATA/.understudy/conflicts");
 
         // A start ends the permission to edit.
         run(a, "understudy stop ledger");
@@ -60,7 +60,7 @@ fn edited_node_becomes_primary() {
 fn edits_are_used_before_the_first_heartbeat() {
     run_scenario("c-edit-no-heartbeat", SCENARIO_TIMEOUT, |lab| {
         let setup = Setup {
-            times: "look = \"60s\"",
+            times: "startup_wait = \"60s\"",
             ..with_witness()
         };
         let site = Site::start_in_sync(lab, setup);
@@ -96,7 +96,7 @@ fn edits_of_an_outdated_copy_are_refused() {
             understudy stop ledger; fails 3 'a has newer data' understudy start ledger",
         );
         start_and_expect(&site, "--source a", 0, "newer");
-        run(b, "grep -r edited $DATA/.understudy/kept");
+        run(b, "grep -r edited $DATA/.understudy/conflicts");
     });
 }
 
@@ -125,7 +125,7 @@ fn edits_that_replace_or_delete_the_metadata_are_replicated() {
         run(a, &format!("{UNGUARD}; tar -C $DATA -xf archive.tar"));
         a.reexecute_daemon();
         start_and_expect(&site, "", 0, "yesterday");
-        run(b, "grep -r today $DATA/.understudy/kept");
+        run(b, "grep -r today $DATA/.understudy/conflicts");
 
         run(
             b,
@@ -168,14 +168,14 @@ fn metadata_is_reclaimed_after_a_recursive_chown() {
         run(
             b,
             &format!(
-                "{UNGUARD}; echo edited > $DATA/note; mkdir -p $DATA/.understudy/kept/forged; chown -R 7 $DATA"
+                "{UNGUARD}; echo edited > $DATA/note; mkdir -p $DATA/.understudy/conflicts/forged; chown -R 7 $DATA"
             ),
         );
         b.reexecute_daemon();
         start_and_expect(&site, "", 1, "edited");
         run(
             b,
-            "cd b/data/.understudy; [ $(stat -c %u:%a .) = 0:700 ]; [ -d kept.*/kept/forged ]",
+            "cd b/data/.understudy; [ $(stat -c %u:%a .) = 0:700 ]; [ -d conflicts.*/conflicts/forged ]",
         );
 
         run(
@@ -186,6 +186,6 @@ fn metadata_is_reclaimed_after_a_recursive_chown() {
             ),
         );
         start_and_expect(&site, "", 1, "edited");
-        run(b, "[ -f b/data/.understudy/kept.*/secret ]");
+        run(b, "[ -f b/data/.understudy/conflicts.*/secret ]");
     });
 }

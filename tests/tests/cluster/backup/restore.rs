@@ -2,8 +2,10 @@
 
 use super::{run, spawn, wait_until, with_witness};
 use crate::SCENARIO_TIMEOUT;
+use crate::operations::{start_with_gate, wait_until_no_operation};
 use serde_json::json;
 use tests::cluster::{REACTION_TIMEOUT, Setup, Site};
+use tests::engine::poll_until_some;
 use tests::lab::run_scenario;
 use tests::tree::{Ignore, list_tree_differences};
 
@@ -85,6 +87,7 @@ fn restore_checks_the_source_and_revives_a_module_that_cannot_start() {
             lab,
             Setup {
                 small_disk: Some((1, 64)),
+                max_restarts: 0,
                 ..Setup::DEFAULT
             },
         );
@@ -98,11 +101,66 @@ fn restore_checks_the_source_and_revives_a_module_that_cannot_start() {
             rm -r large$DATA/tree; fails 3 'required path' understudy restore ledger --from large --yes
             rm -r $DATA/tree; understudy stop ledger; understudy start ledger --no-wait");
         wait_until(a, "understudy log ledger | grep 'required path'");
+        // Regression test: the restore was refused for 30 s after repeated failures.
+        wait_until(
+            a,
+            "understudy log ledger --node a | grep 'failed too often on this node'",
+        );
         run(
             a,
             "understudy restore ledger --from backup --yes; listing $DATA/tree | diff - before",
         );
         site.wait_in_sync_with_primary(0);
+    });
+}
+
+#[test]
+fn restore_without_room_for_both_deletes_the_current_files_after_confirmation() {
+    run_scenario("c-restore-no-room", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(
+            lab,
+            Setup {
+                small_disk: Some((1, 64)),
+                ..Setup::DEFAULT
+            },
+        );
+        let [a, b] = &site.nodes;
+        a.edit_module(|text| {
+            text.replace(
+                "[[replicate]]\n",
+                "[[replicate]]\nexclude = ['/tree/local']\n",
+            )
+        });
+        run(a, &format!("understudy config apply --yes; {BACK_UP}"));
+        run(a, "head -c 36M /dev/urandom > backup$DATA/large; cp -a backup huge; head -c 36M /dev/urandom > huge$DATA/more
+            head -c 36M /dev/urandom > $DATA/current; echo own > $DATA/tree/local; understudy sync ledger
+            fails 3 --no-preserve understudy restore ledger --from backup --yes
+            fails 3 'but b has' understudy restore ledger --from huge --no-preserve --yes
+            fails 2 --path understudy restore ledger --from backup --no-preserve --path $DATA/large --yes
+            fails 3 permanently understudy restore ledger --from backup --no-preserve; [ -e $DATA/current ]
+            mkdir -p alias$DATA; mount --bind $DATA/tree alias$DATA
+            fails 3 'is inside' understudy restore ledger --from alias --no-preserve --yes; umount alias$DATA
+            mount --bind $DATA/.. alias$DATA/..
+            fails 3 'is inside' understudy restore ledger --from alias --no-preserve --yes; umount $(dirname alias$DATA)
+
+            chattr +i $DATA/current
+            fails 1 'repeat the command' understudy restore ledger --from backup --no-preserve --yes
+            for action in --resume --undo '--from backup'; do
+                fails 3 'has not been restored' understudy restore ledger $action --yes
+            done
+            fails 3 'only some' understudy maintenance off ledger; chattr -i $DATA/current");
+        assert_eq!(a.application_pid(), None);
+        // Otherwise `--undo` would start the application on no files after a failover.
+        assert_eq!(b.module_status()["restore"], "emptied");
+        run(
+            a,
+            "understudy restore ledger --from backup --no-preserve --yes | grep 'is restored'
+            [ ! -e $DATA/current ] && [ ! -e $DATA/.understudy-restore ]; grep own $DATA/tree/local
+            fails 3 'no restore to undo' understudy restore ledger --undo --yes",
+        );
+        site.wait_in_sync_with_primary(0);
+        run(b, "understudy swap ledger; cmp backup$DATA/large $DATA/large; listing $DATA/tree | diff - before
+            understudy verify ledger");
     });
 }
 
@@ -121,7 +179,7 @@ fn interrupted_restore_keeps_the_application_stopped_until_it_is_resumed() {
             let mut restore = spawn(&site.nodes[index], &format!(
                 "$U restore ledger {request} --yes &
                  until grep -qs 'phase.*{phase}' $DATA/.understudy-restore/journal.json; do kill -0 $!; done
-                 kill -STOP $!; understudy sync ledger"
+                 kill -STOP $(worker); understudy sync ledger"
             ));
             assert!(restore.wait().expect("wait for the script").success());
             site.wait_in_sync_with_primary(index);
@@ -143,6 +201,115 @@ fn interrupted_restore_keeps_the_application_stopped_until_it_is_resumed() {
     });
 }
 
+/// Defines `pause_at PHASE`, which starts a restore and stops its worker in that phase of the journal.
+const PAUSE_AT: &str = r#"pause_at() {
+    $U restore ledger --from backup --yes > output 2>&1 & restore=$!
+    until grep -qs "phase.*$1" $DATA/.understudy-restore/journal.json; do kill -0 $restore; done
+    kill -STOP $(worker)
+}"#;
+/// Makes both the copy and the replacement take long enough to be observed.
+const ENLARGE_BACKUP: &str = "rm -r $DATA/tree; (cd backup$DATA; seq 1500 | xargs touch)";
+
+/// Regression test: the service stayed down if the command was lost before it had replaced anything.
+#[test]
+fn restore_ends_on_one_side_of_its_commit_point_whatever_interrupts_it() {
+    run_scenario("c-restore-commit", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, with_witness());
+        let [a, b] = &site.nodes;
+        run(a, &format!("{BACK_UP}; {ENLARGE_BACKUP}"));
+        let assert_serving = |is_restored: bool| {
+            wait_until_no_operation(a);
+            wait_until(b, "understudy status --check");
+            assert!(a.application_pid().or(b.application_pid()).is_some());
+            assert_eq!(
+                run(b, "ls $DATA | grep -c '^[0-9]*$' || :").trim(),
+                if is_restored { "1500" } else { "0" }
+            );
+        };
+        for (fault, cause) in [
+            (
+                "understudy cancel --no-wait; kill -CONT $(worker)",
+                "it was cancelled",
+            ),
+            ("kill -KILL $(worker)", "its process has died"),
+        ] {
+            run(a, &format!(
+                "{PAUSE_AT}; pause_at copying; fails 3 'a restore of ledger' understudy backup ledger -- true
+                {fault}; wait $restore && exit 1
+                grep '{cause}.*no file was replaced' output"
+            ));
+            assert_serving(false);
+        }
+        for (phase, fault) in [
+            ("copying", "kill -KILL $restore; kill -CONT $(worker)"),
+            ("installing", "kill -KILL $(worker); wait $restore"),
+        ] {
+            run(a, &format!("{PAUSE_AT}; pause_at {phase}; {fault}"));
+            assert_serving(true);
+            run(
+                a,
+                "understudy restore ledger --undo --yes; understudy restore ledger --discard --yes",
+            );
+        }
+        assert_serving(false);
+    });
+}
+
+/// Regression test: the secondary was still catching up, and could not take over.
+#[test]
+fn shutdown_during_the_copy_hands_the_unchanged_files_over() {
+    run_scenario("c-restore-shutdown", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, with_witness());
+        let [a, b] = &site.nodes;
+        run(
+            a,
+            &format!(
+                "{BACK_UP}; {ENLARGE_BACKUP}; {PAUSE_AT}; pause_at copying
+            fails 3 'a restore of ledger' understudy start ledger
+            paused=$(worker); $U shutdown & shutdown=$!
+            until understudy status | grep 'a is shutting down'; do sleep 0.05; done
+            kill -CONT $paused || :; wait $shutdown
+            wait $restore && exit 1; grep 'a is shutting down; no file was replaced' output"
+            ),
+        );
+        b.wait_phase("Alone", REACTION_TIMEOUT);
+        run(b, "[ ! -e $DATA/1 ]");
+        assert!(poll_until_some(REACTION_TIMEOUT, || b.application_pid()).is_some());
+    });
+}
+
+/// Regression test: the stopped secondary was told that the restore had ended, and started the
+/// application on half of the files.
+#[test]
+fn secondary_that_missed_part_of_a_restore_does_not_start_the_application() {
+    run_scenario("c-restore-missed", SCENARIO_TIMEOUT, |lab| {
+        let mut site = Site::start_in_sync(lab, with_witness());
+        run(
+            &site.nodes[0],
+            &format!(
+                "{BACK_UP}; {ENLARGE_BACKUP}; {PAUSE_AT}; pause_at installing
+            understudy sync ledger; understudy stop ledger --node b
+            kill -CONT $(worker); wait $restore; [ -e $DATA/1500 ]"
+            ),
+        );
+        wait_until(
+            &site.nodes[0],
+            "[ -z \"$(understudy status | grep 'down for a restore')\" ]",
+        );
+        site.power_off(0);
+        let b = &site.nodes[1];
+        run(b, "understudy start ledger --node b --no-wait");
+        wait_until(b, "understudy promote ledger --accept outdated");
+        run(b, "fails 2 'down for a restore' understudy status --check");
+        assert_eq!(b.application_pid(), None);
+        run(
+            b,
+            "understudy restore ledger --resume --yes; [ $(ls $DATA | grep -c '^[0-9]*$') = 1500 ]",
+        );
+        assert!(b.application_pid().is_some());
+    });
+}
+
 /// Regression test: if an undo was killed after it had replaced the files, repeating it also undid
 /// the previous restore.
 #[test]
@@ -160,9 +327,15 @@ fn repeating_an_interrupted_undo_reverses_only_one_restore() {
         );
         // This is the state that the undo clears last.
         for node in &site.nodes {
-            let args = json!({"module": "ledger", "node": node.name, "state": "replacing", "requires_restore": false});
-            node.send_daemon_request_with_timeout("restore", &args, REACTION_TIMEOUT)
-                .expect("set the state of the restore");
+            for step in [
+                json!({ "action": "lock", "scope": { "kind": "restore" }, "coordinator": "", "pins_lease": false }),
+                json!({ "action": "record_restore", "module": "ledger", "state": "replacing" }),
+                json!({ "action": "unlock" }),
+            ] {
+                let request = json!({ "id": "00000000-0000-4000-8000-000000000001", "step": step });
+                node.send_daemon_request_with_timeout("step", &request, REACTION_TIMEOUT)
+                    .expect("set the state of the restore");
+            }
         }
         run(
             a,
@@ -218,18 +391,6 @@ fn each_node_keeps_its_excluded_files() {
                 );
             }
         }
-
-        // A restore on the other node holds this lock.
-        let holder = spawn(
-            b,
-            "flock $CONFIG/../run/ledger.restore sh -c 'touch locked; until [ -e unlock ]; do sleep 0.05; done'",
-        );
-        wait_until(a, "[ -e locked ]");
-        run(
-            a,
-            "fails 3 'running on b' understudy restore ledger --from backup --yes; touch unlock",
-        );
-        super::assert_succeeds(holder);
     });
 }
 
@@ -264,17 +425,19 @@ fn restore_that_cannot_preserve_a_file_leaves_the_module_running() {
 /// Defines `race PATH TRIGGER ATTACK`, which restores `PATH` and runs `ATTACK` as user 7 once the
 /// directory `TRIGGER` exists. A delay after each `mkdirat` widens the window.
 const RACE: &str = r#"race() {
-    strace -f --seccomp-bpf -o /dev/null -e trace=mkdirat -e inject=mkdirat:delay_exit=700ms \
-        $U restore ledger --from backup --path $1 --yes &
-    until [ -d $2 ] || ! kill -0 $!; do :; done
-    setpriv --reuid 7 sh -ec "$3"; wait $!
+    touch gate; $U restore ledger --from backup --path $1 --yes & restore=$!
+    until understudy status | grep -q 'stopping the application'; do kill -0 $restore; done
+    strace -f -o /dev/null -e trace=mkdirat -e inject=mkdirat:delay_exit=700ms -p $(worker) &
+    until grep -q 'TracerPid:.[1-9]' /proc/$(worker)/status; do kill -0 $!; done; rm gate
+    until [ -d $2 ] || ! kill -0 $restore; do :; done
+    setpriv --reuid 7 sh -ec "$3"; wait $restore
 }"#;
 
 /// Regression test: the copy followed a link that replaced a directory of the backup.
 #[test]
 fn restore_is_exact_while_the_owner_of_the_backup_exchanges_a_directory() {
     run_scenario("c-restore-source-race", SCENARIO_TIMEOUT, |lab| {
-        let site = Site::start_in_sync(lab, Setup::DEFAULT);
+        let site = start_with_gate(lab, Setup::DEFAULT);
         let a = &site.nodes[0];
         let backup = lab.dir.join(format!("backup{}", a.data[0].display()));
         tests::files::create_tree_with_default_acls(&backup.join("tree"));
@@ -297,11 +460,43 @@ fn restore_is_exact_while_the_owner_of_the_backup_exchanges_a_directory() {
     });
 }
 
+/// A delay of the first `mkdirat` stands for a source on a dead file server.
+#[test]
+fn restore_that_hangs_is_cancelled_and_a_stop_ends_the_next() {
+    run_scenario("c-restore-hung", SCENARIO_TIMEOUT, |lab| {
+        let site = start_with_gate(lab, Setup::DEFAULT);
+        let a = &site.nodes[0];
+        run(a, &format!(
+            "{BACK_UP}; touch $DATA/later
+            begin() {{
+                touch gate; $U restore ledger --from backup --yes > output 2>&1 & restore=$!
+                until understudy status | grep 'stopping the application'; do kill -0 $restore; done
+            }}
+            begin; strace -o /dev/null -e trace=mkdirat -e inject=mkdirat:delay_enter=600s -p $(worker) & tracer=$!
+            until grep -q 'TracerPid:.[1-9]' /proc/$(worker)/status; do kill -0 $tracer; done; rm gate
+            until grep 'restoring the files' output; do kill -0 $restore; sleep 0.05; done
+            hung=$(worker); understudy cancel > cancelled & cancel=$!
+            while [ $(ls /proc/$hung/task | wc -l) -gt 1 ]; do sleep 0.05; done; kill -KILL $tracer
+            wait $restore && exit 1; grep 'it was cancelled; no file was replaced' output
+            wait $cancel; grep 'has ended: .*it was cancelled' cancelled
+            until understudy status --check; do sleep 0.1; done
+
+            begin; understudy stop ledger --no-wait; rm gate
+            wait $restore && exit 1; grep 'stop ledger` has interrupted it; no file was replaced' output"
+        ));
+        for node in &site.nodes {
+            node.wait_state("STOP", REACTION_TIMEOUT);
+        }
+        run(a, "understudy start ledger; [ -e $DATA/later ]");
+        wait_until(a, "understudy status --check");
+    });
+}
+
 /// Regression test: the user became the owner of a directory that took the place of a new parent.
 #[test]
 fn restore_does_not_give_away_a_directory_that_a_user_renames_into_place() {
     run_scenario("c-restore-parent-race", SCENARIO_TIMEOUT, |lab| {
-        let site = Site::start_in_sync(lab, Setup::DEFAULT);
+        let site = start_with_gate(lab, Setup::DEFAULT);
         run(&site.nodes[0], &format!(
             "{RACE}; install -d -o 7 $DATA/home backup$DATA/home/new; touch backup$DATA/home/new/file
             mkdir -m 700 $DATA/home/private; touch $DATA/home/private/canary

@@ -20,7 +20,7 @@ fn missed_backup_is_reported_and_made_up_for() {
         run(
             a,
             r#"understudy stop ledger --node b; cd $CONFIG
-            printf '#!/bin/sh\necho $UNDERSTUDY_EVENT >> %s/events\n' $LAB > $LAB/notify; chmod 755 $LAB/notify
+            printf '#!/bin/sh\necho $UNDERSTUDY_EVENT $UNDERSTUDY_CODE >> %s/events\n' $LAB > $LAB/notify; chmod 755 $LAB/notify
             printf '[backup]\nschedule = "0 3 * * *"\ncommand = ["/bin/true"]\n' >> modules/ledger/module.toml
             printf '[notify]\ncommand = ["%s/notify"]\n' $LAB >> cluster.toml
             understudy config apply"#,
@@ -40,11 +40,17 @@ fn missed_backup_is_reported_and_made_up_for() {
             node.reexecute_daemon();
         }
         wait_for_metric(a, "overdue", "1");
-        wait_until(a, "understudy status | grep 'backup of ledger is overdue'");
-        wait_until(a, "grep backup_failed events");
+        wait_until(
+            a,
+            "understudy status ledger | grep 'backup of ledger is overdue'",
+        );
+        wait_until(a, "grep 'unprotected backup_failed' events");
 
         run(a, "understudy start ledger --node b");
-        wait_until(a, "understudy status --check && grep backup_solved events");
+        wait_until(
+            a,
+            "understudy status --check && grep 'resolved backup_failed' events",
+        );
         wait_for_metric(a, "overdue", "0");
     });
 }
@@ -59,32 +65,38 @@ fn schedule_follows_the_secondary_and_reports_failures() {
             r#"cd $CONFIG
             printf '#!/bin/sh\necho $UNDERSTUDY_NODE >> %s/runs\nwhile [ -e %s/hold ]; do sleep 0.1; done\n[ ! -e %s/broken ]\n' \
                 $LAB $LAB $LAB > modules/ledger/backup
-            printf '#!/bin/sh\necho $UNDERSTUDY_EVENT >> %s/events\n' $LAB > $LAB/notify
+            printf '#!/bin/sh\necho $UNDERSTUDY_EVENT $UNDERSTUDY_CODE >> %s/events\n' $LAB > $LAB/notify
             chmod 755 modules/ledger/backup $LAB/notify
             printf '[backup]\nschedule = "*/2 * * * * *"\ncommand = ["backup"]\n' >> modules/ledger/module.toml
             printf '[notify]\ncommand = ["%s/notify"]\n' $LAB >> cluster.toml
             understudy config apply"#,
         );
-        wait_until(a, "understudy status | grep 'backup    last success'");
+        wait_until(
+            a,
+            "understudy status ledger | grep 'backup    last success'",
+        );
         wait_for_metric(a, "last_success_timestamp_seconds", "[1-9][0-9.]{9,}");
         run(a, "[ \"$(sort -u runs)\" = b ]; touch broken");
         for node in [a, b] {
             wait_until(
                 node,
-                "fails 1 'the backup of ledger failed on b' understudy status --check",
+                "fails 1 'The backup of ledger failed on b' understudy status --check",
             );
         }
-        wait_until(a, "grep backup_failed events");
+        wait_until(a, "grep 'unprotected backup_failed' events");
         wait_for_metric(a, "failures", "[1-9][0-9]*");
         run(a, "fails 1 '' understudy backup ledger; rm broken");
-        wait_until(a, "understudy status --check && grep backup_solved events");
+        wait_until(
+            a,
+            "understudy status --check && grep 'resolved backup_failed' events",
+        );
 
         // A backup survives a restart of the daemon.
         run(b, "touch hold");
-        wait_until(b, "understudy status | grep 'running on b'");
+        wait_until(b, "understudy status ledger | grep 'running on b'");
         wait_for_metric(a, "running", "1");
         b.reexecute_daemon();
-        wait_until(b, "understudy status | grep 'running on b'");
+        wait_until(b, "understudy status ledger | grep 'running on b'");
         run(
             b,
             "understudy status --json | grep '\"failures\": *0'; rm hold",

@@ -132,7 +132,7 @@ fn backup_gives_its_space_back_instead_of_filling_the_disk() {
     });
 }
 
-/// Covers the defaults of `max_size` and of `keep_budget`.
+/// Covers the defaults of `max_size` and of `snapshot_budget`.
 #[test]
 fn directories_on_one_file_system_share_half_of_its_free_space() {
     run_scenario("c-backup-shares", SCENARIO_TIMEOUT, |lab| {
@@ -169,21 +169,25 @@ fn directories_on_one_file_system_share_half_of_its_free_space() {
             );
             wait_until(b, "rm opened");
             overwrite(bytes);
-            run(b, "touch resume");
+            // A command that ends before the loss of the view is noticed has a complete backup.
+            if bytes == below {
+                run(b, "touch resume");
+            }
             assert_succeeds(backup);
-            wait_until(b, "[ -z \"$(ls $DATA/.understudy/views)\" ] && rm resume");
+            wait_until(
+                b,
+                "[ -z \"$(ls $DATA/.understudy/views)\" ] && rm -f resume",
+            );
         }
 
         run(b, "understudy stop ledger --node b");
         overwrite(below);
         b.send_local_module_request("start");
         let status = b.wait_for_status("a pre-resync snapshot", REACTION_TIMEOUT, |status| {
-            status["consistent"]["bytes"].as_u64() > Some(0)
+            status["snapshot"]["bytes"].as_u64() > Some(0)
         });
         // The status has the sum of both shares.
-        let total = status["consistent"]["budget_bytes"]
-            .as_u64()
-            .expect("a size");
+        let total = status["snapshot"]["budget_bytes"].as_u64().expect("a size");
         assert!(
             (below..above).contains(&(total / 2)),
             "{total}, with shares of {share}"

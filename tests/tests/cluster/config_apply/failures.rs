@@ -3,6 +3,7 @@
 use super::{
     Bench, assert_status_ok, read_config, read_module, render_check, with_witness, write_script,
 };
+use crate::operations::wait_until_no_operation;
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -75,7 +76,10 @@ fn change_that_one_node_cannot_use_is_rejected_before_anything_changes() {
         let witness = render_witness_quorum_toml(bench.site.host_address(9), &bench.site.keys[1]);
         for (text, cause) in [
             (original.clone() + http, "cannot be used on b"),
-            (original.clone() + "[times]\nhold = 1\n", "times.hold"),
+            (
+                original.clone() + "[times]\nsuspend_timeout = 1\n",
+                "times.suspend_timeout",
+            ),
             (
                 original.replace(":7409", ":7410"),
                 "cannot query the witness",
@@ -118,7 +122,7 @@ fn failing_check_and_failing_application_are_rolled_back() {
 }
 
 #[test]
-fn interrupted_command_leaves_no_module_stopped_and_is_completed_by_the_next() {
+fn change_is_rolled_back_by_ctrl_c_and_completed_without_its_command() {
     run_scenario("c-apply-killed", SCENARIO_TIMEOUT, |lab| {
         let bench = Bench::start(lab, "c-apply-killed", with_witness());
         let [a, b] = &bench.site.nodes;
@@ -137,17 +141,10 @@ fn interrupted_command_leaves_no_module_stopped_and_is_completed_by_the_next() {
 
         a.edit_module(edit);
         let mut child = start_apply_until(a, "stop", 1);
-        b.wait_state("STOP", REACTION_TIMEOUT);
         signal_apply(&child, Signal::KILL);
         child.wait().expect("wait for the command");
-        let (code, output) = b.try_run_cli(["config", "apply", "--yes"]);
-        assert!(
-            code == Some(3) && output.contains("in progress"),
-            "{output}"
-        );
-        let is_resumed =
-            || (b.try_run_cli(["config", "apply", "--yes"]).0 == Some(0)).then_some(());
-        assert!(poll_until_some(REACTION_TIMEOUT * 2, is_resumed).is_some());
+        wait_until_no_operation(a);
+        assert_eq!(read_module(b), read_module(a));
         assert_status_ok(a);
         assert_eq!(a.module_status()["transport"]["name"], "plain");
         bench.finish();
@@ -194,13 +191,13 @@ fn rollback_keeps_a_change_that_was_completed_while_the_failing_one_was_pending(
         let original = read_module(a);
         write_script(a, "broken", "exit 1");
         a.edit_module(|text| text + &render_check("broken", "log"));
-        a.run_cli(["config", "push"]);
+        bench.site.copy_config_and_reload(0);
         let file = a.config_file("modules/app/module.toml");
         let module = "schema = 1\nkind = \"service\"\nnodes = [\"a\"]\n\
                       [application]\nrun = [\"/bin/sleep\", \"600\"]\n";
         std::fs::create_dir(a.config_file("modules/app")).expect("create a module");
         std::fs::write(&file, module).expect("write module.toml");
-        a.run_cli(["config", "push"]);
+        bench.site.copy_config_and_reload(0);
         a.run_cli(["start", "app"]);
 
         let (code, output) = a.try_run_cli(["config", "apply"]);
@@ -257,15 +254,17 @@ fn end_of_the_lock_does_not_start_a_module_that_the_files_no_longer_list() {
         let b = &site.nodes[1];
         let send = |step: Value| {
             let request = json!({ "id": "00000000-0000-4000-8000-000000000001", "step": step });
-            b.send_daemon_request("apply", &request)
+            b.send_daemon_request("step", &request)
                 .expect("perform a step")
         };
-        send(json!({ "action": "lock", "pins_lease": false }));
+        send(
+            json!({ "action": "lock", "scope": { "kind": "apply" }, "coordinator": "", "pins_lease": false }),
+        );
         send(json!({ "action": "stop", "module": "ledger", "is_everywhere": false }));
         b.wait_state("STOP", REACTION_TIMEOUT);
         let source = json!({ "edited": { "remove_module": { "module": "ledger" } } });
         send(json!({ "action": "install", "target": { "source": source } }));
-        send(json!({ "action": "unlock", "history": [] }));
+        send(json!({ "action": "unlock" }));
         // The module's thread responds to this after it has handled any start.
         b.run_cli(["stop", "ledger", "--node", "b", "--dry-run"]);
         assert_eq!(b.module_state(), "STOP");
@@ -294,6 +293,9 @@ fn loaded_edits_of_another_node_are_replaced_only_after_confirmation() {
         b.run_cli(["reload"]);
         a.edit_module(|text| text + "# edited on a\n");
         assert_confirmation_required(a, "config apply");
+        // Regression test: this command overwrote the edit without a question.
+        let (code, output) = a.try_run_cli(["config", "push"]);
+        assert!(code == Some(2) && output.contains("`apply`"), "{output}");
 
         site.power_off(1);
         site.nodes[0].wait_phase("Alone", REACTION_TIMEOUT);
@@ -301,7 +303,7 @@ fn loaded_edits_of_another_node_are_replaced_only_after_confirmation() {
         site.power_on(1);
         let [a, b] = &site.nodes;
         a.wait_for_status("the warning", REACTION_TIMEOUT, |status| {
-            status["verdict"]["code"] == "other_configuration"
+            status["summary"]["code"] == "config_differs"
         });
         assert_confirmation_required(b, "config apply --from a");
         assert!(read_module(b).contains("edited on b"));

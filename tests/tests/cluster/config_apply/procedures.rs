@@ -130,6 +130,47 @@ fn directory_is_added_and_removed_with_one_restart_each() {
     });
 }
 
+/// Regression test: the rollback removed the directory, and adding it again made the secondary save
+/// all directories as a conflict copy.
+#[test]
+fn added_directory_stays_after_a_failed_change() {
+    run_scenario("c-apply-dir-kept", SCENARIO_TIMEOUT, |lab| {
+        let setup = Setup {
+            directories: 2,
+            ..with_witness()
+        };
+        let mut site = Site::create_without_starting(lab, setup);
+        let second = site.nodes[0].data[1].display().to_string();
+        let table = format!("[[replicate]]\ndirectory = \"{second}\"\n");
+        for node in &site.nodes {
+            node.edit_module(|text| {
+                text.replace(&table, "")
+                    .replace(&format!(", \"{second}\""), "")
+            });
+        }
+        site.perform_first_start();
+        let mut bench = Bench::attach(site, "c-apply-dir-kept");
+        let [a, b] = &bench.site.nodes;
+        let check = render_check("broken", "log").replace("30s", "1s") + "timeout = \"1s\"\n";
+        write_script(a, "broken", "exit 1");
+        a.edit_module(|text| text + &table + &check);
+        let (code, output) = a.try_run_cli(["config", "apply", "--yes"]);
+        assert!(
+            code == Some(1) && output.contains("not rolled back"),
+            "{output}"
+        );
+
+        a.edit_module(|text| text.replace(&check, ""));
+        bench.apply("correct the check", 0);
+        bench.site.wait_in_sync_with_primary(0);
+        assert_eq!(b.module_status()["conflict_copies"], serde_json::json!([]));
+        // The application uses only the first directory.
+        bench.site.forget_last_directory();
+        bench.site.power_off(0);
+        bench.assert_takeover_by(1);
+    });
+}
+
 /// Regression test: after `[fence]` was pushed, the next takeover did not fence.
 #[test]
 fn quorum_is_replaced_by_fencing_and_back() {
@@ -183,7 +224,7 @@ fn node_with_another_arbiter_than_its_peer_does_not_take_over() {
         b.stop_daemon();
         b.start_daemon();
         bench.site.nodes[0].wait_for_status("the warning", REACTION_TIMEOUT, |status| {
-            status["verdict"]["code"] == "arbiter_changing"
+            status["summary"]["code"] == "arbiter_changing"
         });
         let monitor = bench.site.start_vip_monitor();
         bench.site.set_inbound_blocked(1, 0, true);

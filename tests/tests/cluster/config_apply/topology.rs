@@ -57,7 +57,7 @@ fn cluster_moves_to_two_new_servers_with_eight_commands() {
         let output = bench.run_task("move the secondary", a, command);
         assert!(output.contains("was unprotected for"), "{output}");
         assert!(!c.backing_dir().join("installed").exists());
-        let copies = fs::read_dir(c.backing_dir().join(".understudy/kept"));
+        let copies = fs::read_dir(c.backing_dir().join(".understudy/conflicts"));
         let copy = copies
             .expect("list the conflict copies")
             .flatten()
@@ -65,7 +65,7 @@ fn cluster_moves_to_two_new_servers_with_eight_commands() {
             .expect("a copy");
         assert!(copy.path().join("tree/installed").exists());
         let id = copy.file_name().display().to_string();
-        c.run_cli(["kept", "ledger", "remove", &id, "--node", "c"]);
+        c.run_cli(["conflicts", "ledger", "remove", &id, "--node", "c"]);
         assert!(
             bench
                 .run_task("repeat it", a, command)
@@ -77,20 +77,20 @@ fn cluster_moves_to_two_new_servers_with_eight_commands() {
         bench.run_task("remove a node", &c, "understudy node remove node2");
         assert_status_ok(&c);
 
-        // Regression tests: a refused release made the copy writable, `kept` could not list its
+        // Regression tests: a refused release made the copy writable, `conflicts` could not list its
         // conflict copies, and the status did not mention the removal.
-        let copy = b.backing_dir().join(".understudy/kept/old");
+        let copy = b.backing_dir().join(".understudy/conflicts/old");
         fs::create_dir_all(&copy).expect("create a conflict copy");
         fs::write(copy.join("manifest.json"), "{}").expect("write its manifest");
         for command in ["release ledger --dry-run", "release ledger"] {
             let (code, output) = b.try_run_cli(command.split(' '));
             assert!(
-                code == Some(3) && output.contains("--accept kept"),
+                code == Some(3) && output.contains("--accept conflicts"),
                 "{output}"
             );
         }
         fs::write(b.mounted_dir().join("local"), "").expect_err("the copy stays read-only");
-        b.run_cli(["kept", "ledger"]);
+        b.run_cli(["conflicts", "ledger"]);
         fs::remove_dir_all(copy).expect("remove the conflict copy");
         let is_reported = || {
             b.run_cli(["status", "--json"])
@@ -142,8 +142,22 @@ fn dead_node_is_removed_and_refused_when_it_returns() {
             "{output}"
         );
 
+        // Regression test: the new node took over although failover was off.
+        for switch in ["failover", "checks"] {
+            let (code, output) = a.try_run_cli([switch, "off", "ledger"]);
+            assert!(
+                code == Some(1) && output.contains("adopts the setting"),
+                "{output}"
+            );
+        }
         let command = "understudy module move db --from node2 --to node3 --yes";
         bench.run_task("replace a dead secondary", a, command);
+        c.wait_for_status("the settings", REACTION_TIMEOUT, |status| {
+            status["failover"] == false && status["checks_on"] == false
+        });
+        for switch in ["failover", "checks"] {
+            c.run_cli([switch, "on", "ledger"]);
+        }
         bench.run_task("remove a dead node", a, "understudy node remove node2");
         assert_status_ok(a);
 

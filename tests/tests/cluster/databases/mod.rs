@@ -12,6 +12,7 @@ mod failback;
 mod forced_stop;
 mod products;
 mod split;
+mod unreplicated;
 
 use benchmark::Benchmark;
 use products::{Shell, firebird_product, mariadb_product, mysql_product, postgresql_product};

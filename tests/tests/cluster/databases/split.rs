@@ -53,20 +53,22 @@ fn lost_transactions_are_readable_from_conflict_copy() {
         };
         assert_eq!(query(count).trim(), "a3000 common5000");
 
-        let has_conflict_copy =
-            |status: &Value| status["kept"][0]["node"] == "b" && status["kept"][0]["whole"] == true;
+        let has_conflict_copy = |status: &Value| {
+            status["conflict_copies"][0]["node"] == "b"
+                && status["conflict_copies"][0]["whole"] == true
+        };
         let kept = site.nodes[0].wait_for_status(
             "the conflict copy on b",
             WAIT_TIMEOUT,
             has_conflict_copy,
         );
-        let id = kept["kept"][0]["id"]
+        let id = kept["conflict_copies"][0]["id"]
             .as_str()
             .expect("the copy has an ID")
             .to_owned();
         // Change the replica further. The conflict copy must still be a consistent point in time.
         query("DELETE FROM orders WHERE place = 'common'; VACUUM FULL orders; CHECKPOINT;");
-        site.nodes[0].run_cli(["kept", MODULE, "export", &id, "/run/lost"]);
+        site.nodes[0].run_cli(["conflicts", MODULE, "export", &id, "/run/lost"]);
         let (server, host) = (find_postgresql_program("pg_ctl"), &site.nodes[1].host);
         let user = || ["setpriv"].into_iter().chain(AS_POSTGRES);
         let options = "-c listen_addresses= -c unix_socket_directories=/run/lost";

@@ -144,7 +144,7 @@ fn reloads_add_and_remove_servers_without_interrupting_the_others() {
         join_and_start_daemon(&a, &mut b);
         join_and_start_daemon(&a, &mut c);
         a.start_daemon();
-        a.run_cli(["config", "push"]);
+        a.run_cli(["config", "apply"]);
         b.stop_daemon();
         b.start_daemon();
         let nginx_config = write_nginx_config(lab);

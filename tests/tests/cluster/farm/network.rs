@@ -26,7 +26,7 @@ pub(super) const NETWORK_FAULTS: SlowSuite = SlowSuite {
 fn wait_for_summary(site: &Site, index: usize, code: &str, text: &str) {
     let mut summary = Value::Null;
     let found = poll_until_some(REACTION_TIMEOUT, || {
-        summary = read_status(site, index)["verdict"].clone();
+        summary = read_status(site, index)["summary"].clone();
         (summary["code"] == code && summary.to_string().contains(text)).then_some(())
     });
     assert!(found.is_some(), "not {code} with `{text}`: {summary:#}");

@@ -49,7 +49,7 @@ fn start_two_servers(lab: &Arc<Lab>) -> (Host, Node, Node) {
     join_and_start_daemon(&a, &mut b);
     a.start_daemon();
     write_farm(&a, "web", &["a", "b"], "");
-    a.run_cli(["config", "push"]);
+    a.run_cli(["config", "apply"]);
     wait_for_output(&a, "status web", "b is serving (50 %");
     wait_for_output(&b, "status web", "a is serving (50 %");
     (hub, a, b)
@@ -79,9 +79,9 @@ fn wait_for_http_response(node: &Node, path: &str, expected: &str) {
 fn weights_priorities_and_drains_are_reported() {
     run_scenario("c-farm-shares", SCENARIO_TIMEOUT, |lab| {
         let (_hub, a, b) = start_two_servers(lab);
-        let push = |farm_table: &str| {
+        let apply = |farm_table: &str| {
             write_farm(&a, "web", &["a", "b"], farm_table);
-            a.run_cli(["config", "push"]);
+            a.run_cli(["config", "apply"]);
         };
         let wait_for_only_server = |serving: &Node, idle: &Node| {
             wait_for_http_response(idle, "/health/web", " 404 ");
@@ -89,10 +89,10 @@ fn weights_priorities_and_drains_are_reported() {
         };
 
         // Regression test: the health URL and the metric ignored weights and priorities.
-        push("weights = { b = 0 }");
+        apply("weights = { b = 0 }");
         wait_for_only_server(&a, &b);
         wait_for_http_response(&b, "/metrics", "understudy_farm_drained{module=\"web\"} 1");
-        push("priorities = { a = 1, b = 2 }\ndrain_timeout = \"1s\"");
+        apply("priorities = { a = 1, b = 2 }\ndrain_timeout = \"1s\"");
         wait_for_only_server(&b, &a);
         a.run_cli(["drain", "web", "--node", "b"]);
         wait_for_only_server(&a, &b);
@@ -121,31 +121,20 @@ fn weights_priorities_and_drains_are_reported() {
 #[test]
 fn third_server_is_added_as_documented() {
     run_scenario("c-farm-third", SCENARIO_TIMEOUT, |lab| {
-        let (hub, a, mut b) = start_two_servers(lab);
+        let (hub, a, b) = start_two_servers(lab);
         let mut c = create_node(lab, &hub, "c", 3);
         join_and_start_daemon(&a, &mut c);
-        a.run_cli(["config", "push"]);
 
-        // Regression test: the error blamed the file and named no node, and `c` received nothing.
+        // The daemon of b does not know c yet.
         write_farm(&a, "early", &["a", "b", "c"], "");
-        let (code, output) = a.try_run_cli(["config", "push"]);
-        assert_ne!(code, Some(0), "{output}");
-        for text in [
-            "b: installed the files",
-            "restart the daemon on b",
-            "the push succeeded on c",
-        ] {
-            assert!(output.contains(text), "{output}");
-        }
+        a.run_cli(["config", "apply"]);
         wait_for_http_response(&c, "/health/early", " 200 ");
 
-        b.stop_daemon();
-        b.start_daemon();
         wait_for_output(&b, "status early", "c is serving (33 %");
         wait_for_output(&b, "status web", "a is serving (50 %");
         wait_for_output(&a, "status early", "is running on a, b, c.");
         write_farm(&a, "web", &["a", "b", "c"], "");
-        a.run_cli(["config", "push"]);
+        a.run_cli(["config", "apply"]);
         wait_for_output(&b, "status web", "c is serving (33 %");
     });
 }

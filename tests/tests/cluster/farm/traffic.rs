@@ -20,7 +20,7 @@ fn connect_until_summary(site: &Site, address: Ipv4Addr, index: usize, code: &st
     let mut summary = serde_json::Value::Null;
     let found = poll_until_some(REACTION_TIMEOUT, || {
         hub.run_in_namespace(connect).expect("enter the hub");
-        summary = read_status(site, index)["verdict"].clone();
+        summary = read_status(site, index)["summary"].clone();
         (summary["code"] == code && summary.to_string().contains(text)).then_some(())
     });
     assert!(found.is_some(), "not {code} with `{text}`: {summary:#}");
@@ -49,7 +49,7 @@ fn dropped_client_packets_are_reported() {
                  }}; add rule {family} fault c iifname != lo tcp dport {PORT} drop"
             );
             host.run(["nft", script.as_str()]);
-            connect_until_summary(&site, address, owner, "farm_trouble", text);
+            connect_until_summary(&site, address, owner, "farm_failure", text);
             host.run(["nft", "delete", "table", family, "fault"]);
             connect_until_summary(&site, address, owner, "up", "");
         }
@@ -71,9 +71,15 @@ fn missing_route_to_remote_clients_is_reported() {
              }}; add rule ip remote c tcp dport {PORT} snat to 192.0.2.9"
         );
         site.hub.run(["nft", script.as_str()]);
-        connect_until_summary(&site, address, owner, "farm_trouble", "accepts none");
+        connect_until_summary(&site, address, owner, "farm_failure", "accepts none");
         add_default_route(&site, 0);
-        connect_until_summary(&site, address, owner, "unreached", "b has no default route");
+        connect_until_summary(
+            &site,
+            address,
+            owner,
+            "application_unreachable",
+            "b has no default route",
+        );
         add_default_route(&site, 1);
         connect_until_summary(&site, address, owner, "up", "");
     });

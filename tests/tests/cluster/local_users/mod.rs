@@ -5,7 +5,6 @@ mod random;
 
 use crate::SCENARIO_TIMEOUT;
 use crate::backup::{build_script, run, wait_until};
-use crate::volumes::{isolate_device_nodes, move_directory_into_volume};
 use std::fs;
 use std::sync::Arc;
 use tests::cluster::{Node, REACTION_TIMEOUT, Setup, Site};
@@ -192,7 +191,7 @@ fn container_below_the_covers_is_reported() {
         start_container(a, "later", ":");
         for (node, peer, name, view) in [(a, b, "copy", "$DATA"), (b, a, "bind", "$LAB/view")] {
             let pid = format!("$(cat {name}.pid)");
-            let is_reported = format!("(understudy status || :) | grep -w \"{pid})\"");
+            let is_reported = format!("(understudy status ledger || :) | grep -w \"{pid})\"");
             wait_until(
                 peer,
                 &format!("! understudy status --check && {is_reported}"),
@@ -204,7 +203,7 @@ fn container_below_the_covers_is_reported() {
         }
         wait_until(
             a,
-            "(understudy status || :) | grep -w -e copies_differ -e 'OK .in_sync.'",
+            "(understudy status ledger || :) | grep -w -e copies_differ -e 'OK .in_sync.'",
         );
         run(
             a,
@@ -235,7 +234,7 @@ fn hidden_write_is_found_and_reported_until_its_repair() {
         set_interval(a, "1s");
         wait_until(a, "understudy status --check");
         corrupt_file_preserving_mtime(&b.backing_dir().join("user/text"), 1);
-        let differs = "(understudy status || :) | grep -w copies_differ";
+        let differs = "(understudy status ledger || :) | grep -w copies_differ";
         wait_until(b, differs);
         run(a, "understudy log ledger | grep 'the copies differ'");
         set_interval(a, "0");
@@ -256,7 +255,8 @@ fn hidden_write_is_found_and_reported_until_its_repair() {
         );
         wait_until(
             b,
-            "understudy status | grep 'OK .in_sync.' && grep -x old $DATA/user/text",
+            "understudy status ledger | grep 'WARNING .conflict_copies.' && ! understudy status | grep copies_differ &&
+             grep -x old $DATA/user/text",
         );
     });
 }
@@ -273,7 +273,7 @@ fn moved_directory_is_reported_and_is_used_again_when_it_returns() {
             run(node, &exchange);
             wait_until(
                 node,
-                "! understudy status --check && (understudy status || :) | grep -w 'moved\\|move'",
+                "! understudy status --check && (understudy status ledger || :) | grep -w 'moved\\|move'",
             );
             site.nodes[1 - index].wait_phase("Alone", REACTION_TIMEOUT);
             run(
@@ -292,10 +292,10 @@ fn foreign_directory_in_the_path_of_a_volume_is_left_alone() {
     run_scenario("c-user-foreign", SCENARIO_TIMEOUT, |lab| {
         let mut site = create_site(lab);
         for node in &mut site.nodes {
-            isolate_device_nodes(node);
+            node.isolate_device_nodes();
             node.start_daemon();
         }
-        move_directory_into_volume(&site, "--size 32MiB");
+        site.move_directory_into_volume("--size 32MiB");
         for index in [1, 0] {
             let node = &site.nodes[index];
             run(node, "cd home; mkdir -p foreign/data; env -C foreign/data sleep 600 &> /dev/null & echo $! > pid

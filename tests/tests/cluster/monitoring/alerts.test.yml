@@ -36,7 +36,7 @@ tests:
         values: 500x130
       - series: 'understudy_space_size_bytes{job="understudy",instance="a",module="db",name="data",kind="directory"}'
         values: 1000x130
-      - series: 'understudy_finding{job="understudy",instance="a",code="no_quorum",level="ok"}'
+      - series: 'understudy_condition{job="understudy",instance="a",code="no_quorum",level="ok"}'
         values: 1x130
     promql_expr_test:
       - expr: &firing count by (alertname) (ALERTS{alertstate="firing"})
@@ -197,7 +197,7 @@ tests:
     input_series:
       - series: 'up{job="understudy",instance="a"}'
         values: 1x130
-      - series: 'understudy_finding{job="understudy",instance="a",code="module_not_loaded",level="critical"}'
+      - series: 'understudy_condition{job="understudy",instance="a",code="module_not_loaded",level="critical"}'
         values: 1x30
     promql_expr_test:
       - expr: *firing
@@ -289,7 +289,7 @@ tests:
         values: 1x130
       - series: 'understudy_module_checks_enabled{job="understudy",instance="a",module="db"}'
         values: 0x130
-      - series: 'understudy_finding{job="understudy",instance="a",code="checks_off",level="warning",module="db"}'
+      - series: 'understudy_condition{job="understudy",instance="a",code="checks_off",level="warning",module="db"}'
         values: 1x130
     promql_expr_test:
       - expr: *firing
@@ -311,7 +311,7 @@ tests:
         values: 1x130
       - series: 'understudy_module_maintenance{job="understudy",instance="a",module="db"}'
         values: 1x130
-      - series: 'understudy_finding{job="understudy",instance="a",code="maintenance",level="warning",module="db"}'
+      - series: 'understudy_condition{job="understudy",instance="a",code="maintenance",level="warning",module="db"}'
         values: 1x130
     promql_expr_test:
       - expr: *firing
@@ -331,7 +331,7 @@ tests:
         values: 1x130
       - series: 'understudy_module_health_info{job="understudy",instance="a",module="db",code="node_maintenance"}'
         values: 1x130
-      - series: 'understudy_finding{job="understudy",instance="a",code="node_maintenance",level="warning"}'
+      - series: 'understudy_condition{job="understudy",instance="a",code="node_maintenance",level="warning"}'
         values: 1x130
     promql_expr_test:
       - expr: *firing
@@ -349,7 +349,7 @@ tests:
         values: 1x130
       - series: 'understudy_backup_failures{job="understudy",instance="a",module="db"}'
         values: 1x20 0x20
-      - series: 'understudy_finding{job="understudy",instance="a",code="backup_failed",level="warning",module="db"}'
+      - series: 'understudy_condition{job="understudy",instance="a",code="backup_failed",level="warning",module="db"}'
         values: 1x20 stale
     promql_expr_test:
       - expr: *firing
@@ -367,7 +367,7 @@ tests:
         values: 1x130
       - series: 'understudy_backup_overdue{job="understudy",instance="a",module="db"}'
         values: 1x30
-      - series: 'understudy_finding{job="understudy",instance="a",code="backup_overdue",level="warning",module="db"}'
+      - series: 'understudy_condition{job="understudy",instance="a",code="backup_failed",level="warning",module="db"}'
         values: 1x130
     promql_expr_test:
       - expr: *firing
@@ -380,9 +380,9 @@ tests:
     input_series:
       - series: 'up{job="understudy",instance="a"}'
         values: 1x130
-      - series: 'understudy_finding{job="understudy",instance="a",code="config_not_applied",level="warning"}'
+      - series: 'understudy_condition{job="understudy",instance="a",code="config_not_applied",level="warning"}'
         values: 1x130
-      - series: 'understudy_finding{job="understudy",instance="a",code="files_differ",level="warning",module="db"}'
+      - series: 'understudy_condition{job="understudy",instance="a",code="config_differs",level="warning",module="db"}'
         values: 1x130
     promql_expr_test:
       - expr: *firing
@@ -400,6 +400,10 @@ tests:
         values: 1x130
       - series: 'understudy_space_free_bytes{job="understudy",instance="a",module="db",name="data",kind="directory"}'
         values: 100x19 99x19 19x20
+      - series: 'understudy_condition{job="understudy",instance="a",code="space_low",level="warning",module="db",node="a"}'
+        values: _x20 1x40
+      - series: 'understudy_condition{job="understudy",instance="a",code="space_low",level="warning",module="db",node="b",acknowledged="true"}'
+        values: 1x130
       - series: 'understudy_space_size_bytes{job="understudy",instance="a",module="db",name="data",kind="directory"}'
         values: 1000x130
       - series: 'understudy_space_free_bytes{job="understudy",instance="a",module="db",name="image",kind="thick_image"}'
@@ -425,11 +429,11 @@ tests:
     input_series:
       - series: 'up{job="understudy",instance="a"}'
         values: 1x130
-      - series: 'understudy_finding{job="understudy",instance="a",code="kept",level="warning",module="db"}'
+      - series: 'understudy_condition{job="understudy",instance="a",code="port_unavailable",level="warning",node="a"}'
         values: 1x130
-      - series: 'understudy_finding{job="understudy",instance="a",code="network",level="warning"}'
+      - series: 'understudy_condition{job="understudy",instance="a",code="network_failed",level="warning"}'
         values: 1x130
-      - series: 'understudy_finding{job="understudy",instance="a",code="restore_preserved",level="ok",module="db"}'
+      - series: 'understudy_condition{job="understudy",instance="a",code="restore_preserved",level="ok",module="db"}'
         values: 1x130
     promql_expr_test:
       - expr: *firing

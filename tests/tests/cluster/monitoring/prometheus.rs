@@ -93,7 +93,9 @@ impl<'a> Prometheus<'a> {
             poll_until_some(2 * WORK_TIMEOUT, poll).is_some(),
             "`{expression}` returned {}\n{}\n{}",
             self.query(expression),
-            self.query("{__name__=~'up|ALERTS|understudy_module_health_info|understudy_finding'}"),
+            self.query(
+                "{__name__=~'up|ALERTS|understudy_module_health_info|understudy_condition'}"
+            ),
             fs::read_to_string(&self.log).unwrap_or_default()
         );
     }

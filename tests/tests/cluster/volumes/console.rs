@@ -30,7 +30,7 @@ fn console_deletes_a_conflict_copy_schedules_backups_and_shows_volumes() {
         browser.expect_element("//section[h3='b'][p='No conflict copies on this node.']");
 
         run(a, &format!("stop {MODULE}"));
-        move_directory_into_volume(&site, "--size 64MiB");
+        site.move_directory_into_volume("--size 64MiB");
         browser.expect_element("//tr[td='data'][td='64.0 MiB, thick'][contains(., ' free')]");
 
         browser.click("//a[.='Configure the schedule']");

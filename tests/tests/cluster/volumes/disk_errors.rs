@@ -18,7 +18,7 @@ fn read_only_device_is_replaced_by_a_writable_one() {
     run_scenario("v-read-only", SCENARIO_TIMEOUT, |lab| {
         let site = create_site(lab, Setup::DEFAULT);
         let a = &site.nodes[0];
-        move_directory_into_volume(&site, "--size 16MiB");
+        site.move_directory_into_volume("--size 16MiB");
         write_and_flush(&a.mounted_dir().join("before"), b"precious").unwrap();
         let (attachment, engine) = (Attachment::find(a, "data"), a.engine_pid());
         run_shell(
@@ -67,7 +67,7 @@ fn survive_full_disk(name: &str, full: usize) {
             a,
             &format!("volume create {MODULE} data --nodes a,b {options}"),
         );
-        run(a, "config push");
+        run(a, "config apply");
         run(a, &format!("promote {MODULE} --accept first"));
         site.wait_in_sync_with_primary(0);
         let content = vec![1; 4 << 20];

@@ -127,8 +127,8 @@ fn inject(site: &mut Site, index: usize, fault: Fault) {
         Fault::FileSystemShutDown => drop(run_shell(node, &format!("xfs_io -xc shutdown {dir}"))),
         Fault::EngineKilledWhileFrozen => {
             run_shell(node, &format!("fsfreeze --freeze {dir}"));
-            node.wait_for_status("requests_blocked", REACTION_TIMEOUT, |status| {
-                status.to_string().contains("requests_blocked")
+            node.wait_for_status("writes_stalled", REACTION_TIMEOUT, |status| {
+                status.to_string().contains("writes_stalled")
             });
             node.kill_named_process("engine");
         }
@@ -151,7 +151,7 @@ fn heal(site: &mut Site, index: usize, fault: Fault) {
                 module_file(&site.nodes[index]),
             )
             .expect("restore module.toml");
-            isolate_device_nodes(&site.nodes[index]);
+            site.nodes[index].isolate_device_nodes();
             site.nodes[index].start_daemon();
         }
         _ => {}
@@ -165,7 +165,7 @@ fn survive_faults(lab: &Arc<Lab>, filesystem: &str, options: &str) {
         ..Setup::DEFAULT
     };
     let mut site = create_site(lab, setup);
-    move_directory_into_volume(&site, &format!("--filesystem {filesystem} {options}"));
+    site.move_directory_into_volume(&format!("--filesystem {filesystem} {options}"));
     let read_blocks = || {
         rustix::fs::statvfs(site.nodes[0].mounted_dir())
             .expect("measure the volume")
@@ -252,7 +252,7 @@ fn killed_engine_releases_indirect_users_and_no_other_volume() {
     run_volume_scenario_in_guest("v-killed", Kernel::Linux6_1, MEMORY_MIB, LIMIT, |lab| {
         let site = create_site(lab, Setup::DEFAULT);
         let a = &site.nodes[0];
-        move_directory_into_volume(&site, "--filesystem xfs --size 300MiB --thin");
+        site.move_directory_into_volume("--filesystem xfs --size 300MiB --thin");
         let (attachment, dir) = (Attachment::find(a, "data"), a.data[0].display());
         let mut users = ["", IN_USER_NAMESPACE]
             .map(|wrapper| IdleProcess::start(a, wrapper, &format!("cd {dir}")));

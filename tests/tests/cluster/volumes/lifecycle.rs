@@ -29,9 +29,17 @@ fn directory_moves_into_a_volume_that_keeps_unflushed_writes_at_a_swap() {
              setfattr -n user.key -v value file; setfacl -m u:7:r file; chown 5:6 . ..";
         run_shell(a, &format!("cd {dir}; {populate}"));
         let create = format!("volume create {MODULE} data --size 64MiB --from {dir}");
-        assert_fails(a, &create, 3, "is not stopped");
-        run(a, &format!("stop {MODULE}"));
-        move_directory_into_volume(&site, "--size 64MiB");
+        assert_fails(a, &create, 3, "confirmation is required");
+        site.move_directory_into_volume("--size 64MiB");
+        for node in [a, b] {
+            let list: serde_json::Value =
+                serde_json::from_str(&run(node, "volume list --json")).unwrap();
+            assert_eq!(list["superseded"][0]["path"], dir.to_string(), "{list}");
+            assert!(
+                list["superseded"][0]["allocated_bytes"].as_u64() > Some(0),
+                "{list}"
+            );
+        }
 
         let attachment = Attachment::find(a, "data");
         assert_eq!(attachment.read_attribute("loop/dio"), "1");
@@ -50,7 +58,7 @@ fn directory_moves_into_a_volume_that_keeps_unflushed_writes_at_a_swap() {
         swap(&site, 1);
         attachment.wait_until_detached();
         // Even with `ack = "memory"`, a volume guarantees only flushed writes.
-        let status = run(b, "status");
+        let status = run(b, "status ledger");
         assert!(status.contains("No flushed writes were lost."), "{status}");
         assert!(!device_path(a, "data").exists());
         user.wait().unwrap();
@@ -81,7 +89,7 @@ fn directory_moves_into_a_volume_that_keeps_unflushed_writes_at_a_swap() {
 fn release_makes_the_mount_point_writable() {
     run_scenario("v-release", SCENARIO_TIMEOUT, |lab| {
         let mut site = create_site(lab, Setup::DEFAULT);
-        move_directory_into_volume(&site, "--size 32MiB");
+        site.move_directory_into_volume("--size 32MiB");
         site.stop_module_on_both_nodes();
         for node in &mut site.nodes {
             node.stop_daemon();
@@ -109,7 +117,7 @@ fn thin_volume_of_a_new_module_grows_online_and_frees_space() {
             "300.0 MiB",
         );
         run(a, &format!("{create} --size 300MiB --nodes a,b"));
-        run(a, "config push");
+        run(a, "config apply");
         run(a, &format!("promote {MODULE} --accept first"));
         site.wait_in_sync_with_primary(0);
 
@@ -158,7 +166,7 @@ fn thin_volume_of_a_new_module_grows_online_and_frees_space() {
             .unwrap()
             .replace("thin = true", "");
         fs::write(module_file(a), thick).unwrap();
-        run(a, "config push");
+        run(a, "config apply");
         run(a, &format!("start {MODULE}"));
         // Regression test: the primary did not reserve the holes of a thick image.
         let primary = &site.nodes[site.wait_for_primary()];
@@ -182,7 +190,7 @@ fn raw_volume_is_added_beside_a_directory_and_is_never_formatted() {
         site.wait_in_sync_with_primary(0);
         run(a, &format!("stop {MODULE}"));
         run(b, &format!("volume create {MODULE} disk --size 16MiB"));
-        run(b, "config push");
+        run(b, "config apply");
         run(b, &format!("start {MODULE}"));
         site.wait_in_sync_with_primary(0);
 
@@ -214,7 +222,7 @@ fn raw_volume_is_added_beside_a_directory_and_is_never_formatted() {
             fs::read_to_string(module_file(a)).unwrap() + &mount,
         )
         .unwrap();
-        run(a, "config push");
+        run(a, "config apply");
         run(a, &format!("start {MODULE} --no-wait"));
         // Regression test: the first node's failed mount left its peer outdated, so it never tried.
         wait_for_text_in_log(a, "contains no ext4 file system");
@@ -235,7 +243,7 @@ fn image_is_not_created_over_existing_files() {
         fs::create_dir_all(mount.join("existing")).unwrap();
         let options = format!("--size 16MiB --mount {}", mount.display());
         run(a, &format!("volume create {MODULE} disk {options}"));
-        run(a, "config push");
+        run(a, "config apply");
         let promote = format!("promote {MODULE} --accept first");
         assert_fails(a, &promote, 3, "would hide the files");
         assert!(!image_path(a, "disk").exists());
@@ -252,7 +260,7 @@ fn assert_damaged_image_is_replaced(name: &str, message: &'static str, damage: f
     run_scenario(name, SCENARIO_TIMEOUT, move |lab| {
         let site = create_site(lab, Setup::DEFAULT);
         let [a, b] = &site.nodes;
-        move_directory_into_volume(&site, "--size 16MiB");
+        site.move_directory_into_volume("--size 16MiB");
         fs::write(a.mounted_dir().join("file"), "precious").expect("write a file");
         run(a, &format!("stop {MODULE}"));
         damage(&image_path(a, "data"));
@@ -286,12 +294,12 @@ fn damaged_file_system_is_refused_until_it_is_repaired() {
         let site = create_site(lab, Setup::DEFAULT);
         let a = &site.nodes[0];
         fs::write(a.backing_dir().join("file"), "precious").unwrap();
-        move_directory_into_volume(&site, "--size 16MiB");
+        site.move_directory_into_volume("--size 16MiB");
         let config = fs::read_to_string(module_file(a)).unwrap();
         let restart_with = |text: &str, option: &str| {
             run(a, &format!("stop {MODULE}"));
             fs::write(module_file(a), text).unwrap();
-            run(a, "config push");
+            run(a, "config apply");
             run(a, &format!("start {MODULE} {option}"));
         };
         let (header, _) = config.split_once("[[virtual_ip]]").unwrap();
@@ -329,7 +337,7 @@ fn swap_flushes_and_stops_file_systems_that_cannot_be_unmounted() {
             a,
             &format!("volume create {MODULE} raw --size 16MiB --filesystem ext4"),
         );
-        move_directory_into_volume(&site, "--size 16MiB");
+        site.move_directory_into_volume("--size 16MiB");
         let shell =
             |node, script: &str| run_shell(node, &format!("cd {}; {script}", lab.dir.display()));
         let mount_raw = format!("mkdir -p raw; mount /dev/understudy/{MODULE}/raw raw");
@@ -380,7 +388,7 @@ fn one_of_two_directories_moves_into_a_volume_only_once() {
             .lines()
             .filter_map(|line| line.strip_prefix("  understudy ")))
         .collect();
-        assert_eq!(steps, ["config push", &format!("start {MODULE}")]);
+        assert_eq!(steps, ["config apply", &format!("start {MODULE}")]);
         steps.iter().for_each(|step| drop(run(a, step)));
         site.wait_in_sync_with_primary(0);
         swap(&site, 1);
@@ -393,7 +401,7 @@ fn one_of_two_directories_moves_into_a_volume_only_once() {
         fs::write(module_file(b), original).unwrap();
         assert_fails(b, &create, 3, "already exists");
         fs::write(module_file(b), renamed).unwrap();
-        run(b, "config push");
+        run(b, "config apply");
         run(b, &format!("start {MODULE} --no-wait"));
         run(
             b,
@@ -423,7 +431,7 @@ fn directory_without_its_disk_is_not_moved_into_a_volume() {
             &format!("volume create {MODULE} disk --size 16MiB --from {dir}"),
         );
         run_shell(a, &format!("mount -t tmpfs none {dir}"));
-        run(a, "config push");
+        run(a, "config apply");
         run(a, &format!("start {MODULE} --no-wait"));
         a.wait_for_status("the replaced disk", REACTION_TIMEOUT, |status| {
             status["data"] == "inconsistent" && status["state"] == "WAIT"
@@ -448,7 +456,7 @@ fn removed_volume_leaves_a_plain_image_and_a_working_module() {
         let mount = mount.display();
         let create = format!("volume create {MODULE} disk --size 16MiB --mount {mount}");
         run(a, &create);
-        run(a, "config push");
+        run(a, "config apply");
         run(a, &format!("promote {MODULE} --accept first"));
         site.wait_in_sync_with_primary(0);
         run_shell(a, &format!("echo precious > {mount}/file"));
@@ -457,12 +465,16 @@ fn removed_volume_leaves_a_plain_image_and_a_working_module() {
         run(a, &format!("stop {MODULE}"));
         run(a, &format!("unguard {MODULE}"));
         fs::write(module_file(a), original).unwrap();
-        run(a, "config push");
+        run(a, "config apply");
         run(a, &format!("start {MODULE}"));
         site.wait_in_sync_with_primary(0);
         wait_for_check(b, 0, "OK");
         attachment.wait_until_detached();
-        assert!(run(a, "volume list").contains("no volume"));
+        let list = run(a, "volume list");
+        assert!(
+            list.contains("no volume") && list.contains("/disk (16"),
+            "{list}"
+        );
         for node in [a, b] {
             assert!(!device_path(node, "disk").exists());
             let image = image_path(node, "disk");
@@ -496,7 +508,7 @@ fn untrusted_or_oversized_source_is_refused() {
                 "volume create {MODULE} disk --size 16MiB --from {dir}/link --mount {dir}/mnt"
             ),
         );
-        run(a, "config push");
+        run(a, "config apply");
         let promote = format!("promote {MODULE} --accept first");
         assert_fails(a, &promote, 3, "root does not own");
         run_shell(a, &format!("chown -h 0 {dir}/link"));
@@ -530,7 +542,7 @@ fn volume_equals_its_source_and_keeps_its_mount_restrictions() {
         .unwrap();
         let (_, findings) = a.try_run_cli(["config", "check"]);
         fs::write(module_file(a), text).unwrap();
-        run(a, "config push");
+        run(a, "config apply");
         run(a, &format!("promote {MODULE} --accept first"));
         site.wait_in_sync_with_primary(0);
         swap(&site, 1);
@@ -560,7 +572,7 @@ fn migrated_volume_runs_programs_and_needs_a_trusted_image() {
         run(a, &format!("promote {MODULE} --accept first"));
         site.wait_in_sync_with_primary(0);
         site.stop_module_on_both_nodes();
-        super::move_directory_into_volume(&site, "--size 32MiB");
+        site.move_directory_into_volume("--size 32MiB");
         run_shell(a, &format!("cp /bin/true {data}; {data}/true"));
 
         let image = a.host.path_from_test_process(&image_path(a, "data"));

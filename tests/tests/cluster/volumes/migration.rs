@@ -38,7 +38,7 @@ fn assert_directory_is_retired(site: &Site, original: String) -> String {
     a.edit_module(|_| original);
     let (code, output) = a.try_run_cli(["config", "apply", "--yes"]);
     assert!(code == Some(2) && output.contains(RETIRED), "{output}");
-    run(a, "config push");
+    site.copy_config_and_reload(0);
     run(a, "start ledger --no-wait");
     for node in &site.nodes {
         wait_for_text_in_log(node, RETIRED);
@@ -46,48 +46,150 @@ fn assert_directory_is_retired(site: &Site, original: String) -> String {
         assert_eq!(node.application_pid(), None);
     }
     run(a, "stop ledger");
-    let file = output
+    find_registry_file(&output)
+}
+
+fn find_registry_file(refusal: &str) -> String {
+    let file = refusal
         .split([' ', '/'])
         .find(|word| word.ends_with(".json"));
     file.expect("the refusal names a file").to_owned()
 }
 
+/// Regression test: the volume began a new replica set, so the witness let both nodes be primary.
 #[test]
-fn only_directory_moves_when_both_nodes_have_retired_it() {
+fn node_that_misses_the_move_of_the_only_directory_does_not_take_over() {
     run_scenario("v-retire", SCENARIO_TIMEOUT, |lab| {
         let (mut site, original) = start_site(lab, 1);
         let [a, b] = &mut site.nodes;
-        run(a, "stop ledger --node b");
-        a.wait_phase("Alone", REACTION_TIMEOUT);
         fs::write(a.mounted_dir().join("file"), "old").unwrap();
         stop_and_create_volume(a);
         b.kill_daemon();
         run(a, "reload");
-        assert_fails(a, PROMOTE, 3, "b has not retired");
-        b.start_daemon();
-        assert_fails(a, PROMOTE, 3, "b has not retired");
-        assert!(!image_path(a, "disk").exists());
-        run(a, "config push");
-        assert_fails(
-            b,
-            &format!("{PROMOTE} --replace a"),
-            3,
-            "cannot move ledger",
+        assert_fails(a, PROMOTE, 3, "cannot promote");
+        run(a, "start ledger --node a --no-wait");
+        a.wait_phase("Alone", REACTION_TIMEOUT);
+        run_shell(
+            a,
+            &format!("cd {}; echo -n new > file; sync file", a.data[0].display()),
         );
-        run(a, PROMOTE);
+
+        site.set_network_cut(0, true);
+        site.nodes[1].start_daemon();
+        let [a, b] = &site.nodes;
+        run(b, "start ledger --node b --no-wait");
+        b.wait_for_status("the witness's refusal", REACTION_TIMEOUT, |status| {
+            status["data"] == "outdated"
+        });
+        assert_eq!(b.application_pid(), None);
+        site.set_network_cut(0, false);
+        // The directory must not receive the image.
+        let is_refused =
+            || (a.query_engine_view().ok()?["reason_code"] == "directories_differ").then_some(());
+        poll_until_some(REACTION_TIMEOUT, is_refused).expect("the secondary refuses the volume");
+        run(a, "config apply --yes");
         site.wait_in_sync_with_primary(0);
-        fs::write(site.nodes[0].mounted_dir().join("file"), "new").unwrap();
+        swap(&site, 1);
+        assert_eq!(fs::read(b.mounted_dir().join("file")).unwrap(), b"new");
 
         let record = assert_directory_is_retired(&site, original);
         for node in &site.nodes {
             fs::remove_file(node.host.dir.join("state/replicas").join(&record)).unwrap();
         }
-        run(&site.nodes[0], "start ledger");
-        let primary = &site.nodes[site.wait_for_primary()];
-        assert_eq!(
-            fs::read(primary.mounted_dir().join("file")).unwrap(),
-            b"old"
+        run(a, "start ledger --no-wait");
+        a.wait_for_status("the witness's refusal", REACTION_TIMEOUT, |status| {
+            status["data"] == "outdated"
+        });
+        run(a, "promote ledger --accept outdated");
+        site.wait_in_sync_with_primary(0);
+        assert_eq!(fs::read(a.mounted_dir().join("file")).unwrap(), b"old");
+    });
+}
+
+/// Regression test: each node gave the volume an ID of its own, so they never replicated again.
+#[test]
+fn volume_of_a_lost_primary_becomes_a_conflict_copy_after_a_forced_promotion() {
+    run_scenario("v-move-forced", SCENARIO_TIMEOUT, |lab| {
+        let (mut site, _) = start_site(lab, 1);
+        let [a, b] = &mut site.nodes;
+        stop_and_create_volume(a);
+        run(a, "reload");
+        run(a, "start ledger --node a --no-wait");
+        a.wait_phase("Alone", REACTION_TIMEOUT);
+        run(a, "stop ledger --node a");
+        a.kill_daemon();
+
+        run(b, "start ledger --node b --no-wait");
+        b.wait_for_status("the loss of a", REACTION_TIMEOUT, |status| {
+            status["reason_code"] == "outdated"
+        });
+        run(b, "promote ledger --accept outdated");
+        fs::write(b.mounted_dir().join("file"), "forced").unwrap();
+        a.start_daemon();
+        run(a, "start ledger --node a --no-wait");
+        let is_refused =
+            || (b.query_engine_view().ok()?["reason_code"] == "directories_differ").then_some(());
+        poll_until_some(REACTION_TIMEOUT, is_refused).expect("the volume refuses the directory");
+        run(a, "config apply --yes");
+        site.wait_in_sync_with_primary(1);
+        let a = &site.nodes[0];
+        let kept = a.host.dir.join("state/volumes/ledger/disk/.understudy");
+        run_shell(
+            a,
+            &format!(
+                "find {} -name image -size +15M | grep conflict",
+                kept.display()
+            ),
         );
+        swap(&site, 0);
+        assert_eq!(fs::read(a.mounted_dir().join("file")).unwrap(), b"forced");
+        stop_and_check_images(&site, "disk", "ext4");
+    });
+}
+
+#[test]
+fn failed_move_of_the_only_directory_is_rolled_back() {
+    fail_and_repeat_move(1);
+}
+
+/// Regression test: the rollback made a conflict copy of everything, and the second attempt never started.
+#[test]
+fn failed_move_of_one_of_two_directories_is_rolled_back() {
+    fail_and_repeat_move(2);
+}
+
+fn fail_and_repeat_move(directories: usize) {
+    run_scenario("v-move-fails", SCENARIO_TIMEOUT, move |lab| {
+        let (site, _) = start_site(lab, directories);
+        let [a, b] = &site.nodes;
+        let create = |size| {
+            format!(
+                "volume create ledger disk --from {} --yes --size {size}",
+                a.data[0].display()
+            )
+        };
+        fs::write(a.mounted_dir().join("large"), vec![1; 17 << 20]).expect("write a file");
+        assert_fails(a, &create("900TiB"), 3, "free some space");
+        assert_fails(
+            b,
+            &create("16MiB"),
+            1,
+            "previous configuration is in effect",
+        );
+        let primary = site.wait_for_primary();
+        site.wait_in_sync_with_primary(primary);
+        let conflicts = run(a, "conflicts ledger");
+        assert!(conflicts.contains("no conflict cop"), "{conflicts}");
+        fs::write(site.nodes[primary].mounted_dir().join("later"), "later").expect("write a file");
+
+        run(&site.nodes[1 - primary], &create("48MiB"));
+        site.wait_in_sync_with_primary(primary);
+        swap(&site, 1 - primary);
+        assert_eq!(
+            fs::read(site.nodes[1 - primary].mounted_dir().join("later")).expect("read the file"),
+            b"later"
+        );
+        stop_and_check_images(&site, "disk", "ext4");
     });
 }
 
@@ -96,9 +198,12 @@ fn old_configuration_does_not_serve_a_moved_directory() {
     run_scenario("v-revert", SCENARIO_TIMEOUT, |lab| {
         let (site, original) = start_site(lab, 2);
         let a = &site.nodes[0];
+        fs::write(a.mounted_dir().join("file"), "old").unwrap();
         stop_and_create_volume(a);
         let migrated = fs::read_to_string(module_file(a)).unwrap();
-        run(a, "config push");
+        run(a, "config apply");
+        let list = run(a, "volume list");
+        assert!(!list.contains("Superseded"), "{list}");
         run(a, "start ledger");
         site.wait_in_sync_with_primary(0);
         fs::write(a.mounted_dir().join("file"), "new").unwrap();
@@ -112,6 +217,55 @@ fn old_configuration_does_not_serve_a_moved_directory() {
             fs::read(primary.mounted_dir().join("file")).unwrap(),
             b"new"
         );
+        site.stop_module_on_both_nodes();
+    });
+}
+
+#[test]
+fn directory_that_remains_in_the_module_cannot_fill_a_volume() {
+    run_scenario("v-copy", SCENARIO_TIMEOUT, |lab| {
+        let (site, _) = start_site(lab, 1);
+        let [a, b] = &site.nodes;
+        fs::write(a.mounted_dir().join("file"), "old").unwrap();
+        let (dir, mount) = (a.data[0].display(), lab.dir.join("mnt"));
+        let mount = mount.display();
+        let create =
+            format!("volume create ledger disk --size 16MiB --from {dir} --mount {mount} --yes");
+        assert_fails(a, &create, 1, "choose separate directories");
+        site.wait_in_sync_with_primary(0);
+        swap(&site, 1);
+        assert_eq!(fs::read(b.mounted_dir().join("file")).unwrap(), b"old");
+        site.stop_module_on_both_nodes();
+    });
+}
+
+#[test]
+fn module_returns_to_a_moved_directory_as_documented() {
+    run_scenario("v-return", SCENARIO_TIMEOUT, |lab| {
+        let (site, original) = start_site(lab, 2);
+        let a = &site.nodes[0];
+        fs::write(a.mounted_dir().join("file"), "old").unwrap();
+        let dir = a.data[0].display();
+        run(
+            a,
+            &format!("volume create ledger disk --size 16MiB --from {dir} --yes"),
+        );
+        site.wait_in_sync_with_primary(0);
+        fs::write(a.mounted_dir().join("file"), "new").unwrap();
+
+        run(a, "stop ledger");
+        a.edit_module(|_| original);
+        // The edit has not been applied, so the image is not superseded.
+        assert!(!run(a, "volume list").contains("volumes/ledger/disk ("));
+        let (_, refusal) = a.try_run_cli(["config", "apply", "--yes"]);
+        for node in &site.nodes {
+            let records = node.host.dir.join("state/replicas");
+            fs::remove_file(records.join(find_registry_file(&refusal))).unwrap();
+        }
+        run(a, "config apply --yes");
+        run(a, "start ledger");
+        site.wait_in_sync_with_primary(0);
+        assert_eq!(fs::read(a.mounted_dir().join("file")).unwrap(), b"old");
         site.stop_module_on_both_nodes();
     });
 }

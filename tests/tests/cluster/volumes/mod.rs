@@ -1,6 +1,7 @@
 //! Block volumes. `lifecycle` runs the procedures of `docs/volumes.md`. `faults` runs in guests,
 //! because a deadlock between a loop device and its engine would hang the kernel.
 
+mod backup;
 mod console;
 mod disk_errors;
 mod faults;
@@ -91,35 +92,14 @@ impl Drop for IdleProcess {
     }
 }
 
-/// Gives a node its own device nodes. All hosts share `/dev`.
-pub(super) fn isolate_device_nodes(node: &Node) {
-    run_shell(
-        node,
-        "mkdir -p /dev/understudy; mount -t tmpfs tmpfs /dev/understudy",
-    );
-}
-
 /// Returns a cluster whose daemons are running and whose module has never been started.
-fn create_site(lab: &Arc<Lab>, setup: Setup) -> Site {
+pub(super) fn create_site(lab: &Arc<Lab>, setup: Setup) -> Site {
     let mut site = Site::create_without_starting(lab, setup);
     for node in &mut site.nodes {
-        isolate_device_nodes(node);
+        node.isolate_device_nodes();
         node.start_daemon();
     }
     site
-}
-
-/// Replaces the module's directory with the volume `data`, and starts the module on node 0.
-pub(super) fn move_directory_into_volume(site: &Site, options: &str) {
-    let a = &site.nodes[0];
-    let from = a.data[0].display();
-    run(
-        a,
-        &format!("volume create {MODULE} data --from {from} {options}"),
-    );
-    run(a, "config push");
-    run(a, &format!("promote {MODULE} --accept first"));
-    site.wait_in_sync_with_primary(0);
 }
 
 /// Waits until an engine other than `failed_engine` is an in-sync primary, and returns its node. A

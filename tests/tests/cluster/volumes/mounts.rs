@@ -15,7 +15,7 @@ fn unreplicated_mount_inside_a_volume_or_directory_is_reported() {
         };
         let site = create_site(lab, setup);
         let [a, b] = &site.nodes;
-        move_directory_into_volume(&site, "--size 16MiB");
+        site.move_directory_into_volume("--size 16MiB");
         let local = lab.dir.join("local");
         fs::create_dir(&local).unwrap();
         let local = local.display();
@@ -26,8 +26,9 @@ fn unreplicated_mount_inside_a_volume_or_directory_is_reported() {
                  mount -t overlay -o lowerdir={local},upperdir={dir}/upper,workdir={dir}/work x merged; \
                  mount --bind {local} disk"
             ));
-            wait_for_check(b, 1, &format!("mounted on {dir}/disk, so"));
-            assert_eq!(b.module_status()["verdict"]["code"], "unreplicated_mount");
+            wait_for_check(b, 1, &format!("is mounted inside {dir}, so"));
+            assert!(run(b, "status").contains(&format!("{dir}/disk")));
+            assert_eq!(b.module_status()["summary"]["code"], "unreplicated_data");
             shell("umount disk");
             wait_for_check(b, 0, "OK");
             shell("umount shm merged");
@@ -55,7 +56,7 @@ fn assert_indirect_users_are_terminated(name: &str, hand_over: fn(&Site)) {
     run_scenario(name, SCENARIO_TIMEOUT, move |lab| {
         let site = create_site(lab, Setup::DEFAULT);
         let [a, b] = &site.nodes;
-        move_directory_into_volume(&site, "--size 16MiB");
+        site.move_directory_into_volume("--size 16MiB");
         let attachment = Attachment::find(a, "data");
         let (dir, lab) = (a.data[0].display(), lab.dir.display());
         run_shell(
@@ -95,7 +96,7 @@ fn assert_indirect_users_are_terminated(name: &str, hand_over: fn(&Site)) {
 fn unmounted_volume_cannot_be_deleted() {
     run_scenario("v-unmount-rm", SCENARIO_TIMEOUT, |lab| {
         let site = create_site(lab, Setup::DEFAULT);
-        move_directory_into_volume(&site, "--size 16MiB");
+        site.move_directory_into_volume("--size 16MiB");
         let attachment = Attachment::find(&site.nodes[0], "data");
         crate::unmounted::assert_data_survives_unmounts(&site);
         attachment.wait_until_detached();
@@ -107,7 +108,7 @@ fn unmounted_volume_cannot_be_deleted() {
 fn stale_device_is_reported_and_does_not_affect_a_promotion() {
     run_scenario("v-stale", SCENARIO_TIMEOUT, |lab| {
         let site = create_site(lab, Setup::DEFAULT);
-        move_directory_into_volume(&site, "--size 16MiB");
+        site.move_directory_into_volume("--size 16MiB");
         let attachment = Attachment::find(&site.nodes[0], "data");
         let bystander = IdleProcess::start(&site.nodes[0], IN_USER_NAMESPACE, "true");
         swap(&site, 1);
@@ -145,7 +146,7 @@ pub(super) fn promote_beside_stale_device(
 fn mount_of_another_volume_is_left_alone() {
     run_scenario("v-foreign", SCENARIO_TIMEOUT, |lab| {
         let node = Node::new("a", lab.start_host("a"), &[], 1);
-        isolate_device_nodes(&node);
+        node.isolate_device_nodes();
         share_mount_point(&node, false);
     });
 }
@@ -217,7 +218,7 @@ fn node_maintenance_covers_the_mount_point_of_a_volume() {
     run_scenario("v-maintenance", SCENARIO_TIMEOUT, |lab| {
         let site = create_site(lab, Setup::DEFAULT);
         let a = &site.nodes[0];
-        move_directory_into_volume(&site, "--size 16MiB");
+        site.move_directory_into_volume("--size 16MiB");
         let dir = a.data[0].display();
         run_shell(a, &format!("echo kept > {dir}/note"));
         run(a, "maintenance on");
@@ -239,7 +240,7 @@ fn volume_is_backed_up_and_restored() {
     run_scenario("v-backup", SCENARIO_TIMEOUT, |lab| {
         let site = create_site(lab, Setup::DEFAULT);
         let a = &site.nodes[0];
-        move_directory_into_volume(&site, "--size 32MiB");
+        site.move_directory_into_volume("--size 32MiB");
         crate::backup::run(a, "echo old > $DATA/note; mkdir backup
             understudy backup ledger -- rsync -aHR $DATA backup; grep old backup$DATA/note
             fails 1 Read-only understudy backup ledger -- touch $DATA/note

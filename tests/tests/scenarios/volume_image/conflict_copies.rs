@@ -44,7 +44,7 @@ fn start_discarding(pair: &mut Pair, step: &str) {
 }
 
 fn list_copies(host: &Host) -> Vec<Value> {
-    run_json(host, &["kept", "pair"])["kept"]
+    run_json(host, &["conflicts", "pair"])["conflict_copies"]
         .as_array()
         .expect("a list")
         .clone()
@@ -57,7 +57,10 @@ fn export(host: &Host, expected_name: &str) -> (Value, PathBuf) {
     let to = host.dir.join("export");
     let _ = fs::remove_dir_all(&to);
     let id = copy["id"].as_str().expect("an ID");
-    let response = run_json(host, &["kept", "pair", "export", id, &to.to_string_lossy()]);
+    let response = run_json(
+        host,
+        &["conflicts", "pair", "export", id, &to.to_string_lossy()],
+    );
     let is_exact = expected_name == "image";
     assert!(
         copy["whole"] == is_exact && response["whole"] == is_exact,
@@ -160,7 +163,7 @@ fn files_are_recovered_after_a_split_brain() {
         run_json(
             &pair.a,
             &[
-                "kept",
+                "conflicts",
                 "pair",
                 "remove",
                 copy["id"].as_str().expect("an ID"),
@@ -259,7 +262,7 @@ fn resync_waits_for_space_for_changed_blocks() {
 fn blocked_resync_can_be_waived() {
     run_scenario("image-waived", LIMIT, |lab| {
         let (pair, _) = block_resync(lab);
-        run_json(&pair.b, &["kept", "pair", "waive"]);
+        run_json(&pair.b, &["conflicts", "pair", "waive"]);
         pair.wait_in_sync();
         export(&pair.b, "image.mixed");
         stop_and_compare(pair);

@@ -98,7 +98,7 @@ fn thick_image_stays_allocated_after_a_rollback() {
             stop_engines(&mut pair);
             let secondary = pair.secondary_engine_command().spawn();
             secondary.wait_ready();
-            run_json(&pair.b, &["kept", "pair", "restore"]);
+            run_json(&pair.b, &["conflicts", "pair", "restore"]);
             assert!(measure_allocation(&pair.replica_path()) >= SIZE);
             assert!(read_image(&pair.replica_path()) == original);
         });

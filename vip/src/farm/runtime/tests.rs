@@ -18,7 +18,7 @@ fn start_single_server() -> (Farm, Duration) {
     (farm, now)
 }
 
-/// Regression test: the status showed no trouble although a virtual IP was still missing.
+/// Regression test: the status showed no error although a virtual IP was still missing.
 #[test]
 fn new_rules_do_not_hide_a_failed_repair() {
     let (mut farm, now) = start_single_server();
@@ -27,7 +27,7 @@ fn new_rules_do_not_hide_a_failed_repair() {
     farm.set_application_ready(false, now);
     farm.tick(now);
     assert!(farm.membership.loaded_plan().unwrap().stamp.epoch > epoch);
-    assert!(farm.status(now).trouble.is_some());
+    assert!(farm.status(now).error.is_some());
 }
 
 /// Regression test: the error remained until the next change of the map.
@@ -36,5 +36,5 @@ fn load_error_ends_when_the_loaded_rules_are_current_again() {
     let (mut farm, now) = start_single_server();
     farm.load_error = Some("nft timed out".to_owned());
     farm.tick(now);
-    assert_eq!(farm.status(now).trouble, None);
+    assert_eq!(farm.status(now).error, None);
 }

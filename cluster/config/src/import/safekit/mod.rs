@@ -575,7 +575,7 @@ const UNUSED_SCRIPTS: [(&str, &str); 13] = [
     ),
     (
         "confcheck",
-        "to detect differences between the nodes, set `alike` in module.toml to a script that \
+        "to detect differences between the nodes, set `audit` in module.toml to a script that \
          prints the settings to compare",
     ),
 ];

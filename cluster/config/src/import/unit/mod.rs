@@ -643,7 +643,7 @@ fn add_user_and_config_files_to_proposal(
         ));
         proposal
             .values
-            .insert("alike_files".into(), join_within_length_limit(files, " "));
+            .insert("drift_files".into(), join_within_length_limit(files, " "));
     }
 }
 

@@ -134,7 +134,7 @@ fn data_is_replicated_but_programs_are_not() {
     );
     assert_eq!(variables["APP_UNIT"].as_str(), Some("shop.service"));
     assert_eq!(variables["APP_PORT"].as_str(), Some("8080"));
-    assert_eq!(variables["ALIKE_FILES"].as_str(), Some("/etc/default/shop"));
+    assert_eq!(variables["DRIFT_FILES"].as_str(), Some("/etc/default/shop"));
     let fails = |name: &str| {
         checks
             .iter()

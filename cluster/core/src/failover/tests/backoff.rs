@@ -58,7 +58,10 @@ fn failing_application_is_retried_indefinitely_and_at_once_after_reset() {
             machine.handle_event(now, Event::Tick);
             machine.handle_event(now, failure.clone());
             machine.handle_event(now, Event::AppStopped);
-            assert!(matches!(machine.phase(), Phase::Starting | Phase::Pausing));
+            assert!(matches!(
+                machine.phase(),
+                Phase::Starting | Phase::RestartDelay
+            ));
         }
         assert_eq!(machine.reason_and_code().1, ReasonCode::Exhausted);
         assert_eq!(machine.next_attempt(), Some(at(600)));
@@ -76,7 +79,7 @@ fn module_does_not_return_at_once_to_a_node_on_which_it_has_failed() {
     machine.handle_event(at(40), check_failure());
     assert_eq!(machine.phase(), Phase::Restarting);
     later.handle_event(at(61), check_failure());
-    assert_eq!(later.phase(), Phase::HandStop);
+    assert_eq!(later.phase(), Phase::SwitchoverStop);
     assert_eq!(later.advertised_state().failovers, 1);
 }
 
@@ -88,13 +91,13 @@ fn failing_module_returns_after_a_minute_however_often_the_peer_has_failed() {
         machine.handle_event(at(1), secondary_with_failovers(6));
         let moved_at = (1..400).find(|&second| {
             machine.handle_event(at(second), Event::Tick);
-            if machine.phase() != Phase::HandStop {
+            if machine.phase() != Phase::SwitchoverStop {
                 machine.handle_event(at(second), failure.clone());
             }
             if machine.phase() == Phase::Restarting {
                 machine.handle_event(at(second), Event::AppStopped);
             }
-            machine.phase() == Phase::HandStop
+            machine.phase() == Phase::SwitchoverStop
         });
         // The next attempt on this node would have been at 62 s.
         assert_eq!(moved_at, Some(61));
@@ -115,7 +118,7 @@ fn repeatedly_failing_engine_is_retried_after_a_cooldown() {
     assert_eq!(machine.reason_and_code().1, ReasonCode::Exhausted);
     assert_eq!(machine.next_attempt(), Some(at(31)));
     machine.handle_event(at(31), Event::Tick);
-    assert_eq!(machine.phase(), Phase::Asking);
+    assert_eq!(machine.phase(), Phase::AwaitingGrant);
     assert!(machine.advertised_state().candidate.willing);
 }
 
@@ -179,5 +182,5 @@ fn failback_is_postponed_if_the_peer_becomes_suspect_during_its_probe() {
     machine.handle_event(at(121), Event::Tick);
     assert_eq!(machine.phase(), Phase::Prim);
     machine.handle_event(at(121), Event::SecondaryProbed);
-    assert_eq!(machine.phase(), Phase::HandStop);
+    assert_eq!(machine.phase(), Phase::SwitchoverStop);
 }

@@ -42,7 +42,7 @@ fn maintenance_ends_the_backoff_and_a_missing_application_is_no_failure() {
         send(&mut machine, 1, Event::AppFailed("exit 1".into()));
         send(&mut machine, 1, Event::AppStopped);
     }
-    assert_eq!(machine.phase(), Phase::Pausing);
+    assert_eq!(machine.phase(), Phase::RestartDelay);
     send(&mut machine, 1, Event::Maintenance(true));
     assert_eq!(machine.phase(), Phase::Prim);
     send(&mut machine, 1, Event::Maintenance(false));
@@ -58,7 +58,7 @@ fn maintenance_ends_the_backoff_and_a_missing_application_is_no_failure() {
 fn primary_hands_over_when_its_node_enters_maintenance() {
     let mut machine = make_primary_machine(QuorumKind::Witness);
     send(&mut machine, 1, Event::NodeMaintenance(true));
-    assert_eq!(machine.phase(), Phase::HandStop);
+    assert_eq!(machine.phase(), Phase::SwitchoverStop);
     for event in [Event::AppStopped, Event::Quiesced, Event::Consented] {
         send(&mut machine, 1, event);
     }

@@ -3,7 +3,7 @@
 use super::{collect_actions, make_primary_machine};
 use crate::failover::{Action, Command, Event, Machine, Phase};
 use crate::heartbeat::Presence;
-use crate::node_health::{Component, Condition};
+use crate::node_health::{Component, ComponentHealth};
 use crate::quorum::QuorumKind;
 use std::time::Duration;
 
@@ -38,7 +38,7 @@ fn no_two_events_undo_a_stop_in_any_phase() {
         Event::EngineDied("killed".into()),
         Event::EngineUp,
         Event::Granted,
-        Event::Health(Component::Disk, Condition::Failed("hung".into())),
+        Event::Health(Component::Disk, ComponentHealth::Failed("hung".into())),
         Event::Maintenance(true),
         Event::Presence(Presence::Lost),
         Event::Quiesced,

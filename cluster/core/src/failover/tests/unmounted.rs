@@ -9,7 +9,8 @@ use std::time::Duration;
 #[test]
 fn no_two_events_restart_an_unmounted_primary() {
     use Phase::{
-        Alone, Fencing, HandSeal, HandStop, Pausing, Prim, Restarting, Returning, Starting,
+        Alone, Fencing, Prim, RestartDelay, Restarting, Returning, Starting, SwitchoverDrain,
+        SwitchoverStop,
     };
     let events = [
         Event::AppStarted,
@@ -24,7 +25,15 @@ fn no_two_events_restart_an_unmounted_primary() {
         Event::SuspendTimeout,
     ];
     for phase in [
-        Starting, Alone, Prim, Restarting, Pausing, Returning, HandStop, HandSeal, Fencing,
+        Starting,
+        Alone,
+        Prim,
+        Restarting,
+        RestartDelay,
+        Returning,
+        SwitchoverStop,
+        SwitchoverDrain,
+        Fencing,
     ] {
         for first in &events {
             for second in &events {

@@ -1,11 +1,12 @@
 //! Tests of the text of the metrics page.
 
 use super::super::metrics::render_metrics;
-use crate::api::status::CheckStatus;
 use crate::daemon::ModuleSnapshot;
 use crate::daemon::http::metrics::{
     AddressMetrics, ConnectionStats, Metrics, ModuleMetrics, PeerMetrics,
 };
+use cluster_api::health::{Condition, ConditionCode};
+use cluster_api::status::CheckStatus;
 use cluster_config::ModuleKind;
 use cluster_core::failover::{Readiness, ReasonCode, State};
 use cluster_core::heartbeat::{LinkState, Presence};
@@ -60,18 +61,18 @@ fn build_mirror_metrics() -> ModuleMetrics {
         replicates: true,
         engine: Some(from_json(&json!({
             "directory": "/var/lib/secret",
-            "kept": [
+            "conflict_copies": [
                 { "id": "one", "bytes": 10, "path": "/var/lib/secret/kept" },
                 { "id": "two", "bytes": 3, "directory": "data" },
                 { "id": "two", "bytes": 2, "directory": "wal" },
             ],
             "counters": {
                 "sequence": 12, "acknowledged": 10, "operations_sent": 11, "bytes_sent": 4096, "objects": 7,
-                "dirty_log_flushes": 3, "dirty_log_hot_hits": 4, "dirty_log_slots": 5,
+                "activity_log_flushes": 3, "activity_log_hits": 4, "activity_log_slots": 5,
             },
         }))),
         health: Some(from_json(&json!({
-            "level": "warning", "code": "failover_off", "what": "secret", "lost": "", "todo": "",
+            "level": "warning", "code": "failover_off", "situation": "secret", "data_loss": "", "next_step": "",
         }))),
         space: vec![from_json(&json!({
             "name": "data", "kind": "directory", "path": "/var/lib/secret",
@@ -82,7 +83,7 @@ fn build_mirror_metrics() -> ModuleMetrics {
 }
 
 fn build_farm_metrics() -> ModuleMetrics {
-    let farm = json!({ "drained": true, "trouble": null, "map": { "trouble": null, "servers": [{ "name": "node1", "share": 0.25 }] } });
+    let farm = json!({ "drained": true, "error": null, "map": { "error": null, "servers": [{ "name": "node1", "share": 0.25 }] } });
     let snapshot = ModuleSnapshot::without_replica(
         ModuleKind::Farm,
         State::Up,
@@ -112,12 +113,7 @@ fn build_sample_metrics() -> Metrics {
         node: "node1".into(),
         quorum: "witness".into(),
         modules: vec![build_mirror_metrics(), build_farm_metrics()],
-        findings: vec![
-            from_json(
-                &json!({"level": "warning", "code": "network", "module": "", "text": "secret"})
-            );
-            2
-        ],
+        conditions: vec![Condition::new(ConditionCode::NetworkFailed, "", "node2", "secret"); 2],
         peers: vec![PeerMetrics {
             name: "node2".into(),
             presence: Presence::Reachable,
@@ -143,7 +139,7 @@ fn every_metric_is_exported() {
         r#"understudy_http_connections_refused_total{port="public"} 6"#,
         r#"understudy_module_health_level{module="pg"} 1"#,
         r#"understudy_module_health_info{module="pg",code="failover_off"} 1"#,
-        r#"understudy_finding{module="",code="network",level="warning"} 1"#,
+        r#"understudy_condition{module="",node="node2",code="network_failed",level="warning",acknowledged="false"} 1"#,
         r#"understudy_module_state{module="pg",state="PRIM"} 1"#,
         r#"understudy_module_state{module="pg",state="ALONE"} 0"#,
         r#"understudy_module_info{module="pg",kind="mirror",reason_code="in_sync"} 1"#,
@@ -154,8 +150,8 @@ fn every_metric_is_exported() {
         r#"understudy_module_can_fail_over{module="pg"} 1"#,
         r#"understudy_module_state_age_seconds{module="pg"} 1.5"#,
         r#"understudy_module_flush_age_seconds{module="pg"} 2"#,
-        r#"understudy_module_serves{module="pg"} 1"#,
-        r#"understudy_module_serves{module="web"} 0"#,
+        r#"understudy_module_serving{module="pg"} 1"#,
+        r#"understudy_module_serving{module="web"} 0"#,
         r#"understudy_module_failover_enabled{module="pg"} 1"#,
         r#"understudy_application_restarts_total{module="pg"} 2"#,
         r#"understudy_check_result{module="pg",check="sql",result="pass"} 1"#,
@@ -169,14 +165,14 @@ fn every_metric_is_exported() {
         r#"understudy_engine_up{module="pg"} 1"#,
         r#"understudy_engine_sent_bytes_total{module="pg"} 4096"#,
         r#"understudy_engine_operations_unacknowledged{module="pg"} 2"#,
-        r#"understudy_engine_dirty_log_flushes_total{module="pg"} 3"#,
-        r#"understudy_kept_trees{module="pg"} 2"#,
-        r#"understudy_kept_bytes{module="pg"} 15"#,
+        r#"understudy_engine_activity_log_flushes_total{module="pg"} 3"#,
+        r#"understudy_conflict_copies{module="pg"} 2"#,
+        r#"understudy_conflict_copy_bytes{module="pg"} 15"#,
         r#"understudy_space_free_bytes{module="pg",name="data",kind="directory"} 300"#,
         r#"understudy_space_size_bytes{module="pg",name="data",kind="directory"} 1000"#,
         r#"understudy_farm_drained{module="web"} 1"#,
         r#"understudy_farm_share_ratio{module="web",server="node1"} 0.25"#,
-        r#"understudy_peer_heard{peer="node2"} 1"#,
+        r#"understudy_peer_reachable{peer="node2"} 1"#,
         r#"understudy_network_state{peer="node2",network="1",state="down"} 1"#,
         r#"understudy_heartbeat_silence_seconds{peer="node2",network="1"} 9"#,
     ] {
@@ -185,7 +181,7 @@ fn every_metric_is_exported() {
             .any(|found| found == line || found == format!("{line}.0"));
         assert!(found, "{line}\nin\n{page}");
     }
-    assert_eq!(page.matches("understudy_finding{").count(), 1);
+    assert_eq!(page.matches("understudy_condition{").count(), 1);
     assert!(page.ends_with("# EOF\n"));
     assert!(
         !page.contains('/') && !page.contains("secret"),
@@ -240,6 +236,6 @@ fn special_characters_in_labels_are_replaced() {
     assert!(
         render_metrics(metrics)
             .unwrap()
-            .contains(r#"understudy_peer_heard{peer="a_b_c_d"} 1"#)
+            .contains(r#"understudy_peer_reachable{peer="a_b_c_d"} 1"#)
     );
 }

@@ -3,21 +3,21 @@
 //! Each backup is a process of its own, `understudy backup --here`. A scheduled one writes its result
 //! to a file, so it survives a restart of the daemon.
 
-mod history;
 mod record;
 mod scheduler;
 
 pub use record::AttemptRecord;
 pub use scheduler::spawn_scheduler;
 
-use crate::api::backup::{BackupJob, BackupLocation, BackupRequest, BackupStep};
-use crate::api::codes::FailureCode;
-use crate::api::status::ModuleOnNode;
-use crate::api::{EngineRequest, SCHEMA};
 use crate::daemon::node::Node;
 use crate::daemon::{operator, parts};
 use crate::module::CallContext;
 use crate::module::process::CommandSpec;
+use cluster_api::backup::{BackupJob, BackupLocation, BackupRequest, BackupStep};
+use cluster_api::codes::FailureCode;
+use cluster_api::operation::{OperationKind, Scope};
+use cluster_api::status::ModuleOnNode;
+use cluster_api::{EngineRequest, SCHEMA};
 use cluster_config::{Module, ModuleKind};
 use cluster_core::failover::State;
 use fsrepl::engine::control::api as engine;
@@ -66,6 +66,8 @@ fn locate_secondary(node: &Arc<Node>, module: &Module) -> Result<BackupLocation,
             "specify a mirror module that has a directory or a volume",
         ));
     }
+    let scope = Scope::for_module(OperationKind::Backup, name);
+    super::locks::admit(node, uuid::Uuid::nil(), &scope, &operation)?;
     let is_secondary = |one: &ModuleOnNode| one.reachable && one.state == State::Second;
     if node
         .status_store
@@ -81,7 +83,7 @@ fn locate_secondary(node: &Arc<Node>, module: &Module) -> Result<BackupLocation,
             hint,
         ));
     }
-    let nodes = operator::status::module_health(node, name).map(|(status, _)| status.nodes);
+    let nodes = operator::status::cached_module_status(node, name).map(|status| status.nodes);
     let Some(secondary) = nodes.into_iter().flatten().find(is_secondary) else {
         let hint = format!(
             "wait until `understudy status {name}` shows one; meanwhile, use the application's own \
@@ -157,25 +159,8 @@ fn build_command(node: &Node, module: &Module, job: &BackupJob) -> Result<Comman
             "start the backup from a directory that exists on both nodes",
         ));
     }
-    let paths = &node.config.paths;
-    let mut command: Vec<OsString> = vec![
-        paths.program.clone().into(),
-        "backup".into(),
-        module.name.clone().into(),
-        "--here".into(),
-    ];
-    for (option, path) in [
-        ("--config", &node.config.dir),
-        ("--state", &paths.state),
-        ("--run", &paths.run),
-    ] {
-        command.extend([
-            option.into(),
-            std::path::absolute(path)
-                .unwrap_or_else(|_| path.clone())
-                .into(),
-        ]);
-    }
+    let mut command = node.config.build_command_line("backup");
+    command.extend([module.name.clone().into(), "--here".into()]);
     let options = [
         is_configured.then(|| "--record".to_owned()),
         job.max_bytes.map(|bytes| format!("--max-size={bytes}")),

@@ -1,7 +1,7 @@
 //! The files of a module's scheduled backups in the state directory. `docs/formats.md` describes them.
 
-use crate::api::backup::{BackupAttempt, BackupHistory};
 use crate::daemon::mailbox::format_rfc3339;
+use cluster_api::backup::{BackupAttempt, BackupHistory};
 use fsrepl::durable;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

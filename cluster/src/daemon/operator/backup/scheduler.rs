@@ -1,11 +1,10 @@
 //! The thread that starts scheduled backups and publishes their results.
 
 use super::record::BackupFiles;
-use crate::api::backup::{BackupAttempt, BackupHistory, BackupJob, BackupStatus};
 use crate::daemon::mailbox::format_rfc3339;
 use crate::daemon::node::Node;
-use crate::daemon::operator::status::is_reachable;
 use crate::module::process::Process;
+use cluster_api::backup::{BackupAttempt, BackupHistory, BackupJob, BackupStatus};
 use cluster_config::{Backup, Module};
 use cluster_core::failover::{Readiness, ReasonCode, State};
 use fsrepl::backup::BackupLock;
@@ -162,7 +161,7 @@ impl ModuleSchedule {
                 running = status
                     .running
                     .clone()
-                    .filter(|one| one.node == name && is_reachable(node, id));
+                    .filter(|one| one.node == name && node.is_reachable(id));
             }
         }
         let merged = self.history.last_attempt.clone();

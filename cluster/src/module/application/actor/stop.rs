@@ -258,7 +258,7 @@ impl Actor {
         self.enter_stage(ApplicationStage::Broken);
         // Let the next attempt to kill the application run the forced stop command again.
         self.forced = false;
-        (self.report)(AppEvent::StillHeld(survivors));
+        (self.report)(AppEvent::ProcessUnkillable(survivors));
     }
 
     pub(super) fn on_stopped(&mut self) {

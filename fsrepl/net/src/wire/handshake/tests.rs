@@ -181,10 +181,10 @@ fn handshake_matches_documented_format() {
         let auth = auth_with_keys(&[1]);
         accept(&far, &auth, generous_deadline(), respond_to_hello)
     });
-    let ours = [&b"UNDSTDYc\x04\0\x04\0\x01\x02\0\0"[..], &[1; 16], &[7; 32]].concat();
+    let ours = [&b"UNDSTDYc\x05\0\x05\0\x01\x02\0\0"[..], &[1; 16], &[7; 32]].concat();
     near.write_all(&ours).expect("written");
     let theirs: [u8; 64] = read_array(&mut near).expect("a greeting");
-    assert_eq!(&theirs[..16], b"UNDSTDYa\x04\0\x04\0\x01\x02\0\0");
+    assert_eq!(&theirs[..16], b"UNDSTDYa\x05\0\x05\0\x01\x02\0\0");
     assert_eq!(theirs[16..32], [1; 16]);
 
     let prologue = [&ours[..], &theirs].concat();

@@ -97,7 +97,7 @@ fn monitor_session(
                     "the secondary has been silent for {:.1} s",
                     silence.as_secs_f32()
                 );
-                primary.disconnect_peer(reason, EngineReason::PeerSilent);
+                primary.disconnect_peer(reason, EngineReason::PeerTimeout);
             }
         }
         if now >= link_checked_at + LINK_CHECK_INTERVAL {
@@ -130,7 +130,7 @@ fn monitor_session(
                     "the resync has made no progress for {:.0} s: {cause}",
                     stalled_for.as_secs_f32()
                 ),
-                EngineReason::ResyncStuck,
+                EngineReason::ResyncStalled,
             );
         }
         // If nothing is received either, the timeout for a silent secondary expires at the same

@@ -64,7 +64,7 @@ fn classify_session_end(
         EngineReason::ResyncFailed => (true, local?.object),
         EngineReason::DiskError => (true, None),
         EngineReason::ProtocolError => (false, None),
-        EngineReason::ResyncStuck | EngineReason::PeerStalled => match activity {
+        EngineReason::ResyncStalled | EngineReason::PeerStalled => match activity {
             ResyncActivity::Names(id) | ResyncActivity::Content(id) => (false, Some(id)),
             ResyncActivity::ReadingDirtySet | ResyncActivity::QueryingCreated => (false, None),
         },
@@ -191,7 +191,7 @@ mod tests {
     #[test]
     fn loss_of_the_secondary_is_not_a_resync_failure() {
         for code in [
-            EngineReason::PeerSilent,
+            EngineReason::PeerTimeout,
             EngineReason::PeerClosed,
             EngineReason::PeerFailed,
             EngineReason::ResyncFailed,
@@ -219,7 +219,7 @@ mod tests {
         assert!(failure.on_primary);
         assert_eq!(object, Some((0, ObjectId(21))));
 
-        assert!(classify(EngineReason::ResyncStuck, None, ResyncError::Connection).is_some());
+        assert!(classify(EngineReason::ResyncStalled, None, ResyncError::Connection).is_some());
     }
 
     #[test]

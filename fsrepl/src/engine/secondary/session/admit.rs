@@ -221,20 +221,39 @@ impl Secondary {
             .iter()
             .map(|options| options.name.as_str())
             .collect();
-        if hellos.len() == local.len() && (remote == local || remote.len() == 1 && local.len() == 1)
-        {
-            return Ok(());
-        }
-        Err(build_refusal(
-            EngineReason::DirectoriesDiffer,
+        let has_same_names = remote == local || remote.len() == 1 && local.len() == 1;
+        let reason = if hellos.len() != local.len() || !has_same_names {
             format!(
                 "the primary replicates the directories {}, but the secondary is configured for {}",
                 remote.join(", "),
                 local.join(", ")
-            ),
+            )
+        } else if let Some(index) =
+            (0..local.len()).find(|&index| self.has_other_form(index, sender, &hellos[index]))
+        {
+            format!(
+                "{} is a volume on one node, but a directory on the other",
+                local[index]
+            )
+        } else {
+            return Ok(());
+        };
+        Err(build_refusal(
+            EngineReason::DirectoriesDiffer,
+            reason,
             "use the same module configuration on both nodes, and restart the module where it has \
              changed",
         ))
+    }
+
+    /// Returns true if only one of the nodes has moved directory `index` into a volume. Without a cluster, a
+    /// secondary is not told what it receives.
+    fn has_other_form(&self, index: usize, sender: &Identity, hello: &DirectoryHello) -> bool {
+        let is_same_set =
+            |own: Identity| own.directories[index].set == sender.directories[index].set;
+        matches!(self.options.listen, Listen::FromDaemon(_))
+            && self.options.directories[index].volume.is_some() != hello.volume.is_some()
+            && !self.identity().is_some_and(is_same_set)
     }
 
     /// Applies the admission rules to one directory, as if it were a replica of its own.
@@ -389,9 +408,14 @@ impl Secondary {
             .iter()
             .map(|directory| &directory.meta_dir)
             .collect();
+        // A snapshot would lack the files of the replica that are moved into a conflict copy.
+        let can_be_restored = |local: &&Identity| {
+            let mut members = local.directories.iter().zip(&accepted);
+            !members.any(|(member, one)| member.has_data() && one.preserve == Preserve::Everything)
+        };
         let has_space = rollback::prepare_snapshots(
             &meta_dirs,
-            local,
+            local.filter(can_be_restored),
             sender.current,
             self.options.snapshot_budget,
         )
@@ -446,12 +470,10 @@ impl Secondary {
                 .registry
                 .register(&self.options.name, &directory.path, sender.set))
             .map_err(|failure| record_failed(failure.without_hint()))?;
-            if let Some(volume) = &directory.options.volume {
-                self.registry
-                    .retire_volume_source(&self.options.name, volume)
-                    .map_err(|failure| record_failed(failure.without_hint()))?;
-            }
         }
+        self.registry
+            .retire_volume_sources(&self.options.name, &self.options.directories)
+            .map_err(|failure| record_failed(failure.without_hint()))?;
         // Report the directory with the most expensive comparison, because it determines how long
         // the resync takes.
         let widest = accepted
@@ -609,7 +631,7 @@ impl Secondary {
                 Ok(()) => {
                     tracing::warn!(
                         "the directory's previous content was saved as a conflict copy; see \
-                         `understudy kept`"
+                         `understudy conflicts`"
                     )
                 }
                 Err(err) => tracing::warn!(%err, "failed to count the files in the conflict copy"),

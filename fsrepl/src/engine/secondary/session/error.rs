@@ -40,7 +40,7 @@ pub(super) enum ResyncBlocked {
     #[error(
         "{cause}; the secondary keeps its consistent copy, and the resync resumes automatically \
          when the data fits; if the estimate is too high, resync at the risk of that copy with \
-         `understudy kept {module} waive`"
+         `understudy conflicts {module} waive`"
     )]
     Space {
         module: String,
@@ -127,7 +127,7 @@ impl fmt::Display for ConflictCopyError {
         write!(
             f,
             "cannot make a conflict copy in {}: {cause}; {hint}, or discard the data that only the \
-             secondary has with `understudy kept {module} waive`",
+             secondary has with `understudy conflicts {module} waive`",
             path.display()
         )
     }

@@ -68,7 +68,7 @@ fn monitor_session(
                     "the primary has been silent for {:.1} s",
                     silence.as_secs_f32()
                 );
-                return session.close_with_reason(reason, EngineReason::PrimarySilent);
+                return session.close_with_reason(reason, EngineReason::PrimaryTimeout);
             }
         }
         let grace_start = keepalive.last_resume_after_process_pause();

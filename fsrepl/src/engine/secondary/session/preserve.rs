@@ -246,14 +246,14 @@ impl SecondaryDirectory {
             tracing::info!(
                 id = tree.id,
                 files = tree.files,
-                "made a conflict copy of the last writes before a power cut; see `understudy kept`"
+                "made a conflict copy of the last writes before a power cut; see `understudy conflicts`"
             );
         } else if let Some(tree) = copy {
             tracing::warn!(
                 id = tree.id,
                 files = tree.files,
                 bytes = tree.bytes,
-                "made a conflict copy of data that the primary lacks; see `understudy kept`"
+                "made a conflict copy of data that the primary lacks; see `understudy conflicts`"
             );
         }
         Ok(())

@@ -142,7 +142,7 @@ impl Secondary {
                     id = copy.id,
                     files = copy.files,
                     reason,
-                    "made a conflict copy; see `understudy kept`"
+                    "made a conflict copy; see `understudy conflicts`"
                 );
             }
             Ok(())

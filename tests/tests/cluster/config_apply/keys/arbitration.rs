@@ -22,15 +22,15 @@ fn etcd_quorum() {
 
 /// A value for each timing, in milliseconds. None is that of a profile.
 const TIMES: [(&str, u64); 11] = [
-    ("pulse", 110),
+    ("heartbeat_interval", 110),
     ("degrade", 1100),
     ("promote", 1700),
-    ("patience", 160),
+    ("consent_timeout", 160),
     ("resend", 210),
-    ("witness_away", 3100),
-    ("witness_pulse", 900),
-    ("look", 5100),
-    ("hold", 7_200_000),
+    ("witness_timeout", 3100),
+    ("witness_poll_interval", 900),
+    ("startup_wait", 5100),
+    ("suspend_timeout", 7_200_000),
     ("settle", 61_000),
     ("disk_timeout", 13_000),
 ];
@@ -65,13 +65,15 @@ pub(super) const QUORUM: Suite = Suite {
             observe: |rig| assert_timing(rig, "degrade", 11_000),
         },
         Case {
-            keys: "times.pulse times.degrade times.promote times.patience times.resend \
-                   times.witness_away times.witness_pulse times.look times.hold times.settle \
+            keys: "times.heartbeat_interval times.degrade times.promote times.consent_timeout times.resend \
+                   times.witness_timeout times.witness_poll_interval times.startup_wait times.suspend_timeout times.settle \
                    times.disk_timeout",
             class: Live,
             change: |rig| {
                 // With these values, the observation would time out.
-                rig.set_cluster("times = { degrade = '30m', promote = '31m', hold = '1h' }");
+                rig.set_cluster(
+                    "times = { degrade = '30m', promote = '31m', suspend_timeout = '1h' }",
+                );
                 rig.apply_preparation();
                 for (name, milliseconds) in TIMES {
                     rig.set_cluster(&format!("times.{name} = '{milliseconds}ms'"));

@@ -161,7 +161,7 @@ pub(super) const SERVICES: Suite = Suite {
                 );
             },
             observe: |rig| {
-                provoke_notification(rig, "start", "webhook", "<solved>");
+                provoke_notification(rig, "start", "webhook", "<resolved>");
                 rig.wait_for_file("webhook", "POST /hook");
             },
         },

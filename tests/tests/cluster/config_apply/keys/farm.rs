@@ -118,7 +118,7 @@ pub(super) const SETTINGS: Suite = Suite {
             keys: "load_balancing.name",
             class: Live,
             change: |rig| set_rule(rig, "name = 'front'"),
-            observe: |rig| wait_for_text("front", || rig.run_cli("farm whose $NET.9:4000 ledger")),
+            observe: |rig| wait_for_text("front", || rig.run_cli("farm lookup $NET.9:4000 ledger")),
         },
         Case {
             keys: "farm.weights",

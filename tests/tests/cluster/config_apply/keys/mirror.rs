@@ -36,6 +36,14 @@ fn restart_on(rig: &Rig, index: usize, while_stopped: impl FnOnce()) {
     node.send_local_module_request("start");
 }
 
+fn assert_low_space_until_unset(rig: &Rig, key: &str, text: &str) {
+    wait_for_text(text, || {
+        rig.site.nodes[0].try_run_cli(["status", "--json"]).1
+    });
+    rig.unset("modules/ledger/module.toml", key);
+    rig.apply_preparation();
+}
+
 pub(super) const SUITE: Suite = Suite {
     name: "c-keys-mirror",
     start: |lab| {
@@ -78,15 +86,15 @@ pub(super) const SUITE: Suite = Suite {
             observe: |rig| (0..2).for_each(|at| assert_eq!(rig.engine_spec(at)["idmap"], true)),
         },
         Case {
-            keys: "module.keep_budget",
+            keys: "module.snapshot_budget",
             class: Swap,
-            change: |rig| rig.set_module("keep_budget = '7MiB'"),
+            change: |rig| rig.set_module("snapshot_budget = '7MiB'"),
             // The resync that this starts would take half an hour.
             observe: |rig| {
                 let primary = rig.primary();
                 let script = "head -c 18M /dev/urandom > $LAB/data/large";
                 restart_on(rig, 1 - primary, || drop(rig.run_on(primary, script)));
-                let read_budget = || rig.status(1 - primary)["consistent"]["budget_bytes"].clone();
+                let read_budget = || rig.status(1 - primary)["snapshot"]["budget_bytes"].clone();
                 wait_until("the snapshot", read_budget, |budget| *budget == 7 << 20);
             },
         },
@@ -174,16 +182,35 @@ pub(super) const SUITE: Suite = Suite {
             },
         },
         Case {
-            keys: "module.alike",
+            keys: "module.space_warning",
+            class: Live,
+            change: |rig| rig.set_module("space_warning = '100%'"),
+            observe: |rig| assert_low_space_until_unset(rig, "space_warning", "B free on b"),
+        },
+        Case {
+            keys: "module.inode_warning",
+            class: Live,
+            change: |rig| rig.set_module("inode_warning = '100%'"),
+            observe: |rig| assert_low_space_until_unset(rig, "inode_warning", "inodes free on b"),
+        },
+        Case {
+            keys: "module.audit",
             class: Live,
             change: |rig| {
-                rig.write_module_script("alike", "echo \"colour = $UNDERSTUDY_NODE\"");
-                rig.set_module("alike = 'alike'");
+                let script = "echo \"colour = $UNDERSTUDY_NODE\"; echo \"$UNDERSTUDY_LOCAL_PATHS\" >> $LAB/local";
+                rig.write_module_script("audit", script);
+                rig.set_module("audit = 'audit'");
             },
             observe: |rig| {
                 let status = || rig.site.nodes[0].try_run_cli(["status", "--json"]).1;
-                wait_for_text("not_alike", status);
+                wait_for_text("drift", status);
             },
+        },
+        Case {
+            keys: "module.local_paths",
+            class: Live,
+            change: |rig| rig.set_module("local_paths = ['/var/cache/one', '/two']"),
+            observe: |rig| rig.wait_for_file("local", "/var/cache/one:/two"),
         },
     ],
 };

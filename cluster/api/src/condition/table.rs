@@ -1,0 +1,600 @@
+//! The table of conditions: the severity, notification policy, texts and next step of every code.
+//!
+//! The tables of conditions in `docs/reason-codes.md` are generated from it. The placeholders in a next
+//! step are those of [`crate::health::messages`]. A monitor may replace the step with a more specific one.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use strum::{Display, EnumString, IntoStaticStr, VariantArray, VariantNames};
+
+/// The precondition for promoting a node while its peer is unreachable.
+pub const SWITCH_OFF_PEER: &str =
+    "make sure that the server {peer} is switched off (not only its daemon)";
+
+/// The severity of a summary or a condition. Worse levels compare as greater.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema, Display,
+)]
+#[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "UPPERCASE")] // as monitoring systems display it
+pub enum Level {
+    /// Everything is working.
+    Ok,
+    /// The service is running, but one of its protections is missing or was disabled by an
+    /// operator.
+    Warning,
+    /// No node is providing the service.
+    Critical,
+}
+
+/// The effect of a condition on the service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Severity {
+    /// Nothing is wrong.
+    Info,
+    /// The service and its data are protected for now. Only such a warning can be acknowledged.
+    Advisory,
+    /// The service or its data is not fully protected, or is not known to be.
+    Warning,
+    /// The service is unavailable.
+    Critical,
+}
+
+impl Severity {
+    pub fn level(self) -> Level {
+        match self {
+            Severity::Info => Level::Ok,
+            Severity::Advisory | Severity::Warning => Level::Warning,
+            Severity::Critical => Level::Critical,
+        }
+    }
+}
+
+/// When a condition causes a notification. The delays are in [`crate::health::incidents`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NotifyPolicy {
+    /// It is a note, or the direct result of a command.
+    Never,
+    /// After it has lasted longer than a failover.
+    Prompt,
+    /// Like `Prompt`, but it continues an open incident of its module instead of starting another.
+    Transitional,
+    /// After it has lasted longer than routine work, during which it is expected.
+    Delayed,
+}
+
+/// The row of one code.
+#[derive(Clone, Copy, Debug)]
+pub struct Definition {
+    pub severity: Severity,
+    pub policy: NotifyPolicy,
+    /// A clause that names the problem, without its subject.
+    pub title: &'static str,
+    /// The explanation in the manual, as Markdown.
+    pub meaning: &'static str,
+    pub next_step: &'static str,
+}
+
+impl Definition {
+    /// Returns the next step for a module and a node. An empty or unknown name is shown in capitals.
+    pub fn expand_next_step(&self, module: &str, node: &str) -> String {
+        let placeholders = [
+            ("{switch_off}", SWITCH_OFF_PEER),
+            ("{retry}", ""),
+            ("{swap}", ""),
+            ("{quorum}", "the quorum"),
+            ("{peer}", "PEER"),
+            (
+                "{module}",
+                if module.is_empty() { "MODULE" } else { module },
+            ),
+            ("{node}", if node.is_empty() { "NODE" } else { node }),
+        ];
+        let expand = |text: String, (name, value): (&str, &str)| text.replace(name, value);
+        placeholders
+            .into_iter()
+            .fold(self.next_step.to_owned(), expand)
+    }
+}
+
+macro_rules! conditions {
+    ($($code:ident: $severity:ident, $policy:ident, $title:literal, $meaning:literal, $step:literal;)*) => {
+        /// The code of a condition or of a module's summary. The names are a stable interface.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, Display, EnumString, IntoStaticStr)]
+        #[derive(VariantArray, VariantNames)]
+        #[strum(serialize_all = "snake_case")]
+        pub enum ConditionCode { $($code),* }
+
+        impl ConditionCode {
+            pub fn definition(self) -> Definition {
+                match self {
+                    $(ConditionCode::$code => Definition {
+                        severity: Severity::$severity,
+                        policy: NotifyPolicy::$policy,
+                        title: $title,
+                        meaning: $meaning,
+                        next_step: $step,
+                    },)*
+                }
+            }
+        }
+    };
+}
+
+conditions! {
+    // Healthy states and notes.
+    InSync: Info, Never,
+        "the secondary is in sync",
+        "The secondary has a full copy and can take over.",
+        "";
+    Asynchronous: Info, Never,
+        "the secondary replicates asynchronously",
+        "With `ack = \"async\"`, the secondary lags by at most a second. Failover is manual.",
+        "";
+    Up: Info, Never,
+        "the module is running on all its nodes",
+        "The farm or service is running on all its nodes.",
+        "";
+    FailbackDelayed: Info, Never,
+        "the failback is delayed",
+        "The module has failed on its preferred node, so the failback backs off.",
+        "Fix the cause there; `understudy reset {module}` ends the delay.";
+    NoQuorum: Info, Never,
+        "no quorum is configured",
+        "Neither a quorum nor fencing is configured.",
+        "Add a witness on a third machine with `understudy invite --witness`. To run without a \
+         quorum and hide this message, set `kind = \"none\"` in `[quorum]` of cluster.toml.";
+    PowerCutCopies: Info, Never,
+        "conflict copies from a power cut exist",
+        "All conflict copies were made [after a power cut](conflict-copies.md#after-a-power-cut).",
+        "`understudy conflicts {module}` shows how to use or remove them.";
+    RestorePreserved: Info, Never,
+        "the files from before a restore use space",
+        "The files that a restore has replaced still use space.",
+        "Delete them with `understudy restore {module} --discard`.";
+
+    // Warnings that do not affect the protection of the data yet.
+    SpaceLow: Advisory, Prompt,
+        "a file system is nearly full",
+        "A replicated directory, a volume, or the state or run directory has [little space or few \
+         inodes](monitoring.md#free-space) left.",
+        "Free some space, or grow the file system or the volume.";
+    NetworkFailed: Advisory, Prompt,
+        "a network between the nodes has failed",
+        "A network is down, is one-way, loses packets, or has never carried a heartbeat.",
+        "Check its cables, interfaces, switches and firewalls.";
+    ConflictCopies: Advisory, Prompt,
+        "conflict copies exist",
+        "Data that differed between the nodes was saved as a [conflict copy](conflict-copies.md).",
+        "`understudy conflicts {module}` shows how to use or remove them.";
+    DataLeftBehind: Advisory, Prompt,
+        "it has moved without some of its data",
+        "The module has moved while the previous primary had [unreplicated \
+         data](applications.md#the-audit).",
+        "Copy that data to {node}, or move the module back. If the data is not needed, run \
+         `understudy acknowledge data_left_behind {module}`.";
+    Drift: Advisory, Delayed,
+        "unreplicated settings differ between the nodes",
+        "The module's [audit](applications.md#the-audit) has found differences between the nodes.",
+        "Make them identical, or clients may be affected after a failover.";
+    ConfigNotApplied: Advisory, Delayed,
+        "the configuration files are not in effect",
+        "A daemon, engine or application does not use the settings in its node's files.",
+        "Run `understudy config apply`, or undo the edit.";
+    ConfigInvalid: Advisory, Delayed,
+        "the configuration files have errors",
+        "The configuration files or keys of a node have errors. A daemon that starts with an \
+         invalid `[http]`, `[console]` or `[notify]` skips that part.",
+        "Run `understudy config check` on {node}.";
+    UpgradeIncomplete: Advisory, Delayed,
+        "an upgrade is incomplete",
+        "The nodes have different versions, or a daemon or engine is not running the installed \
+         one.",
+        "Install the same version on all nodes.";
+    PortUnavailable: Advisory, Prompt,
+        "a port cannot be opened",
+        "A port for health checks, metrics or the console cannot be opened. Load balancers may \
+         misjudge the node.",
+        "Free the port; the daemon retries automatically.";
+    CertificateUnusable: Advisory, Prompt,
+        "a certificate or key is unusable",
+        "A file of `[http]` or `[console]`, or the key of the console's authority, cannot be read \
+         or stored. The previous one stays in use, if there is one.",
+        "Correct the file; it is loaded automatically.";
+    NotifyFailed: Advisory, Never,
+        "notifications are not delivered",
+        "A notification could not be delivered, and is being retried.",
+        "Find the cause with `understudy notify test` on {node}.";
+    StaleDevice: Advisory, Prompt,
+        "an old device of a volume is still in use",
+        "A loop device that a volume used earlier is [still \
+         held](volumes.md#switchover-and-failure). The data is not affected.",
+        "Stop the container or remove the mount that holds it.";
+    UnsafeScript: Advisory, Prompt,
+        "another user can change a script that root runs",
+        "Another user can change a [script that root runs](security.md#files-that-root-runs). It \
+         is still run.",
+        "Correct its owner or mode. The warning ends within a minute.";
+
+    // The service or its data is not fully protected.
+    NodeUnreachable: Warning, Prompt,
+        "a node is unreachable",
+        "A node is unreachable, so its mirrors have no second copy.",
+        "Check the power, the network and the daemon of {node}.";
+    DaemonUnreachable: Warning, Prompt,
+        "a daemon does not respond",
+        "A node's engine is running without its daemon.",
+        "Run `systemctl restart understudy` on {node}. This does not interrupt {module}.";
+    StatusUnknown: Warning, Prompt,
+        "a measurement is missing",
+        "A monitor has not reported in time, so the problems that it detects are \
+         [unknown](monitoring.md#conditions).",
+        "If this lasts, check the disks of {node} and the daemon's log there.";
+    ConnectionLost: Warning, Prompt,
+        "the replication connection is down",
+        "The replication connection is down.",
+        "There is no second copy. If this lasts more than a minute, check {peer} and the network \
+         between the nodes.";
+    PeerStopped: Warning, Prompt,
+        "the module is stopped on the other node",
+        "An operator has stopped the module on the peer.",
+        "There is no second copy. When {peer} is ready to rejoin, run `understudy start {module} \
+         --node {peer}`.";
+    PeerGaveUp: Warning, Prompt,
+        "the module was stopped on the other node after a failure",
+        "A check with `on_failure = \"stop\"` or an unmount has stopped the module on the peer.",
+        "There is no second copy. Fix the cause on {peer}, then run `understudy reset {module}` \
+         and `understudy start {module} --node {peer}`.";
+    PeerFailed: Warning, Prompt,
+        "the secondary has a fault",
+        "A disk, the engine or the client network of the secondary is suspect or has failed, or \
+         another error prevents it from replicating.",
+        "There is no second copy. Fix the cause on {peer}; it retries automatically.";
+    PeerSplit: Warning, Prompt,
+        "the other node has diverged data",
+        "The peer has diverged or unrelated data.",
+        "Compare the data on both nodes. If {node} has the correct data, run `understudy promote \
+         {module} --node {node} --accept split`.";
+    PeerNotReady: Warning, Transitional,
+        "the secondary cannot take over yet",
+        "The peer is not replicating yet, or cannot take over yet.",
+        "If this lasts more than a minute, see `understudy log {module} --node {peer}`.";
+    FailedOnPeer: Warning, Prompt,
+        "the application has failed too often on the secondary",
+        "The application has failed too often on the secondary.",
+        "Fix the cause on {peer}, then run `understudy reset {module}`. Otherwise {peer} becomes \
+         eligible again 30 s after the failure.";
+    NodeSuspect: Warning, Prompt,
+        "a serving node may have a fault",
+        "A disk, the engine or the client network of the primary is [not \
+         responding](node-health.md). In a farm, a server has a [network \
+         fault](farm.md#loss-of-the-client-network).",
+        "Check {node}. If the fault lasts and {peer} is in sync and healthy, {peer} takes over, \
+         unless automatic failover is off.";
+    Resyncing: Warning, Transitional,
+        "the secondary is resynchronising",
+        "A resync is running and has advanced recently.",
+        "No action is needed, but keep {node} running: {peer} cannot take over until the resync \
+         completes.";
+    ResyncBlocked: Warning, Prompt,
+        "the resync is blocked",
+        "A conflict copy cannot be saved or the primary's data does not fit, so the resync cannot \
+         start.",
+        "Free space on {peer}, or give up the conflict copy or the snapshot with `understudy \
+         conflicts {module} waive`.";
+    ResyncFailed: Warning, Prompt,
+        "the resync has failed or stalled",
+        "The last resync ended with an error, or the running one has not advanced for several \
+         seconds.",
+        "There is no second copy. Fix the cause; the resync is retried automatically. If a file \
+         is affected, `understudy status {module}` shows its path.";
+    SnapshotDiscarded: Warning, Prompt,
+        "the resync has no snapshot",
+        "The running resync has no pre-resync snapshot.",
+        "Keep the primary running until the resync completes, because it holds the only usable \
+         copy.";
+    Congested: Warning, Prompt,
+        "replication is congested",
+        "The replication lag is at its limit and slows writes.",
+        "Unless this is a temporary bulk job, check the link between the nodes and the disk of \
+         {peer}.";
+    QuorumUnreachable: Warning, Prompt,
+        "the quorum is unreachable",
+        "A node cannot reach the quorum, so the secondary cannot take over.",
+        "Restore {quorum}. Until then, keep {node} running.";
+    ArbiterChanging: Warning, Prompt,
+        "the quorum, fencing or timings are being changed",
+        "Failover is suspended until both nodes use the same quorum, fencing and timings.",
+        "If no change is in progress, run `understudy config apply` on the node that has the \
+         correct files.";
+    ConfigDiffers: Warning, Delayed,
+        "the nodes have different configurations",
+        "The nodes have loaded different files, or a farm server has settings that are not in \
+         force.",
+        "Compare the files with `understudy config diff`, and run `understudy config apply` on \
+         the node that has the correct ones.";
+    KeyMismatch: Warning, Prompt,
+        "a node or the witness has a different key",
+        "A node or the witness is running, but has a [different key](keys.md#if-the-keys-differ).",
+        "Install the same key file everywhere, and run `understudy reload` on the nodes.";
+    NodeRetired: Warning, Prompt,
+        "a retired server is running",
+        "This server was removed from the cluster, or replaced.",
+        "Disable its daemon.";
+    StateReadOnly: Warning, Prompt,
+        "the state directory is read-only",
+        "The state directory is read-only. A handover after a disk failure then needs a witness \
+         or etcd.",
+        "Check the kernel log, and repair or remount the file system.";
+    FailoverOff: Warning, Prompt,
+        "automatic failover is off",
+        "Automatic failover is disabled.",
+        "To enable it, run `understudy failover on {module}`.";
+    ChecksOff: Warning, Prompt,
+        "the health checks are disabled",
+        "The health checks are disabled.",
+        "Enable them with `understudy checks on {module}`.";
+    CheckFailed: Warning, Prompt,
+        "a health check is failing",
+        "A health check is failing.",
+        "See `understudy log {module}`.";
+    CheckUnconfirmed: Warning, Delayed,
+        "a health check is not confirmed to pass",
+        "A check of a mirror or a farm has not passed yet, has failed fewer than `fall` times, or \
+         is hanging.",
+        "If this lasts, see `understudy log {module}`.";
+    ApplicationUnreachable: Warning, Prompt,
+        "clients may be unable to reach it",
+        "The secondary cannot connect to the application, a virtual IP has stopped replying to \
+         pings, or a serving node lacks the default route that another node has.",
+        "Check the addresses on which the application listens, the firewalls and the routes.";
+    AddressUnassigned: Warning, Prompt,
+        "a virtual IP is missing",
+        "No node has the virtual IP.",
+        "See `understudy log {module}`.";
+    DiskFull: Warning, Prompt,
+        "a replicated disk is full",
+        "The primary has no space or inodes left, or the application has exceeded a quota.",
+        "Free some on both nodes (`df -h`, `df -i`), or grow a full volume. This causes no \
+         failover.";
+    WritesStalled: Warning, Prompt,
+        "writes may be blocked",
+        "No [recent write](monitoring.md#conditions-for-ok) was flushed on both nodes, or a \
+         request or commit has been pending for several seconds.",
+        "Check the disks of both nodes and the network between them.";
+    FlushFailed: Warning, Prompt,
+        "a flush of the disk has failed",
+        "A flush has failed on the primary, so its disk may lack acknowledged writes.",
+        "Move the module to the other node with `understudy swap {module}`, then check the disk.";
+    CopiesDiffer: Warning, Prompt,
+        "the copies differ",
+        "The last `verify` has found differences.",
+        "List them with `understudy verify {module}`, and then choose the source with `understudy \
+         verify {module} --repair --source NODE`.";
+    CopiesUnverified: Warning, Prompt,
+        "the copies are not known to be equal",
+        "The copies have not been [compared](repair.md#automatic-verification) since a container \
+         could bypass replication, or for twice the `verify_interval`, or the primary cannot read \
+         its data.",
+        "Run `understudy verify {module}`.";
+    UnreplicatedData: Warning, Prompt,
+        "some of the data is not replicated",
+        "The application stores data [outside the replicated \
+         directories](applications.md#the-audit), or on a file system that is [mounted \
+         inside](monitoring.md#mounts-inside-replicated-data) one.",
+        "Move the data into a replicated directory, or replicate its directory. If it is local on \
+         purpose, list it in `local_paths` of module.toml.";
+    ReplicationBypassed: Warning, Prompt,
+        "a container can bypass replication",
+        "A container or mount namespace can [modify the files without \
+         replication](monitoring.md#mounts-that-bypass-replication).",
+        "Stop it, or make that mount read-only.";
+    UnsafeSetting: Warning, Prompt,
+        "a setting can lose data",
+        "The module's [audit](applications.md#the-audit) has found a setting of the application \
+         that can lose data in a failover.",
+        "The warning ends within a minute after the setting is corrected.";
+    OfflineEdits: Warning, Delayed,
+        "the directories are writable without replication",
+        "The directories of a stopped module are writable after `unguard`.",
+        "`understudy start {module}` replicates any edits.";
+    BackupFailed: Warning, Prompt,
+        "there is no current backup",
+        "The last scheduled backup has failed, or has not started in time, usually for lack of a \
+         secondary.",
+        "Run `understudy backup {module}` to repeat it and see its output.";
+    FirstStart: Warning, Never,
+        "the module has not completed its first start",
+        "The initial data of a new mirror has not been chosen, or the mirror is starting for the \
+         first time.",
+        "Run `understudy promote {module} --accept first` on the node that has the correct data; \
+         the other node's directory becomes a copy of it.";
+    Stopped: Warning, Never,
+        "the module is stopped",
+        "An operator has stopped the module on all nodes.",
+        "To start it, run `understudy start {module}`.";
+    Maintenance: Warning, Prompt,
+        "the module is in maintenance",
+        "The module is in [maintenance](maintenance.md), so its application is not managed.",
+        "When the work is done, run `understudy maintenance off {module}`.";
+    NodeMaintenance: Warning, Prompt,
+        "a node is in maintenance",
+        "A node is in [maintenance](maintenance.md).",
+        "When the work is done, run `understudy maintenance off --node {node}`.";
+    Drained: Warning, Prompt,
+        "a server is drained",
+        "A farm server is drained.",
+        "To send it clients again, run `understudy undrain {module} --node {node}`.";
+    PartlyUp: Warning, Prompt,
+        "the farm is not running on all its nodes",
+        "The farm is running on only some nodes.",
+        "See `understudy log {module} --node {node}`.";
+    FarmFailure: Warning, Prompt,
+        "some clients may not be served",
+        "A farm operation has failed and is being retried, or a member is [not confirmed to \
+         serve](monitoring.md#conditions-for-ok-in-a-farm) its clients.",
+        "If this lasts, see `understudy log {module} --node {node}`.";
+    FarmConflict: Warning, Prompt,
+        "the servers of the farm are incompatible",
+        "A node of a farm has [different virtual IPs](farm.md#changing-the-configuration), or an \
+         incompatible release.",
+        "Use the same release on all nodes, and run `understudy config apply`.";
+
+    // The service is unavailable.
+    Moving: Critical, Transitional,
+        "the module is starting, stopping or moving",
+        "A start, stop, switchover or failover is in progress.",
+        "Wait a moment. To follow the progress, run `understudy log {module} --follow`.";
+    NodeFailed: Critical, Prompt,
+        "the serving node has failed",
+        "A disk, the engine or the client network of the primary [has failed](node-health.md), \
+         and the secondary has not taken over. In a farm, no ready server can reach the clients.",
+        "Repair the fault on {node}. {peer} takes over only if it is in sync and healthy, and \
+         automatic failover is on; `understudy status {module}` shows its state.";
+    NotResponding: Critical, Prompt,
+        "it does not respond to clients",
+        "The secondary cannot connect to the application, and a check on the primary also fails \
+         or has not passed since the start.",
+        "Check the addresses on which the application listens, and see `understudy log {module}`.";
+    AddressConflict: Critical, Prompt,
+        "another host also has a virtual IP",
+        "The virtual IP is also on the secondary or on [another \
+         host](addresses.md#address-conflicts).",
+        "Find that host with `ip link` or in the switch's MAC address table, and remove the \
+         address there.";
+    SplitBrain: Critical, Prompt,
+        "split brain",
+        "The copies have diverged, and both nodes are primary or neither is.",
+        "Compare the data on both nodes, then promote the node whose changes you want to keep: \
+         `understudy promote {module} --node NODE --accept split`.";
+    GaveUp: Critical, Prompt,
+        "the module was stopped after a failure",
+        "A check with `on_failure = \"stop\"` or an unmount has stopped the module.",
+        "Fix the cause, then run `understudy reset {module}` and `understudy start {module} \
+         --node {node}`.";
+    Exhausted: Critical, Prompt,
+        "the application keeps failing",
+        "The application has exceeded `max_restarts`, and is retried at least every 30 s.",
+        "Fix the cause. {module} is retried automatically{retry}; to retry at once, run \
+         `understudy reset {module}`.{swap}";
+    CannotStart: Critical, Prompt,
+        "the module cannot start",
+        "An error prevents the start.",
+        "Fix the cause on {node}; it retries automatically.";
+    DirectoryUnavailable: Critical, Prompt,
+        "a replicated directory is unavailable",
+        "A disk is missing or has failed, and the other node cannot take over.",
+        "Make that directory available. {module} starts automatically on {node} when it is back. \
+         To continue without it, shut {node} down and run `understudy promote {module} --node \
+         {peer}`, which shows what may be lost.";
+    CheckWaits: Critical, Prompt,
+        "a failing check has suspended the module",
+        "A check with `on_failure = \"wait\"` is failing.",
+        "Fix the cause of the failing check, and {module} starts automatically. To start it \
+         regardless, run `understudy checks off {module}`.";
+    Outdated: Critical, Prompt,
+        "the module may be down, because the newest data may be unreachable",
+        "The unreachable peer has newer data, or may have.",
+        "Bring {peer} back, and {module} starts automatically. Only if that node is permanently \
+         lost, {switch_off}, then run `understudy promote {module} --node {node} --accept \
+         outdated`, which gives up any changes that only {peer} has.";
+    Incomplete: Critical, Prompt,
+        "no available copy is complete",
+        "No available copy is complete and up to date: a resync was interrupted, or a disk was \
+         replaced or restored.",
+        "Mount the original disk if it still exists. Otherwise compare the copies with \
+         `understudy status {module}`, and run `understudy promote {module} --node NODE` for the \
+         better one; the command explains how to confirm the loss.";
+    NewestStopped: Critical, Prompt,
+        "the node with the newest data is stopped",
+        "The node with the newest data is stopped, or in maintenance.",
+        "Run `understudy start {module} --node {peer}`.";
+    StoppedAndUnreachable: Critical, Prompt,
+        "the module may be down, because the reachable node is stopped",
+        "One node is stopped and the other is unreachable.",
+        "If {node} has the newest data, run `understudy start {module} --node {node}`. Otherwise \
+         bring {peer} back.";
+    PromotionRequired: Critical, Prompt,
+        "the module may be down, because automatic failover is off",
+        "The primary is unreachable and automatic failover is disabled.",
+        "Bring {peer} back, or {switch_off} and fail over to {node} with `understudy promote \
+         {module} --node {node}`.";
+    FenceFailed: Critical, Prompt,
+        "fencing has failed",
+        "Writes are suspended because [fencing](fencing.md) has failed.",
+        "Repair the network or the fence device; fencing is retried automatically. If you have \
+         verified that {peer} is powered off, run `understudy fence confirm {peer}` on {node}.";
+    Waiting: Critical, Prompt,
+        "the module is waiting",
+        "The module is waiting for another reason.",
+        "If this lasts more than a minute, see `understudy log {module}`.";
+    RestoreUnfinished: Critical, Prompt,
+        "the module is down for a restore",
+        "A restore or a volume check is running or was interrupted, so the application is stopped.",
+        "If the restore was interrupted, run `understudy restore {module}` with --resume or \
+         --undo. If it had --reformat or --no-preserve, repeat it instead.";
+    ModuleNotLoaded: Critical, Prompt,
+        "a module could not be loaded",
+        "The daemon could not load a module when it started, so this node neither runs nor \
+         protects it.",
+        "Run `understudy config check` on {node}, correct the error, and run `understudy reload`.";
+    AllDrained: Critical, Prompt,
+        "no server accepts new clients",
+        "No farm server accepts new clients.",
+        "To send clients to {node} again, run `understudy undrain {module} --node {node}`.";
+    Down: Critical, Prompt,
+        "the module is down",
+        "The farm or service is not running on any node.",
+        "Fix the cause, then run `understudy reset {module}` and `understudy start {module}`.";
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn render_row(code: ConditionCode) -> String {
+        let definition = code.definition();
+        let next_step = definition.expand_next_step("", "");
+        assert!(!next_step.contains('{'), "{next_step}");
+        let notified = match definition.policy {
+            NotifyPolicy::Never => "never",
+            NotifyPolicy::Prompt | NotifyPolicy::Transitional => "10 s",
+            NotifyPolicy::Delayed => "15 min",
+        };
+        format!(
+            "| `{code}` | {} | {next_step} | {notified} |\n",
+            definition.meaning
+        )
+    }
+
+    /// Run this with `UNDERSTUDY_BLESS=1` to update the manual.
+    #[test]
+    fn manual_matches_the_table() {
+        let mut expected = String::new();
+        for (severity, heading) in [
+            (Severity::Critical, "Critical"),
+            (Severity::Warning, "Warnings about protection"),
+            (Severity::Advisory, "Warnings that can be acknowledged"),
+            (Severity::Info, "OK"),
+        ] {
+            expected += &format!("\n### {heading}\n\n");
+            expected += "| Code | Meaning | Next step | Notified after |\n|---|---|---|---|\n";
+            let codes = <ConditionCode as VariantArray>::VARIANTS.iter().copied();
+            expected.extend(
+                codes
+                    .filter(|code| code.definition().severity == severity)
+                    .map(render_row),
+            );
+        }
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reason-codes.md");
+        let manual = std::fs::read_to_string(path).unwrap();
+        let marker = "<!-- Generated from cluster/api/src/condition/table.rs. -->\n";
+        let start = manual.find(marker).unwrap() + marker.len();
+        let end = manual.find("\n## Node states").unwrap();
+        if std::env::var_os("UNDERSTUDY_BLESS").is_some() {
+            std::fs::write(path, [&manual[..start], &expected, &manual[end..]].concat()).unwrap();
+        } else {
+            assert_eq!(manual[start..end], expected, "run with UNDERSTUDY_BLESS=1");
+        }
+    }
+}

@@ -1,0 +1,21 @@
+//! The operations that take several steps on several nodes (ADR 127).
+//!
+//! An [`Operation`] locks its nodes, sends them steps through the local daemon, and waits for their
+//! effects. It reports to a [`journal`], which the command that has started it follows.
+//!
+//! - [`lock`]: the locks of one node, and the table of operations that may overlap;
+//! - [`wait`]: the wait loop;
+//! - [`worker`]: the process in which an operation outlives the terminal and the daemon;
+//! - [`apply`], [`restore`] and [`repair`]: the operations that run in a worker.
+
+pub mod apply;
+pub mod journal;
+pub mod lock;
+mod operation;
+pub mod repair;
+pub mod restore;
+mod steps;
+pub mod wait;
+pub mod worker;
+
+pub use operation::{Daemon, Directories, Operation};

@@ -1,0 +1,115 @@
+//! The thread that follows the conditions and sends the notifications (ADR 126).
+//!
+//! It also advertises expired reports. It never waits for a disk, because the other nodes would
+//! otherwise keep showing the last result of a monitor that hangs on the same disk.
+
+use super::node::Node;
+use super::operator::status::{cached_status, compute_status_fingerprint};
+use super::socket_directory;
+use crate::io_queue::IoQueue;
+use cluster_api::health::incidents::{IncidentTracker, OpenIncidents};
+use cluster_api::status::ClusterStatus;
+use fsrepl::panics::catch_panic;
+use fsrepl::wakeup::align_delay;
+use serde::{Deserialize, Serialize};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use std::{fs, io};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const SCHEMA: u32 = 1;
+
+#[derive(Serialize, Deserialize)]
+struct IncidentFileContent {
+    schema: u32,
+    incidents: OpenIncidents,
+}
+
+/// Keeps the open incidents in the run directory. Many problems end with `config apply`, which restarts
+/// the daemon.
+struct IncidentFile {
+    saved: OpenIncidents,
+    writer: IoQueue<IncidentFileContent>,
+}
+
+impl IncidentFile {
+    fn open(run: &Path) -> IncidentFile {
+        let path = socket_directory(run).join("incidents.json");
+        let content = (fs::read(&path).ok())
+            .and_then(|bytes| serde_json::from_slice::<IncidentFileContent>(&bytes).ok())
+            .filter(|content| content.schema == SCHEMA);
+        let write = move |content: IncidentFileContent, _| {
+            let (text, temporary) = (
+                serde_json::json!(content).to_string(),
+                path.with_extension("new"),
+            );
+            if let Err(err) =
+                fs::write(&temporary, text).and_then(|()| fs::rename(&temporary, &path))
+            {
+                tracing::debug!(%err, "failed to write {}", path.display());
+            }
+        };
+        IncidentFile {
+            saved: content.map(|content| content.incidents).unwrap_or_default(),
+            writer: IoQueue::new(1, write),
+        }
+    }
+
+    fn save(&mut self, incidents: &OpenIncidents) {
+        if self.saved != *incidents {
+            self.saved.clone_from(incidents);
+            self.writer.push(IncidentFileContent {
+                schema: SCHEMA,
+                incidents: incidents.clone(),
+            });
+        }
+    }
+}
+
+/// Starts the thread, which runs for as long as the daemon does.
+pub(super) fn spawn(node: &Arc<Node>) -> io::Result<()> {
+    let (mut file, node) = (
+        IncidentFile::open(&node.config.paths.run),
+        Arc::downgrade(node),
+    );
+    let poll_loop = move || {
+        let (mut tracker, mut last) = (IncidentTracker::resume(file.saved.clone()), None);
+        while let Some(node) = node.upgrade() {
+            let follow_status = || {
+                let fingerprint = compute_status_fingerprint(&node);
+                last.take_if(|(known, _)| *known != fingerprint);
+                let (_, status) = last.get_or_insert_with(|| (fingerprint, cached_status(&node)));
+                react_to_status(&node, status, &mut tracker);
+            };
+            // A fault here must not affect failover (ADR 91).
+            if catch_panic(follow_status).is_none() {
+                tracker = IncidentTracker::default();
+            }
+            file.save(tracker.open_incidents());
+            drop(node);
+            std::thread::sleep(align_delay(POLL_INTERVAL));
+        }
+    };
+    let thread = std::thread::Builder::new().name("health".into());
+    thread.spawn(poll_loop).map(drop)
+}
+
+fn react_to_status(node: &Node, status: &ClusterStatus, tracker: &mut IncidentTracker) {
+    let now = Instant::now();
+    if status.nodes.iter().all(|one| one.reachable) {
+        (node.health).update_acknowledgements(|all| all.forget_ended(&status.conditions, now));
+    }
+    if !node.notify.is_configured() {
+        // A channel that is added later learns of the current problems.
+        *tracker = IncidentTracker::default();
+        return;
+    }
+    for incident in tracker.update(status, now) {
+        (node.notify).queue_notification(&crate::notify::Notification {
+            cluster: status.cluster.clone(),
+            node: status.node.clone(),
+            incident,
+        });
+    }
+}

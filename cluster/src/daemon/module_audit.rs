@@ -1,0 +1,203 @@
+//! Runs the `audit` script of a mirror periodically, and publishes its conditions.
+//!
+//! The script examines the application only on the serving node. From the start of the application
+//! until the first such run, the result counts as unknown.
+
+use super::mailbox::{ModuleMessage, ModuleSnapshot};
+use super::node::Node;
+use super::parts::build_script_environment;
+use crate::module::audit::{self, AuditResult, DriftValues};
+use crate::module::process::CommandSpec;
+use crate::module::{CallContext, limits};
+use cluster_api::health::store::Monitor;
+use cluster_api::health::{Condition, ConditionCode};
+use cluster_config::Module;
+use cluster_core::failover::ReasonCode;
+use crossbeam::channel::{RecvTimeoutError, Sender, bounded};
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// The start of the items of the audit's conditions, and the item of [`Monitor::Audit`] when it expires.
+const ITEM: &str = "audit";
+
+/// The thread that repeats the audit of one module. Dropping this stops it.
+pub(super) struct ModuleAudit {
+    trigger: Sender<()>,
+    is_serving: bool,
+}
+
+impl ModuleAudit {
+    /// Starts the thread, which sends the drift values to `mailbox` whenever they change.
+    pub fn start(
+        node: &Arc<Node>,
+        module: &Arc<Module>,
+        mailbox: Sender<ModuleMessage>,
+    ) -> io::Result<ModuleAudit> {
+        let (trigger, triggers) = bounded(1);
+        let (node, module) = (Arc::downgrade(node), module.clone());
+        let work = move || {
+            let (mut reported, mut has_failed) = (DriftValues::new(), false);
+            while let Some(node) = node.upgrade() {
+                let result = run_and_publish(&node, &module, Occasion::Periodic);
+                if let (Some(err), false) = (&result.error, has_failed) {
+                    (node.status_store).log_notice(
+                        &module.name,
+                        &err.to_string(),
+                        ReasonCode::AuditFailed,
+                    );
+                }
+                has_failed = result.error.is_some();
+                if !has_failed && result.drift_values != reported {
+                    reported.clone_from(&result.drift_values);
+                    let _ = mailbox.send(ModuleMessage::Drift(result.drift_values));
+                }
+                drop(node);
+                let delay = if has_failed {
+                    limits::AUDIT_RETRY_INTERVAL
+                } else {
+                    limits::AUDIT_INTERVAL
+                };
+                if triggers.recv_timeout(delay) == Err(RecvTimeoutError::Disconnected) {
+                    return;
+                }
+            }
+        };
+        std::thread::Builder::new()
+            .name("audit".into())
+            .spawn(work)?;
+        Ok(ModuleAudit {
+            trigger,
+            is_serving: false,
+        })
+    }
+
+    /// Publishes the `status` of `module` with `publish`. If the application has started or stopped, the
+    /// earlier result is withdrawn, and after a start the audit is repeated.
+    pub fn follow_service(
+        &mut self,
+        node: &Node,
+        module: &str,
+        status: ModuleSnapshot,
+        publish: impl FnOnce(ModuleSnapshot),
+    ) {
+        let is_serving = status.runs_managed_application();
+        let was_serving = std::mem::replace(&mut self.is_serving, is_serving);
+        // No status may show a running application without the result or the lack of one.
+        if is_serving && !was_serving {
+            (node.status_store).publish_conditions(
+                Monitor::Audit,
+                module,
+                Vec::new(),
+                Some(Instant::now()),
+            );
+        }
+        publish(status);
+        match (was_serving, is_serving) {
+            (false, true) => drop(self.trigger.try_send(())),
+            (true, false) => node.publish_conditions(Monitor::Audit, module, Vec::new(), None),
+            _ => {}
+        }
+    }
+}
+
+/// The reason for a run.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Occasion {
+    Periodic,
+    /// The time limit is shorter. If it is exceeded, the last result stays valid.
+    Switchover,
+}
+
+/// Returns the published conditions of the module's audit, including one for a missing result.
+pub(super) fn list_conditions(node: &Node, module: &str) -> Vec<Condition> {
+    let mut conditions = node.status_store.local_conditions();
+    conditions.retain(|one| one.module == module && one.item.starts_with(ITEM));
+    conditions
+}
+
+/// Returns true if `condition`, from [`list_conditions`], stands for a missing result.
+pub(super) fn is_missing_result(condition: &Condition) -> bool {
+    condition.item == ITEM
+}
+
+/// Runs the audit script of `module`, if it has one, and publishes the conditions. After a failure,
+/// the earlier ones remain and the result counts as unknown.
+pub(super) fn run_and_publish(node: &Node, module: &Module, occasion: Occasion) -> AuditResult {
+    let (Some(script), name) = (&module.audit, &module.name) else {
+        return AuditResult::default();
+    };
+    let read_service = || {
+        let status = node
+            .status_store
+            .local_module_status(name)
+            .unwrap_or_default();
+        let service = status
+            .here
+            .service
+            .as_ref()
+            .filter(|_| status.runs_managed_application());
+        (
+            status.state.to_string(),
+            service.map(|service| service.since.clone()),
+        )
+    };
+    let (state, service) = read_service();
+    let context = CallContext::new(&state, &state, "check");
+    let mut environment =
+        build_script_environment(&node.config, module).build_variables(&context, false);
+    environment.push((
+        "UNDERSTUDY_SERVING".into(),
+        u8::from(service.is_some()).to_string(),
+    ));
+    let command = CommandSpec {
+        command: vec![module.dir.join(script).into_os_string()],
+        environment,
+        working_dir: module.dir.clone(),
+    };
+    let timeout = match occasion {
+        Occasion::Periodic => limits::AUDIT_TIMEOUT,
+        Occasion::Switchover => limits::SWITCHOVER_AUDIT_TIMEOUT,
+    };
+    let result = audit::run_script(&command, timeout);
+    let is_merely_slow =
+        occasion == Occasion::Switchover && result.has_timed_out() && result.problems.is_empty();
+    // The result says nothing about an application that has started or stopped meanwhile.
+    if is_merely_slow || read_service().1 != service {
+        return result;
+    }
+    let mut conditions = build_conditions(name, node.name(), &result.problems);
+    let mut lifetime = service.map(|_| limits::AUDIT_LIFETIME);
+    if result.error.is_some() {
+        let mut earlier = list_conditions(node, name);
+        earlier.retain(|one| {
+            !is_missing_result(one) && conditions.iter().all(|new| new.id() != one.id())
+        });
+        conditions.extend(earlier);
+        lifetime = Some(Duration::ZERO);
+    }
+    node.publish_conditions(Monitor::Audit, name, conditions, lifetime);
+    result
+}
+
+fn build_conditions(
+    module: &str,
+    node: &str,
+    problems: &[(ConditionCode, String)],
+) -> Vec<Condition> {
+    let build = |(index, (code, text)): (usize, &(_, String))| {
+        let number = problems[..=index]
+            .iter()
+            .filter(|(other, _)| other == code)
+            .count();
+        let text = format!("Audit of {module} on {node}: {text}");
+        let condition =
+            Condition::new(*code, module, node, text).with_item(format!("{ITEM}-{number}"));
+        match code {
+            ConditionCode::UnreplicatedData | ConditionCode::UnsafeSetting => condition,
+            // The usual step of another code, such as a forced promotion, may be harmful here.
+            _ => condition.with_next_step("Correct the problem that the audit script reports."),
+        }
+    };
+    problems.iter().enumerate().map(build).collect()
+}
