@@ -13,7 +13,7 @@ pub const RECEIVE_BUFFER: usize = 8 * 1024;
 pub const MAX_NAME_LEN: usize = 255;
 /// Timeout for the connection preface, which a valid client sends immediately.
 pub const PREFACE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout for a handshake.
+/// Timeout for a handshake, and for opening the control connection that precedes it.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum concurrent unauthenticated connections.
 pub const MAX_UNAUTHENTICATED: usize = 64;

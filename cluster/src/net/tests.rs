@@ -2,7 +2,7 @@ use super::secure::{MessageKind, SecureConnection};
 use super::*;
 use cluster_core::NodeId;
 use crossbeam::channel::{Receiver, unbounded};
-use fsrepl_net::wire::{self, Channel, Key};
+use fsrepl_net::wire::{self, Channel, Key, KeyRing};
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -217,6 +217,18 @@ fn request_skips_pooled_connection_on_failed_network() {
             b"node0:\0"
         );
     }
+}
+
+#[test]
+fn request_to_a_dead_host_fails_before_its_timeout() {
+    // The kernel drops connection requests while the queue of a listener is full.
+    let (listener, dead) = bind_silent_listener();
+    rustix::net::listen(&listener, 0).unwrap();
+    let _queued = TcpStream::connect(dead).unwrap();
+    let (started, timeout) = (Instant::now(), Duration::from_secs(100));
+    let result = create_client(&[dead], &[1]).send_raw_request(b"x", timeout);
+    assert!(matches!(result, Err(CallError::Unreachable(_))));
+    assert!(started.elapsed() < timeout);
 }
 
 #[test]
