@@ -329,11 +329,10 @@ fn list_superseded_data(
     statuses: &[ModuleStatus],
     global: &Global,
 ) -> Vec<SupersededData> {
+    let modules = Vec::from_iter(modules.iter().filter_map(|name| load_module(name, global)));
     let describe = |record: ReplicaRecord| {
-        let (module, path) = (
-            load_module(&record.name, global)?,
-            PathBuf::from(record.dir),
-        );
+        let module = modules.iter().find(|module| module.name == record.name)?;
+        let path = PathBuf::from(record.dir);
         let loaded = (statuses.iter())
             .filter(|status| status.name == record.name)
             .flat_map(|status| &status.directories);
@@ -359,14 +358,8 @@ fn list_superseded_data(
             allocated_bytes,
         })
     };
-    let records = Registry::new(&global.state)
-        .list()
-        .unwrap_or_default()
-        .into_iter();
-    records
-        .filter(|record| modules.contains(&record.name))
-        .filter_map(describe)
-        .collect()
+    let records = Registry::new(&global.state).list().unwrap_or_default();
+    records.into_iter().filter_map(describe).collect()
 }
 
 fn load_module(name: &str, global: &Global) -> Option<cluster_config::Module> {

@@ -46,6 +46,14 @@ pub(super) struct Placement {
     pub durable: BTreeMap<Uuid, u64>,
 }
 
+impl Placement {
+    /// Returns true if this copy's directory was rolled back, according to the `newest` copy.
+    pub fn is_behind(&self, newest: &Placement) -> bool {
+        let known = newest.durable.get(&self.directory);
+        known.is_some_and(|known| self.revision < *known)
+    }
+}
+
 /// Reads the identity file of the directory `root`, or returns `None` if it has none.
 pub(super) fn read_record(root: BorrowedFd<'_>) -> Result<Option<Record>, Failure> {
     let bytes = match read_identity_file(root) {

@@ -1,6 +1,7 @@
 //! One directory of a replica, with the copy of the identity that was read from it.
 
 use super::file::{self, Placement, Record};
+use fsrepl_types::identity::Member;
 use fsrepl_types::report::Failure;
 use rustix::fs::Dir;
 use std::os::fd::{AsFd, OwnedFd};
@@ -50,10 +51,14 @@ impl Location {
 
     /// Returns true if the directory's own copy states that it has held data of a replica.
     pub fn was_replicated(&self) -> bool {
-        self.record.as_ref().is_some_and(|record| {
-            let mut members = record.identity.directories.iter();
-            members.any(|member| member.id == record.placement.directory && member.has_data())
-        })
+        self.own_member().is_some_and(Member::has_data)
+    }
+
+    /// Returns the directory's entry in its own copy.
+    pub(super) fn own_member(&self) -> Option<&Member> {
+        let record = self.record.as_ref()?;
+        let mut members = record.identity.directories.iter();
+        members.find(|member| member.id == record.placement.directory)
     }
 
     /// Returns true if the directory is readable and contains application data.

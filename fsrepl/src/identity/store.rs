@@ -59,11 +59,9 @@ impl Predecessor {
         let members = newest.identity.directories.clone();
         let describe = |source: Location| {
             let own = source.placement()?;
-            let known = newest.placement.durable.get(&own.directory);
             let is_member = members.iter().any(|member| member.id == own.directory);
-            let id = own.directory;
-            (is_member && known.is_none_or(|known| own.revision >= *known))
-                .then(|| StoredDirectory::new(id, source))
+            let (id, is_rolled_back) = (own.directory, own.is_behind(&newest.placement));
+            (is_member && !is_rolled_back).then(|| StoredDirectory::new(id, source))
         };
         let sources: Vec<_> = sources.into_iter().map(describe).collect::<Option<_>>()?;
         let is_empty = |&index: &usize| {
@@ -445,8 +443,9 @@ fn reconcile_metadata_with_configured_directories(
         let (member, state) = match (member_of(location), missing) {
             (Some(member), _) => {
                 reject_swapped_disks(location, member, locations, &directories)?;
-                let revision = location.placement().map_or(0, |own| own.revision);
-                let is_behind = durable_revision(member).is_some_and(|known| revision < known);
+                let is_behind = location
+                    .placement()
+                    .is_some_and(|own| own.is_behind(placement));
                 // Only an up-to-date directory is marked as rolled back. Any other one is already
                 // known to be incomplete.
                 let is_rolled_back = is_behind && member.state == MemberState::Current;
@@ -516,20 +515,16 @@ fn find_intact_source<'a>(
     newest: &Placement,
 ) -> Option<&'a Member> {
     let source = &location.source.as_ref()?.placement;
-    let is_rolled_back =
-        (newest.durable.get(&source.directory)).is_some_and(|known| source.revision < *known);
     (members.iter())
         .find(|member| member.id == source.directory)
-        .filter(|member| member.state == MemberState::Current && !is_rolled_back)
+        .filter(|member| member.state == MemberState::Current && !source.is_behind(newest))
 }
 
 /// Describes a directory that was removed from the module and added again, based on its own copy of
 /// the identity. Returns `None` if it has never held data of this replica. `role` is the node's
 /// most recent role.
 fn recover_state_of_readded_directory(location: &Location, role: Role) -> Option<Member> {
-    let id = location.placement()?.directory;
-    let identity = &location.record.as_ref()?.identity;
-    let previous = identity.directories.iter().find(|member| member.id == id)?;
+    let (identity, previous) = (&location.record.as_ref()?.identity, location.own_member()?);
     let is_complete = match previous.state {
         MemberState::Added | MemberState::Replaced => return None,
         MemberState::Receiving | MemberState::RolledBack => false,

@@ -18,6 +18,7 @@ use cluster_api::operation::{Intent, RepairTask, Task};
 use cluster_api::{self as api, CommandResponse, EngineRequest, EngineResponse};
 use cluster_ops::journal::Event;
 use cluster_ops::repair;
+use cluster_ops::wait::{Progress, Wait};
 use fsrepl::engine::options::EngineResult;
 use fsrepl::verify::Side;
 use fsrepl_types::report::{Failure, FailureKind};
@@ -35,7 +36,6 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns the exit code, which is non-zero after a successful repair, because the copies differed.
 pub fn run_verify_command(args: &VerifyArgs, global: &Global) -> Result<ExitCode, Failure> {
@@ -232,20 +232,22 @@ impl<'a> Primary<'a> {
         mut on_poll: impl FnMut() -> EngineResult,
     ) -> Result<VerifyStatus, Failure> {
         let bar = std::io::stderr().is_terminal().then(new_progress_bar);
-        loop {
-            let status: VerifyStatus = self.send_request(Request::VerifyPoll {})?;
+        let mut status = VerifyStatus::default();
+        // `on_poll` enforces the timeout, because it may have to stop the verify and await its end.
+        Wait::new("", Duration::MAX).poll(|| {
+            status = self.send_request(Request::VerifyPoll {})?;
             if !status.running {
-                bar.inspect(ProgressBar::finish_and_clear);
-                return Ok(status);
+                return Ok(Progress::Done);
             }
             if let Some(bar) = &bar {
                 bar.set_length(status.objects_total);
                 bar.set_position(status.objects_done);
                 bar.set_message(render::format_verify_progress(&status));
             }
-            on_poll()?;
-            std::thread::sleep(POLL_INTERVAL);
-        }
+            on_poll().map(|()| Progress::Working(String::new()))
+        })?;
+        bar.inspect(ProgressBar::finish_and_clear);
+        Ok(status)
     }
 }
 

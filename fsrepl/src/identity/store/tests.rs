@@ -294,6 +294,33 @@ fn empty_directory_can_be_added_together_with_a_move_into_a_volume() {
     assert_eq!(identity.unwrap().data_state(), DataState::Uptodate);
 }
 
+/// Regression test: the directory received a copy in the former layout, which does not list it.
+#[test]
+fn directory_can_be_readded_together_with_a_move_into_a_volume() {
+    let disks = Disks::in_sync(Side::Primary);
+    let before = disks.load(&ALL);
+    disks.update(&["data", "logs"], |_| ());
+    let open = || {
+        let source = disks.location("logs", "logs");
+        let volume = Location {
+            source: source.record.clone(),
+            ..disks.location("disk", "images")
+        };
+        let [data, wal] = ["data", "wal"].map(|name| disks.location(name, name));
+        let (store, identity) =
+            IdentityStore::open_with_sources(vec![data, wal, volume], vec![source]).unwrap();
+        (store, identity.unwrap())
+    };
+    let (store, mut identity) = open();
+    let intent = IdentityChange::RecordIntent(Uuid::new_v4());
+    store.store_change(&mut identity, &intent).unwrap();
+    let readded = &open().1.directories[1];
+    assert_eq!(
+        (readded.set, readded.state, readded.readded),
+        (before.directories[1].set, MemberState::Current, true)
+    );
+}
+
 #[test]
 fn volume_replaces_a_directory_only_if_that_is_intact() {
     for name in ["logs", "disk"] {

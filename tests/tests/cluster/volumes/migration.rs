@@ -9,10 +9,19 @@ const RETIRED: &str = "it was moved into a volume";
 
 /// Returns a cluster in sync, and the text of its `module.toml`.
 fn start_site(lab: &Arc<Lab>, directories: usize) -> (Site, String) {
+    start_site_with_setup(
+        lab,
+        Setup {
+            directories,
+            ..Setup::DEFAULT
+        },
+    )
+}
+
+fn start_site_with_setup(lab: &Arc<Lab>, base: Setup) -> (Site, String) {
     let setup = Setup {
         witness: true,
-        directories,
-        ..Setup::DEFAULT
+        ..base
     };
     let site = create_site(lab, setup);
     run(&site.nodes[0], PROMOTE);
@@ -110,7 +119,12 @@ fn node_that_misses_the_move_of_the_only_directory_does_not_take_over() {
 #[test]
 fn volume_of_a_lost_primary_becomes_a_conflict_copy_after_a_forced_promotion() {
     run_scenario("v-move-forced", SCENARIO_TIMEOUT, |lab| {
-        let (mut site, _) = start_site(lab, 1);
+        // The resync must last long enough to be observed.
+        let setup = Setup {
+            resync_max_rate: Some("4MiB/s"),
+            ..Setup::DEFAULT
+        };
+        let (mut site, _) = start_site_with_setup(lab, setup);
         let [a, b] = &mut site.nodes;
         stop_and_create_volume(a);
         run(a, "reload");
@@ -125,15 +139,24 @@ fn volume_of_a_lost_primary_becomes_a_conflict_copy_after_a_forced_promotion() {
         });
         run(b, "promote ledger --accept outdated");
         fs::write(b.mounted_dir().join("file"), "forced").unwrap();
+        fs::write(b.mounted_dir().join("ballast"), vec![1; 4 << 20]).unwrap();
         a.start_daemon();
         run(a, "start ledger --node a --no-wait");
         let is_refused =
             || (b.query_engine_view().ok()?["reason_code"] == "directories_differ").then_some(());
         poll_until_some(REACTION_TIMEOUT, is_refused).expect("the volume refuses the directory");
-        run(a, "config apply --yes");
+        let mut apply = a.spawn_cli(&["config", "apply", "--yes"]);
+        let kept = a.host.dir.join("state/volumes/ledger/disk/.understudy");
+        // Regression test: a pre-resync snapshot offered a return to the replica without its image.
+        let snapshot = a.host.path_from_test_process(&kept.join("consistent"));
+        poll_until_some(SCENARIO_TIMEOUT, || {
+            assert!(!snapshot.exists());
+            apply.try_wait().unwrap()
+        });
+        let output = apply.wait_with_output().unwrap();
+        assert!(output.status.success(), "{output:?}");
         site.wait_in_sync_with_primary(1);
         let a = &site.nodes[0];
-        let kept = a.host.dir.join("state/volumes/ledger/disk/.understudy");
         run_shell(
             a,
             &format!(
