@@ -10,6 +10,7 @@ mod partial_failures;
 use std::time::Duration;
 use testbed::SlowSuite;
 use tests::fault_injection::check::AckMode;
+use tests::fault_injection::commands::Command;
 use tests::fault_injection::driver::{self, Options};
 use tests::lab::run_scenario;
 use tests::slow_disk::Profile;
@@ -128,7 +129,25 @@ fn operations_survive_faults_with_ack_fsync() {
 fn moves_survive_faults() {
     if COMMANDS.should_run() {
         run_variant(AckMode::Disk, 1, "-moves", |options| {
-            options.has_moves = true
+            options.opening = Some(Command::Move)
+        });
+    }
+}
+
+#[test]
+fn conversions_survive_faults() {
+    if COMMANDS.should_run() {
+        run_variant(AckMode::Disk, 3, "-conversions", |options| {
+            options.opening = Some(Command::Convert)
+        });
+    }
+}
+
+#[test]
+fn restores_without_preserving_survive_faults() {
+    if COMMANDS.should_run() {
+        run_variant(AckMode::Disk, 2, "-overwrites", |options| {
+            options.opening = Some(Command::Overwrite)
         });
     }
 }

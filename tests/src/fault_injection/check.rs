@@ -69,8 +69,8 @@ pub struct Exposure {
     cache_loss: Option<Duration>,
     /// Like `cache_loss`, but ignoring losses in which only one node of an in-sync pair failed.
     unprotected_cache_loss: Option<Duration>,
-    /// The index of the application's directory that is a volume.
-    pub volume: Option<usize>,
+    /// The index from which the application's directories are volumes, or may become volumes.
+    pub first_volume: Option<usize>,
 }
 
 impl Default for Exposure {
@@ -79,7 +79,7 @@ impl Default for Exposure {
             worst: Impact::Harmless,
             cache_loss: None,
             unprotected_cache_loss: None,
-            volume: None,
+            first_volume: None,
         }
     }
 }
@@ -100,7 +100,9 @@ impl Exposure {
 
     /// Returns true if the record was acknowledged without reaching the engine.
     pub fn is_cached_in_volume(&self, ack: &Ack) -> bool {
-        self.volume == Some(ack.record.directory) && !ack.record.flush
+        self.first_volume
+            .is_some_and(|first| ack.record.directory >= first)
+            && !ack.record.flush
     }
 
     /// Returns true if the only copy of an unflushed record may have been in a page cache that was
@@ -136,6 +138,8 @@ pub enum Violation {
     /// Two instances of the server were active at once: the stale one acknowledged a record that
     /// was sent after its successor had already acknowledged one.
     TwoPrimaries { stale: Ack, successor: Ack },
+    /// An instance that had started on partly restored files acknowledged a record.
+    IncompleteRestore(Ack),
     /// A file contains data that was never written to it.
     Corrupt(String),
     /// The replicas differ although both nodes report that they are in sync.
@@ -195,6 +199,17 @@ pub fn check_durability(
     missing
         .filter_map(check_missing)
         .chain(corrupt.map(Violation::Corrupt))
+        .collect()
+}
+
+/// Removes the records that a restore has deleted on purpose: those of the instances that started before
+/// the `last` backup was restored. Reports any instance that has served an incomplete restore.
+pub fn discard_overwritten_records(acks: &mut Vec<Ack>, last: Option<u64>) -> Vec<Violation> {
+    acks.retain(|ack| ack.instance.backup.is_none() || ack.instance.backup >= last);
+    let incomplete = acks.iter().filter(|ack| ack.instance.backup.is_none());
+    incomplete
+        .copied()
+        .map(Violation::IncompleteRestore)
         .collect()
 }
 

@@ -5,6 +5,7 @@
 
 use super::fault::Role;
 use super::moves::Mover;
+use super::record::{BACKUP_NUMBER_FILE, list_entries_with_prefix};
 use super::rig::{Rig, VOLUME, poll_slowly};
 use super::schedule::Step;
 use crate::cluster::{MODULE, Node};
@@ -18,6 +19,8 @@ use std::time::Duration;
 const RESTORED_FILE: &str = "restored";
 /// The beginning of the names of the volumes that are added and removed. They hold no records.
 const ADDED_VOLUME: &str = "added";
+/// The beginning of the names of the volumes that replace directories.
+const CONVERTED_VOLUME: &str = "converted";
 
 /// A command, with the edit that precedes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,8 +45,12 @@ pub enum Command {
     Cancel,
     Stop,
     Start,
-    /// Replaces the other node with a third one. It is not among the random commands.
+    /// Replaces the other node with a third one. Like the following commands, it only opens rounds.
     Move,
+    /// Moves the last directory that is not a volume yet into a volume.
+    Convert,
+    /// Restores the whole module with `--no-preserve`.
+    Overwrite,
 }
 
 impl Command {
@@ -84,14 +91,17 @@ pub fn insert_commands(steps: &mut Vec<Step>, seed: u64, number: u64) {
     }
 }
 
-/// Begins round `number` with a move. In every other round, a command interferes with it.
-pub fn insert_move(steps: &mut Vec<Step>, seed: u64, number: u64) {
+/// Begins round `number` with `opening`. In every other round, a command interferes with it.
+pub fn insert_opening(steps: &mut Vec<Step>, opening: Command, seed: u64, number: u64) {
     let mut rng = Rng::new(Rng::new(!seed).next_u64() ^ Rng::new(number).next_u64());
     let interference = rng
         .one_in(2)
         .then(|| rng.pick(&[Command::Cancel, Command::Stop]));
     let with_delay = |command| {
-        let role = rng.pick(&[Role::Primary, Role::Secondary]);
+        let role = match rng.pick(&[Role::Primary, Role::Secondary]) {
+            _ if command == Command::Overwrite => Role::Primary,
+            role => role,
+        };
         [
             Step::Command(role, command),
             Step::Delay(Duration::from_millis(rng.random_below(2000))),
@@ -100,7 +110,7 @@ pub fn insert_move(steps: &mut Vec<Step>, seed: u64, number: u64) {
     steps.splice(
         0..0,
         Vec::from_iter(
-            [Command::Move]
+            [opening]
                 .into_iter()
                 .chain(interference)
                 .flat_map(with_delay),
@@ -114,22 +124,74 @@ pub struct Operator {
     running: Vec<(Command, Child)>,
     /// The number of commands so far.
     count: u64,
+    opening: Option<Command>,
     mover: Option<Mover>,
 }
 
 impl Operator {
     /// Prepares the cluster for the commands, and creates the backup in `dir`.
-    pub fn prepare(rig: &mut Rig, dir: PathBuf, has_moves: bool) -> Operator {
+    pub fn prepare(rig: &mut Rig, dir: PathBuf, opening: Option<Command>) -> Operator {
         give_nodes_own_keys(rig);
         let source = dir.join(format!("backup{}", rig.site.nodes[0].data[0].display()));
         fs::create_dir_all(&source).expect("create the backup");
         fs::write(source.join(RESTORED_FILE), vec![0; 1 << 16]).expect("create the backup");
-        Operator {
+        let mut operator = Operator {
             backup: dir.join("backup"),
             running: Vec::new(),
             count: 0,
-            mover: has_moves.then(|| Mover::prepare(rig)),
+            opening,
+            mover: (opening == Some(Command::Move)).then(|| Mover::prepare(rig)),
+        };
+        if opening == Some(Command::Overwrite) {
+            // Every later instance of the application must find the number of a backup.
+            operator.begin_round(rig);
+            let line = operator.prepare_overwrite(rig);
+            rig.site.nodes[rig.primary].run_cli(line.split(' '));
         }
+        operator
+    }
+
+    /// Backs up the records, if the round may overwrite them. No client may be writing.
+    pub fn begin_round(&self, rig: &Rig) {
+        if self.opening != Some(Command::Overwrite) {
+            return;
+        }
+        fs::remove_dir_all(&self.backup).expect("remove the backup");
+        for (source, copy) in rig
+            .record_paths(rig.primary)
+            .iter()
+            .zip(self.list_copies(rig))
+        {
+            fs::create_dir_all(&copy).expect("create the backup");
+            let status = std::process::Command::new("cp")
+                .arg("-a")
+                .args(list_entries_with_prefix(source, "round-"))
+                .arg(copy)
+                .status();
+            assert!(status.expect("start cp").success());
+        }
+    }
+
+    /// Returns the place of each of the application's directories in the backup.
+    fn list_copies(&self, rig: &Rig) -> Vec<PathBuf> {
+        let locate = |root: PathBuf| format!("{}{}", self.backup.display(), root.display()).into();
+        rig.list_application_directories()
+            .into_iter()
+            .map(locate)
+            .collect()
+    }
+
+    /// Gives the backup a new number, and returns the command that restores it.
+    fn prepare_overwrite(&mut self, rig: &Rig) -> String {
+        self.count += 1;
+        for copy in self.list_copies(rig) {
+            fs::write(copy.join(BACKUP_NUMBER_FILE), self.count.to_string())
+                .expect("number the backup");
+        }
+        format!(
+            "restore {MODULE} --from {} --no-preserve --yes",
+            self.backup.display()
+        )
     }
 
     /// Starts `command` on node `index`, which must be running.
@@ -190,6 +252,15 @@ impl Operator {
                 .as_mut()
                 .expect("the run has moves")
                 .begin(rig, index),
+            Command::Convert => {
+                let last = rig.unconverted.expect("the run has conversions") - 1;
+                format!(
+                    "volume create {MODULE} {CONVERTED_VOLUME}{last} --size 24MiB --from {} --directory {} --yes",
+                    node.data[last].display(),
+                    rig.image_directory(last).display()
+                )
+            }
+            Command::Overwrite => self.prepare_overwrite(rig),
         };
         let timeout = ["--timeout", "15s"]
             .into_iter()
@@ -221,7 +292,7 @@ impl Operator {
 
     /// Ends any maintenance, stop, unfinished restore or unfinished change, as the manual describes.
     /// Returns true if none remains.
-    pub fn clean_up(&mut self, rig: &Rig) -> bool {
+    pub fn clean_up(&mut self, rig: &mut Rig) -> bool {
         if self
             .mover
             .as_mut()
@@ -242,6 +313,10 @@ impl Operator {
                 .any(|state| module["restore"] == *state)
             {
                 run(&format!("restore {MODULE} --resume --yes --timeout 15s"));
+            } else if module["restore"] == "emptied" {
+                if module["state"] == "PRIM" {
+                    run(&format!("{} --timeout 15s", self.prepare_overwrite(rig)));
+                }
             } else if module["restore"] == "undoable" {
                 if module["state"] == "PRIM" {
                     run(&format!("restore {MODULE} --discard --yes --timeout 15s"));
@@ -251,8 +326,24 @@ impl Operator {
             }
             is_clean = false;
         }
-        // This is refused while any operation still has a lock.
-        rig.run_operator_command(0, &["config", "apply", "--yes", "--timeout", "15s"]) && is_clean
+        // This is refused while any operation still has a lock, and on a node that has missed a conversion.
+        let nodes = if rig.unconverted.is_some() {
+            0..2
+        } else {
+            0..1
+        };
+        let apply = ["config", "apply", "--yes", "--timeout", "15s"];
+        let is_applied = nodes
+            .into_iter()
+            .any(|node| rig.run_operator_command(node, &apply));
+        if let Some(count) = rig.unconverted.as_mut().filter(|_| is_applied) {
+            let file = rig.site.nodes[0].config_file(&format!("modules/{MODULE}/module.toml"));
+            let text = fs::read_to_string(file).expect("read module.toml");
+            let is_converted = |index: &usize| text.contains(&format!("{CONVERTED_VOLUME}{index}"));
+            let total = rig.site.nodes[0].data.len();
+            *count = (0..total).find(is_converted).unwrap_or(total);
+        }
+        is_applied && is_clean
     }
 }
 

@@ -5,13 +5,13 @@ mod availability;
 use super::availability::StatusSample;
 use super::check::{
     Ack, AckMode, Exposure, Impact, Survivors, Violation, check_durability,
-    check_previously_verified_records_remain, check_single_primary,
+    check_previously_verified_records_remain, check_single_primary, discard_overwritten_records,
 };
 use super::client::Client;
-use super::commands::{Operator, insert_commands, insert_move};
+use super::commands::{Command, Operator, insert_commands, insert_opening};
 use super::fault::Fault;
 use super::moves::UNSUPPORTED_FAULTS;
-use super::record::Contents;
+use super::record::{Contents, read_backup_number};
 use super::rig::{Rig, Storage, poll_slowly};
 use super::schedule::{
     Event, Step, Transition, generate_fault_round_steps, generate_partial_failure_steps,
@@ -67,8 +67,8 @@ pub struct Options {
     /// Whether operator commands run during the faults. The last directory is then a volume, and truthful
     /// status and liveness are checked too.
     pub has_commands: bool,
-    /// Whether each round begins with a move of the module to a third node.
-    pub has_moves: bool,
+    /// The command with which each round begins.
+    pub opening: Option<Command>,
 }
 
 impl Options {
@@ -87,12 +87,18 @@ impl Options {
             recovery_timeout: Duration::from_secs(150),
             has_partial_failures: false,
             has_commands: false,
-            has_moves: false,
+            opening: None,
         }
     }
 
     fn checks_status(&self) -> bool {
-        self.has_partial_failures || self.has_commands
+        self.has_partial_failures
+            || self.has_commands
+            || self.opening.is_some_and(|command| command != Command::Move)
+    }
+
+    fn has_volume(&self) -> bool {
+        self.has_commands || self.opening == Some(Command::Overwrite)
     }
 }
 
@@ -167,7 +173,7 @@ impl fmt::Display for Statistics {
     }
 }
 
-/// Runs generated rounds until enough faults have been applied, and prints the statistics.
+/// Runs generated rounds until enough faults have been applied or all directories are converted, and prints the statistics.
 ///
 /// # Panics
 /// At the first round that violates a promise, with the variables that replay it.
@@ -178,14 +184,14 @@ pub fn run_fault_rounds(lab: &Arc<Lab>, options: Options) {
     } else {
         generate_fault_round_steps
     };
-    while driver.statistics.total_faults() < options.faults {
+    while driver.statistics.total_faults() < options.faults && driver.rig.unconverted != Some(0) {
         let round = driver.round;
         let mut steps = generate_steps(options.seed, round, options.directories);
         if options.has_commands {
             insert_commands(&mut steps, options.seed, round);
         }
-        if options.has_moves {
-            insert_move(&mut steps, options.seed, round);
+        if let Some(opening) = options.opening {
+            insert_opening(&mut steps, opening, options.seed, round);
         }
         let violations = driver.run_fault_round(&steps);
         if !violations.is_empty() {
@@ -249,7 +255,8 @@ impl Driver {
                 Setup::DEFAULT,
                 Storage {
                     profile: disk_profile,
-                    has_volume: options.has_commands,
+                    has_volume: options.has_volume(),
+                    has_conversions: options.opening == Some(Command::Convert),
                 },
             );
             (rig, REQUEST_INTERVAL)
@@ -269,19 +276,15 @@ impl Driver {
         if let Err(reason) = driver.flush_and_prepare_next_fault_round(None, driver.round) {
             panic!("the first start failed: {reason}");
         }
-        let has_moves = driver.options.has_moves;
-        if has_moves {
+        let opening = driver.options.opening;
+        if opening == Some(Command::Move) {
             driver
                 .options
                 .excluded_kinds
                 .extend(UNSUPPORTED_FAULTS.map(String::from));
         }
-        if driver.options.has_commands || has_moves {
-            driver.operator = Some(Operator::prepare(
-                &mut driver.rig,
-                lab.dir.clone(),
-                has_moves,
-            ));
+        if driver.options.has_commands || opening.is_some() {
+            driver.operator = Some(Operator::prepare(&mut driver.rig, lab.dir.clone(), opening));
             let result = driver.flush_and_prepare_next_fault_round(None, driver.round);
             result.expect("the pair is in sync with its own keys");
         }
@@ -294,6 +297,9 @@ impl Driver {
         let primary = self.rig.site.nodes[self.rig.primary].name;
         self.log(format_args!("Primary is {primary}; schedule: {steps:?}"));
         let servers = [0, 1].map(|node| self.rig.site.application_address_on(node));
+        self.operator
+            .iter()
+            .for_each(|operator| operator.begin_round(&self.rig));
         let started_at = self.client.now();
         self.client
             .start_writers(servers, self.round, self.options.directories);
@@ -334,10 +340,13 @@ impl Driver {
 
     fn perform_steps(&mut self, steps: &[Step]) -> Exposure {
         let mut exposure = Exposure::default();
-        exposure.volume = self
+        let last_directory = self
             .options
-            .has_commands
-            .then(|| self.options.directories - 1);
+            .has_volume()
+            .then_some(self.options.directories);
+        exposure.first_volume = last_directory
+            .or(self.rig.unconverted)
+            .map(|count| count - 1);
         let mut active: Vec<(Fault, Duration)> = Vec::new();
         for &step in steps {
             match step {
@@ -455,7 +464,10 @@ impl Driver {
                 self.rig
                     .perform_operator_recovery_steps(&self.rig.query_status());
             }
-            self.operator.as_mut()?.clean_up(&self.rig).then_some(())
+            self.operator
+                .as_mut()?
+                .clean_up(&mut self.rig)
+                .then_some(())
         };
         poll_slowly(timeout, clean_up)
             .ok_or_else(|| self.describe_failed_recovery("an operation is unfinished"))
@@ -515,7 +527,12 @@ impl Driver {
 
     fn check_invariants_after_fault_round(&mut self, exposure: &Exposure) -> Vec<Violation> {
         let mode = self.options.promised_ack;
-        let acks = self.client.take_acks();
+        let mut acks = self.client.take_acks();
+        let mut violations = Vec::new();
+        if self.options.opening == Some(Command::Overwrite) {
+            let last = read_backup_number(&self.rig.record_paths(self.rig.primary));
+            violations = discard_overwritten_records(&mut acks, last);
+        }
         let copies = [0, 1]
             .map(|node| self.rig.list_conflict_copies(node))
             .concat();
@@ -532,7 +549,7 @@ impl Driver {
                 .filter(|ack| !exposure.is_cached_in_volume(ack))
                 .copied(),
         );
-        let mut violations = check_single_primary(mode, &replicated);
+        violations.extend(check_single_primary(mode, &replicated));
         violations.extend(self.compare_trees());
         violations.extend(check_previously_verified_records_remain(
             &self.settled,

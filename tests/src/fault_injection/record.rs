@@ -54,10 +54,27 @@ pub enum Request {
 pub struct Instance {
     pub node: char,
     pub nonce: u32,
+    /// The result of [`read_backup_number`] at the start.
+    pub backup: Option<u64>,
 }
 
 /// The server's response, sent as one line of JSON.
 pub type Response = Result<Instance, String>;
+
+/// The name of the file in each directory that holds the number of the backup from which it was restored.
+pub const BACKUP_NUMBER_FILE: &str = "backup-number";
+
+/// Returns the number of the backup from which all `roots` were restored, or `None` if they disagree.
+pub fn read_backup_number(roots: &[PathBuf]) -> Option<u64> {
+    let read = |root: &PathBuf| {
+        fs::read_to_string(root.join(BACKUP_NUMBER_FILE))
+            .ok()?
+            .parse()
+            .ok()
+    };
+    let first = read(roots.first()?);
+    first.filter(|_| roots.iter().all(|root| read(root) == first))
+}
 
 /// Returns the directory of `round` in the replicated directory `root`.
 pub fn directory_for_fault_round(root: &Path, round: u64) -> PathBuf {

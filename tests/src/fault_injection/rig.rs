@@ -112,6 +112,8 @@ pub struct Storage {
     pub profile: Option<Profile>,
     /// True if the application's last directory is a volume.
     pub has_volume: bool,
+    /// True if the directories are going to be converted to volumes.
+    pub has_conversions: bool,
 }
 
 pub struct Rig {
@@ -129,6 +131,8 @@ pub struct Rig {
     partitions: usize,
     /// The mount point of the volume whose image is in the last directory, if there is one.
     volume_mount: Option<PathBuf>,
+    /// With conversions, the number of directories that are not volumes yet. The last is converted first.
+    pub unconverted: Option<usize>,
 }
 
 impl Rig {
@@ -199,6 +203,7 @@ impl Rig {
             primary: 0,
             partitions: 0,
             volume_mount,
+            unconverted: storage.has_conversions.then_some(directories),
             machines,
             witness: if has_witness {
                 WitnessState::Running
@@ -256,10 +261,38 @@ impl Rig {
     /// Returns the node's replicated directories as they are on disk, bypassing the product.
     pub fn replica_paths(&self, node: usize) -> Vec<PathBuf> {
         let host = &self.site.nodes[node].host;
-        let disks = self.machines[node].data_disks.iter();
-        disks
-            .map(|disk| host.path_from_test_process(&disk.mount_point().join("data")))
+        let locate = |(index, disk): (usize, &LoopDisk)| {
+            let name = if self.is_converted(index) {
+                "image"
+            } else {
+                "data"
+            };
+            host.path_from_test_process(&disk.mount_point().join(name))
+        };
+        self.machines[node]
+            .data_disks
+            .iter()
+            .enumerate()
+            .map(locate)
             .collect()
+    }
+
+    fn is_converted(&self, directory: usize) -> bool {
+        self.unconverted.is_some_and(|count| directory >= count)
+    }
+
+    /// Returns the directory for the image of a converted directory, which is on the same disk.
+    pub fn image_directory(&self, directory: usize) -> PathBuf {
+        self.site.nodes[0].data[directory].with_extension("image")
+    }
+
+    /// Returns the application's directories as the nodes see them.
+    pub fn list_application_directories(&self) -> Vec<PathBuf> {
+        let mut paths = self.site.nodes[0].data.clone();
+        if let Some((last, mount)) = paths.last_mut().zip(self.volume_mount.as_ref()) {
+            last.clone_from(mount);
+        }
+        paths
     }
 
     /// Returns the directories in which the application on `node` stores its records.
@@ -267,6 +300,10 @@ impl Rig {
         let mut paths = self.replica_paths(node);
         if let Some((last, mount)) = paths.last_mut().zip(self.volume_mount.as_ref()) {
             *last = self.site.nodes[node].host.path_from_test_process(mount);
+        }
+        let node = &self.site.nodes[node];
+        for index in (0..paths.len()).filter(|&index| self.is_converted(index)) {
+            paths[index] = node.host.path_from_test_process(&node.data[index]);
         }
         paths
     }
@@ -462,7 +499,7 @@ impl Rig {
         let target = Path::new("/proc/sys/kernel/random/boot_id");
         host.run([Path::new("mount"), Path::new("--bind"), &boot_id, target]);
         self.machines[node].state_disk.mount(host);
-        if self.volume_mount.is_some() {
+        if self.volume_mount.is_some() || self.unconverted.is_some() {
             self.site.nodes[node].isolate_device_nodes();
         }
         for directory in 0..self.machines[node].data_disks.len() {
@@ -486,13 +523,20 @@ impl Rig {
         let disk = &self.machines[node].data_disks[directory];
         let node = &self.site.nodes[node];
         disk.mount(&node.host);
-        let source = disk.mount_point().join("data");
-        if fs::create_dir(node.host.path_from_test_process(&source)).is_ok() {
-            node.host.run([Path::new("sync"), Path::new("-f"), &source]);
+        let bind = |name: &str, target: &Path| {
+            let source = disk.mount_point().join(name);
+            if fs::create_dir(node.host.path_from_test_process(&source)).is_ok() {
+                node.host.run([Path::new("sync"), Path::new("-f"), &source]);
+            }
+            node.host
+                .run([Path::new("mount"), Path::new("--bind"), &source, target]);
+        };
+        bind("data", &node.data[directory]);
+        if self.unconverted.is_some() {
+            let target = self.image_directory(directory);
+            fs::create_dir_all(&target).expect("create a mount point");
+            bind("image", &target);
         }
-        let target = &node.data[directory];
-        node.host
-            .run([Path::new("mount"), Path::new("--bind"), &source, target]);
     }
 
     /// Returns the node and the disk, if the disk is mounted and has not failed.

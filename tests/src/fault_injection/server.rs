@@ -2,7 +2,7 @@
 
 use super::record::{
     Instance, LOGS, Record, Request, Response, Storage, directory_for_fault_round,
-    generate_record_content, list_entries_with_prefix,
+    generate_record_content, list_entries_with_prefix, read_backup_number,
 };
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Write};
@@ -15,11 +15,12 @@ use std::time::{SystemTime, UNIX_EPOCH};
 pub fn serve_clients(roots: &[&str], address: &str) {
     let node = std::env::var("UNDERSTUDY_NODE").unwrap_or_default();
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
+    let roots: Vec<PathBuf> = roots.iter().map(PathBuf::from).collect();
     let instance = Instance {
+        backup: read_backup_number(&roots),
         node: node.chars().next().unwrap_or('?'),
         nonce: now.map_or(0, |now| now.as_micros() as u32),
     };
-    let roots: Vec<PathBuf> = roots.iter().map(PathBuf::from).collect();
     let listener = TcpListener::bind(address).expect("listen for clients");
     for stream in listener.incoming().flatten() {
         let roots = roots.clone();

@@ -41,7 +41,7 @@ fn assert_pair_stays_connected(name: &str, ack: AckMode) {
             Setup::DEFAULT,
             Storage {
                 profile: Some(Profile::HDD),
-                has_volume: false,
+                ..Storage::default()
             },
         );
         rig.site.wait_in_sync_with_primary(0);

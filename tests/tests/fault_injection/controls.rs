@@ -9,7 +9,7 @@ use std::time::Duration;
 use tests::fault_injection::check::AckMode::{Async, Disk, Fsync, Memory};
 use tests::fault_injection::check::{
     Ack, AckMode, Exposure, Impact, Survivors, Violation, check_durability,
-    check_previously_verified_records_remain, check_single_primary,
+    check_previously_verified_records_remain, check_single_primary, discard_overwritten_records,
 };
 use tests::fault_injection::driver::{Driver, Options};
 use tests::fault_injection::fault::{Fault, Partition, Role};
@@ -115,7 +115,11 @@ fn unflushed_ack(id: u64, node: char) -> Ack {
             storage: Storage::Log(0),
             flush: false,
         },
-        instance: Instance { node, nonce: 0 },
+        instance: Instance {
+            node,
+            nonce: 0,
+            backup: None,
+        },
         sent: Duration::from_secs(id),
         received: Duration::from_secs(id) + Duration::from_millis(1),
     }
@@ -292,4 +296,21 @@ fn fault_schedules_are_repeatable_undo_their_faults_and_cover_every_kind() {
         assert_eq!(active, []);
     }
     assert_eq!(kinds.len(), 22, "{kinds:?}");
+}
+
+#[test]
+fn only_a_later_complete_restore_excuses_a_record() {
+    let mut acks = [Some(1), Some(2), Some(3), None]
+        .map(|backup| {
+            let mut ack = unflushed_ack(1, 'a');
+            ack.instance.backup = backup;
+            ack
+        })
+        .to_vec();
+    let violations = discard_overwritten_records(&mut acks, Some(2));
+    assert!(matches!(violations[..], [Violation::IncompleteRestore(_)]));
+    assert_eq!(
+        Vec::from_iter(acks.iter().map(|ack| ack.instance.backup)),
+        [Some(2), Some(3), None]
+    );
 }
