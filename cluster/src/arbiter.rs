@@ -4,10 +4,10 @@
 //! responses. This module sends the requests over every network and waits for the result.
 
 use crate::fencer::Fencer;
-use crate::net::compute_ring_fingerprints;
 use crate::net::{Client, Message, NodeIdentity, Serials, SharedKeys};
 use crate::witness::{EtcdSettings, WitnessClient};
 use cluster_api::keys::KeyFingerprints;
+use cluster_api::keys::compute_ring_fingerprints;
 use cluster_core::NodeId;
 use cluster_core::heartbeat::Profile;
 use cluster_core::quorum::{

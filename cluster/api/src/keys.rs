@@ -1,8 +1,31 @@
-//! The requests and responses of a key rotation (ADR 93).
+//! The requests and responses of a key rotation (ADR 93, ADR 96).
 
+use fsrepl_net::limits::MAX_KEYS;
+use fsrepl_net::wire::{Key, KeyRing};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::net::SocketAddr;
+
+/// The key that a rotation replaces.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
+#[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
+pub enum KeyKind {
+    /// The key with which the nodes authenticate each other.
+    Cluster,
+    /// The key with which the nodes and the witness authenticate each other.
+    Witness,
+}
+
+impl KeyKind {
+    /// Returns the operation in the errors of a rotation.
+    pub fn operation(self) -> &'static str {
+        match self {
+            KeyKind::Cluster => "cannot rotate the cluster key",
+            KeyKind::Witness => "cannot rotate the witness key",
+        }
+    }
+}
 
 /// A key with its secret, as a line of a key file. `Debug` does not print it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,6 +47,79 @@ pub struct KeyUpdate {
     pub order: Vec<String>,
     /// The key in `order` that the node does not have yet, if any.
     #[serde(default)]
+    pub added: Option<SecretKey>,
+}
+
+impl KeyUpdate {
+    /// Returns the ring that this update makes of `ring`, or `None` if it does not apply to that ring.
+    pub fn apply(&self, ring: &KeyRing) -> Option<KeyRing> {
+        if compute_ring_fingerprints(ring) != self.expected {
+            return None;
+        }
+        let added = self.added.as_ref().and_then(|key| Key::from_line(&key.0));
+        let find = |fingerprint: &String| {
+            let mut keys = ring.iter().chain(&added);
+            keys.find(|key| compute_key_fingerprint(key) == *fingerprint)
+        };
+        let keys = self.order.iter().map(|one| find(one).cloned());
+        KeyRing::new(keys.collect::<Option<_>>()?)
+    }
+}
+
+/// A request to the witness about the keys of the client's cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum KeyRequest {
+    /// Changes nothing.
+    ListKeys,
+    /// Generates a key, and accepts it in addition to the others.
+    AddKey {
+        /// The fingerprints of the keys that the nodes use. If there are too many keys, the oldest
+        /// other one is dropped.
+        in_use: Vec<String>,
+    },
+    /// Stops accepting all keys except that of this connection.
+    RetireKeys {
+        /// The keys that the witness must accept now. Otherwise another rotation has begun.
+        expected: KeyFingerprints,
+    },
+}
+
+impl KeyRequest {
+    /// Returns the keys that are accepted after this request, or `None` if it does not apply to
+    /// `accepted`. `client` is the key of the connection, and `generated` is an unused key.
+    pub fn apply(&self, accepted: &KeyRing, client: &Key, generated: &Key) -> Option<KeyRing> {
+        let fingerprints = compute_ring_fingerprints(accepted);
+        match self {
+            KeyRequest::ListKeys => Some(accepted.clone()),
+            KeyRequest::AddKey { in_use } => {
+                if !in_use.iter().all(|used| fingerprints.contains(used)) {
+                    return None;
+                }
+                // A newer unused key may belong to a rotation that is still running.
+                let mut keys: Vec<Key> = accepted.iter().cloned().collect();
+                while keys.len() >= MAX_KEYS {
+                    let is_unused = |key: &Key| {
+                        key != client && !in_use.contains(&compute_key_fingerprint(key))
+                    };
+                    keys.remove(keys.iter().position(is_unused)?);
+                }
+                keys.push(generated.clone());
+                KeyRing::new(keys)
+            }
+            KeyRequest::RetireKeys { expected } => {
+                KeyRing::new(vec![client.clone()]).filter(|_| *expected == fingerprints)
+            }
+        }
+    }
+}
+
+/// The keys of the witness after a [`KeyRequest`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WitnessKeys {
+    /// The keys that it accepts, oldest first.
+    pub accepted: KeyFingerprints,
+    /// The key that it has generated.
     pub added: Option<SecretKey>,
 }
 
@@ -71,4 +167,17 @@ impl From<Vec<String>> for KeyFingerprints {
     fn from(fingerprints: Vec<String>) -> KeyFingerprints {
         KeyFingerprints(fingerprints)
     }
+}
+
+/// Returns the fingerprints of the keys in `ring`.
+pub fn compute_ring_fingerprints(ring: &KeyRing) -> KeyFingerprints {
+    Vec::from_iter(ring.iter().map(compute_key_fingerprint)).into()
+}
+
+/// Returns 16 hexadecimal digits that identify the ID and the secret of `key`.
+pub fn compute_key_fingerprint(key: &Key) -> String {
+    let mut hasher = blake3::Hasher::new();
+    hasher.update(&key.id);
+    hasher.update(&key.derive_secret("understudy key fingerprint 1"));
+    hasher.finalize().to_hex()[..16].to_owned()
 }

@@ -169,10 +169,6 @@ pub enum Request {
         #[serde(default)]
         dry_run: bool,
     },
-    /// Checks that this node is ready for a key rotation. Returns [`keys::NodeKeys`].
-    KeyInspect {},
-    /// Performs one step of a key rotation on this node. Returns [`keys::NodeKeys`].
-    KeyUpdate(keys::KeyUpdate),
     /// Starts an operation in a worker process. Returns its ID, which names its journal.
     BeginOperation(operation::Intent),
     /// Asks an operation to end at its next safe point. Returns [`operation::CancelResponse`].
@@ -184,10 +180,6 @@ pub enum Request {
         #[serde(default)]
         dry_run: bool,
     },
-    /// Like [`Request::KeyInspect`], for the witness key.
-    WitnessKeyInspect {},
-    /// Like [`Request::KeyUpdate`], for the witness key.
-    WitnessKeyUpdate(keys::KeyUpdate),
 }
 
 /// The arguments of a command to a module.
@@ -341,6 +333,9 @@ pub struct NodeFailure {
     pub error: String,
     /// The name of the command.
     pub verb: String,
+    /// True if the node has responded.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub reachable: bool,
 }
 
 /// A request to a module's engine. For a module with several directories, `directory` selects one

@@ -14,7 +14,7 @@ pub struct NodeMaintenanceRequest {
     pub on: Option<bool>,
     /// Begins the maintenance even if a service goes down.
     pub accepts_outage: bool,
-    /// The other nodes that are in maintenance, which their advertised state may not show yet. The
+    /// The nodes that may be in maintenance, which their advertised state may not show yet. The
     /// coordinating daemon sets this.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unavailable: Vec<String>,

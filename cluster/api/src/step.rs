@@ -2,6 +2,8 @@
 
 use crate::apply::{History, Target};
 use crate::backup::RestoreState;
+use crate::keys::{KeyKind, KeyRequest, KeyUpdate};
+use crate::maintenance::NodeMaintenanceRequest;
 use crate::operation::{OperationStatus, Scope};
 use crate::status::{CanFailOver, CheckOutcome};
 use cluster_config::ModuleKind;
@@ -44,7 +46,7 @@ impl StepRequest {
     }
 }
 
-/// A step of an operation. Each can be repeated. Those from `Install` on need the lock, and all
+/// A step of an operation. Each but `CallWitness` can be repeated. Those from `Install` on need the lock, and all
 /// return a [`NodeReport`] unless stated otherwise.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "action", rename_all = "snake_case")]
@@ -87,6 +89,14 @@ pub enum NodeStep {
     RecordHistory { history: History },
     /// Records the progress of a restore.
     RecordRestore { module: String, state: RestoreState },
+    /// Checks that the node is ready for a key rotation, and returns its [`crate::keys::NodeKeys`].
+    InspectKeys { kind: KeyKind },
+    /// Changes the node's keys, and returns its [`crate::keys::NodeKeys`].
+    UpdateKeys { kind: KeyKind, update: KeyUpdate },
+    /// Forwards a request to the witness, and returns its [`crate::keys::WitnessKeys`].
+    CallWitness { request: KeyRequest },
+    /// Begins or ends the node's maintenance, and returns its [`crate::maintenance::NodeMaintenance`].
+    SwitchMaintenance { request: NodeMaintenanceRequest },
 }
 
 impl NodeStep {

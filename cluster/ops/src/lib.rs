@@ -6,11 +6,14 @@
 //! - [`lock`]: the locks of one node, and the table of operations that may overlap;
 //! - [`wait`]: the wait loop;
 //! - [`worker`]: the process in which an operation outlives the terminal and the daemon;
-//! - [`apply`], [`restore`] and [`repair`]: the operations that run in a worker.
+//! - [`apply`], [`restore`] and [`repair`]: the operations that run in a worker;
+//! - [`key_rotation`] and [`maintenance`]: the operations that run in a thread of the daemon.
 
 pub mod apply;
 pub mod journal;
+pub mod key_rotation;
 pub mod lock;
+pub mod maintenance;
 mod operation;
 pub mod repair;
 pub mod restore;

@@ -9,9 +9,9 @@ use crate::engine::{
     EngineSpec, RunningSettings, SettingsRequest, is_daemon_managed, request_settings,
 };
 use crate::module::application::{StartRecord, compute_launch_digest};
-use crate::net::compute_ring_fingerprints;
 use cluster_api::apply::WHOLE_MODULE;
 use cluster_api::keys::KeyFingerprints;
+use cluster_api::keys::compute_ring_fingerprints;
 use cluster_config::changes::Activation::{
     ClusterRestart, DaemonRestart, ModuleRestart, Reload, RestoreModule, Switchover,
 };

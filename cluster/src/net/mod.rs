@@ -32,10 +32,8 @@ pub use server::{
     Acceptor, Caller, ConnectionSlot, Handler, NewConnection, ReplicationHandler, Server,
 };
 
-use cluster_api::keys::KeyFingerprints;
 use cluster_config::Cluster;
 use cluster_core::NodeId;
-use fsrepl_net::wire::{Key, KeyRing};
 use parking_lot::RwLock;
 use rustix::net::sockopt;
 use serde::{Deserialize, Serialize};
@@ -45,19 +43,6 @@ use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
-
-/// Returns the fingerprints of the keys in `ring`.
-pub fn compute_ring_fingerprints(ring: &KeyRing) -> KeyFingerprints {
-    Vec::from_iter(ring.iter().map(compute_key_fingerprint)).into()
-}
-
-/// Returns 16 hexadecimal digits that identify the ID and the secret of `key`.
-pub fn compute_key_fingerprint(key: &Key) -> String {
-    let mut hasher = blake3::Hasher::new();
-    hasher.update(&key.id);
-    hasher.update(&key.derive_secret("understudy key fingerprint 1"));
-    hasher.finalize().to_hex()[..16].to_owned()
-}
 
 /// The cluster name, node name and server serial number with which each side identifies itself in
 /// the encrypted handshake.

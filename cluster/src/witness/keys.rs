@@ -4,10 +4,7 @@
 //! directory. The witness generates each new key. A client therefore cannot choose the ID of
 //! another cluster's key.
 
-use crate::net::compute_key_fingerprint;
-use crate::net::compute_ring_fingerprints;
-use cluster_api::keys::KeyFingerprints;
-use fsrepl_net::limits::MAX_KEYS;
+use cluster_api::keys::{KeyFingerprints, KeyRequest};
 use fsrepl_net::wire::{Key, KeyRing};
 use serde::{Deserialize, Serialize};
 use std::io::{self, Read};
@@ -18,25 +15,6 @@ use uuid::Uuid;
 const ROTATIONS_FILE: &str = "rotated-keys";
 /// The version of its format.
 const SCHEMA: u32 = 1;
-
-/// A request about the keys of the client's cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum KeyRequest {
-    /// Changes nothing.
-    ListKeys,
-    /// Generates a key, and accepts it in addition to the others.
-    AddKey {
-        /// The fingerprints of the keys that the nodes use. If there are too many keys, the oldest
-        /// other one is dropped.
-        in_use: Vec<String>,
-    },
-    /// Stops accepting all keys except that of this connection.
-    RetireKeys {
-        /// The keys that the witness must accept now. Otherwise another rotation has begun.
-        expected: KeyFingerprints,
-    },
-}
 
 /// The response to a [`KeyRequest`]. It does not implement `Debug`, because it may hold a secret.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,48 +33,14 @@ pub enum KeyResponse {
     Throttled,
 }
 
-impl KeyRequest {
-    /// Encodes the request for the wire.
-    pub fn encode(&self) -> Vec<u8> {
-        super::encode(self)
-    }
+/// Encodes a request for the wire.
+pub fn encode_key_request(request: &KeyRequest) -> Vec<u8> {
+    super::encode(request)
+}
 
-    /// Decodes a request. Returns `None` if it is too large, malformed or of another version.
-    pub fn decode(bytes: &[u8]) -> Option<KeyRequest> {
-        (bytes.len() <= super::MAX_QUERY_BYTES).then(|| super::decode(bytes))?
-    }
-
-    /// Returns the keys that are accepted after this request, or `None` if it does not apply to
-    /// `accepted`. `client` is the key of the connection, and `generated` is an unused key.
-    pub(super) fn apply(
-        &self,
-        accepted: &KeyRing,
-        client: &Key,
-        generated: &Key,
-    ) -> Option<KeyRing> {
-        let fingerprints = compute_ring_fingerprints(accepted);
-        match self {
-            KeyRequest::ListKeys => Some(accepted.clone()),
-            KeyRequest::AddKey { in_use } => {
-                if !in_use.iter().all(|used| fingerprints.contains(used)) {
-                    return None;
-                }
-                // A newer unused key may belong to a rotation that is still running.
-                let mut keys: Vec<Key> = accepted.iter().cloned().collect();
-                while keys.len() >= MAX_KEYS {
-                    let is_unused = |key: &Key| {
-                        key != client && !in_use.contains(&compute_key_fingerprint(key))
-                    };
-                    keys.remove(keys.iter().position(is_unused)?);
-                }
-                keys.push(generated.clone());
-                KeyRing::new(keys)
-            }
-            KeyRequest::RetireKeys { expected } => {
-                KeyRing::new(vec![client.clone()]).filter(|_| *expected == fingerprints)
-            }
-        }
-    }
+/// Decodes a request. Returns `None` if it is too large, malformed or of another version.
+pub fn decode_key_request(bytes: &[u8]) -> Option<KeyRequest> {
+    (bytes.len() <= super::MAX_QUERY_BYTES).then(|| super::decode(bytes))?
 }
 
 impl KeyResponse {

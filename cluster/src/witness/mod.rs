@@ -15,7 +15,9 @@ mod tests;
 pub use etcd::EtcdSettings;
 #[doc(hidden)]
 pub use keys::RotationStore;
-pub use keys::{KeyRequest, KeyResponse};
+pub use keys::{KeyResponse, decode_key_request, encode_key_request};
+
+use cluster_api::keys::KeyRequest;
 pub use server::WitnessServer;
 #[doc(hidden)] // Public only for the fuzz targets.
 pub use server::WitnessedCluster;
@@ -137,7 +139,7 @@ impl WitnessClient {
         let Backend::Process(pool) = &self.backend else {
             return Err(CallError::Refused("etcd does not use a witness key".into()));
         };
-        let response = pool.send_raw_request(&request.encode(), timeout)?;
+        let response = pool.send_raw_request(&encode_key_request(request), timeout)?;
         KeyResponse::decode(&response).ok_or_else(|| {
             CallError::Malformed("the witness runs a version that cannot rotate keys".into())
         })

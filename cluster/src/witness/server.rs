@@ -2,11 +2,11 @@
 //! and one that reloads the keys.
 
 use super::WitnessQuery;
-use super::keys::{KeyRequest, KeyResponse, RotationStore};
-use crate::net::compute_ring_fingerprints;
+use super::keys::{KeyResponse, RotationStore, decode_key_request};
 use crate::net::secure::{MessageKind, SecureConnection, SecureError};
 use crate::net::{Acceptor, NewConnection, limits};
 use crate::witness;
+use cluster_api::keys::{KeyRequest, compute_ring_fingerprints};
 use cluster_core::quorum::witness::{Reply, Witness, WitnessRequest};
 use crossbeam::channel::{RecvTimeoutError, Sender, bounded};
 use fsrepl::durable;
@@ -267,7 +267,7 @@ impl VoteHandler {
             MessageKind::Ping => (MessageKind::Pong, Vec::new()),
             MessageKind::Request => (
                 MessageKind::Response,
-                match KeyRequest::decode(&message.bytes) {
+                match decode_key_request(&message.bytes) {
                     Some(request) => self.change_keys(cluster, key, &request)?.encode(),
                     None => witness::encode_reply(&self.evaluate_query(cluster, &message.bytes)?),
                 },

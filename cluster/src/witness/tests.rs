@@ -1,6 +1,7 @@
 use super::*;
-use crate::net::{CallError, SharedKeys, compute_key_fingerprint};
+use crate::net::{CallError, SharedKeys};
 use cluster_api::keys::KeyFingerprints;
+use cluster_api::keys::compute_key_fingerprint;
 use cluster_core::NodeId;
 use cluster_core::quorum::witness::{
     Checkpoint, MAX_LINEAGE, MAX_SETS_PER_QUERY, Record, Reply, WitnessRequest,

@@ -16,7 +16,7 @@ use cluster::invite::{self, Code, exchange};
 use cluster::net::message::Preface;
 use cluster::net::secure::{MessageKind, SecureConnection};
 use cluster::net::{Message, NodeIdentity, SharedKeys};
-use cluster::witness::{self, EtcdSettings, KeyRequest, KeyResponse, WitnessClient, WitnessQuery};
+use cluster::witness::{self, EtcdSettings, KeyResponse, WitnessClient, WitnessQuery};
 use cluster_api::{self as api, setup};
 use cluster_console::api as console;
 use cluster_console::login::{self, AuthenticatedUser};
@@ -217,7 +217,11 @@ fn fuzz_witness_messages(input: &[u8]) -> bool {
     let mut witness = Witness::without_records(ID);
     let mut is_accepted = true;
     for record in split_records(input) {
-        check_round_trip(record, KeyRequest::decode, KeyRequest::encode);
+        check_round_trip(
+            record,
+            witness::decode_key_request,
+            witness::encode_key_request,
+        );
         check_round_trip(record, KeyResponse::decode, KeyResponse::encode);
         let reply = check_round_trip(record, witness::decode_reply, witness::encode_reply);
         let Some(query) = check_round_trip(record, WitnessQuery::decode, WitnessQuery::encode)

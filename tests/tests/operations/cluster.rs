@@ -3,11 +3,13 @@
 //! It uses the product's locks, but reduces failover to its result: the module runs on a node that has the
 //! current data. There are two revisions of the configuration, which differ by one [`Change`].
 
+use super::keys::Keys;
 use cluster_api::apply::{
     AddedStorage, History, NodePreview, PreviewedChange, RemovedStorage, Source, Target,
 };
 use cluster_api::backup::RestoreState;
 use cluster_api::codes::FailureCode;
+use cluster_api::maintenance::{NodeMaintenance, NodeMaintenanceRequest};
 use cluster_api::operation::OperationStatus;
 use cluster_api::status::{CanFailOver, ClusterStatus, ModuleOnNode, ModuleState, ModuleStatus};
 use cluster_api::step::{ModuleReport, NodeReport, NodeStep, StepRequest};
@@ -46,6 +48,10 @@ pub enum Defect {
     IgnoresRestoreState,
     ForgetsHeldModules,
     ReportsStorageAsUnused,
+    /// A node confirms a change of its keys without making it.
+    DropsKeyUpdates,
+    /// A node that enters maintenance relies on the state that its peer has advertised.
+    TrustsAdvertisedState,
 }
 
 /// One node. Each `has_new_` field is true if the new configuration has reached that place.
@@ -68,11 +74,13 @@ pub struct Node {
     is_current: bool,
     was_primary: bool,
     pub restore: RestoreState,
+    pub is_in_maintenance: bool,
 }
 
 #[derive(Debug)]
 pub struct Cluster {
     pub nodes: [Node; 2],
+    pub keys: Keys,
     pub now: Instant,
     pub partitioned_until: Instant,
     pub primary: Option<usize>,
@@ -110,6 +118,7 @@ impl Cluster {
                 },
                 node,
             ],
+            keys: Keys::new(),
             now,
             partitioned_until: now,
             primary: Some(0),
@@ -187,12 +196,17 @@ impl Cluster {
                     (node.has_new_files, node.has_new_files);
                 (node.is_running, node.epoch) = (node.is_enabled, node.epoch + 1);
             }
+            // A module stops a little after the maintenance of its node has begun.
+            let must_stop = node.is_in_maintenance;
             let expired = node
                 .locks
                 .iter()
                 .find(|lock| lock.silence(now) >= LOCK_TIMEOUT);
             if let Some(id) = expired.map(|lock| lock.operation.id) {
                 self.release(index, id);
+            }
+            if must_stop {
+                self.stop(index);
             }
         }
         match self.primary {
@@ -377,9 +391,70 @@ impl Cluster {
                 node.restore = *state;
                 self.update_application();
             }
+            NodeStep::InspectKeys { kind } => {
+                let mut keys = self.keys.inspect(*kind, index);
+                let is_stopped = self.nodes.iter().all(|node| !node.is_running);
+                keys.unsettled_module = (!is_in_sync && !is_stopped).then(|| MODULE.into());
+                return Ok(json!(keys));
+            }
+            NodeStep::UpdateKeys { kind, update } => {
+                if self.defect != Some(Defect::DropsKeyUpdates) || index == 0 {
+                    self.keys.update(*kind, index, update)?;
+                }
+                self.check_keys();
+                return Ok(json!(self.keys.inspect(*kind, index)));
+            }
+            NodeStep::CallWitness { request } => {
+                let keys = self.keys.call_witness(index, request)?;
+                self.check_keys();
+                return Ok(json!(keys));
+            }
+            NodeStep::SwitchMaintenance { request } => {
+                self.switch_maintenance(index, request)?;
+                return Ok(json!(NodeMaintenance::default()));
+            }
             step => panic!("no simulated operation sends {step:?}"),
         }
         Ok(json!(self.report(index)))
+    }
+
+    fn check_keys(&mut self) {
+        self.check(self.keys.can_communicate(), "every key in use is accepted");
+    }
+
+    fn switch_maintenance(
+        &mut self,
+        index: usize,
+        request: &NodeMaintenanceRequest,
+    ) -> Result<(), Failure> {
+        if request.on == Some(false) {
+            self.end_maintenance(index);
+            return Ok(());
+        }
+        // The advertised state shows a maintenance only once the module has stopped.
+        let is_peer_ready = self.is_in_sync() && self.is_reachable(index, 1 - index);
+        let is_peer_unavailable = request
+            .unavailable
+            .iter()
+            .any(|name| name == NAMES[1 - index])
+            && self.defect != Some(Defect::TrustsAdvertisedState);
+        if !self.nodes[index].is_in_maintenance && (!is_peer_ready || is_peer_unavailable) {
+            return fail(FailureKind::Refused, "no other node is ready");
+        }
+        self.nodes[index].is_in_maintenance = true;
+        let is_peer_in_maintenance = self.nodes[1 - index].is_in_maintenance;
+        self.check(
+            !is_peer_in_maintenance,
+            "at most one node is in maintenance",
+        );
+        Ok(())
+    }
+
+    pub fn end_maintenance(&mut self, index: usize) {
+        let node = &mut self.nodes[index];
+        if std::mem::take(&mut node.is_in_maintenance) {
+            node.is_running = node.is_enabled;
+        }
     }
 
     fn preview(&self, index: usize, is_new: bool) -> NodePreview {
@@ -475,6 +550,7 @@ impl Cluster {
             node: NAMES[index].into(),
             members: NAMES.map(String::from).into(),
             epoch: node.epoch,
+            is_in_maintenance: node.is_in_maintenance,
             history: node.history.clone(),
             operations: node
                 .locks

@@ -4,18 +4,21 @@
 #![allow(clippy::unwrap_used)] // A panic is how a test fails.
 
 mod cluster;
+mod keys;
 
 use cluster::{Change, Cluster, Defect, FILES, MODULE, NAMES, fail};
 use cluster_api::Request;
 use cluster_api::apply::{ApplyTask, Purpose, Source};
 use cluster_api::backup::{BackupSelection, RestoreAction, RestoreTask};
 use cluster_api::codes::FailureCode;
+use cluster_api::keys::KeyKind;
+use cluster_api::maintenance::NodeMaintenanceRequest;
 use cluster_api::operation::{Intent, OperationKind, RepairTask, Scope, Task};
 use cluster_api::step::NodeStep;
 use cluster_config::topology::TopologyEdit;
 use cluster_ops::journal::{Event, Journal, locate_directory};
 use cluster_ops::wait::Clock;
-use cluster_ops::{Daemon, Directories, Operation, worker};
+use cluster_ops::{Daemon, Directories, Operation, key_rotation, maintenance, worker};
 use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::{Value, json};
 use std::fs;
@@ -40,11 +43,12 @@ enum Kind {
     Restore,
     RestoreWithoutPreserving,
     Repair,
-    /// Stands for a key rotation and a node's maintenance, which lock all nodes from a thread of the daemon.
-    LockOnly,
+    RotateKey(KeyKind),
+    /// Begins the maintenance of the node that runs the command.
+    Maintenance,
 }
 
-const KINDS: [Kind; 9] = [
+const KINDS: [Kind; 11] = [
     Kind::Apply(Change::Live),
     Kind::Apply(Change::Arbiter),
     Kind::Apply(Change::Switchover),
@@ -53,7 +57,9 @@ const KINDS: [Kind; 9] = [
     Kind::Restore,
     Kind::RestoreWithoutPreserving,
     Kind::Repair,
-    Kind::LockOnly,
+    Kind::RotateKey(KeyKind::Cluster),
+    Kind::RotateKey(KeyKind::Witness),
+    Kind::Maintenance,
 ];
 
 /// An event that is injected immediately before a step.
@@ -186,7 +192,10 @@ impl Daemon for Connection<'_> {
         }
         let is_query = match &request {
             Request::Step(request) => {
-                matches!(request.step, NodeStep::Inspect | NodeStep::Preview { .. })
+                matches!(
+                    request.step,
+                    NodeStep::Inspect | NodeStep::Preview { .. } | NodeStep::InspectKeys { .. }
+                )
             }
             request => matches!(request, Request::Status { .. }),
         };
@@ -305,13 +314,13 @@ impl World {
     }
 
     /// Plans like the command, and returns the task that the operator confirms.
-    fn plan(&self, kind: Kind, node: usize) -> Result<Option<Task>, Failure> {
+    fn plan(&self, kind: Kind, node: usize) -> Result<Task, Failure> {
         let daemon = Connection {
             world: self,
             node,
             is_under_test: false,
         };
-        Ok(Some(match kind {
+        Ok(match kind {
             Kind::Apply(_) => {
                 let source = Source::Edited(TopologyEdit::RemoveNode {
                     node: String::new(),
@@ -353,8 +362,8 @@ impl World {
                     repair: Default::default(),
                 })
             }
-            Kind::LockOnly => return Ok(None),
-        }))
+            Kind::RotateKey(_) | Kind::Maintenance => panic!("{kind:?} has no worker"),
+        })
     }
 
     /// Runs an operation on `node`. Returns its result, or `None` if its process has died for good.
@@ -369,24 +378,25 @@ impl World {
             node,
             is_under_test,
         };
-        let task = match self.plan(kind, node) {
-            Err(failure) => return Some(Err(failure)),
-            Ok(Some(task)) => task,
-            Ok(None) => {
-                let operation = Operation::new(
-                    &daemon,
-                    Scope::for_cluster(OperationKind::KeyRotation),
-                    "",
-                    TIMEOUT,
-                );
-                return run_until_death(|| {
-                    operation.run(|| {
-                        operation
-                            .lock(&NAMES.map(String::from), false)
-                            .map(|()| Value::Null)
-                    })
+        let task = match kind {
+            Kind::RotateKey(key) => {
+                return run_in_thread(&daemon, OperationKind::KeyRotation, |operation| {
+                    key_rotation::rotate(operation, key, false).map(drop)
                 });
             }
+            Kind::Maintenance => {
+                let request = NodeMaintenanceRequest {
+                    on: Some(true),
+                    ..NodeMaintenanceRequest::default()
+                };
+                return run_in_thread(&daemon, OperationKind::NodeMaintenance, |operation| {
+                    maintenance::switch(operation, request, &[]).map(drop)
+                });
+            }
+            _ => match self.plan(kind, node) {
+                Ok(task) => task,
+                Err(failure) => return Some(Err(failure)),
+            },
         };
         let (id, run) = (Uuid::new_v4(), &self.directories.run);
         fs::write(
@@ -408,9 +418,12 @@ impl World {
         journal.follow().unwrap().find_map(Event::into_result)
     }
 
-    /// Lets all outages end and all locks expire.
+    /// Lets all outages end and all locks expire, and then ends any maintenance.
     fn settle(&self) {
-        (0..20).for_each(|_| self.cluster().advance(OUTAGES[1] / 10));
+        let mut cluster = self.cluster();
+        (0..20).for_each(|_| cluster.advance(OUTAGES[1] / 10));
+        (0..2).for_each(|node| cluster.end_maintenance(node));
+        (0..2).for_each(|_| cluster.advance(OUTAGES[0]));
     }
 
     fn check_result(&self, kind: Kind, result: &Result<Value, Failure>) {
@@ -430,6 +443,14 @@ impl World {
                     .is_ok_and(|text| text == b"new");
                 cluster.check(is_restored, "a successful restore has replaced the files");
             }
+            (Kind::RotateKey(key), Ok(_)) => {
+                let is_rotated = cluster.keys.is_rotated(key);
+                cluster.check(is_rotated, "a successful rotation has retired the old keys");
+            }
+            (Kind::Maintenance, Ok(_)) => {
+                let is_on = cluster.nodes.iter().any(|node| node.is_in_maintenance);
+                cluster.check(is_on, "a successful command has begun the maintenance");
+            }
             (_, Err(failure)) if failure.has_code(FailureCode::RolledBack) => {
                 cluster.check(
                     has_files == [false; 2],
@@ -439,6 +460,16 @@ impl World {
             _ => {}
         }
     }
+}
+
+/// Runs an operation that ends with its daemon.
+fn run_in_thread(
+    daemon: &Connection<'_>,
+    kind: OperationKind,
+    body: impl FnOnce(&Operation<'_>) -> Result<(), Failure>,
+) -> Option<Result<Value, Failure>> {
+    let operation = Operation::new(daemon, Scope::for_cluster(kind), "", TIMEOUT);
+    run_until_death(|| operation.run(|| body(&operation).map(|()| Value::Null)))
 }
 
 /// Returns `None` if the simulated process dies in `body`.
@@ -578,13 +609,32 @@ fn every_operation_may_begin_at_every_step_of_every_other() {
         Kind::Apply(Change::Restart),
         Kind::Restore,
         Kind::Repair,
-        Kind::LockOnly,
+        Kind::RotateKey(KeyKind::Cluster),
+        Kind::Maintenance,
     ];
     assert_no_violation(&Vec::from_iter(
         others
             .into_iter()
             .flat_map(|kind| [0, 1].map(|node| Disturbance::Operation(kind, node))),
     ));
+}
+
+/// Regression test: a node whose response to the lock was lost counted as available.
+#[test]
+fn maintenance_is_refused_if_the_peer_may_be_entering_it() {
+    for step in 0..run_case((Kind::Maintenance, 0, None), None).unwrap() {
+        let world = World::new(Change::Live, None);
+        assert!(matches!(
+            world.perform(Kind::Maintenance, 1, false),
+            Some(Ok(_))
+        ));
+        world.script.lock().unwrap().pending = Some((step, Disturbance::LostResponse));
+        assert!(matches!(
+            world.perform(Kind::Maintenance, 0, true),
+            Some(Err(_))
+        ));
+        assert_eq!(world.cluster().violation, None);
+    }
 }
 
 #[test]
@@ -613,6 +663,18 @@ fn checkers_of_operations_detect_defects() {
             Kind::Apply(Change::Storage),
             Disturbance::Cancel,
             "never dropped",
+        ),
+        (
+            Defect::DropsKeyUpdates,
+            Kind::RotateKey(KeyKind::Witness),
+            Disturbance::Cancel,
+            "every key in use is accepted",
+        ),
+        (
+            Defect::TrustsAdvertisedState,
+            Kind::Maintenance,
+            Disturbance::Operation(Kind::Maintenance, 1),
+            "at most one node",
         ),
     ] {
         let violations = list_violations(&[kind], &[disturbance], Some(defect), || true);

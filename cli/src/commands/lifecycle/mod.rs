@@ -480,7 +480,13 @@ fn nodes_that_accepted_command(response: &CommandResponse) -> Vec<String> {
 /// Returns an error if one node did not accept the command. The command remains in effect on the
 /// nodes that did.
 pub fn check_all_nodes_accepted(module: &str, response: &CommandResponse) -> EngineResult {
-    let Some(NodeFailure { node, error, verb }) = &response.failed else {
+    let Some(NodeFailure {
+        node,
+        error,
+        verb,
+        reachable,
+    }) = &response.failed
+    else {
         return Ok(());
     };
     // The other commands have further arguments, and can be repeated on all nodes.
@@ -489,8 +495,12 @@ pub fn check_all_nodes_accepted(module: &str, response: &CommandResponse) -> Eng
         "failover" | "checks" => "it adopts the setting".to_owned(),
         _ => "repeat the command".to_owned(),
     };
+    let condition = match reachable {
+        true => "that is resolved".to_owned(),
+        false => format!("{node} is back"),
+    };
     let hint = format!(
-        "it succeeded on {}; when {node} is back, {next_step}",
+        "it succeeded on {}; when {condition}, {next_step}",
         nodes_that_accepted_command(response).join(", ")
     );
     Err(Failure::new(

@@ -229,7 +229,13 @@ fn build_node_failure(
     NodeFailure {
         node: config.cluster.node_name(id).to_owned(),
         error: err.without_hint(),
-        verb: request.command_name(),
+        verb: match request {
+            Request::Guard(args) | Request::Drain(args) if args.on == Some(false) => {
+                format!("un{}", request.command_name())
+            }
+            _ => request.command_name(),
+        },
+        reachable: err.kind != FailureKind::Unreachable,
     }
 }
 

@@ -7,8 +7,6 @@ use crate::module::process::{CommandSpec, Process};
 use cluster_api::Request;
 use cluster_api::codes::FailureCode;
 use cluster_api::operation::{Intent, OperationKind, Scope};
-use cluster_api::step::NodeReport;
-use cluster_config::NodeConfig;
 use cluster_ops::journal::{Event, Journal, locate_directory};
 use cluster_ops::wait::{Progress, Wait};
 use cluster_ops::worker::locate_intent;
@@ -53,17 +51,6 @@ pub(super) fn run_in_thread<T>(
     let result = operation.run(|| body(&operation));
     node.operations.threads.lock().remove(&operation.id());
     result
-}
-
-/// Locks this node and all others that are reachable, and returns their reports.
-pub(super) fn lock_cluster(
-    node: &Node,
-    operation: &Operation<'_>,
-) -> Result<Vec<NodeReport>, Failure> {
-    let is_reachable =
-        |member: &&NodeConfig| member.id == node.config.local_id || node.is_reachable(member.id);
-    let members = node.config.cluster.nodes.iter().filter(is_reachable);
-    operation.lock_reachable(&Vec::from_iter(members.map(|member| member.name.clone())))
 }
 
 /// Records `intent`, and starts its worker. Returns the ID of the operation.

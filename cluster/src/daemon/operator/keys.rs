@@ -1,6 +1,6 @@
 //! Changes the keys of this node's daemon and engines, at a reload or during a key rotation.
 
-use super::build_refusal_failure;
+use super::{build_refusal_failure, coordinator};
 use crate::arbiter::QuorumClient;
 use crate::daemon::node::Node;
 use crate::daemon::pending_changes::{CLUSTER_KEY, WITNESS_KEY, query_engine, reload_engine};
@@ -8,16 +8,20 @@ use crate::daemon::{config_monitor, session_renewal};
 use crate::engine::is_daemon_managed;
 use crate::engine::{RunningSettings, SettingsRequest, load_key_ring, request_settings};
 use crate::net::SharedKeys;
-use crate::net::compute_key_fingerprint;
-use crate::net::compute_ring_fingerprints;
+use crate::witness::KeyResponse;
 use cluster_api::SCHEMA;
-use cluster_api::keys::KeyFingerprints;
-use cluster_api::keys::{KeyUpdate, NodeKeys};
+use cluster_api::keys::{
+    KeyFingerprints, KeyKind, KeyRequest, KeyRotation, KeyUpdate, NodeKeys, SecretKey, WitnessKeys,
+    compute_ring_fingerprints,
+};
+use cluster_api::operation::OperationKind;
 use cluster_config::Quorum;
+use cluster_ops::key_rotation;
 use fsrepl::engine::control::list_running_engines;
-use fsrepl_net::wire::{Key, KeyRing};
+use fsrepl_net::wire::KeyRing;
 use fsrepl_types::report::{Failure, FailureKind};
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
@@ -26,46 +30,49 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval at which the engines are queried meanwhile.
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The key that a rotation replaces.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum KeyKind {
-    /// The key with which the nodes authenticate each other.
-    Cluster,
-    /// The key with which the nodes and the witness authenticate each other.
-    Witness,
+/// The timeout of a request to the witness, which flushes two files.
+const WITNESS_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Runs `understudy key rotate`.
+pub fn rotate_key(
+    node: &Arc<Node>,
+    kind: KeyKind,
+    is_dry_run: bool,
+) -> Result<KeyRotation, Failure> {
+    let rotation = coordinator::run_in_thread(
+        node,
+        OperationKind::KeyRotation,
+        kind.operation(),
+        key_rotation::RESYNC_TIMEOUT,
+        |operation| key_rotation::rotate(operation, kind, is_dry_run),
+    )?;
+    if let Some(fingerprint) = &rotation.fingerprint {
+        tracing::info!(fingerprint, "rotated the {kind} key");
+    }
+    Ok(rotation)
 }
 
-impl KeyKind {
-    /// Returns the operation in the errors of a rotation.
-    pub fn operation(self) -> &'static str {
-        match self {
-            KeyKind::Cluster => "cannot rotate the cluster key",
-            KeyKind::Witness => "cannot rotate the witness key",
+/// Returns the key file and the daemon's keys.
+fn locate_keys(node: &Node, kind: KeyKind) -> Result<(&Path, &SharedKeys), Failure> {
+    let cluster = &node.config.cluster;
+    match (kind, &cluster.quorum, &node.quorum.client) {
+        (KeyKind::Cluster, ..) => Ok((&cluster.key_file, &node.peers.keys)),
+        (_, Some(Quorum::Witness { key_file, .. }), QuorumClient::Witness { keys, .. }) => {
+            Ok((key_file, keys))
         }
+        _ => Err(build_refusal_failure(
+            kind.operation(),
+            format!("{} does not use a witness", node.name()),
+            "a witness key exists only if [quorum] in cluster.toml has `kind = \"witness\"`",
+        )),
     }
+}
 
-    /// Returns the key file and the daemon's keys.
-    fn locate(self, node: &Node) -> Result<(&Path, &SharedKeys), Failure> {
-        let cluster = &node.config.cluster;
-        match (self, &cluster.quorum, &node.quorum.client) {
-            (KeyKind::Cluster, ..) => Ok((&cluster.key_file, &node.peers.keys)),
-            (_, Some(Quorum::Witness { key_file, .. }), QuorumClient::Witness { keys, .. }) => {
-                Ok((key_file, keys))
-            }
-            _ => Err(build_refusal_failure(
-                self.operation(),
-                format!("{} does not use a witness", node.name()),
-                "a witness key exists only if [quorum] in cluster.toml has `kind = \"witness\"`",
-            )),
-        }
-    }
-
-    /// Returns true if `engine` has these keys, or does not need any of this kind.
-    fn is_confirmed_by(self, engine: &RunningSettings, keys: &KeyFingerprints) -> bool {
-        match self {
-            KeyKind::Cluster => engine.cluster_key == *keys,
-            KeyKind::Witness => engine.witness_key.as_ref().is_none_or(|used| used == keys),
-        }
+/// Returns true if `engine` has these keys, or does not need any of this kind.
+fn has_keys(engine: &RunningSettings, kind: KeyKind, keys: &KeyFingerprints) -> bool {
+    match kind {
+        KeyKind::Cluster => engine.cluster_key == *keys,
+        KeyKind::Witness => engine.witness_key.as_ref().is_none_or(|used| used == keys),
     }
 }
 
@@ -149,7 +156,7 @@ pub fn inspect_keys(node: &Node, kind: KeyKind) -> Result<NodeKeys, Failure> {
             "run `understudy config check` there, and restart the daemon",
         ));
     }
-    if let Ok((witness_file, _)) = KeyKind::Witness.locate(node)
+    if let Ok((witness_file, _)) = locate_keys(node, KeyKind::Witness)
         && (witness_file.canonicalize())
             .is_ok_and(|one| running.key_file.canonicalize().ok() == Some(one))
     {
@@ -177,8 +184,8 @@ pub fn inspect_keys(node: &Node, kind: KeyKind) -> Result<NodeKeys, Failure> {
 /// confirmed the new keys. In the last case, the file and the daemon have them nevertheless.
 pub fn update_keys(node: &Node, kind: KeyKind, update: &KeyUpdate) -> Result<NodeKeys, Failure> {
     let key_files = node.running.key_files.lock();
-    let (path, keys) = kind.locate(node)?;
-    let Some(ring) = apply_update(&keys.key_ring(), update) else {
+    let (path, keys) = locate_keys(node, kind)?;
+    let Some(ring) = update.apply(&keys.key_ring()) else {
         return Err(build_refusal_failure(
             kind.operation(),
             format!("the keys of {} were changed in the meantime", node.name()),
@@ -208,22 +215,9 @@ pub fn update_keys(node: &Node, kind: KeyKind, update: &KeyUpdate) -> Result<Nod
     confirmed
 }
 
-/// Returns the ring that `update` makes of `ring`, or `None` if it does not apply to that ring.
-pub fn apply_update(ring: &KeyRing, update: &KeyUpdate) -> Option<KeyRing> {
-    if compute_ring_fingerprints(ring) != update.expected {
-        return None;
-    }
-    let added = (update.added.as_ref()).and_then(|key| Key::from_line(&key.0));
-    let find = |fingerprint: &String| {
-        (ring.iter().chain(&added)).find(|key| compute_key_fingerprint(key) == *fingerprint)
-    };
-    let keys = update.order.iter().map(|one| find(one).cloned());
-    KeyRing::new(keys.collect::<Option<_>>()?)
-}
-
 /// Returns the daemon's keys if the key file and every running engine have the same ones.
 fn confirm_keys(node: &Node, kind: KeyKind) -> Result<NodeKeys, Failure> {
-    let (path, keys) = kind.locate(node)?;
+    let (path, keys) = locate_keys(node, kind)?;
     let (ring, name) = (keys.key_ring(), node.name());
     let refuse = |reason: String| {
         let hint = format!("check `understudy status`, and run `understudy reload` on {name}");
@@ -235,7 +229,7 @@ fn confirm_keys(node: &Node, kind: KeyKind) -> Result<NodeKeys, Failure> {
         ));
     }
     let (keys, run) = (compute_ring_fingerprints(&ring), &node.config.paths.run);
-    let has_keys = |engine| kind.is_confirmed_by(&engine, &keys);
+    let has_keys = |engine| has_keys(&engine, kind, &keys);
     // An engine that was starting during the last update may have read the previous file.
     let confirms = |module: &str| {
         request_settings(run, module, SettingsRequest::Report {}).is_ok_and(has_keys)
@@ -261,4 +255,32 @@ fn confirm_keys(node: &Node, kind: KeyKind) -> Result<NodeKeys, Failure> {
             _ => None,
         },
     })
+}
+
+/// Sends a request about this cluster's keys to the witness.
+pub fn call_witness(node: &Node, request: &KeyRequest) -> Result<WitnessKeys, Failure> {
+    let operation = KeyKind::Witness.operation();
+    let refuse = |reason: &str, hint: &str| build_refusal_failure(operation, reason, hint);
+    let witness = (node.quorum.witness_client())
+        .ok_or_else(|| refuse("no witness is configured", "check [quorum] in cluster.toml"))?;
+    match witness.send_key_request(request, WITNESS_TIMEOUT) {
+        Ok(KeyResponse::Keys { accepted, added }) => Ok(WitnessKeys {
+            accepted,
+            added: added.map(SecretKey),
+        }),
+        Ok(KeyResponse::Conflict) => Err(refuse(
+            "the keys of the witness were changed in the meantime",
+            "make sure that no other rotation is running",
+        )),
+        Ok(KeyResponse::Throttled) => Err(refuse(
+            "the witness has received too many requests about this cluster's keys",
+            "wait ten minutes",
+        )),
+        Err(err) => Err(Failure::new(
+            FailureKind::Unreachable,
+            operation,
+            format!("the request to the witness failed: {err}"),
+            "check `understudy status` and the witness's log",
+        )),
+    }
 }

@@ -1,18 +1,18 @@
 //! `understudy maintenance`, and the hook of the package manager (ADR 98).
 
+use super::status::is_lost;
 use super::{FIRST_REPORT_TIMEOUT, build_refusal_failure, coordinator, require_known_state};
 use crate::daemon::mailbox::{ModuleMessage, ModuleSnapshot, PeerStatus};
 use crate::daemon::node::{ModuleHandle, Node};
 use cluster_api::codes::{FailoverReason, FailureCode};
 use cluster_api::maintenance::{ModuleMaintenance, NodeMaintenance, NodeMaintenanceRequest};
 use cluster_api::operation::OperationKind;
-use cluster_api::{NodeOutcome, Request, SCHEMA};
+use cluster_api::{NodeOutcome, SCHEMA};
 use cluster_config::{Module, ModuleKind};
 use cluster_core::failover::{Readiness, ReasonCode, State};
 use cluster_core::maintenance::{Impact, LocalRole, OtherNodes, assess_impact};
 use crossbeam::channel::bounded;
 use fsrepl_types::report::Failure;
-use serde_json::Value;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -62,33 +62,26 @@ pub(super) fn switch_module(
     })
 }
 
-/// Begins or ends the maintenance of a node, while no other node can do so.
+/// Begins or ends the maintenance of a node.
 pub(super) fn coordinate_node_request(
     node: &Arc<Node>,
-    mut request: NodeMaintenanceRequest,
-) -> Result<Value, Failure> {
-    let name = request
-        .node
-        .clone()
-        .unwrap_or_else(|| node.name().to_owned());
-    let target = super::find_node(&node.config, &name)?;
-    let title = format_operation(&name, request.on == Some(true));
+    request: NodeMaintenanceRequest,
+) -> Result<NodeMaintenance, Failure> {
+    let cluster = &node.config.cluster;
+    let target = super::find_node(&node.config, request.node.as_deref().unwrap_or(node.name()))?;
+    let title = format_operation(cluster.node_name(target), request.on == Some(true));
+    // Each attempt to lock a lost node would take seconds.
+    let lost = cluster
+        .nodes
+        .iter()
+        .filter(|member| is_lost(node, member.id));
+    let lost = Vec::from_iter(lost.map(|member| member.name.clone()));
     coordinator::run_in_thread(
         node,
         OperationKind::NodeMaintenance,
         &title,
         Duration::ZERO,
-        |operation| {
-            // A failing peer must not keep a node in maintenance, or out of it if an outage is accepted.
-            if request.on == Some(false) || request.accepts_outage {
-                operation.lock(std::slice::from_ref(&name), false)?;
-            } else {
-                let mut reports = coordinator::lock_cluster(node, operation)?;
-                reports.retain(|report| report.is_in_maintenance);
-                request.unavailable = reports.into_iter().map(|report| report.node).collect();
-            }
-            super::execute_request_on_node(node, target, &Request::NodeMaintenance(request))
-        },
+        |operation| cluster_ops::maintenance::switch(operation, request, &lost),
     )
 }
 

@@ -12,7 +12,6 @@ mod farm_checks;
 mod first_start;
 pub mod history;
 mod install_notes;
-mod key_rotation;
 mod keys;
 pub mod locks;
 mod maintenance;
@@ -22,13 +21,13 @@ pub mod status;
 pub mod steps;
 mod storage_changes;
 mod switchover;
-mod witness_key;
 
 pub(super) use engine::query_engine_status as engine_status;
 
 use super::node::{LocalConfig, ModuleHandle, Node};
 use crate::net::{CallError, ErrorCode, Message};
 use cluster_api::codes::FailureCode;
+use cluster_api::keys::KeyKind;
 use cluster_api::maintenance::NodeMaintenanceRequest;
 use cluster_api::operation::{CancelResponse, OperationKind, Scope};
 use cluster_api::{EngineRequest, EngineResponse, LogRequest, LogResponse, Pong, Request, SCHEMA};
@@ -66,7 +65,7 @@ pub fn dispatch_request(node: &Arc<Node>, mut request: Request) -> Result<Value,
     wait_until_modules_loaded(node, &request)?;
     settings::assign_sequence(node, &mut request)?;
     if let Request::NodeMaintenance(change @ NodeMaintenanceRequest { on: Some(_), .. }) = request {
-        return maintenance::coordinate_node_request(node, change);
+        return to_json(maintenance::coordinate_node_request(node, change)?);
     }
     if let Some(command) = request.module_command() {
         return to_json(commands::route_command(node, &request, command)?);
@@ -95,7 +94,9 @@ pub fn dispatch_request(node: &Arc<Node>, mut request: Request) -> Result<Value,
             node: name,
             dry_run,
         } => to_json(config::replace_node(node, &name, dry_run)?),
-        Request::KeyRotate { dry_run } => to_json(key_rotation::rotate_cluster_key(node, dry_run)?),
+        Request::KeyRotate { dry_run } => {
+            to_json(keys::rotate_key(node, KeyKind::Cluster, dry_run)?)
+        }
         Request::PackageRun { pid, is_finished } => {
             maintenance::handle_package_run(node, pid, is_finished);
             to_json(Confirmed { schema: SCHEMA })
@@ -107,7 +108,7 @@ pub fn dispatch_request(node: &Arc<Node>, mut request: Request) -> Result<Value,
         }),
         Request::Step(request) => steps::route_step(node, request),
         Request::WitnessKeyRotate { dry_run } => {
-            to_json(witness_key::rotate_witness_key(node, dry_run)?)
+            to_json(keys::rotate_key(node, KeyKind::Witness, dry_run)?)
         }
         other => execute_request_locally(node, other),
     }
@@ -189,16 +190,8 @@ pub fn execute_request_locally(node: &Arc<Node>, request: Request) -> Result<Val
         Request::Step(request) => steps::perform_step(node, &request),
         Request::Backup(request) => backup::perform_step(node, &request),
         Request::OfflineEdits(request) => offline_edits::perform_step(node, &request),
-        Request::NodeMaintenance(request) => {
+        Request::NodeMaintenance(request @ NodeMaintenanceRequest { on: None, .. }) => {
             to_json(maintenance::handle_node_request(node, &request)?)
-        }
-        Request::KeyInspect {} => to_json(keys::inspect_keys(node, keys::KeyKind::Cluster)?),
-        Request::KeyUpdate(update) => {
-            to_json(keys::update_keys(node, keys::KeyKind::Cluster, &update)?)
-        }
-        Request::WitnessKeyInspect {} => to_json(keys::inspect_keys(node, keys::KeyKind::Witness)?),
-        Request::WitnessKeyUpdate(update) => {
-            to_json(keys::update_keys(node, keys::KeyKind::Witness, &update)?)
         }
         Request::ConfigPack {} => to_json(config::collect_config_files(&node.config)?),
         Request::ConfigFactsHere {} => {

@@ -3,7 +3,7 @@
 use super::apply_preview::preview_config;
 use super::{
     FIRST_REPORT_TIMEOUT, build_refusal_failure, commands, config, first_start, install_notes,
-    locks, require_known_state,
+    keys, locks, maintenance, require_known_state,
 };
 use crate::daemon::mailbox::{ModuleMessage, PeerStatus};
 use crate::daemon::node::Node;
@@ -153,6 +153,14 @@ pub fn perform_step(node: &Arc<Node>, request: &StepRequest) -> Result<Value, Fa
             node.status_store
                 .update_desired_state(module, |desired| desired.restore = *state);
             let _ = handle.inputs.send(ModuleMessage::MaintenanceChanged);
+        }
+        NodeStep::InspectKeys { kind } => return Ok(json!(keys::inspect_keys(node, *kind)?)),
+        NodeStep::UpdateKeys { kind, update } => {
+            return Ok(json!(keys::update_keys(node, *kind, update)?));
+        }
+        NodeStep::CallWitness { request } => return Ok(json!(keys::call_witness(node, request)?)),
+        NodeStep::SwitchMaintenance { request } => {
+            return Ok(json!(maintenance::handle_node_request(node, request)?));
         }
     }
     Ok(json!(build_report(node)))
