@@ -18,6 +18,8 @@ mod console_unit;
 mod stale_redis;
 #[path = "systemd/templates.rs"]
 mod templates;
+#[path = "systemd/units.rs"]
+mod units;
 #[path = "systemd/upgrades.rs"]
 mod upgrades;
 
@@ -91,6 +93,13 @@ fn redis_started_on_the_secondary_never_serves_stale_data() {
             "redis",
             stale_redis::run_stale_redis_scenario,
         );
+    }
+}
+
+#[test]
+fn application_of_several_units_is_managed_as_a_whole() {
+    if SLOW.should_run() {
+        run_with_image("systemd-units", "base", units::run_units_scenario);
     }
 }
 

@@ -660,7 +660,7 @@ fn check_application(module: &Module, findings: &mut ConfigFindings<'_>) {
         .as_ref()
         .map(|application| &application.launch)
     {
-        Some(Launch::Unit(unit)) => Some(unit),
+        Some(Launch::Units(units)) => units.first(),
         Some(Launch::Run(command)) => {
             check_program_is_executable(command, "[application] run", findings);
             None

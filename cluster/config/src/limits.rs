@@ -47,3 +47,5 @@ pub const MAX_QUOTED_LEN: usize = 80;
 pub const MAX_ACCOUNTS: usize = 4096;
 /// Files with more lines than this are not compared line by line.
 pub const MAX_DIFF_LINES: usize = 4000;
+/// The maximum number of systemd units that an application lists.
+pub const MAX_UNITS: usize = 32;

@@ -349,8 +349,18 @@ pub enum Launch {
     },
     /// A supervised program that runs in the foreground.
     Run(Vec<String>),
-    /// A systemd unit.
-    Unit(String),
+    /// systemd units, in the order in which they start. There is at least one.
+    Units(Vec<String>),
+}
+
+impl Launch {
+    /// Returns the systemd units, or none for another method.
+    pub fn units(&self) -> &[String] {
+        match self {
+            Launch::Units(units) => units,
+            Launch::Scripts { .. } | Launch::Run(_) => &[],
+        }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq)]

@@ -17,13 +17,14 @@ use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 /// The keys of development builds, with their current names. They are not accepted.
-const RENAMED_KEYS: [(&str, &str); 8] = [
+const RENAMED_KEYS: [(&str, &str); 9] = [
     ("alike", "audit"),
     ("hold", "suspend_timeout"),
     ("keep_budget", "snapshot_budget"),
     ("look", "startup_wait"),
     ("patience", "consent_timeout"),
     ("pulse", "heartbeat_interval"),
+    ("unit", "units"),
     ("witness_away", "witness_timeout"),
     ("witness_pulse", "witness_poll_interval"),
 ];

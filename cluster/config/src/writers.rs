@@ -80,7 +80,7 @@ impl WriterPolicy {
             match &application.launch {
                 Launch::Scripts { start, stop } => files.extend([start.clone(), stop.clone()]),
                 Launch::Run(command) => files.extend(list_programs(command, &module.dir)),
-                Launch::Unit(_) => {}
+                Launch::Units(_) => {}
             }
             files.extend(application.probe.clone());
         }

@@ -230,7 +230,7 @@ fn compare_engine(found: &mut KeyChanges, node: &Node, files: &Files, module: &M
         // The content of the file is compared instead.
         key_file: _,
         // The application's own record covers this.
-        application_unit: _,
+        application_units: _,
         role,
         cluster,
         peer,

@@ -6,9 +6,9 @@
 use super::settings::LiveSettings;
 use super::spec::EngineSpec;
 use crate::module::application::StartRecord;
-use crate::module::limits::SYSTEMD_TIMEOUT;
-use crate::module::process::{CommandSpec, signal_session};
+use crate::module::process::signal_session;
 use crate::module::systemd::Systemd;
+use crate::module::units::list_units_and_members;
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use fsrepl::engine::options::FenceEvent;
 use fsrepl::wakeup::{align_delay, receive_without_spinning};
@@ -99,20 +99,15 @@ fn kill_application(spec: &EngineSpec, run: &Path) {
     if let Some(leader) = record.leader {
         signal_session(leader, Signal::KILL);
     }
-    match (Systemd::detect(), &spec.application_unit) {
-        (Some(systemd), Some(unit)) => {
-            // The stop job keeps systemd from restarting the killed unit.
-            for verb in [["stop", "--no-block"], ["kill", "--signal=SIGKILL"]] {
-                let command = CommandSpec {
-                    command: systemd.build_systemctl_command(&verb, unit),
-                    working_dir: "/".into(),
-                    ..CommandSpec::default()
-                };
-                // `kill` reports a failure if the unit has already stopped.
-                let _ = command.run(None, SYSTEMD_TIMEOUT);
-            }
+    match (Systemd::detect(), &spec.application_units[..]) {
+        (Some(systemd), []) => systemd.kill_scope(&spec.module),
+        (Some(systemd), listed) => {
+            let names = list_units_and_members(&systemd, listed);
+            let names = Vec::from_iter(names.iter().map(String::as_str));
+            // Nothing checks the result, so the stop job must first keep systemd from restarting a unit.
+            let _ = systemd.control_units(&["stop", "--no-block"], &names);
+            systemd.kill_units(&names);
         }
-        (Some(systemd), None) => systemd.kill_scope(&spec.module),
         (None, _) => {}
     }
     tracing::warn!("killed the application: this node is fenced and its daemon does not respond");

@@ -2,7 +2,7 @@
 //! does not read the configuration, so a half-edited configuration cannot prevent a failover.
 
 use crate::net::client::Route;
-use cluster_config::{Cluster, Fence, Launch, Module, Network, Quorum, VirtualIp};
+use cluster_config::{Cluster, Fence, Module, Network, Quorum, VirtualIp};
 use cluster_core::NodeId;
 use cluster_core::heartbeat::Profile;
 use fsrepl::engine::options::{Ack, DirectoryOptions};
@@ -67,9 +67,9 @@ pub struct EngineSpec {
     /// Those of `leased_ips` whose TCP connections are reset when the address is removed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub reset_ips: Vec<IpAddr>,
-    /// The application's systemd unit, which a fenced primary stops if the daemon does not respond.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub application_unit: Option<String>,
+    /// The application's systemd units, which a fenced primary kills if the daemon does not respond.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub application_units: Vec<String>,
 }
 
 impl EngineSpec {
@@ -126,10 +126,10 @@ impl EngineSpec {
             role,
             leased_ips: interface_ips(|_| true),
             reset_ips: interface_ips(|ip| ip.reset_connections),
-            application_unit: match module.application.as_ref().map(|app| &app.launch) {
-                Some(Launch::Unit(unit)) => Some(unit.clone()),
-                Some(Launch::Scripts { .. } | Launch::Run(_)) | None => None,
-            },
+            application_units: module
+                .application
+                .as_ref()
+                .map_or_else(Vec::new, |application| application.launch.units().to_vec()),
         }
     }
 

@@ -82,7 +82,7 @@ fn list_running_services() -> Option<String> {
         "--no-legend",
         "--full",
     ];
-    let command = Systemd::detect()?.build_systemctl_command(&options, "*.service");
+    let command = Systemd::detect()?.build_systemctl_command(&options, &["*.service"]);
     // `CommandSpec::run` would keep only the end of the list. systemctl has a timeout of its own.
     let output = Command::new(&command[0])
         .args(&command[1..])

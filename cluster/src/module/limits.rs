@@ -29,6 +29,16 @@ pub const PROCESS_POLL_MIN: Duration = Duration::from_millis(20);
 pub const PROCESS_POLL_MAX: Duration = Duration::from_millis(500);
 /// The interval for polling the state of a systemd unit.
 pub const UNIT_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The interval at which a wait for the start of a unit checks whether it is cancelled.
+pub const UNIT_CANCELLATION_INTERVAL: Duration = Duration::from_millis(100);
+/// The maximum number of an application's units, including their members.
+pub const MAX_UNITS: usize = 256;
+/// The maximum size of the properties of all these units, in bytes.
+pub const MAX_UNIT_PROPERTIES_BYTES: usize = 1024 * 1024;
+/// The number of lines that are quoted from the journal of a failed unit.
+pub const JOURNAL_LINES: usize = 10;
+/// The timeout for reading them, which delays the reaction to the failure.
+pub const JOURNAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for one request to systemd.
 pub const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for a forced run of the stop script, before the application is killed.

@@ -26,6 +26,7 @@ pub mod systemd;
 mod test_script;
 pub mod unit_guard;
 pub mod unit_inspection;
+pub mod units;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;

@@ -3,9 +3,9 @@
 
 use super::application::StartRecord;
 use super::checks::probe::run_presence_probe;
-use super::limits;
 use super::process::list_session_members;
 use super::stale::Inspector;
+use super::units::UnitStates;
 use cluster_config::{Check, FailurePolicy, Launch};
 use std::path::Path;
 
@@ -27,12 +27,11 @@ pub fn find_application(inspector: &Inspector, record: &Path) -> ApplicationPres
     let leader = (StartRecord::read(record).ok().flatten()).and_then(|record| record.leader);
     match (&inspector.application.launch, &inspector.context.systemd) {
         (Launch::Run(_), _) => running_or(leader.is_some_and(|one| one.is_alive()), Stopped),
-        (Launch::Unit(unit), Some(systemd)) => systemd
-            .query_unit_state(unit, limits::SYSTEMD_TIMEOUT)
-            .map_or(Unconfirmed, |state| {
-                running_or(!state.is_stopped(), Stopped)
+        (Launch::Units(units), Some(systemd)) => UnitStates::query(systemd, units)
+            .map_or(Unconfirmed, |states| {
+                running_or(states.find_failure().is_none(), Stopped)
             }),
-        (Launch::Unit(_), None) => Unconfirmed,
+        (Launch::Units(_), None) => Unconfirmed,
         (Launch::Scripts { .. }, _) => {
             let found = (inspector.application.probe.as_ref())
                 .and_then(|_| inspector.find_application_units_and_processes().ok());

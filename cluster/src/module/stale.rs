@@ -9,13 +9,13 @@ use super::checks::{CheckContext, probe::run_presence_probe};
 use super::process::{
     CommandError, CommandSpec, ProcessIdentity, signal_process, summarize_output,
 };
-use super::systemd::{Systemd, SystemdError};
+use super::systemd::SystemdError;
+use super::units::UnitStates;
 use super::{CallContext, limits};
 use cluster_config::{Application, Check, CheckKind, FailurePolicy, Launch};
 use fsrepl::engine::mount::holders::{MountAccess, find_processes_by_access};
 use parking_lot::Mutex;
 use rustix::process::Signal;
-use std::ffi::OsString;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
@@ -27,16 +27,6 @@ pub struct Inspector {
     pub application: Application,
     pub checks: Vec<Check>,
     pub context: CheckContext,
-}
-
-/// A systemd unit that belongs to the application.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Unit {
-    /// The canonical name, including the type suffix.
-    pub name: String,
-    state: UnitActivity,
-    /// The unit's `InvocationID`, which changes with every start.
-    invocation: String,
 }
 
 /// The permission to kill instances, which another thread can revoke.
@@ -61,19 +51,11 @@ impl KillPermit {
     }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum UnitActivity {
-    Inactive,
-    Failed,
-    /// The unit is active, or is starting, stopping or reloading.
-    Running,
-}
-
 /// The application's systemd units and running instances, as found by one inspection.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Findings {
     /// All units of the application, running or not.
-    pub units: Vec<Unit>,
+    pub units: UnitStates,
     /// The instances that the probe script reported.
     instances: Vec<String>,
 }
@@ -107,30 +89,21 @@ pub enum StaleError {
 impl Findings {
     /// Returns true if any part of the application is running.
     pub fn is_running(&self) -> bool {
-        !self.instances.is_empty()
-            || self
-                .unit_names_in_state(UnitActivity::Running)
-                .next()
-                .is_some()
+        !self.instances.is_empty() || self.units.running().next().is_some()
     }
 
     /// Returns true if the application as a whole is running: there is an instance, or it has units
     /// and none of them is stopped.
     pub(super) fn is_complete(&self) -> bool {
-        let running = self.unit_names_in_state(UnitActivity::Running).count();
-        !self.instances.is_empty() || (running > 0 && running == self.units.len())
-    }
-
-    fn unit_names_in_state(&self, state: UnitActivity) -> impl Iterator<Item = &str> {
-        let matching = self.units.iter().filter(move |unit| unit.state == state);
-        matching.map(|unit| unit.name.as_str())
+        let running = self.units.running().count();
+        !self.instances.is_empty() || (running > 0 && running == self.units.iter().count())
     }
 }
 
 impl fmt::Display for Findings {
     /// Lists the running units and instances.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut parts: Vec<&str> = self.unit_names_in_state(UnitActivity::Running).collect();
+        let mut parts = Vec::from_iter(self.units.running().map(|unit| unit.name.as_str()));
         for instance in &self.instances {
             if !parts.contains(&instance.as_str()) {
                 parts.push(instance);
@@ -150,14 +123,12 @@ impl Inspector {
             Some(script) => parse_probe_output(&self.run_probe_script(script)?),
             None => (Vec::new(), Vec::new()),
         };
-        if let Launch::Unit(unit) = &self.application.launch {
-            names.push(unit.clone());
-        }
+        names.extend_from_slice(self.application.launch.units());
         let units = match &self.context.systemd {
             Some(systemd) => {
-                query_units_and_their_subunits(systemd, &names).map_err(InspectionError::Systemd)?
+                UnitStates::query(systemd, &names).map_err(InspectionError::Systemd)?
             }
-            None => Vec::new(),
+            None => UnitStates::default(),
         };
         Ok(Findings { units, instances })
     }
@@ -190,12 +161,9 @@ impl Inspector {
         }
         // Reset failed units: starts that our systemd drop-in refused while this node was not
         // primary count towards systemd's start limit, which must not block the real start.
-        permit.run(|| {
-            self.run_systemctl_on_units(
-                &["reset-failed"],
-                found.unit_names_in_state(UnitActivity::Failed),
-            );
-        });
+        if let Some(systemd) = &self.context.systemd {
+            permit.run(|| found.units.reset_failures(systemd));
+        }
         Ok(())
     }
 
@@ -206,7 +174,7 @@ impl Inspector {
         mut found: Findings,
         permit: &KillPermit,
     ) -> Result<Findings, StaleError> {
-        let mut killed: Vec<Unit> = Vec::new();
+        let mut killed = UnitStates::default();
         let mut deadline: Option<Instant> = None;
         let mut pause = limits::PROCESS_POLL_MIN;
         while permit.run(|| self.kill_application_units_and_processes(&found, &killed)) {
@@ -247,19 +215,11 @@ impl Inspector {
         }
     }
 
-    /// Kills the instances and running units in `found`. A unit that is unchanged since it was
-    /// `killed` is skipped, because another SIGKILL would hit its `ExecStopPost=` commands.
-    fn kill_application_units_and_processes(&self, found: &Findings, killed: &[Unit]) {
-        let running: Vec<&str> = found
-            .units
-            .iter()
-            .filter(|&unit| unit.state == UnitActivity::Running && !killed.contains(unit))
-            .map(|unit| unit.name.as_str())
-            .collect();
-        // Kill all units before stopping any. Otherwise, stopping a socket unit would shut its
-        // service down cleanly and let it write stale data.
-        self.run_systemctl_on_units(&["kill", "--signal=SIGKILL"], running.iter().copied());
-        self.run_systemctl_on_units(&["stop", "--no-block"], running.iter().copied());
+    /// Kills the instances in `found`, and its units unless they were already `killed`.
+    fn kill_application_units_and_processes(&self, found: &Findings, killed: &UnitStates) {
+        if let Some(systemd) = &self.context.systemd {
+            found.units.kill(systemd, killed);
+        }
         if !found.instances.is_empty() {
             self.force_stop();
         }
@@ -299,22 +259,6 @@ impl Inspector {
             command: vec![self.context.directory.join(script).into_os_string()],
             environment: self.context.environment.build_variables(&context, force),
             working_dir: self.context.directory.clone(),
-        }
-    }
-
-    /// Runs `systemctl VERB` on each unit. Failures are normal: a socket unit, for example, has no
-    /// process to kill.
-    fn run_systemctl_on_units<'a>(&self, verb: &[&str], units: impl Iterator<Item = &'a str>) {
-        let Some(systemd) = &self.context.systemd else {
-            return;
-        };
-        for unit in units {
-            if let Err(err) = run_and_capture_output(
-                &build_command_spec(systemd.build_systemctl_command(verb, unit)),
-                limits::SYSTEMD_TIMEOUT,
-            ) {
-                tracing::debug!(unit, %err, "systemctl failed");
-            }
         }
     }
 
@@ -383,70 +327,6 @@ fn parse_probe_output(output: &str) -> (Vec<String>, Vec<String>) {
     (units, instances)
 }
 
-/// Queries the named units and the units that are `PartOf=` them, as `postgresql@15-main.service`
-/// is part of `postgresql.service`.
-pub(super) fn query_units_and_their_subunits(
-    systemd: &Systemd,
-    names: &[String],
-) -> Result<Vec<Unit>, SystemdError> {
-    let query = |name: &str| {
-        let show = systemd.build_systemctl_command(
-            &["show", "--property=Id,ActiveState,ConsistsOf,InvocationID"],
-            name,
-        );
-        let output = run_and_capture_output(&build_command_spec(show), limits::SYSTEMD_TIMEOUT)?;
-        parse_unit(&output).ok_or_else(|| SystemdError::UnexpectedOutput {
-            unit: name.to_owned(),
-            output,
-        })
-    };
-    let mut units = Vec::new();
-    for name in names {
-        let (unit, parts) = query(name)?;
-        units.push(unit);
-        for part in parts {
-            units.push(query(&part)?.0);
-        }
-    }
-    units.sort_by(|a, b| a.name.cmp(&b.name));
-    units.dedup_by(|a, b| a.name == b.name);
-    Ok(units)
-}
-
-/// Parses `systemctl show` into the unit and the names of the units that are `PartOf=` it.
-fn parse_unit(output: &str) -> Option<(Unit, Vec<String>)> {
-    let property = |name: &str| {
-        output
-            .lines()
-            .find_map(|line| line.strip_prefix(name)?.strip_prefix('='))
-    };
-    let state = match property("ActiveState")? {
-        "inactive" => UnitActivity::Inactive,
-        "failed" => UnitActivity::Failed,
-        _ => UnitActivity::Running,
-    };
-    let name = property("Id")?.to_owned();
-    let parts = property("ConsistsOf").unwrap_or_default();
-    // systemctl quotes names that contain a backslash.
-    let unquote = |part: &str| part.trim_matches('"').replace("\\\\", "\\");
-    let parts = parts.split_whitespace().map(unquote).collect();
-    let invocation = property("InvocationID").unwrap_or_default().to_owned();
-    let unit = Unit {
-        name,
-        state,
-        invocation,
-    };
-    Some((unit, parts))
-}
-
-fn build_command_spec(command: Vec<OsString>) -> CommandSpec {
-    CommandSpec {
-        command,
-        working_dir: "/".into(),
-        ..CommandSpec::default()
-    }
-}
-
 /// Runs `spec` and returns its output if it exits with 0 within `timeout`.
 fn run_and_capture_output(spec: &CommandSpec, timeout: Duration) -> Result<String, CommandError> {
     spec.run(None, timeout)?
@@ -468,14 +348,5 @@ mod tests {
             instances,
             ["12 13", "reported by the module's probe script"]
         );
-    }
-
-    #[test]
-    fn starting_or_stopping_unit_counts_as_running() {
-        let output = "Id=pg.service\nConsistsOf=pg@1.service pg@2.service\nActiveState=activating";
-        let (unit, parts) = parse_unit(output).unwrap();
-        assert_eq!(unit.state, UnitActivity::Running);
-        assert_eq!(parts, ["pg@1.service", "pg@2.service"]);
-        assert_eq!(parse_unit("Id=pg.service"), None);
     }
 }

@@ -7,6 +7,7 @@
 
 use super::limits;
 use super::process::{CommandError, CommandSpec, summarize_output};
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -18,10 +19,15 @@ const SYSTEMD_RUNTIME_DIR: &str = "/run/systemd/system";
 const APPLICATIONS_SLICE: &str = "understudy-applications.slice";
 /// The slice for the scopes of engines.
 const ENGINES_SLICE: &str = "understudy-engines.slice";
-const DAEMON_UNIT: &str = "understudy.service";
+pub(super) const DAEMON_UNIT: &str = "understudy.service";
 /// The D-Bus service, object and interface of systemd's manager.
 const DBUS_MANAGER: &str =
     "org.freedesktop.systemd1 /org/freedesktop/systemd1 org.freedesktop.systemd1.Manager";
+
+/// The properties that [`UnitState`] contains.
+const UNIT_PROPERTIES: &str = "--property=Id,LoadState,ActiveState,SubState,Result,InvocationID,Job,Type,\
+    RemainAfterExit,ConditionResult,ConditionTimestampMonotonic,ConsistsOf,Accept,Triggers,Wants,Requires,\
+    BindsTo,Upholds";
 
 /// The paths of the programs used to control and query systemd.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,16 +48,51 @@ impl Systemd {
         })
     }
 
-    /// Returns the command line `systemctl VERB... UNIT`.
-    pub fn build_systemctl_command(&self, verb: &[&str], unit: &str) -> Vec<OsString> {
+    /// Returns the command line `systemctl VERB... UNIT...`.
+    pub fn build_systemctl_command(&self, verb: &[&str], units: &[&str]) -> Vec<OsString> {
         let mut command = vec![
             self.systemctl.clone().into_os_string(),
             "--no-ask-password".into(),
         ];
         command.extend(verb.iter().map(OsString::from));
         // A unit name may begin with a dash.
-        command.extend(["--".into(), unit.into()]);
+        command.push("--".into());
+        command.extend(units.iter().map(OsString::from));
         command
+    }
+
+    /// Runs `systemctl VERB...` on `units`, if there are any. It must not wait for a job.
+    ///
+    /// # Errors
+    /// The command has failed for one of the units, or has timed out.
+    pub fn control_units(&self, verb: &[&str], units: &[&str]) -> Result<(), CommandError> {
+        if units.is_empty() {
+            return Ok(());
+        }
+        build_command_spec(self.build_systemctl_command(verb, units))
+            .run_and_require_success(&format!("systemctl {}", verb[0]), limits::SYSTEMD_TIMEOUT)
+    }
+
+    /// Kills `units`, and keeps systemd from restarting them. The caller must check the result.
+    pub fn kill_units(&self, units: &[&str]) {
+        // All are killed before any is stopped. Otherwise, the stop of a socket would shut its service
+        // down cleanly and let it write stale data.
+        for verb in [["kill", "--signal=SIGKILL"], ["stop", "--no-block"]] {
+            // A socket, for example, has no process to kill.
+            if let Err(err) = self.control_units(&verb, units) {
+                tracing::debug!(%err, "failed to kill or stop a unit");
+            }
+        }
+    }
+
+    /// Returns the last lines of the journal of `unit`, or nothing if they cannot be read.
+    pub fn read_journal(&self, unit: &str) -> String {
+        let mut command = vec![self.systemctl.with_file_name("journalctl").into_os_string()];
+        command.extend(["--quiet", "--no-pager", "--boot", "--output=cat"].map(OsString::from));
+        command.push(format!("--lines={}", limits::JOURNAL_LINES).into());
+        command.push(format!("--unit={unit}").into());
+        let result = build_command_spec(command).run(None, limits::JOURNAL_TIMEOUT);
+        result.map_or(String::new(), |result| result.output)
     }
 
     /// Wraps `command` so that it runs in the application's scope. The PID does not change, because
@@ -99,26 +140,14 @@ impl Systemd {
         .join(" ");
         let mut command = vec![self.busctl.clone().into_os_string()];
         command.extend(arguments.split(' ').map(OsString::from));
-        CommandSpec {
-            command,
-            working_dir: "/".into(),
-            ..CommandSpec::default()
-        }
-        .run_and_require_success("busctl", limits::SYSTEMD_TIMEOUT)
+        build_command_spec(command).run_and_require_success("busctl", limits::SYSTEMD_TIMEOUT)
     }
 
     /// Kills all processes that remain in the application's scope, including those that have left
     /// their session.
     pub fn kill_scope(&self, module: &str) {
-        let command =
-            self.build_systemctl_command(&["kill", "--signal=SIGKILL"], &scope_name(module));
         // Usually the scope no longer exists, which `systemctl` reports as a failure.
-        let _ = CommandSpec {
-            command,
-            working_dir: "/".into(),
-            ..CommandSpec::default()
-        }
-        .run(None, limits::SYSTEMD_TIMEOUT);
+        let _ = self.control_units(&["kill", "--signal=SIGKILL"], &[&scope_name(module)]);
     }
 
     /// Returns true if the machine is shutting down or rebooting.
@@ -127,12 +156,7 @@ impl Systemd {
             self.systemctl.clone().into_os_string(),
             "is-system-running".into(),
         ];
-        let result = CommandSpec {
-            command,
-            working_dir: "/".into(),
-            ..CommandSpec::default()
-        }
-        .run(None, limits::SYSTEMD_TIMEOUT);
+        let result = build_command_spec(command).run(None, limits::SYSTEMD_TIMEOUT);
         result.is_ok_and(|result| result.output.trim() == "stopping")
     }
 
@@ -142,21 +166,35 @@ impl Systemd {
         unit: &str,
         timeout: Duration,
     ) -> Result<UnitState, SystemdError> {
-        let command = self.build_systemctl_command(
-            &["show", "--property=LoadState,ActiveState,SubState,Result"],
-            unit,
-        );
-        let output = CommandSpec {
-            command,
-            working_dir: "/".into(),
-            ..CommandSpec::default()
+        Ok(self.query_units(&[unit], timeout)?.remove(0))
+    }
+
+    /// Queries the states of `units`, and returns them in the same order.
+    pub fn query_units(
+        &self,
+        units: &[&str],
+        timeout: Duration,
+    ) -> Result<Vec<UnitState>, SystemdError> {
+        let output =
+            build_command_spec(self.build_systemctl_command(&["show", UNIT_PROPERTIES], units))
+                .run_with_output_limit(None, timeout, limits::MAX_UNIT_PROPERTIES_BYTES)?
+                .require_success(&format!("systemctl show {}", units.join(" ")), timeout)?;
+        let states = Vec::from_iter(output.split("\n\n").filter_map(UnitState::parse));
+        match states.len() == units.len() {
+            true => Ok(states),
+            false => Err(SystemdError::UnexpectedOutput {
+                unit: units.join(" "),
+                output,
+            }),
         }
-        .run(None, timeout)?
-        .require_success(&format!("systemctl show {unit}"), timeout)?;
-        UnitState::parse(&output).ok_or_else(|| SystemdError::UnexpectedOutput {
-            unit: unit.to_owned(),
-            output,
-        })
+    }
+}
+
+fn build_command_spec(command: Vec<OsString>) -> CommandSpec {
+    CommandSpec {
+        command,
+        working_dir: "/".into(),
+        ..CommandSpec::default()
     }
 }
 
@@ -172,9 +210,6 @@ pub enum SystemdError {
         summarize_output(.output, limits::OUTPUT_SUMMARY_BYTES)
     )]
     UnexpectedOutput { unit: String, output: String },
-    /// The unit's state says nothing about the application, because systemd is stopping all units.
-    #[error("unit {unit} is stopping because the system is shutting down")]
-    ShuttingDown { unit: String },
 }
 
 /// Returns the name of the scope for a module's application.
@@ -185,6 +220,8 @@ pub(super) fn scope_name(module: &str) -> String {
 /// The state of a unit, as reported by systemd.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UnitState {
+    /// The canonical name, including the type suffix.
+    pub name: String,
     /// The unit's `LoadState`: `loaded`, `not-found`, `masked`, …
     pub load: String,
     /// The unit's `ActiveState`: `active`, `reloading`, `activating`, `deactivating`, `inactive` or
@@ -194,21 +231,55 @@ pub struct UnitState {
     pub sub: String,
     /// The unit's `Result`: `success`, `exit-code`, `signal`, `oom-kill`, …
     pub result: String,
+    /// The unit's `InvocationID`, which changes with every start.
+    pub invocation: String,
+    /// True if a start or stop is queued or in progress.
+    pub has_job: bool,
+    /// True for a service that becomes inactive when its commands have succeeded.
+    pub is_one_shot: bool,
+    /// True if a `Condition...=` has skipped the last start.
+    pub is_condition_unmet: bool,
+    /// The units that are `PartOf=` this one.
+    pub parts: Vec<String>,
+    /// The units that this socket, timer or path activates, except instances for single connections.
+    pub activated: Vec<String>,
+    /// The units that are started together with this one.
+    pub wanted: Vec<String>,
 }
 
 impl UnitState {
-    fn parse(text: &str) -> Option<UnitState> {
-        let mut state = UnitState::default();
-        for (name, value) in text.lines().filter_map(|line| line.trim().split_once('=')) {
-            match name {
-                "LoadState" => value.clone_into(&mut state.load),
-                "ActiveState" => value.clone_into(&mut state.active),
-                "SubState" => value.clone_into(&mut state.sub),
-                "Result" => value.clone_into(&mut state.result),
-                _ => {}
-            }
-        }
-        (!state.active.is_empty()).then_some(state)
+    pub(super) fn parse(text: &str) -> Option<UnitState> {
+        let properties =
+            BTreeMap::from_iter(text.lines().filter_map(|line| line.trim().split_once('=')));
+        let get = |name| properties.get(name).copied().unwrap_or_default();
+        // systemctl quotes names that contain a backslash.
+        let unquote = |name: &str| name.trim_matches('"').replace("\\\\", "\\");
+        let list = |name| get(name).split_whitespace().map(unquote);
+        Some(UnitState {
+            name: get("Id").to_owned(),
+            load: get("LoadState").to_owned(),
+            active: (*properties.get("ActiveState")?).to_owned(),
+            sub: get("SubState").to_owned(),
+            result: get("Result").to_owned(),
+            invocation: get("InvocationID").to_owned(),
+            has_job: !matches!(get("Job"), "" | "0"),
+            is_one_shot: get("Type") == "oneshot" && get("RemainAfterExit") != "yes",
+            is_condition_unmet: get("ConditionResult") == "no"
+                && get("ConditionTimestampMonotonic") != "0",
+            parts: list("ConsistsOf").collect(),
+            activated: list("Triggers")
+                .filter(|_| get("Accept") != "yes")
+                .collect(),
+            wanted: ["Wants", "Requires", "BindsTo", "Upholds"]
+                .into_iter()
+                .flat_map(list)
+                .collect(),
+        })
+    }
+
+    /// Returns true if the unit's last run has failed, or if it does not exist.
+    pub fn has_failed(&self) -> bool {
+        self.active == "failed" || self.load == "not-found"
     }
 
     /// Returns true if the unit is running.
@@ -249,5 +320,11 @@ mod tests {
         assert!(failed.is_stopped() && !failed.is_running());
         assert_eq!(failed.describe(), "is failed (failed, exit-code)");
         assert_eq!(UnitState::parse("nonsense"), None);
+        let starting = UnitState::parse(
+            "ConsistsOf=a@1.service \"a@\\\\x20.service\"\nActiveState=activating",
+        )
+        .unwrap();
+        assert!(!starting.is_stopped() && !starting.is_running());
+        assert_eq!(starting.parts, ["a@1.service", "a@\\x20.service"]);
     }
 }

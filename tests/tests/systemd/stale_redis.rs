@@ -34,7 +34,7 @@ nodes = ["node1", "node2"]
 name = "data"
 directory = "/srv/a 100%"
 [application]
-unit = "word.service"
+units = ["word.service"]
 END
 understudy reload"#;
 
@@ -182,7 +182,7 @@ fn assert_systemd_drop_ins_are_removed(one: &Machine, two: &Machine) {
     two.run_shell_command("systemctl start redis-server && [ $(redis-cli GET key) = third ]");
 }
 
-/// Tests a module with `unit =` and no scripts, whose service is started by a client of its socket.
+/// Tests a module with `units` and no scripts, whose service is started by a client of its socket.
 fn check_socket_activated_unit(pair: &Pair) {
     let [one, two] = &pair.nodes;
     two.run_shell_command("systemctl stop redis-server; systemctl start understudy");

@@ -52,16 +52,16 @@ pub(super) fn read_application(
     })
 }
 
-/// Parses the launch method, which must be exactly one of: start and stop scripts, a program, or a
-/// systemd unit.
+/// Parses the launch method, which must be exactly one of: start and stop scripts, a program, or
+/// systemd units.
 fn read_launch_method(section: &Section<'_>, context: &ModuleContext<'_>) -> Option<Launch> {
     let (start, stop) = (section.get("start"), section.get("stop"));
-    let (run, unit) = (section.get("run"), section.get("unit"));
+    let (run, units) = (section.get("run"), section.get("units"));
     let scripts = start.is_some() || stop.is_some();
     let method_count =
-        usize::from(scripts) + usize::from(run.is_some()) + usize::from(unit.is_some());
-    let hint = "set exactly one of: `start` and `stop` (scripts), `run` (a program), `unit` (a \
-        systemd unit)";
+        usize::from(scripts) + usize::from(run.is_some()) + usize::from(units.is_some());
+    let hint = "set exactly one of: `start` and `stop` (scripts), `run` (a program), `units` \
+        (systemd units)";
     if method_count != 1 {
         section.report_problem(
             if method_count == 0 {
@@ -77,15 +77,15 @@ fn read_launch_method(section: &Section<'_>, context: &ModuleContext<'_>) -> Opt
     let start = start.map(|value| read_script_path(&value, context));
     let stop = stop.map(|value| read_script_path(&value, context));
     let run = run.map(|value| load::read_command(&value, context.module_dir));
-    let unit = unit.map(|value| self::read_unit_name(&value));
+    let units = units.map(|value| read_units(&value));
     if method_count != 1 {
         return None;
     }
     if let Some(argv) = run {
         return argv.map(Launch::Run);
     }
-    if let Some(unit) = unit {
-        return unit.map(Launch::Unit);
+    if let Some(units) = units {
+        return units.map(Launch::Units);
     }
     for (key, given) in [("start", &start), ("stop", &stop)] {
         if given.is_none() {
@@ -147,6 +147,33 @@ fn has_crlf_shebang(script: &Path) -> bool {
             .split(|byte| *byte == b'\n')
             .next()
             .is_some_and(|line| line.ends_with(b"\r"))
+}
+
+fn read_units(value: &Value<'_>) -> Option<Vec<String>> {
+    let values = value.read_list()?;
+    if !(1..=limits::MAX_UNITS).contains(&values.len()) {
+        let hint = format!("list between 1 and {} units", limits::MAX_UNITS);
+        value.report_problem(format!("{} units are listed", values.len()), hint);
+        return None;
+    }
+    let mut units: Vec<String> = Vec::new();
+    for item in &values {
+        match read_unit_name(item) {
+            Some(unit) if units.contains(&unit) => {
+                item.report_problem(format!("{unit} is listed twice"), "list it once")
+            }
+            Some(unit) if unit == "understudy.service" => item.report_problem(
+                format!("{unit} is the unit of understudy itself"),
+                "list the units of the application",
+            ),
+            Some(unit) if unit.contains("@.") => item.report_problem(
+                format!("{unit} is a template"),
+                "add the name of the instance after the @",
+            ),
+            unit => units.extend(unit),
+        }
+    }
+    (units.len() == values.len()).then_some(units)
 }
 
 /// Parses the name of a systemd unit, including its type suffix.

@@ -41,7 +41,7 @@ const PUBLIC_KEYS: [(&str, &str); 17] = [
     ),
     (
         "application",
-        "start stop unit probe start_timeout stop_timeout max_restarts restart_window",
+        "start stop units probe start_timeout stop_timeout max_restarts restart_window",
     ),
     (
         "check",

@@ -328,11 +328,16 @@ fn application_requires_exactly_one_valid_launch_method() {
     insta::assert_snapshot!(
         [
             problems(""),
-            problems("unit = \"a.service\"\nrun = [\"/bin/x\"]"),
+            problems("units = [\"a.service\"]\nrun = [\"/bin/x\"]"),
             problems("start = \"start\""),
             problems("start = \"start\"\nstop = \"module.toml\""),
             problems("start = \"start\"\nstop = \"../m/stop\""),
-            problems("unit = \"postgresql\""),
+            problems("unit = 'a.service'"),
+            problems("units = 'a.service'"),
+            problems("units = []"),
+            problems(
+                "units = ['postgresql', 'a@.service', 'understudy.service', 'a.timer', 'a.timer']"
+            ),
             problems("run = \"/bin/x\""),
             problems("run = [\"\"]"),
         ]

@@ -405,7 +405,7 @@ nodes = ["node1"]
 boot = "on"
 depends_on = ["db"]
 [application]
-unit = "app@1.service"
+units = ["app@1.service", "app.timer"]
 max_restarts = 0
 [variables]
 PORT = "8080"

@@ -56,7 +56,7 @@ interface = "eth0"                         # optional: found by subnet
 [application]
 start = "start"                            # executable in the module's folder; returns when the application is started
 stop = "stop"                              # called again with UNDERSTUDY_FORCE=1 when it outlives stop_timeout
-# or: unit = "postgresql.service"          # or: run = ["/usr/bin/thing", "--flag"]  (kept in the foreground, watched)
+# or: units = ["postgresql.service"]       # or: run = ["/usr/bin/thing", "--flag"]  (kept in the foreground, watched)
 start_timeout = "60s"
 stop_timeout = "60s"
 max_restarts = 3

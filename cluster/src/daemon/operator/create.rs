@@ -314,7 +314,7 @@ fn disable_application_services(
 fn run_systemctl(verb: &[&str], unit: &str) -> Result<(), SystemdError> {
     let command = Systemd::detect()
         .ok_or(SystemdError::NotRunning)?
-        .build_systemctl_command(verb, unit);
+        .build_systemctl_command(verb, &[unit]);
     CommandSpec {
         command,
         working_dir: "/".into(),

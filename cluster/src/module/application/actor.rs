@@ -4,6 +4,7 @@
 //! restart, it adopts the application that the previous daemon started.
 
 mod stop;
+mod unit_job;
 
 use super::{
     ActorMessage, AppEvent, ApplicationSink, ApplicationSpec, StartRecord, compute_launch_digest,
@@ -13,7 +14,6 @@ use crate::module::process::{
     CommandSpec, Process, ProcessExit, ProcessIdentity, describe_spawn_error, list_session_members,
     signal_session,
 };
-use crate::module::systemd::{SystemdError, UnitState};
 use crate::module::{CallContext, limits};
 use cluster_config::Launch;
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender};
@@ -23,16 +23,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use std::{io, thread};
+use unit_job::UnitJob;
 
 /// The reason why the application, or a command that starts or stops it, could not be run. `name`
 /// describes the process, such as "the start script".
 #[derive(Debug, thiserror::Error)]
 enum LaunchError {
-    #[error(
-        "unit {unit} needs systemd, which is not running on this node; in the module's \
-         configuration, replace `unit` with a `run` command or with start and stop scripts"
-    )]
-    SystemdNotRunning { unit: String },
     #[error("{name} ({program}) cannot be started: {}", describe_spawn_error(.source))]
     Spawn {
         name: String,
@@ -70,16 +66,6 @@ enum ProcessPurpose {
     Force,
 }
 
-impl ProcessPurpose {
-    fn action_name(self) -> &'static str {
-        match self {
-            ProcessPurpose::Main | ProcessPurpose::Start => "start",
-            ProcessPurpose::Stop => "stop",
-            ProcessPurpose::Force => "force",
-        }
-    }
-}
-
 struct MonitoredProcess {
     token: u64,
     identity: ProcessIdentity,
@@ -108,10 +94,11 @@ pub(super) struct Actor {
     /// Whether all steps to stop the application are done, so that only its exit is outstanding.
     stop_issued: bool,
     sweeping: bool,
-    unit_query_pending: bool,
-    /// Whether to query the unit's state after the remaining processes have been killed, because
-    /// only systemd knows if the unit has stopped.
-    verify_unit_after_sweep: bool,
+    /// The latest thread that controls or monitors the application's units.
+    unit_job: Option<UnitJob>,
+    /// Whether to query the units after the remaining processes have been killed, because only
+    /// systemd knows if they have stopped.
+    verify_units_after_sweep: bool,
     wake_at: Option<Instant>,
     poll_interval: Duration,
 }
@@ -141,8 +128,8 @@ impl Actor {
             forced: false,
             stop_issued: false,
             sweeping: false,
-            unit_query_pending: false,
-            verify_unit_after_sweep: false,
+            unit_job: None,
+            verify_units_after_sweep: false,
             wake_at: None,
             poll_interval: limits::PROCESS_POLL_MIN,
         })
@@ -188,7 +175,9 @@ impl Actor {
             }
             ActorMessage::AssumeRunning => self.assume_running(),
             ActorMessage::ProcessExited(token, end) => self.on_process_exit(token, end),
-            ActorMessage::UnitPolled(state) => self.on_unit_state(state),
+            ActorMessage::UnitJobFinished(token, result) => {
+                self.on_unit_job_finished(token, result)
+            }
             ActorMessage::SweepFinished(remaining) => self.on_remaining_processes_killed(remaining),
             ActorMessage::Shutdown => {}
         }
@@ -251,14 +240,7 @@ impl Actor {
                     context,
                 )
             }
-            Some(Launch::Unit(unit)) => match &self.spec.systemd {
-                Some(systemd) => self.spawn_process(
-                    ProcessPurpose::Start,
-                    systemd.build_systemctl_command(&["start"], &unit),
-                    context,
-                ),
-                None => Err(LaunchError::SystemdNotRunning { unit }),
-            },
+            Some(Launch::Units(_)) => return self.start_units(),
         };
         if let Err(err) = spawned {
             self.on_failed(err.to_string());
@@ -274,14 +256,14 @@ impl Actor {
         }
         self.enter_stage(ApplicationStage::Up);
         self.record_completed_start();
-        self.wake_at = self.is_systemd_unit().then(Instant::now);
+        self.monitor_units();
         if matches!(self.launch_method(), Some(Launch::Run(_))) {
             self.on_failed("the application is not running".to_owned());
         }
     }
 
-    fn is_systemd_unit(&self) -> bool {
-        matches!(self.launch_method(), Some(Launch::Unit(_)))
+    fn has_units(&self) -> bool {
+        !self.spec.units().is_empty()
     }
 
     fn wrap_in_systemd_scope(&self, command: Vec<OsString>) -> Vec<OsString> {
@@ -297,18 +279,12 @@ impl Actor {
         command: Vec<OsString>,
         context: &CallContext,
     ) -> Result<(), LaunchError> {
-        let name = match (purpose, self.launch_method()) {
-            (ProcessPurpose::Main, _) => "the application".to_owned(),
-            (_, Some(Launch::Unit(unit))) => format!("systemctl {} {unit}", purpose.action_name()),
-            (_, _) => format!(
-                "the {} script",
-                if purpose == ProcessPurpose::Start {
-                    "start"
-                } else {
-                    "stop"
-                }
-            ),
-        };
+        let name = match purpose {
+            ProcessPurpose::Main => "the application",
+            ProcessPurpose::Start => "the start script",
+            ProcessPurpose::Stop | ProcessPurpose::Force => "the stop script",
+        }
+        .to_owned();
         let environment = self
             .spec
             .environment
@@ -321,7 +297,7 @@ impl Actor {
         let mut leader = self.leader;
         let started = plan.spawn_recorded(self.output.file(), |process| match purpose {
             ProcessPurpose::Main | ProcessPurpose::Start => {
-                leader = (!self.is_systemd_unit()).then_some(process);
+                leader = Some(process);
                 self.save_record(leader, false)
             }
             ProcessPurpose::Stop | ProcessPurpose::Force => Ok(()),
@@ -369,10 +345,9 @@ impl Actor {
     fn on_started(&mut self) {
         self.enter_stage(ApplicationStage::Up);
         self.record_completed_start();
-        self.wake_at = self
-            .is_systemd_unit()
-            .then(|| Instant::now() + limits::UNIT_POLL_INTERVAL);
+        self.wake_at = None;
         (self.report)(AppEvent::Started);
+        self.monitor_units();
     }
 
     fn on_failed(&mut self, reason: String) {
@@ -400,7 +375,7 @@ impl Actor {
             None => return Ok(()),
             Some(Launch::Scripts { .. }) => "scripts",
             Some(Launch::Run(_)) => "run",
-            Some(Launch::Unit(_)) => "unit",
+            Some(Launch::Units(_)) => "units",
         };
         let path = self.spec.runtime_file_path("app.json");
         let record = StartRecord {
@@ -448,12 +423,7 @@ impl Actor {
                 self.check_if_application_stopped();
             }
             (ProcessPurpose::Stop | ProcessPurpose::Force, ApplicationStage::Stopping) => {
-                self.on_stop_script_exit(watched.purpose, end, &description)
-            }
-            (ProcessPurpose::Force, ApplicationStage::Killing)
-                if self.is_systemd_unit() && !self.sweeping =>
-            {
-                self.stop_systemd_unit_after_kill()
+                self.on_stop_script_exit(end, &description)
             }
             (ProcessPurpose::Stop | ProcessPurpose::Force, ApplicationStage::Killing)
                 if !self.sweeping && self.have_stop_scripts_finished() =>
@@ -480,7 +450,6 @@ impl Actor {
             ApplicationStage::Starting if self.find_process(ProcessPurpose::Main).is_some() => {
                 self.on_started()
             }
-            ApplicationStage::Up if self.is_systemd_unit() => self.spawn_unit_state_query(),
             ApplicationStage::Stopping => self.check_if_application_stopped(),
             ApplicationStage::Killing if !self.sweeping => {
                 self.kill_scripts();
@@ -505,8 +474,7 @@ impl Actor {
         if !self.has_running_processes() {
             // Processes that left the application's process session may still be running in its
             // systemd scope.
-            let scoped = self.spec.systemd.is_some() && !self.is_systemd_unit();
-            return if scoped {
+            return if self.spec.systemd.is_some() {
                 self.start_killing_remaining_processes(false)
             } else {
                 self.on_stopped()
@@ -532,57 +500,6 @@ impl Actor {
             ));
         }
         self.poll_interval = poll_interval;
-    }
-
-    fn spawn_unit_state_query(&mut self) {
-        let (Some(Launch::Unit(unit)), Some(systemd), false) = (
-            self.launch_method(),
-            self.spec.systemd.clone(),
-            self.unit_query_pending,
-        ) else {
-            return;
-        };
-        let sender = self.sender.clone();
-        let query = move || {
-            let state = systemd.query_unit_state(&unit, limits::SYSTEMD_TIMEOUT);
-            // At system shutdown, systemd stops the unit and the daemon at the same time. That is
-            // not a failure.
-            let is_system_shutdown =
-                state.as_ref().is_ok_and(UnitState::is_stopped) && systemd.is_shutting_down();
-            let state = if is_system_shutdown {
-                Err(SystemdError::ShuttingDown { unit })
-            } else {
-                state
-            };
-            // The actor may have exited.
-            let _ = sender.send(ActorMessage::UnitPolled(state));
-        };
-        match thread::Builder::new()
-            .name("app-unit".to_owned())
-            .spawn(query)
-        {
-            Ok(_) => self.unit_query_pending = true,
-            Err(_) => self.wake_at = Some(Instant::now() + limits::UNIT_POLL_INTERVAL),
-        }
-    }
-
-    fn on_unit_state(&mut self, state: Result<UnitState, SystemdError>) {
-        self.unit_query_pending = false;
-        if self.stage != ApplicationStage::Up {
-            return;
-        }
-        match state {
-            Ok(state) if state.is_stopped() => {
-                let Some(Launch::Unit(unit)) = self.launch_method() else {
-                    return;
-                };
-                return self.on_failed(format!("unit {unit} {}", state.describe()));
-            }
-            Ok(_) => {}
-            // An unresponsive systemd is not a failure of the application.
-            Err(err) => self.log(err.to_string()),
-        }
-        self.wake_at = Some(Instant::now() + limits::UNIT_POLL_INTERVAL);
     }
 }
 
@@ -622,7 +539,8 @@ impl Actor {
             (Some(Launch::Scripts { .. }), _) if !record.started => Discovered::Broken(
                 "the start script exited while the daemon was not running".to_owned(),
             ),
-            (Some(Launch::Scripts { .. } | Launch::Unit(_)), _) => Discovered::Up,
+            // The monitor reports any unit that an interrupted start has not reached.
+            (Some(Launch::Scripts { .. } | Launch::Units(_)), _) => Discovered::Up,
             (None, _) => Discovered::Nothing,
         }
     }
@@ -633,7 +551,7 @@ impl Actor {
             Discovered::Broken(reason) => self.on_failed(reason),
             Discovered::Up => {
                 self.enter_stage(ApplicationStage::Up);
-                self.wake_at = self.is_systemd_unit().then(Instant::now);
+                self.monitor_units();
             }
             Discovered::Process(process, purpose, name) => {
                 self.enter_stage(if purpose == ProcessPurpose::Main {

@@ -69,6 +69,13 @@ impl ApplicationSpec {
         &self.environment.module
     }
 
+    /// Returns the systemd units that the module lists, if any.
+    fn units(&self) -> &[String] {
+        self.application
+            .as_ref()
+            .map_or(&[], |application| application.launch.units())
+    }
+
     fn runtime_file_path(&self, suffix: &str) -> PathBuf {
         self.run.join(format!("{}.{suffix}", self.module()))
     }
@@ -100,7 +107,7 @@ enum ActorMessage {
     Adopt(Sender<bool>),
     AssumeRunning,
     ProcessExited(u64, super::process::ProcessExit),
-    UnitPolled(Result<super::systemd::UnitState, super::systemd::SystemdError>),
+    UnitJobFinished(u64, Result<(), super::units::UnitError>),
     SweepFinished(Option<String>),
     Shutdown,
 }
@@ -199,10 +206,10 @@ pub struct StartRecord {
     pub schema: u32,
     /// The boot ID at the start. PIDs are meaningless in another boot.
     pub boot: String,
-    /// The launch method: `scripts`, `run` or `unit`.
+    /// The launch method: `scripts`, `run` or `units`.
     pub launch: String,
     /// The leader of the application's process session, whose PID is also the process group ID. It
-    /// is `None` for a systemd unit.
+    /// is `None` for systemd units.
     pub leader: Option<ProcessIdentity>,
     /// Whether the start completed successfully.
     pub started: bool,
@@ -222,7 +229,7 @@ pub fn compute_launch_digest(
             json!({ "scripts": [start.to_string_lossy(), stop.to_string_lossy()] })
         }
         Some(Launch::Run(command)) => json!({ "run": command }),
-        Some(Launch::Unit(unit)) => json!({ "unit": unit }),
+        Some(Launch::Units(units)) => json!({ "units": units }),
     };
     let settings = json!([launch, variables]).to_string();
     blake3::hash(settings.as_bytes()).to_hex().to_string()

@@ -4,13 +4,12 @@
 //! systemd sends SIGCONT after SIGTERM, but only once the unit's `ExecStop=` has finished.
 
 use super::ApplicationSpec;
+use crate::module::CallContext;
 use crate::module::process::{
-    CommandSpec, ProcessIdentity, ProcessStat, all_processes, list_session_members, signal_process,
+    ProcessIdentity, ProcessStat, all_processes, list_session_members, signal_process,
 };
-use crate::module::stale::query_units_and_their_subunits;
 use crate::module::systemd::{Systemd, scope_name};
-use crate::module::{CallContext, limits};
-use cluster_config::Launch;
+use crate::module::units::list_units_and_members;
 use rustix::process::Signal;
 use std::{fs, iter, thread};
 
@@ -85,25 +84,13 @@ fn has_variables(pid: u32, variables: &[String]) -> bool {
     })
 }
 
-/// Resumes the application's unit and the units that are `PartOf=` it, or else its scope.
+/// Resumes the application's units and their members, or else its scope.
 fn resume_systemd_units(spec: &ApplicationSpec, systemd: &Systemd) {
-    let launch = spec.application.as_ref().map(|app| &app.launch);
-    let names: Vec<String> = match launch {
-        Some(Launch::Unit(unit)) => {
-            match query_units_and_their_subunits(systemd, std::slice::from_ref(unit)) {
-                Ok(units) => units.into_iter().map(|unit| unit.name).collect(),
-                Err(_) => vec![unit.clone()],
-            }
-        }
-        _ => vec![scope_name(spec.module())],
+    let names = match spec.units() {
+        [] => vec![scope_name(spec.module())],
+        listed => list_units_and_members(systemd, listed),
     };
-    for name in names {
-        let command = CommandSpec {
-            command: systemd.build_systemctl_command(&["kill", "--signal=SIGCONT"], &name),
-            working_dir: "/".into(),
-            ..CommandSpec::default()
-        };
-        // `systemctl` reports a failure if the unit has no processes.
-        let _ = command.run(None, limits::SYSTEMD_TIMEOUT);
-    }
+    let names = Vec::from_iter(names.iter().map(String::as_str));
+    // `systemctl` reports a failure if a unit has no processes.
+    let _ = systemd.control_units(&["kill", "--signal=SIGCONT"], &names);
 }

@@ -373,7 +373,7 @@ fn suspended_server_is_resumed_for_its_stop_script() {
 fn stop_resumes_the_unit_but_no_unrelated_process() {
     let mut fixture = Fixture::new();
     fixture.systemd = Some(create_fake_systemd(&fixture));
-    fixture.launch = Some(Launch::Unit("db.service".into()));
+    fixture.launch = Some(Launch::Units(vec!["db.service".into()]));
     let running = fixture.create_runner();
     running.start_and_expect_started();
     let holder = ExternalHolder::new(&fixture, "unrelated");
@@ -589,7 +589,7 @@ fn application_started_by_scripts_is_adopted() {
 #[test]
 fn unit_without_systemd_fails_with_a_reason() {
     let mut fixture = Fixture::new();
-    fixture.launch = Some(Launch::Unit("db.service".into()));
+    fixture.launch = Some(Launch::Units(vec!["db.service".into()]));
     let running = fixture.create_runner();
     running.app.start(CallContext::default());
     assert!(
@@ -599,19 +599,37 @@ fn unit_without_systemd_fails_with_a_reason() {
     running.expect_stopped();
 }
 
-/// Creates fake `systemctl` and `systemd-run` programs that simulate a unit's state.
+/// The state of a unit is in the file `$state-UNIT`, and further properties in `$state-UNIT.show`. The start of
+/// a unit waits while `$state-UNIT.slow` exists.
+const SYSTEMCTL: &str = r#"
+[ "$1" != is-system-running ] || exec cat $state.system
+echo "$@" >> $state.asked
+verb="$2 $3"
+while [ "$1" != -- ]; do shift; done; shift
+for unit; do
+    file=$state-$unit
+    [ ! -e $state.stuck ] || [ "${verb%% *}" = show ] || continue
+    case $verb in
+        start*) while [ -e $file.slow ]; do sleep 0.05; done; echo active > $file ;;
+        stop*) echo inactive > $file ;;
+        *SIGKILL) echo failed > $file ;;
+        show*)
+            printf 'Id=%s\nSubState=x\nResult=exit-code\n' $unit
+            cat $file.show 2> /dev/null
+            printf 'ActiveState=%s\n\n' $(cat $file 2> /dev/null || echo inactive) ;;
+    esac
+done"#;
+
+/// Creates fake `systemctl`, `journalctl` and `systemd-run` programs.
 fn create_fake_systemd(fixture: &Fixture) -> Systemd {
     let state = fixture.path("data/state");
     let systemctl = fixture.write_script(
         "systemctl",
-        &format!(
-            "state={}; [ \"$1\" = is-system-running ] && {{ cat $state.system; exit; }}; echo \
-             \"$@\" | tee -a $state.asked; [ -e $state.stuck ] && [ \"$2\" != show ] && exit 0; \
-             case \"$2\" in start) echo active > $state;; stop) echo inactive > $state;; kill) \
-             [ \"$3\" = --signal=SIGCONT ] || echo failed > $state;; show) echo Id=$5; \
-             echo ActiveState=$(cat $state); echo SubState=x; echo Result=exit-code;; esac",
-            state.display()
-        ),
+        &format!("state={}\n{SYSTEMCTL}", state.display()),
+    );
+    fixture.write_script(
+        "journalctl",
+        "for unit; do :; done; echo \"journal of ${unit#*=}\"",
     );
     let systemd_run = fixture.write_script(
         "systemd-run",
@@ -628,24 +646,107 @@ fn create_fake_systemd(fixture: &Fixture) -> Systemd {
 fn a_unit_is_started_watched_and_stopped() {
     let mut fixture = Fixture::new();
     fixture.systemd = Some(create_fake_systemd(&fixture));
-    fixture.launch = Some(Launch::Unit("db.service".into()));
+    fixture.launch = Some(Launch::Units(vec!["db.service".into()]));
     let running = fixture.create_runner();
     running.start_and_expect_started();
-    fs::write(fixture.path("data/state"), "failed\n").unwrap();
+    fs::write(fixture.path("data/state-db.service"), "failed\n").unwrap();
     assert_eq!(
         running.next_event(),
         AppEvent::Failed("unit db.service is failed (x, exit-code)".into())
     );
+    assert!(fixture.has_logged("journal of db.service"));
     running.app.stop(script_context_for_stop());
     running.expect_stopped();
     running.start_and_expect_started();
     running.app.kill(script_context_for_stop());
     running.expect_stopped();
-    assert!(fixture.has_logged("kill --signal=SIGKILL -- db.service"));
+    assert_eq!(list_calls(&fixture, "SIGKILL"), ["db.service"]);
     assert_eq!(
-        fs::read_to_string(fixture.path("data/state")).unwrap(),
+        fs::read_to_string(fixture.path("data/state-db.service")).unwrap(),
         "inactive\n"
     );
+}
+
+/// Returns the units of each call of `systemctl` that contains `word`.
+fn list_calls(fixture: &Fixture, word: &str) -> Vec<String> {
+    let calls = fs::read_to_string(fixture.path("data/state.asked")).unwrap_or_default();
+    let calls = calls.lines().filter_map(|line| line.split_once(" -- "));
+    calls
+        .filter(|(verb, _)| verb.contains(word))
+        .map(|(_, units)| units.to_owned())
+        .collect()
+}
+
+fn create_fixture_with_several_units() -> Fixture {
+    let mut fixture = Fixture::new();
+    fixture.systemd = Some(create_fake_systemd(&fixture));
+    fixture.launch = Some(Launch::Units(
+        ["db.service", "web.target", "job.timer"]
+            .map(String::from)
+            .into(),
+    ));
+    fs::write(
+        fixture.path("data/state-web.target.show"),
+        "ConsistsOf=web.service\n",
+    )
+    .unwrap();
+    fs::write(
+        fixture.path("data/state-job.timer.show"),
+        "Triggers=job.service\n",
+    )
+    .unwrap();
+    fixture
+}
+
+#[test]
+fn units_start_in_order_and_stop_in_reverse_with_their_members() {
+    let fixture = create_fixture_with_several_units();
+    let running = fixture.create_runner();
+    running.start_and_expect_started();
+    assert_eq!(
+        list_calls(&fixture, "start"),
+        ["db.service", "web.target", "job.timer"]
+    );
+    for member in ["web", "job"] {
+        fs::write(
+            fixture.path(&format!("data/state-{member}.service")),
+            "active",
+        )
+        .unwrap();
+    }
+    running.app.stop(script_context_for_stop());
+    running.expect_stopped();
+    assert_eq!(
+        list_calls(&fixture, "stop"),
+        [
+            "job.timer job.service",
+            "web.target web.service",
+            "db.service"
+        ]
+    );
+}
+
+#[test]
+fn start_of_units_is_ended_by_a_stop_or_by_a_restart_of_the_daemon() {
+    let fixture = create_fixture_with_several_units();
+    fs::write(fixture.path("data/state-web.target.slow"), "").unwrap();
+    let running = fixture.create_runner();
+    let start_until_call = |count| {
+        running.app.start(CallContext::default());
+        wait_for("the start of the target", || {
+            list_calls(&fixture, "start").len() == count
+        });
+    };
+    start_until_call(2);
+    running.app.stop(script_context_for_stop());
+    running.expect_stopped();
+    assert_eq!(list_calls(&fixture, "start").len(), 2);
+
+    start_until_call(4);
+    drop(running);
+    let next = fixture.create_runner();
+    assert!(next.app.adopt_running_application());
+    assert!(matches!(next.next_event(), AppEvent::Failed(reason) if reason.contains("web.target")));
 }
 
 /// Regression test: at system shutdown, systemd stops all units together with the daemon, and the
@@ -654,11 +755,11 @@ fn a_unit_is_started_watched_and_stopped() {
 fn unit_stopped_by_system_shutdown_is_not_a_failure() {
     let mut fixture = Fixture::new();
     fixture.systemd = Some(create_fake_systemd(&fixture));
-    fixture.launch = Some(Launch::Unit("db.service".into()));
+    fixture.launch = Some(Launch::Units(vec!["db.service".into()]));
     let running = fixture.create_runner();
     running.start_and_expect_started();
     fs::write(fixture.path("data/state.system"), "stopping\n").unwrap();
-    fs::write(fixture.path("data/state"), "inactive\n").unwrap();
+    fs::write(fixture.path("data/state-db.service"), "inactive\n").unwrap();
     fixture.wait_for_log("unit db.service is stopping because the system is shutting down");
     running.app.stop(script_context_for_stop());
     running.expect_stopped();
@@ -691,7 +792,7 @@ fn under_systemd_the_application_has_a_scope_of_its_own() {
 fn unkillable_unit_is_not_reported_as_stopped() {
     let mut fixture = Fixture::new();
     fixture.systemd = Some(create_fake_systemd(&fixture));
-    fixture.launch = Some(Launch::Unit("db.service".into()));
+    fixture.launch = Some(Launch::Units(vec!["db.service".into()]));
     let running = fixture.create_runner();
     running.start_and_expect_started();
     fs::write(fixture.path("data/state.stuck"), "").unwrap();

@@ -8,6 +8,7 @@ use crate::module::application::{
 };
 use crate::module::output::log_message;
 use crate::module::process::{ProcessExit, ProcessIdentity, signal_process, signal_session};
+use crate::module::units::{UnitStates, Units};
 use crate::module::{CallContext, limits};
 use cluster_config::Launch;
 use fsrepl::engine::mount::holders::describe_processes;
@@ -17,15 +18,7 @@ use std::thread;
 use std::time::Instant;
 
 impl Actor {
-    pub(super) fn on_stop_script_exit(
-        &mut self,
-        purpose: ProcessPurpose,
-        end: ProcessExit,
-        description: &str,
-    ) {
-        if purpose == ProcessPurpose::Force && self.is_systemd_unit() {
-            return self.stop_systemd_unit_after_kill();
-        }
+    pub(super) fn on_stop_script_exit(&mut self, end: ProcessExit, description: &str) {
         if end.success() {
             self.stop_issued = true;
             return self.check_if_application_stopped();
@@ -36,24 +29,6 @@ impl Actor {
         }
         self.log(format!("{description}; retrying as a forced stop"));
         self.stop_with_force(&CallContext::new("", "", "stop"));
-    }
-
-    /// Stops the unit after killing it, because systemd might otherwise restart it.
-    pub(super) fn stop_systemd_unit_after_kill(&mut self) {
-        let Some(Launch::Unit(unit)) = self.launch_method() else {
-            return;
-        };
-        let Some(systemd) = &self.spec.systemd else {
-            return;
-        };
-        if let Err(err) = self.spawn_process(
-            ProcessPurpose::Stop,
-            systemd.build_systemctl_command(&["stop"], &unit),
-            &CallContext::default(),
-        ) {
-            self.log(err.to_string());
-            self.start_killing_remaining_processes(true);
-        }
     }
 
     pub(super) fn stop_gracefully(&mut self, context: &CallContext) {
@@ -83,14 +58,8 @@ impl Actor {
                     context,
                 );
             }
-            Some(Launch::Unit(unit)) => match &self.spec.systemd {
-                Some(systemd) => self.run_stop_command(
-                    ProcessPurpose::Stop,
-                    systemd.build_systemctl_command(&["stop"], &unit),
-                    context,
-                ),
-                None => self.on_stopped(),
-            },
+            Some(Launch::Units(_)) if self.spec.systemd.is_none() => self.on_stopped(),
+            Some(Launch::Units(_)) => self.run_unit_job(Units::stop),
         }
         if self.stage == ApplicationStage::Stopping {
             resume_in_background(&self.spec, self.leader);
@@ -155,8 +124,10 @@ impl Actor {
     }
 
     /// Kills running scripts together with their process sessions (`setsid`). A start script that
-    /// has already exited is not affected, so the application that it started survives.
+    /// has already exited is not affected, so the application that it started survives. A wait for
+    /// systemd is cancelled.
     pub(super) fn kill_scripts(&mut self) {
+        self.cancel_unit_job();
         let log = &self.spec.log;
         for script in self
             .watched
@@ -178,14 +149,8 @@ impl Actor {
                     context,
                 );
             }
-            Some(Launch::Unit(unit)) => match &self.spec.systemd {
-                Some(systemd) => self.run_stop_command(
-                    ProcessPurpose::Force,
-                    systemd.build_systemctl_command(&["kill", "--signal=SIGKILL"], &unit),
-                    context,
-                ),
-                None => self.on_stopped(),
-            },
+            Some(Launch::Units(_)) if self.spec.systemd.is_none() => self.on_stopped(),
+            Some(Launch::Units(_)) => self.run_unit_job(Units::kill),
             Some(Launch::Run(_)) | None => {}
         }
     }
@@ -203,7 +168,7 @@ impl Actor {
             // that hold the directories.
             return self.start_killing_remaining_processes(true);
         }
-        self.verify_unit_after_sweep = self.is_systemd_unit();
+        self.verify_units_after_sweep = self.has_units();
         if was_forced || matches!(self.launch_method(), Some(Launch::Run(_)) | None) {
             return self.start_killing_remaining_processes(true);
         }
@@ -222,19 +187,14 @@ impl Actor {
             .map(|watched| watched.identity)
             .collect();
         leaders.extend(self.leader.filter(|leader| !leaders.contains(leader)));
-        let unit = match self.launch_method() {
-            Some(Launch::Unit(unit)) if std::mem::take(&mut self.verify_unit_after_sweep) => {
-                Some(unit)
-            }
-            _ => None,
-        };
+        let verifies_units = std::mem::take(&mut self.verify_units_after_sweep);
         let (spec, sender) = (self.spec.clone(), self.sender.clone());
         let work = move || {
             // The actor may have exited.
             let _ = sender.send(ActorMessage::SweepFinished(kill_remaining_processes(
                 &spec,
                 &leaders,
-                unit.as_deref(),
+                verifies_units,
                 kill_holders,
             )));
         };
@@ -276,10 +236,10 @@ impl Actor {
 fn kill_remaining_processes(
     spec: &ApplicationSpec,
     leaders: &[ProcessIdentity],
-    unit: Option<&str>,
+    verifies_units: bool,
     kill_holders: bool,
 ) -> Option<String> {
-    if let (Some(systemd), None) = (&spec.systemd, unit) {
+    if let (Some(systemd), false) = (&spec.systemd, verifies_units) {
         systemd.kill_scope(spec.module());
     }
     let directories = if kill_holders {
@@ -296,14 +256,11 @@ fn kill_remaining_processes(
     if !survivors.is_empty() {
         return Some(describe_processes(&survivors));
     }
-    match (unit, &spec.systemd) {
-        (Some(unit), Some(systemd)) => {
-            match systemd.query_unit_state(unit, limits::SYSTEMD_TIMEOUT) {
-                Ok(state) if state.is_stopped() => None,
-                Ok(state) => Some(format!("unit {unit} {}", state.describe())),
-                Err(err) => Some(err.to_string()),
-            }
-        }
-        _ => None,
+    let systemd = spec.systemd.as_ref().filter(|_| verifies_units)?;
+    match UnitStates::query(systemd, spec.units()) {
+        Ok(states) => states
+            .find_unstopped(systemd)
+            .map(|unit| format!("unit {} {}", unit.name, unit.describe())),
+        Err(err) => Some(err.to_string()),
     }
 }

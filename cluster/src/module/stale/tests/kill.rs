@@ -82,7 +82,7 @@ fn unit_is_killed_once_for_each_start() {
             if [ $(wc -l < kills) -lt 2 ]; then state=active; else state=inactive; fi
             echo ActiveState=$state ;;
         esac";
-    let mut inspector = create_inspector(temp.path(), Launch::Unit("db.service".into()));
+    let mut inspector = create_inspector(temp.path(), Launch::Units(vec!["db.service".into()]));
     inspector.context.systemd = Some(Systemd {
         systemctl: write_script(temp.path(), "systemctl", systemctl),
         systemd_run: "false".into(),

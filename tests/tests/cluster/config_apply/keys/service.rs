@@ -25,7 +25,7 @@ case "$2 $unit" in
     echo $! > /run/app.service ;;
 "stop app.service" | "kill app.service") kill $(cat /run/app.service); rm -f /run/app.service ;;
 show*)
-    echo LoadState=loaded; echo Result=success
+    echo Id=$unit; echo LoadState=loaded; echo Result=success
     if [ -e /run/$unit ]; then echo ActiveState=active; echo SubState=running
     else echo ActiveState=inactive; echo SubState=dead; fi ;;
 esac"#;
@@ -132,11 +132,11 @@ pub(super) const SUITE: Suite = Suite {
             },
         },
         Case {
-            keys: "application.unit",
+            keys: "application.units",
             class: Swap,
             change: |rig| {
                 rig.unset(MODULE, "application.run");
-                rig.set_module("application.unit = 'app.service'");
+                rig.set_module("application.units = ['app.service']");
             },
             observe: |rig| assert!(rig.read("starts").ends_with("unit\n")),
         },
@@ -146,7 +146,7 @@ pub(super) const SUITE: Suite = Suite {
             change: |rig| {
                 rig.write_module_script("start", START);
                 rig.write_module_script("stop", STOP);
-                rig.unset(MODULE, "application.unit");
+                rig.unset(MODULE, "application.units");
                 rig.set_module("application = { start = 'start', stop = 'stop' }");
             },
             // The next case observes the stop script.
