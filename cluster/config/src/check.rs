@@ -517,7 +517,8 @@ fn check_directory(directory: &Path, findings: &mut ConfigFindings<'_>) {
             "use a directory on a local file system such as ext4, xfs or btrfs",
         );
     }
-    if system::lookup_user_name(metadata.uid()).is_none() {
+    if !system::is_dynamic_id(metadata.uid()) && system::lookup_user_name(metadata.uid()).is_none()
+    {
         findings.add_error(
             format!(
                 "the owner of {shown}, UID {}, is not a user on this node",
@@ -526,7 +527,8 @@ fn check_directory(directory: &Path, findings: &mut ConfigFindings<'_>) {
             "create a user with this UID, or change the owner",
         );
     }
-    if system::lookup_group_name(metadata.gid()).is_none() {
+    if !system::is_dynamic_id(metadata.gid()) && system::lookup_group_name(metadata.gid()).is_none()
+    {
         findings.add(
             Severity::Warning,
             format!(

@@ -97,14 +97,19 @@ pub fn collect_node_properties_for_comparison(
     }
 }
 
+/// Returns the name of an account, unless only the node that runs its service knows it.
+fn find_permanent_name(id: u32, lookup: fn(u32) -> Option<String>) -> Option<String> {
+    lookup(id).filter(|_| !system::is_dynamic_id(id))
+}
+
 fn read_directory_owner(directory: &Path) -> Option<(String, Owner)> {
     let metadata = std::fs::metadata(directory).ok()?;
     let (uid, gid) = (metadata.uid(), metadata.gid());
     let owner = Owner {
         uid,
-        user: system::lookup_user_name(uid),
+        user: find_permanent_name(uid, system::lookup_user_name),
         gid,
-        group: system::lookup_group_name(gid),
+        group: find_permanent_name(gid, system::lookup_group_name),
     };
     Some((directory.display().to_string(), owner))
 }

@@ -261,6 +261,12 @@ pub(super) fn find_executable_problem(path: &Path) -> Option<String> {
     }
 }
 
+/// Returns true if systemd allocates this UID or GID for `DynamicUser=`. Such an account exists only while its
+/// service runs, and systemd corrects the owner of the service's directories at each start.
+pub(super) fn is_dynamic_id(id: u32) -> bool {
+    (61184..=65519).contains(&id)
+}
+
 /// Returns the name of a user, from `/etc/passwd` or else from NSS.
 pub(super) fn lookup_user_name(uid: u32) -> Option<String> {
     lookup_account_name("passwd", Uid::from_raw(uid).as_raw())

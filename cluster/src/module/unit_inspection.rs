@@ -148,10 +148,10 @@ fn inspect_unit(unit: Unit) -> ServiceFacts {
         unit,
         ..ServiceFacts::default()
     };
+    facts.confined = runs_in_container(&processes);
     let mut sockets = BTreeSet::new();
     for pid in &processes {
         let process = PathBuf::from(format!("/proc/{pid}"));
-        facts.confined |= has_different_root_dir(&process);
         facts.programs.extend(
             fs::read_link(process.join("exe"))
                 .ok()
@@ -229,6 +229,16 @@ fn list_cgroup_pids(group: &str) -> Vec<u32> {
         .filter(belongs)
         .take(MAX_PROCESSES)
         .collect()
+}
+
+/// Returns true if the paths of one of `processes` mean nothing on this host. The paths of a process that has
+/// only called `chroot` do, because the kernel reports them relative to the root of this process.
+fn runs_in_container(processes: &[u32]) -> bool {
+    processes.iter().any(|pid| {
+        let process = PathBuf::from(format!("/proc/{pid}"));
+        let root = fs::read_link(process.join("root"));
+        has_different_root_dir(&process) && root.is_ok_and(|root| root == Path::new("/"))
+    })
 }
 
 /// Returns true if the process has a different root directory than this one, as in a chroot. A
@@ -604,6 +614,28 @@ mod tests {
             facts.ports
         );
         assert!(!has_different_root_dir(Path::new("/proc/self")));
+    }
+
+    /// Regression test: a mail server was refused, because one of its helpers is chrooted.
+    #[test]
+    fn chrooted_process_is_no_container() {
+        testbed::require_root();
+        let dir = tempfile::tempdir().expect("a directory");
+        let mut child = Command::new("perl")
+            .args(["-e", "$| = 1; chroot shift or die; print 1; <STDIN>"])
+            .arg(dir.path())
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .expect("started");
+        let mut output = child.stdout.take().expect("a pipe");
+        output.read_exact(&mut [0]).expect("the root is changed");
+        assert!(has_different_root_dir(Path::new(&format!(
+            "/proc/{}",
+            child.id()
+        ))));
+        assert!(!runs_in_container(&[child.id()]));
+        child.wait().expect("ended");
     }
 
     /// Some databases keep data in a directory called `log`. A FIFO there must not block the

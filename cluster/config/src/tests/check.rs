@@ -262,6 +262,17 @@ fn missing_interfaces_users_programs_and_systemd_are_reported() {
     );
 }
 
+/// Regression test: `config apply` refused every change to a service with `DynamicUser=`.
+#[test]
+fn directory_may_belong_to_a_dynamic_user() {
+    testbed::require_root();
+    let dir = TempConfigDir::new();
+    let data = RemoveOnDrop(write_valid_config(&dir, 8));
+    std::os::unix::fs::chown(&data.0, Some(62_000), Some(62_000)).unwrap();
+    let findings = run_local_checks(&dir).join("\n");
+    assert!(!findings.contains("62000"), "{findings}");
+}
+
 #[test]
 fn unsupported_file_systems_are_reported() {
     let mut findings = Vec::new();
