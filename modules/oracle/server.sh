@@ -1,9 +1,10 @@
 # Functions shared by the Oracle Database scripts: a single instance on replicated files.
-# Reads ORACLE_SID, ORACLE_HOME, ORACLE_USER, ORACLE_BASE, ORACLE_LISTENER, ORACLE_UNITS.
+# Reads ORACLE_SID, ORACLE_HOME, ORACLE_USER, ORACLE_BASE, ORACLE_LISTENER, ORACLE_UNITS, ORACLE_PDBS.
 # shellcheck shell=sh
 ORACLE_USER=${ORACLE_USER:-oracle}
 ORACLE_LISTENER=${ORACLE_LISTENER:-LISTENER}
 ORACLE_UNITS=${ORACLE_UNITS:-}
+ORACLE_PDBS=${ORACLE_PDBS-all}
 ORATAB=${ORATAB:-/etc/oratab}
 CHECK_SECONDS=${CHECK_SECONDS:-9}
 
@@ -29,20 +30,39 @@ sql() {
 
 run_query() { printf '%s;\n' "$1" | sql "$CHECK_SECONDS"; }
 
-# Prints the PIDs of the instance's background processes, which are named after the SID. PMON runs
-# as long as the instance does. The executable must be `oracle`, or `oracleO`, to which `relink`
-# renames a running one.
+# Prints the PIDs of the instance's background processes, such as `ora_pmon_SID`. PMON runs as long as
+# the instance does. The executable must be `oracle`, or `oracleO`, to which `relink` renames a running
+# one. Only the command line has the exact SID; the process name is truncated and in lower case.
 processes() {
     for ora_pid in $(filter_servers "$(echo /proc/[0-9]*)" "$ORACLE_USER" oracle oracleO); do
-        ora_name=
-        { IFS= read -r ora_name < "/proc/$ora_pid/comm"; } 2> /dev/null || continue
-        case $ora_name in ora_?*_?*) ;; *) continue ;; esac
-        # The kernel truncates process names to 15 characters.
-        if [ "${ora_name#ora_*_}" != "$ORACLE_SID" ]; then
-            [ ${#ora_name} -eq 15 ] || continue
-            case $ORACLE_SID in "${ora_name#ora_*_}"*) ;; *) continue ;; esac
-        fi
-        printf '%s\n' "$ora_pid"
+        ora_name=$({ head -c 100 "/proc/$ora_pid/cmdline" | tr '\0' ' '; } 2> /dev/null)
+        # The free editions use other prefixes.
+        case ${ora_name%% *} in
+            ora_????_"$ORACLE_SID" | xe_????_"$ORACLE_SID" | db_????_"$ORACLE_SID") printf '%s\n' "$ora_pid" ;;
+        esac
+    done
+}
+
+# shellcheck disable=SC2016 # the dollar sign is part of an SQL name
+is_open() { case $(run_query 'SELECT status FROM v$instance' 2> /dev/null) in *OPEN*) return 0 ;; esac; return 1; }
+
+# Succeeds if a data file is in backup mode. The database must be mounted or open.
+# shellcheck disable=SC2016 # the dollar sign is part of an SQL name
+is_in_backup_mode() { run_query 'SELECT DISTINCT status FROM v$backup' 2> /dev/null | grep -q '^ACTIVE'; }
+
+# Prints those of the pluggable databases in ORACLE_PDBS that are not open. A database that is not a
+# container has none.
+list_closed_pdbs() {
+    ora_closed=$(run_query "SELECT name FROM v\$pdbs WHERE open_mode = 'MOUNTED'" 2>&1) || {
+        # Releases before 12c have no such view.
+        case $ora_closed in *ORA-00942*) return 0 ;; esac
+        print_line "$ora_closed" | tr '\n' ' '
+        return 1
+    }
+    ora_wanted=$(print_line " $ORACLE_PDBS " | tr '[:lower:]' '[:upper:]')
+    # The names are used in statements, so only plain identifiers are accepted.
+    print_line "$ora_closed" | grep -xE '[A-Za-z0-9_$#]+' | while IFS= read -r ora_pdb; do
+        case $ora_wanted in " ALL " | *" $ora_pdb "*) print_line "$ora_pdb" ;; esac
     done
 }
 

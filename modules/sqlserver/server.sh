@@ -28,20 +28,29 @@ find_server() {
 
 processes() { if [ -n "$UNIT_USED" ]; then unit_pid "$UNIT_USED"; else session_pids sqlservr; fi; }
 
-# The login file contains LOGIN=... and PASSWORD=..., so the password is never on a command line.
+# The login file contains LOGIN=... and PASSWORD=..., so the password is never on a command line. Without
+# that file, the refusal of the login still shows that the server responds.
 run_query() {
-    [ -r "$MSSQL_LOGIN" ] || {
-        printf 'cannot read %s, which must contain LOGIN=name and PASSWORD=password (mode 0600)\n' "$MSSQL_LOGIN"
-        return 1
-    }
     (
-        SQLCMDUSER=$(read_variable "$MSSQL_USER" "$MSSQL_LOGIN" LOGIN)
-        SQLCMDPASSWORD=$(read_variable "$MSSQL_USER" "$MSSQL_LOGIN" PASSWORD)
-        export SQLCMDUSER SQLCMDPASSWORD
+        SQLCMDUSER=$(read_variable "$MSSQL_USER" "$MSSQL_LOGIN" LOGIN 2> /dev/null)
+        SQLCMDPASSWORD=$(read_variable "$MSSQL_USER" "$MSSQL_LOGIN" PASSWORD 2> /dev/null)
+        export SQLCMDUSER="${SQLCMDUSER:-understudy}" SQLCMDPASSWORD="${SQLCMDPASSWORD:-none}"
         # -C trusts the server's certificate. The connection uses this node's loopback interface.
         run_with_timeout "$CHECK_SECONDS" "$MSSQL_USER" "$sqlcmd" -C -S "$MSSQL_ADDRESS" -l "$CHECK_SECONDS" -t "$CHECK_SECONDS" -b -h -1 -W -Q "SET NOCOUNT ON; $1" 2>&1
     )
 }
+
+# is_login_refused OUTPUT: succeeds if the server is ready, but does not accept the login. It also refuses
+# logins while it upgrades its system databases.
+is_login_refused() {
+    case $1 in
+        *"script upgrade mode"*) return 1 ;;
+        *"Login failed for user"*) return 0 ;;
+    esac
+    return 1
+}
+
+describe_refused_login() { print_line "SQL Server refuses the login in $MSSQL_LOGIN, which must contain LOGIN=name and PASSWORD=password (mode 0600)"; }
 
 # Prints the databases that are not usable yet, with their states.
 not_online() {
@@ -50,8 +59,10 @@ not_online() {
 
 check_files() {
     run_query "SELECT physical_name FROM sys.master_files" > "$APP_RUN/files.$$" || {
+        start_error=$(cat "$APP_RUN/files.$$")
         rm -f "$APP_RUN/files.$$"
-        report_unlocated_files "cannot query the locations of the database files"
+        ! is_login_refused "$start_error" || start_error=$(describe_refused_login)
+        report_unlocated_files "cannot query the locations of the database files: $start_error"
         return 0
     }
     sed -n 's/\/[^/]*$//p' "$APP_RUN/files.$$" | sort -u > "$APP_RUN/places.$$"
@@ -62,7 +73,11 @@ check_files() {
 }
 
 check_settings() {
-    start_delayed=$(run_query "SELECT name FROM sys.databases WHERE delayed_durability_desc = 'FORCED'" | tr '\n' ' ') || return 0
+    start_delayed=$(run_query "SELECT name FROM sys.databases WHERE delayed_durability_desc = 'FORCED'") || {
+        report_unexamined "cannot query the settings of the databases"
+        return 0
+    }
+    start_delayed=$(printf '%s' "$start_delayed" | tr '\n' ' ')
     [ -z "${start_delayed% }" ] ||
         report_dangerous_setting "delayed durability of ${start_delayed% }" FORCED "the last acknowledged commits are lost in a failover" "run ALTER DATABASE ... SET DELAYED_DURABILITY = DISABLED"
     start_unverified=$(run_query "SELECT name FROM sys.databases WHERE page_verify_option_desc <> 'CHECKSUM'" | tr '\n' ' ')

@@ -207,7 +207,8 @@ fn compose_project_with_the_env_file_of_another_user_is_stopped_without_compose(
     });
 }
 
-/// A SQL*Plus stub. An instance is a process that is named like PMON.
+/// A SQL*Plus stub. An instance is a process that is named like PMON: in upper case on its command line, and
+/// otherwise in lower case.
 const SQLPLUS: &str = r#"
 text=$(cat)
 open() { [ -e "$STAND_IN/open" ]; }
@@ -218,10 +219,19 @@ case $text in
             printf 'ORA-01157: cannot identify/lock data file 4\n'
             exit 1
         fi
-        setsid "$STAND_IN/ora_pmon_SHOP" 600 < /dev/null > /dev/null 2>&1 &
+        setsid bash -c 'exec -a ora_pmon_SHOP "$0" 600' "$STAND_IN/ora_pmon_shop" < /dev/null > /dev/null 2>&1 &
         echo $! > "$STAND_IN/open"
+        printf 'SALES\nSTOCK\n' > "$STAND_IN/closed"
         ;;
-    *SHUTDOWN*) open && kill "$(cat "$STAND_IN/open")"; rm -f "$STAND_IN/open" ;;
+    *'v$backup'*) if [ -e "$STAND_IN/backup" ]; then echo ACTIVE; else echo NOT ACTIVE; fi ;;
+    *'RECOVER AUTOMATIC'* | *'END BACKUP'*) rm "$STAND_IN/backup" ;;
+    *'ALTER DATABASE OPEN'*) [ ! -e "$STAND_IN/backup" ] || { echo ORA-10873; exit 1; } ;;
+    *'v$pdbs'*) cat "$STAND_IN/closed" ;;
+    *'"SALES" OPEN'*) echo STOCK > "$STAND_IN/closed" ;;
+    *'"STOCK" OPEN'*) echo ORA-01157; exit 1 ;;
+    *SHUTDOWN*)
+        case $text in *IMMEDIATE*) [ ! -e "$STAND_IN/backup" ] || { echo ORA-01149; exit 1; } ;; esac
+        open && kill "$(cat "$STAND_IN/open")"; rm -f "$STAND_IN/open" ;;
     *'v$instance'*) open || refused; echo OPEN ;;
     *open_mode*) open || refused; [ ! -e "$STAND_IN/hangs" ] || sleep 600; cat "$STAND_IN/mode" ;;
     *'v$datafile'*) printf '/u01/oradata/SHOP/system01.dbf\n/u09/other/users01.dbf\n' ;;
@@ -241,7 +251,7 @@ fn oracle_lifecycle() {
             .run(["chown", "-R", "nobody", path_as_str(&home.join("dbs"))]);
         // All processes of an instance run the same executable and are named after their function.
         fs::copy("/bin/sleep", rig.stub_state_dir().join("oracle")).unwrap();
-        std::os::unix::fs::symlink("oracle", rig.stub_state_dir().join("ora_pmon_SHOP")).unwrap();
+        std::os::unix::fs::symlink("oracle", rig.stub_state_dir().join("ora_pmon_shop")).unwrap();
         fs::write(rig.stub_state_dir().join("mode"), "READ WRITE\n").unwrap();
         let oratab = rig.host.dir.join("oratab");
         fs::write(&oratab, format!("SHOP:{}:Y\n", home.display())).unwrap();
@@ -264,7 +274,7 @@ fn oracle_lifecycle() {
             .assert_contains("commit_wait")
             .assert_contains("NOWAIT");
         assert!(!home.join("dbs/lkSHOP").exists());
-        rig.assert_running("ora_pmon_SHOP");
+        rig.assert_running("ora_pmon_shop");
         rig.run_script("check-sql").assert_success();
         rig.run_script("start")
             .assert_success()
@@ -279,17 +289,32 @@ fn oracle_lifecycle() {
             .assert_failure()
             .assert_contains("did not respond within 1 s");
         rig.set_variable("CHECK_SECONDS", "20");
-        rig.run_script("stop").assert_success();
-        rig.assert_not_running("ora_pmon_SHOP");
+        rig.assert_probe_reports_running(true);
+        rig.run_script("check-pdbs")
+            .assert_failure()
+            .assert_contains("not open: STOCK.");
+        rig.set_variable("ORACLE_PDBS", "sales");
+        rig.run_script("check-pdbs").assert_success();
+        // Regression test: the instance was not recognised, and therefore kept running.
+        let backup = rig.stub_state_dir().join("backup");
+        fs::write(&backup, "").unwrap();
+        rig.run_script("stop")
+            .assert_success()
+            .assert_contains("ending backup mode");
+        rig.assert_not_running("ora_pmon_shop");
+        fs::write(&backup, "").unwrap();
         rig.run_script("stop")
             .assert_success()
             .assert_contains("is not running");
-        rig.run_script("start").assert_success();
+        rig.run_script("start")
+            .assert_success()
+            .assert_contains("recovering the database")
+            .assert_does_not_contain("STOCK");
         rig.force_stop()
             .assert_success()
             .assert_contains("aborting");
-        rig.assert_not_running("ora_pmon_SHOP");
-        let mut attacker = Attacker::set_up(rig.host, "nobody", "ora_pmon_SHOP");
+        rig.assert_not_running("ora_pmon_shop");
+        let mut attacker = Attacker::set_up(rig.host, "nobody", "ora_pmon_shop");
         attacker.plant_malicious_state_files();
         attacker.assert_attack_failed(
             &rig.run_script("start")
@@ -306,7 +331,7 @@ fn oracle_lifecycle() {
         let other = rig.host.dir.join("ora_smon_SHOP");
         fs::copy("/bin/sleep", &other).unwrap();
         attacker.run_as_application_user(&format!(
-            "setsid {} 600 < /dev/null > /dev/null 2>&1 &",
+            "setsid bash -c 'exec -a ora_smon_SHOP {} 600' < /dev/null > /dev/null 2>&1 &",
             path_as_str(&other)
         ));
         rig.assert_running("ora_smon_SHOP");
@@ -321,14 +346,14 @@ fn oracle_lifecycle() {
     });
 }
 
-/// A sqlcmd stub. One database is reported as recovering in the first two queries.
+/// A sqlcmd stub. One database is reported as recovering in the first two queries, and another is always restoring.
 const SQLCMD: &str = r#"
-[ "$SQLCMDUSER" = watcher ] && [ "$SQLCMDPASSWORD" = secret ] || { echo "Login failed for user '$SQLCMDUSER'."; exit 1; }
 for text; do :; done
 pid=$(cat "$STAND_IN/server" 2> /dev/null)
 [ -n "$pid" ] && kill -0 "$pid" 2> /dev/null || { echo 'TCP Provider: Error code 0x2749'; exit 1; }
+[ "$SQLCMDUSER" = watcher ] && [ "$SQLCMDPASSWORD" = secret ] || { echo "Login failed for user '$SQLCMDUSER'."; exit 1; }
 case $text in
-    *state_desc*) echo >> "$STAND_IN/looked"; [ "$(wc -l < "$STAND_IN/looked")" -gt 2 ] || echo 'shop RECOVERING' ;;
+    *state_desc*) echo 'standby RESTORING'; echo >> "$STAND_IN/looked"; [ "$(wc -l < "$STAND_IN/looked")" -gt 2 ] || echo 'shop RECOVERING' ;;
     *master_files*) printf '/var/opt/mssql/data/master.mdf\n/srv/far/shop.ldf\n' ;;
     *delayed_durability*) echo shop ;;
     *page_verify*) ;;
@@ -352,9 +377,19 @@ fn sqlserver_lifecycle() {
         rig.set_variable("MSSQL_LOGIN", path_as_str(&login));
         rig.set_variable("MSSQL_DATA", path_as_str(&data));
         rig.set_replicated_directories(&[&data, Path::new("/var/opt/mssql")]);
-        rig.run_script("start")
+        // Regression test: a refused login restarted a working server.
+        for script in ["start", "check-sql"] {
+            rig.run_script(script)
+                .assert_success()
+                .assert_contains("refuses the login");
+        }
+        rig.set_variable("UNDERSTUDY_SERVING", "1");
+        // The rig installs all shared files, and the audit would read those of other templates.
+        for name in ["mysql.sh", "container.sh"] {
+            fs::remove_file(rig.host.dir.join("module").join(name)).unwrap();
+        }
+        rig.run_script("audit")
             .assert_failure()
-            .assert_contains("cannot read")
             .assert_contains("PASSWORD=password");
         rig.force_stop().assert_success();
         fs::write(&login, "LOGIN=watcher\nPASSWORD=secret\n").unwrap();
@@ -366,6 +401,7 @@ fn sqlserver_lifecycle() {
             .assert_contains("SQL Server is not ready yet after")
             .assert_contains("shop RECOVERING");
         let result = result
+            .assert_contains("not usable: standby RESTORING")
             .assert_contains("SQL Server is ready")
             .assert_contains("/srv/far, which is not replicated");
         result.assert_contains("DANGEROUS SETTING delayed durability of shop = FORCED");
@@ -397,16 +433,17 @@ fn sqlserver_lifecycle() {
     });
 }
 
-/// A stub for k3s and its kubectl. It becomes ready at the second query.
+/// A stub for k3s and its kubectl. It becomes ready at the second query, and its node is named `one`.
 const K3S: &str = r#"
 case "$1 $2" in
     "server "*) echo $$ > "$STAND_IN/server"; exec sleep 600 ;;
+    "kubectl --kubeconfig") printf system:node:one ;;
     "kubectl get")
         pid=$(cat "$STAND_IN/server" 2> /dev/null)
         [ -n "$pid" ] && kill -0 "$pid" 2> /dev/null || { echo 'The connection to the server was refused' >&2; exit 1; }
         case $* in
             *--raw*) if [ ! -e "$STAND_IN/looked" ]; then touch "$STAND_IN/looked"; echo '[-]etcd failed'; exit 1; fi; echo ok ;;
-            *) cat "$STAND_IN/node" ;;
+            *"node one "*) cat "$STAND_IN/node" ;;
         esac
         ;;
 esac
@@ -422,7 +459,6 @@ fn k3s_lifecycle() {
         fs::create_dir_all(data.join("server/db")).unwrap();
         fs::write(data.join("server/db/state.db-shm"), "").unwrap();
         rig.set_variable("K3S_DATA", path_as_str(&data));
-        rig.set_variable("K3S_NODE", "one");
         rig.set_replicated_directories(&[&data.join("server")]);
         rig.run_script("check-api")
             .assert_failure()

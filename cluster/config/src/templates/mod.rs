@@ -414,7 +414,7 @@ const SOURCES: &[TemplateSource] = &[
     template_source!("postgresql": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "audit"),
     template_source!("mysql": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "mysql.sh" "audit"),
     template_source!("mariadb": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "mysql.sh" "audit"),
-    template_source!("oracle": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "audit"),
+    template_source!("oracle": "start" "stop" "probe" "check-sql" "check-pdbs" "server.sh" + "lib.sh" "audit"),
     template_source!("firebird": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "audit"),
     template_source!("sqlserver": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "audit"),
     template_source!("nginx": "start" "stop" "check-http" "server.sh" + "lib.sh" "web.sh"),

@@ -78,6 +78,7 @@ fn assert_valid_module(template: &Template, files: &[RenderedFile]) {
         "audit",
         "ack",
         "replicate",
+        "volume",
         "virtual_ip",
         "application",
         "check",
