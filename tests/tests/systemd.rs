@@ -730,6 +730,7 @@ impl Machine {
             "-C",
             "-r",
             "-w",
+            "--no-fork",
         ]);
         command.args([
             "env",
@@ -738,9 +739,11 @@ impl Machine {
             "LC_ALL=C.UTF-8",
             "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
         ]);
+        // A shell forks in place of nsenter, which stops itself when its child is stopped. A reboot
+        // stops all processes, and would then wait forever for nsenter to reap that child.
         Some(
             command
-                .args(["sh", "-c", line])
+                .args(["sh", "-c", r#"sh -c "$0"; exit"#, line])
                 .stdin(Stdio::null())
                 .output()
                 .expect("run nsenter"),
