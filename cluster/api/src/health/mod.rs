@@ -35,6 +35,9 @@ use acknowledgements::Acknowledgements;
 use std::collections::BTreeSet;
 use std::time::SystemTime;
 
+/// The item of a `copies_unverified` that is due to a bypass of replication. It is shown once that has ended.
+pub const EXPOSURE_ITEM: &str = "exposure";
+
 /// Completes the status with its conditions, summaries and causes.
 #[derive(Debug, Default)]
 pub struct Assessor {
@@ -57,6 +60,16 @@ impl Assessor {
         conditions.extend(derived::list_conditions(status));
         let mut seen = BTreeSet::new();
         conditions.retain(|condition| seen.insert(condition.id()));
+        // A comparison proves nothing while replication can be bypassed.
+        let bypassed = conditions
+            .iter()
+            .filter(|one| one.code == ConditionCode::ReplicationBypassed);
+        let bypassed = BTreeSet::from_iter(bypassed.map(|one| one.module.clone()));
+        conditions.retain(|one| {
+            let is_exposure =
+                one.code == ConditionCode::CopiesUnverified && one.item == EXPOSURE_ITEM;
+            !is_exposure || !bypassed.contains(&one.module)
+        });
         for condition in &mut conditions {
             condition.acknowledged = self.acknowledgements.covers(condition);
         }

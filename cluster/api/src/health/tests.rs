@@ -74,6 +74,30 @@ fn override_node_status_fields(mut module: Value, index: usize, change: &Value) 
     module
 }
 
+/// Regression test: the status was briefly OK between the two warnings.
+#[test]
+fn unverified_copies_are_reported_as_soon_as_the_bypass_has_ended() {
+    let conditions = [
+        Condition::new(ConditionCode::CopiesUnverified, "pg", "", String::new())
+            .with_item(EXPOSURE_ITEM),
+        Condition::new(
+            ConditionCode::ReplicationBypassed,
+            "pg",
+            "node2",
+            String::new(),
+        ),
+    ];
+    let module = make_healthy_status();
+    assert_eq!(
+        list_codes(&assess(&module, &conditions)),
+        ["replication_bypassed"]
+    );
+    assert_eq!(
+        list_codes(&assess(&module, &conditions[..1])),
+        ["copies_unverified"]
+    );
+}
+
 /// When `messages.snap` changes, read it as prose: would an on-call operator know what to do?
 #[test]
 fn all_health_messages_match_the_snap_file() {

@@ -5,7 +5,7 @@
 use super::Mirror;
 use super::mount_problems::MAX_LISTED_PATHS;
 use crate::daemon::mailbox::{ModuleSnapshot, format_rfc3339};
-use cluster_api::health::{Condition, ConditionCode};
+use cluster_api::health::{Condition, ConditionCode, EXPOSURE_ITEM};
 use cluster_api::status::VerifyState;
 use cluster_core::failover::{Phase, ReasonCode};
 use cluster_core::verification::VerifyRecord;
@@ -216,20 +216,25 @@ impl Mirror {
             (status.conditions).push(Condition::new(ConditionCode::CopiesDiffer, name, "", text));
         }
         let is_overdue = |interval| record.is_overdue(interval, read_clock_ms());
-        let cause = if state.has_failed {
-            Some(format!("because the data on {node} cannot be read"))
-        } else if record.has_unverified_exposure() && state.protected_since_ms.is_some() {
-            Some(
-                "since a container or mount namespace could modify them without replication".into(),
-            )
-        } else {
-            (self.module.verify_interval.is_some_and(is_overdue))
-                .then(|| "for twice the `verify_interval`".into())
-        };
-        status.conditions.extend(cause.map(|cause| {
+        let describe = |cause: &str| {
             let text = format!("The copies of {name} have not been compared {cause}.");
             Condition::new(ConditionCode::CopiesUnverified, name, "", text)
-        }));
+        };
+        let unverified = if state.has_failed {
+            Some(describe(&format!(
+                "because the data on {node} cannot be read"
+            )))
+        } else if record.has_unverified_exposure() {
+            // This is published during the exposure too. The peer's condition ends before this thread
+            // learns of that, and the status must not be OK in between.
+            let cause =
+                "since a container or mount namespace could modify them without replication";
+            Some(describe(cause).with_item(EXPOSURE_ITEM))
+        } else {
+            (self.module.verify_interval.is_some_and(is_overdue))
+                .then(|| describe("for twice the `verify_interval`"))
+        };
+        status.conditions.extend(unverified);
         let format_time = |ms| format_rfc3339(UNIX_EPOCH + Duration::from_millis(ms));
         let verify = VerifyState {
             running: view.verifying || view.verifying_automatically,
