@@ -195,6 +195,12 @@ pub enum Command {
     Fence(FenceArgs),
     /// Send a test notification
     Notify(NotifyArgs),
+    /// Make an application that runs under systemd highly available
+    Protect(ProtectArgs),
+    /// Give an application back to systemd on this node
+    Unprotect(UnprotectArgs),
+    /// Run a command with the host name of a module
+    Exec(ExecArgs),
     /// Create modules from templates
     Module(ModuleCommandArgs),
     /// Create, list and grow replicated block devices

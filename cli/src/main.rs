@@ -20,6 +20,7 @@ fn main() -> ExitCode {
     if let Some(code) = fsrepl::engine::mount::writeback::helper::run_if_requested()
         .or_else(fsrepl::engine::volume::helper::run_if_requested)
         .or_else(fsrepl::backup::helper::run_if_requested)
+        .or_else(cluster::module::hostname::run_if_requested)
     {
         return code;
     }

@@ -320,8 +320,7 @@ pub fn fetch_module_status(global: &Global, name: &str) -> Result<ModuleStatus, 
     let all = fetch_cluster_status(global, None)?;
     let known: Vec<String> = all.modules.into_iter().map(|module| module.name).collect();
     let hint = match known.is_empty() {
-        true => "create one with `understudy module create`, then run `understudy config apply`"
-            .to_owned(),
+        true => "create one with `understudy protect` or `understudy module create`".to_owned(),
         false => format!("specify one of: {}", known.join(", ")),
     };
     Err(Failure::new(

@@ -505,7 +505,8 @@ launch() {
     if [ -e "$APP_LOG" ] && [ "$(stat -c %s "$APP_LOG")" -gt 67108864 ]; then
         mv -f "$APP_LOG" "$APP_LOG.1"
     fi
-    if systemd_is_running && has_command systemd-run; then
+    # A new unit would not have the module's host name.
+    if systemd_is_running && has_command systemd-run && [ -z "${UNDERSTUDY_HOSTNAME:-}" ]; then
         launch_unit=understudy-app-$MODULE-$launch_name.service
         systemctl reset-failed "$launch_unit" 2> /dev/null || :
         # At shutdown, systemd stops this unit after understudy, which has already stopped the
@@ -559,11 +560,12 @@ wait_ready() {
     until "$2"; do
         # A server can be briefly undetectable while it starts, so fail only after five consecutive
         # misses.
-        if [ -z "$("$3")" ]; then
+        if [ -z "$("$3")" ] && ! unit_has_job; then
             wait_misses=$((wait_misses + 1))
             if [ "$wait_misses" -ge 5 ]; then
                 log_tail "${UNIT_USED:-}" >&2
-                fail "$1 exited during startup: its last log lines are above (log: $APP_LOG)"
+                if [ -n "${UNIT_USED:-}" ]; then wait_log="journalctl -u $UNIT_USED"; else wait_log=$APP_LOG; fi
+                fail "$1 exited during startup: its last log lines are above (see $wait_log)"
             fi
         else
             wait_misses=0
@@ -610,6 +612,11 @@ use_configured_unit() {
     systemd_is_running || return 0
     unit_exists "$2" || fail "systemd unit '$2' was not found on this node: install the application, or correct $1"
     UNIT_USED=$2
+}
+
+# Succeeds while systemd has yet to complete the start of UNIT_USED, which may wait for other units.
+unit_has_job() {
+    [ -n "${UNIT_USED:-}" ] && systemctl list-jobs --no-legend -- "$UNIT_USED" 2> /dev/null | grep -q ' start '
 }
 
 # unit_pid UNIT: prints the unit's main PID, or nothing if it has none.

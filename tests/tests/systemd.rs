@@ -155,15 +155,16 @@ fn test_dependency_installer_does_not_enable_or_restart_services() {
 
 /// Runs `body` as a scenario with the given variant of `systemd/image`, or skips the test.
 fn run_with_image(name: &str, variant: &str, body: fn(&Arc<Lab>, &Path)) {
+    let timeout = SCENARIO_TIMEOUT + REACTION_TIMEOUT * configured_reboot_count();
+    run_with_timeout(name, variant, timeout, body);
+}
+
+fn run_with_timeout(name: &str, variant: &str, timeout: Duration, body: fn(&Arc<Lab>, &Path)) {
     testbed::require_root();
     // The tests share `target/packages`, and two machines are enough load for two cores.
     let _lock = testbed::acquire_serial_test_lock();
     match prepare_image(variant) {
-        Ok(image) => run_scenario(
-            name,
-            SCENARIO_TIMEOUT + REACTION_TIMEOUT * configured_reboot_count(),
-            move |lab| body(lab, &image),
-        ),
+        Ok(image) => run_scenario(name, timeout, move |lab| body(lab, &image)),
         Err(reason) => testbed::skip(&reason),
     }
 }
@@ -483,7 +484,7 @@ fn parse_readme_commands() -> Vec<(String, String)> {
             None => lines.push((target_node.clone(), line.to_owned())),
         }
     }
-    assert!(lines.len() >= 8, "{lines:?}");
+    assert!(lines.len() >= 6, "{lines:?}");
     lines
 }
 
@@ -576,6 +577,9 @@ impl Pair {
                 }
                 match line.as_str() {
                     "understudy invite" => code = node.start_invitation(),
+                    _ if line.starts_with("understudy protect ") => {
+                        drop(node.run_shell_command(&format!("{line} --yes")))
+                    }
                     _ => drop(node.run_shell_command(&line.replace("CODE", &code))),
                 }
                 if line.starts_with("understudy join ") {

@@ -194,17 +194,13 @@ const LIMITATIONS: &str = "\n\
      as root:";
 /// The commands must match README.md and docs/operations.md exactly. A test checks this.
 const SETUP_COMMANDS: &[(&str, &str)] = &[
-    ("both", "systemctl disable --now postgresql"),
     ("node1", "understudy init --name demo --address 10.0.0.1"),
     ("node1", "understudy invite"),
     ("node2", "understudy join 10.0.0.1 CODE"),
     (
         "node1",
-        "understudy module create pg --from postgresql --set address=10.0.0.100/24 --set \
-         clients=10.0.0.0/24",
+        "understudy protect postgresql --name pg --address 10.0.0.100 --set clients=10.0.0.0/24",
     ),
-    ("node1", "understudy config apply"),
-    ("node1", "understudy promote pg --accept first"),
 ];
 const NEXT_STEPS: &str = "Then power off node1. For other applications, see `understudy module \
      templates`. To add a witness that\n\

@@ -3,6 +3,7 @@
 use super::InvalidValue;
 use clap::{Args, Subcommand};
 use cluster::invite::Code;
+use std::ffi::OsString;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -151,14 +152,13 @@ Examples:
     understudy module templates postgresql
   Create a module from it:
     understudy module create db --from postgresql --set address=10.0.0.100/24
-  Create a module from a running service:
-    understudy module create shop --from-unit shop.service --set address=10.0.0.100/24
   Print the files without writing them:
     understudy module create db --from mirror --set directory=/srv/db --dry-run
 
 The files are written to modules/NAME in the configuration directory; existing files are never
 overwritten. Copy them to the other nodes with `understudy config apply`. Settings that you omit are
-detected where possible, such as the nodes and a database's data directory.";
+detected where possible, such as the nodes and a database's data directory. For an application that
+already runs under systemd, `understudy protect` does all the steps.";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = CREATE_EXAMPLES)]
@@ -167,18 +167,93 @@ pub struct CreateArgs {
     #[arg(value_name = "NAME")]
     pub name: String,
     /// Template to use
-    #[arg(long, value_name = "TEMPLATE", required_unless_present = "from_unit")]
-    pub from: Option<String>,
-    /// Running systemd service whose data directories and ports are detected; it is neither changed
-    /// nor stopped
-    #[arg(long, value_name = "UNIT", conflicts_with = "from")]
-    pub from_unit: Option<String>,
+    #[arg(long, value_name = "TEMPLATE")]
+    pub from: String,
     /// Value for a setting of the template; may be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_key_value_pair)]
     pub set: Vec<(String, String)>,
     /// Print the files instead of writing them
     #[arg(long)]
     pub dry_run: bool,
+}
+
+const PROTECT_EXAMPLES: &str = "\
+Examples:
+  Show the plan:                    understudy protect mosquitto --address 10.0.0.100 --dry-run
+  An application of several units:  understudy protect mariadb php8.2-fpm nginx --name blog
+  Add a directory:                  understudy protect postfix dovecot --directory /var/mail
+
+Run this on the node where the application is running; it must be installed on the other node too.
+The command finds the application's data, stops and disables its units on both nodes, starts it as
+a module, copies the data, and tests a switchover. If the application does not start, systemd runs
+it as before. `understudy unprotect` gives it back later.";
+
+#[derive(Clone, Debug, Args)]
+#[command(after_help = PROTECT_EXAMPLES)]
+pub struct ProtectArgs {
+    /// systemd units of the application, in the order in which they start
+    #[arg(value_name = "UNIT", required = true)]
+    pub units: Vec<String>,
+    /// Unused address that moves with the application
+    #[arg(long, value_name = "IP[/LENGTH]")]
+    pub address: Option<String>,
+    /// Name of the new module [default: that of the first unit]
+    #[arg(long, value_name = "NAME")]
+    pub name: Option<String>,
+    /// Node that gets the second copy, if the cluster has more than two
+    #[arg(long, value_name = "NODE")]
+    pub peer: Option<String>,
+    /// Also replicate this directory; may be repeated
+    #[arg(long, value_name = "DIR")]
+    pub directory: Vec<PathBuf>,
+    /// Neither replicate nor compare this file or directory; may be repeated
+    #[arg(long, value_name = "PATH")]
+    pub local: Vec<PathBuf>,
+    /// Host name that the application has on both nodes, or `none` [default: that of this server, if the
+    /// data contains it]
+    #[arg(long, value_name = "NAME")]
+    pub hostname: Option<String>,
+    /// Value for a setting of the application's template; may be repeated
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_key_value_pair)]
+    pub set: Vec<(String, String)>,
+    /// Replace the files of NODE even if they look like the better copy; they are preserved
+    #[arg(long, value_name = "NODE")]
+    pub replace: Option<String>,
+    /// Do not test a switchover to the other node and back
+    #[arg(long)]
+    pub no_test: bool,
+    #[command(flatten)]
+    pub options: ApplyOptions,
+}
+
+const UNPROTECT_EXAMPLES: &str = "\
+Run this on the primary, while the other node is reachable. The module is stopped and removed, the
+directories of this node become ordinary ones, and the units are enabled and started. The other node
+keeps a read-only copy until you run `understudy release` there.";
+
+#[derive(Clone, Debug, Args)]
+#[command(after_help = UNPROTECT_EXAMPLES)]
+pub struct UnprotectArgs {
+    /// Name of the module, as shown by `understudy status`
+    #[arg(value_name = "MODULE")]
+    pub module: String,
+    #[command(flatten)]
+    pub options: ApplyOptions,
+}
+
+const EXEC_EXAMPLES: &str = "\
+Examples:
+  Query a broker whose module has a host name:   understudy exec mq -- rabbitmqctl list_queues";
+
+#[derive(Clone, Debug, Args)]
+#[command(after_help = EXEC_EXAMPLES)]
+pub struct ExecArgs {
+    /// Name of the module, as shown by `understudy status`
+    #[arg(value_name = "MODULE")]
+    pub module: String,
+    /// Program and its arguments
+    #[arg(value_name = "COMMAND", required = true, trailing_var_arg = true)]
+    pub command: Vec<OsString>,
 }
 
 fn parse_key_value_pair(text: &str) -> Result<(String, String), InvalidValue> {

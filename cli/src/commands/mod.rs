@@ -16,6 +16,7 @@ mod maintenance;
 mod module;
 mod operation;
 mod process;
+mod protect;
 mod replica;
 mod restore;
 mod setup;
@@ -87,6 +88,9 @@ pub fn dispatch_command(cli: &Cli) -> Result<ExitCode, Failure> {
         Command::Console(args) => setup::run_console_command(args, global),
         Command::Fence(args) => fence::run_fence_confirm_command(args, global),
         Command::Notify(args) => config::run_notify_test(args, global),
+        Command::Protect(args) => protect::run_protect(args, global),
+        Command::Unprotect(args) => protect::run_unprotect(args, global),
+        Command::Exec(args) => protect::run_exec(args, global),
         Command::Module(args) => module::run_module_subcommand(args, global),
         Command::Volume(args) => volume::run_volume_command(args, global),
         Command::Import(args) => import::run_import_command(args, global),

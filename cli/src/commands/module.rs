@@ -2,7 +2,6 @@
 
 use crate::args::{CreateArgs, Global, ModuleCommand, ModuleCommandArgs, TemplatesArgs};
 use crate::output;
-use cluster::module::unit_inspection::propose_module_for_service;
 use cluster_api::codes::FailureCode;
 use cluster_config::create::{detect_template_values, validate_module_name, write_module};
 use cluster_config::templates::{self, RenderedFile, Template, Values};
@@ -113,46 +112,34 @@ fn format_template_settings(template: &Template) -> String {
     text
 }
 
-fn create_module(args: &CreateArgs, global: &Global) -> EngineResult {
-    validate_module_name(&args.name)?;
+/// Returns the values of `--set`. `operation` is the failed operation if a key is repeated.
+pub(super) fn collect_values(
+    pairs: &[(String, String)],
+    operation: &str,
+) -> Result<Values, Failure> {
     let mut values = Values::new();
-    for (key, value) in &args.set {
+    for (key, value) in pairs {
         if values.insert(key.clone(), value.clone()).is_some() {
             return Err(usage_error(
-                "cannot create the module",
+                operation,
                 &format!("{key} is set twice"),
                 "pass each key to --set only once",
             ));
         }
     }
-    let proposal = args
-        .from_unit
-        .as_deref()
-        .map(|unit| propose_module_for_service(unit, &mut values))
-        .transpose()?;
-    let template = find_template(
-        args.from
-            .as_deref()
-            .unwrap_or(cluster_config::import::unit::TEMPLATE),
-    )?;
+    Ok(values)
+}
+
+fn create_module(args: &CreateArgs, global: &Global) -> EngineResult {
+    validate_module_name(&args.name)?;
+    let mut values = collect_values(&args.set, "cannot create the module")?;
+    let template = find_template(&args.from)?;
     let hint = format!("see `understudy module templates {}`", template.name);
     let detected = detect_template_values(template, &mut values, &global.config)?;
-    let mut files = templates::render_template(template, &values)
+    let files = templates::render_template(template, &values)
         .map_err(|err| usage_error("cannot create the module", &err, &hint))?;
-    if let Some(proposal) = &proposal {
-        files[0].bytes = proposal.add_explanation_and_tables_to_module_toml(&files[0].bytes);
-    }
     if args.dry_run {
-        // With `--from-unit`, print only `module.toml`: the scripts are long and come unchanged
-        // from the template.
-        print_files(
-            if proposal.is_some() {
-                &files[..1]
-            } else {
-                &files
-            },
-            global,
-        );
+        print_files(&files, global);
         return Ok(());
     }
     let module_dir = global.config.join("modules").join(&args.name);
@@ -161,13 +148,8 @@ fn create_module(args: &CreateArgs, global: &Global) -> EngineResult {
         write_module(&module_dir, &files)?;
     }
     let checked = validate_module(&global.config, &args.name);
-    if changed && !global.json {
-        if !detected.is_empty() {
-            output::print_line(&format!("detected: {}", detected.join(", ")));
-        }
-        proposal
-            .iter()
-            .for_each(|proposal| output::print_text(&proposal.render_explanation()));
+    if changed && !global.json && !detected.is_empty() {
+        output::print_line(&format!("detected: {}", detected.join(", ")));
     }
     print_created_module(
         &module_dir,
@@ -279,7 +261,7 @@ fn print_created_module(
     output::print_line(&format!(
         "{} created from {}",
         module_dir.display(),
-        args.from_unit.as_deref().unwrap_or(template.name)
+        template.name
     ));
     match checked {
         None => output::print_line(

@@ -366,8 +366,7 @@ fn format_next_step_hint(
         format!("{daemon}see `understudy status` for the modules that wait for the new node")
     } else {
         format!(
-            "{daemon}create a module, for example `understudy module create pg --from postgresql \
-             --set address=IP/LENGTH`"
+            "{daemon}run `understudy protect UNIT --address IP` on the node that runs your application"
         )
     }
 }

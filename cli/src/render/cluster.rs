@@ -31,7 +31,8 @@ pub fn render_cluster_status(status: &ClusterStatus, now: SystemTime, colours: b
     lines.push(String::new());
     if status.modules.is_empty() {
         lines.push(
-            "no modules: create one with `understudy module create`, then run `understudy config apply`".into(),
+            "no modules: create one with `understudy protect UNIT` or `understudy module create`"
+                .into(),
         );
     } else {
         lines.extend(render_module_table(&status.modules, colours));
@@ -127,7 +128,7 @@ fn render_cause(cause: &Cause, now: SystemTime, colours: bool, width: usize) -> 
 }
 
 /// Indents `text` and breaks it at spaces, but never within a command in backticks.
-fn wrap(text: &str, width: usize) -> Vec<String> {
+pub fn wrap(text: &str, width: usize) -> Vec<String> {
     let mut is_quoted = false;
     let words = text.split(|character| {
         is_quoted ^= character == '`';
@@ -405,9 +406,26 @@ fn render_detail_lines(module: &ModuleStatus, now: SystemTime) -> Vec<String> {
             module.node
         ));
     }
+    lines.extend(format_last_runs(module, now));
     lines.extend(format_verify_state(module, now));
     lines.extend(format_farm_client_shares(module));
     lines
+}
+
+fn format_last_runs(module: &ModuleStatus, now: SystemTime) -> Option<String> {
+    let describe = |on: &ModuleOnNode| match &on.last_ran_at {
+        _ if on.is_serving() => format!("on {} now", on.node),
+        Some(at) => format!("on {} {} ago", on.node, format_age_since(at, now)),
+        None if on.reason_code == ReasonCode::NotReported => format!("unknown on {}", on.node),
+        None => format!("never on {}", on.node),
+    };
+    let has_run = module.nodes.iter().any(|on| on.last_ran_at.is_some());
+    has_run.then(|| {
+        format!(
+            "  last run  {}",
+            Vec::from_iter(module.nodes.iter().map(describe)).join(", ")
+        )
+    })
 }
 
 fn format_verify_state(module: &ModuleStatus, now: SystemTime) -> Option<String> {

@@ -18,6 +18,7 @@ pub mod history;
 pub mod keys;
 pub mod maintenance;
 pub mod operation;
+pub mod protect;
 pub mod settings;
 pub mod setup;
 pub mod status;
@@ -122,6 +123,16 @@ pub enum Request {
     /// Checks a proposed module on one node. Unless `dry_run` is set, also creates it and stops
     /// conflicting services. Returns [`setup::ModuleCheckResult`].
     ModulePrepare(setup::NewModule),
+    /// Inspects an application, and changes nothing. Returns [`protect::ProtectionPlan`].
+    PlanProtection(protect::ProtectRequest),
+    /// Checks that a module can be given back to systemd on the local node. Returns
+    /// [`protect::UnprotectTask`].
+    PlanUnprotection {
+        module: String,
+    },
+    /// Examines the receiving node for a proposed module. Returns [`protect::TrialReport`]. Sent
+    /// between daemons.
+    TryModule(protect::TrialRequest),
     /// Compares the configuration files with other nodes. Returns [`ConfigDiffResponse`].
     ConfigDiff {
         #[serde(default)]

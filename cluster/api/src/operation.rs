@@ -2,6 +2,7 @@
 
 use crate::apply::ApplyTask;
 use crate::backup::{RestoreAction, RestoreTask};
+use crate::protect::{ProtectTask, UnprotectTask};
 use fsrepl::engine::control::api::VerifyRequest;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -13,7 +14,8 @@ use uuid::Uuid;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum OperationKind {
-    /// `config apply`, `module move`, `module remove` or `node remove`.
+    /// `config apply`, `module move`, `module remove`, `node remove`, `unprotect`, or the takeover
+    /// by `protect`.
     Apply,
     KeyRotation,
     NodeMaintenance,
@@ -21,6 +23,8 @@ pub enum OperationKind {
     VolumeCheck,
     /// A repair from the secondary, which includes a switchover.
     Repair,
+    /// The first copy and the test of `protect`.
+    Protect,
     /// A backup. It takes no lock.
     Backup,
     /// A single request to a module, such as a switchover. It takes no lock. An operation of a newer
@@ -78,6 +82,7 @@ impl fmt::Display for Scope {
             OperationKind::Restore => "a restore",
             OperationKind::VolumeCheck => "a volume check",
             OperationKind::Repair => "a repair",
+            OperationKind::Protect => "the protection",
             OperationKind::Backup => "a backup",
             OperationKind::Command => "an operation",
         })?;
@@ -132,12 +137,17 @@ pub enum Task {
     Apply(ApplyTask),
     Restore(RestoreTask),
     Repair(RepairTask),
+    Protect(ProtectTask),
+    Unprotect(UnprotectTask),
 }
 
 impl Task {
+    /// Returns the scope with which the operation begins.
     pub fn scope(&self) -> Scope {
         match self {
-            Task::Apply(_) => Scope::for_cluster(OperationKind::Apply),
+            Task::Apply(_) | Task::Protect(_) | Task::Unprotect(_) => {
+                Scope::for_cluster(OperationKind::Apply)
+            }
             Task::Restore(task) => Scope::for_restore(&task.module, &task.action),
             Task::Repair(task) => Scope::for_module(OperationKind::Repair, &task.module),
         }

@@ -90,13 +90,6 @@ pub struct NewModule {
     /// other service conflicts, nothing is changed.
     #[serde(default)]
     pub stop: Vec<NodeService>,
-    /// Further tables for `module.toml`, from the proposal for a systemd unit.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub tables: String,
-    /// The units that start the application, from the same proposal. Those that are enabled or
-    /// running are reported in `services`.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub units: Vec<String>,
 }
 
 /// The result of checking a new module.

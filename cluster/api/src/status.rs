@@ -269,6 +269,10 @@ pub struct ModuleState {
     pub may_lack_writes: bool,
     /// When and how the service started on this node.
     pub service: Option<Service>,
+    /// The last time at which a mirror's application was known to run on this node (RFC 3339). While it
+    /// is running, this is updated once an hour.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_ran_at: Option<String>,
     /// For each virtual IP, true if the default route uses its interface, and false if there is no
     /// default route. The address is omitted in any other case.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]

@@ -5,6 +5,7 @@ use crate::backup::RestoreState;
 use crate::keys::{KeyKind, KeyRequest, KeyUpdate};
 use crate::maintenance::NodeMaintenanceRequest;
 use crate::operation::{OperationStatus, Scope};
+use crate::protect::UnitAction;
 use crate::status::{CanFailOver, CheckOutcome};
 use cluster_config::ModuleKind;
 use cluster_config::push::FileImage;
@@ -13,6 +14,7 @@ use cluster_core::replica::Replica;
 use fsrepl_types::report::OpenEnum;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use uuid::Uuid;
 
 /// A step for one node.
@@ -77,10 +79,24 @@ pub enum NodeStep {
     Stop { module: String, is_everywhere: bool },
     /// Starts a module, unless an operator has stopped it during the operation.
     Start { module: String },
-    /// Like `Start`, for a mirror without a replica. This node provides the initial data.
-    StartFirst { module: String },
+    /// Like `Start`, for a mirror without a replica. This node provides the initial data. `replace` names a
+    /// peer whose files are replaced even if they look like the better copy.
+    StartFirst {
+        module: String,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        replace: Option<String>,
+    },
+    /// Creates those of the directories that are missing.
+    CreateDirectories { paths: Vec<PathBuf> },
+    /// Controls a systemd unit that no module runs, and returns its [`crate::protect::UnitReport`].
+    ControlUnit { unit: String, change: UnitAction },
     /// Moves a mirror from this node to its peer.
-    Swap { module: String },
+    Swap {
+        module: String,
+        /// Accepts the risks for which an operator's switchover needs `--yes`.
+        #[serde(default)]
+        confirmed: bool,
+    },
     /// Reloads the files.
     Reload,
     /// Restarts the daemon just after the response.

@@ -179,6 +179,7 @@ pub fn list_module_changes(old: &Module, new: &Module) -> Vec<KeyChange> {
         name: _,
         dir: _,
         digest: _,
+        template,
         kind,
         nodes,
         preferred,
@@ -193,6 +194,8 @@ pub fn list_module_changes(old: &Module, new: &Module) -> Vec<KeyChange> {
         space_warning,
         inode_warning,
         local_paths,
+        hostname,
+        owners,
         snapshot_budget,
         low_latency,
         transport,
@@ -245,6 +248,7 @@ pub fn list_module_changes(old: &Module, new: &Module) -> Vec<KeyChange> {
         DaemonRestart,
     );
     found.compare("local_paths", local_paths, &new.local_paths, DaemonRestart);
+    found.compare("owners", owners, &new.owners, DaemonRestart);
     found.compare_optional("audit", audit, &new.audit, DaemonRestart);
     found.compare_optional("backup", backup, &new.backup, DaemonRestart);
     let check_key = |check: &super::Check| format!("check.{}", check.name);
@@ -278,6 +282,8 @@ pub fn list_module_changes(old: &Module, new: &Module) -> Vec<KeyChange> {
         compare_directories(&mut found, replicate, &new.replicate);
     }
     compare_virtual_ips(&mut found, *kind, virtual_ips, &new.virtual_ips);
+    found.compare_optional("template", template, &new.template, Switchover);
+    found.compare_optional("hostname", hostname, &new.hostname, Switchover);
     match (application, &new.application) {
         (Some(before), Some(after)) => compare_applications(&mut found, before, after),
         (before, after) => found.compare_optional("application", before, after, Switchover),

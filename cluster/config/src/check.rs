@@ -1,8 +1,8 @@
 //! Checks this machine for problems that would otherwise appear only when a module starts here, or
 //! during a failover.
 
-pub use super::system::is_own_address_in_network;
 use super::system::{self, Interface, PortUsage};
+pub use super::system::{find_executable_problem, is_own_address_in_network};
 use super::{Cluster, Launch, Module, NodeConfig, Quorum};
 use crate::module::{ReplicateConfig, default_volume_directory};
 use crate::writers::{UnsafeFile, WriterPolicy};
@@ -657,25 +657,23 @@ fn check_application(module: &Module, findings: &mut ConfigFindings<'_>) {
         super::CheckKind::Unit { unit } => Some(unit),
         _ => None,
     });
-    let launched = match module
+    match module
         .application
         .as_ref()
         .map(|application| &application.launch)
     {
-        Some(Launch::Units(units)) => units.first(),
         Some(Launch::Run(command)) => {
             check_program_is_executable(command, "[application] run", findings);
-            None
         }
-        Some(Launch::Scripts { start, stop }) => {
-            for script in [start, stop] {
+        Some(Launch::Scripts { start, stop, .. }) => {
+            let is_own = |script: &&PathBuf| module.template.is_none() || script.exists();
+            for script in [start, stop].into_iter().filter(is_own) {
                 check_executable(script, findings);
             }
-            None
         }
-        None => None,
-    };
-    for unit in launched.into_iter().chain(units) {
+        Some(Launch::Units(_)) | None => {}
+    }
+    for unit in module.units().first().into_iter().chain(units) {
         if !systemd {
             findings.add_error(
                 format!("the unit {unit} needs systemd, which is not running on this node"),

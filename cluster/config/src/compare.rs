@@ -2,12 +2,12 @@
 //!
 //! Each node gathers its own [`NodeFacts`]. The comparison is a pure function.
 
+use super::accounts::{Account, AccountKind, AccountTables, Misalignment, plan_alignment};
 use super::check::{ConfigFinding, ConfigFindings, Severity};
 use super::{Cluster, Module, limits, system};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// The largest clock difference between two nodes that is not reported. It allows for the time that
@@ -27,27 +27,45 @@ pub struct NodeFacts {
     pub modules: BTreeMap<String, String>,
     /// The names of the nodes on which each of these modules runs.
     pub module_nodes: BTreeMap<String, Vec<String>>,
-    /// Owner of each replicated directory that exists.
-    pub owners: BTreeMap<String, Owner>,
-    /// The local users and their UIDs.
+    /// The owners of the data of each module that runs on the node.
+    #[serde(default)]
+    pub data_owners: BTreeMap<String, DataOwners>,
+    /// The local users and those in `owners` of a module, with their UIDs.
     pub users: BTreeMap<String, u32>,
-    /// The local groups and their GIDs.
+    /// The same for the groups.
     pub groups: BTreeMap<String, u32>,
     /// The current time, in milliseconds since the Unix epoch.
     pub clock: u64,
 }
 
-/// The owner of a directory.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Owner {
-    /// The user ID.
-    pub uid: u32,
-    /// The user name, if the ID has one.
-    pub user: Option<String>,
-    /// The group ID.
-    pub gid: u32,
-    /// The group name, if the ID has one.
-    pub group: Option<String>,
+/// The accounts whose IDs matter for one module.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DataOwners {
+    /// The module's `owners`, and the owners of its directories.
+    pub accounts: BTreeSet<Account>,
+    /// True if a directory belongs to an account that `owners` does not list. The data then probably
+    /// has the IDs of the other node.
+    pub has_unexpected_owner: bool,
+}
+
+impl NodeFacts {
+    /// Returns the differences from `other` in the IDs of the owners of `module`, with the commands
+    /// that correct them on `other`. Accounts that come from a directory service are compared only if
+    /// `owners` lists them.
+    pub fn compare_owners(&self, module: &str, other: &NodeFacts) -> Option<Misalignment> {
+        let accounts = &self.data_owners.get(module)?.accounts;
+        let is_complete = other.users.len().max(other.groups.len()) < limits::MAX_ACCOUNTS;
+        let is_comparable = is_complete && other.data_owners.contains_key(module);
+        plan_alignment(accounts, &self.tables(), &other.tables()).filter(|_| is_comparable)
+    }
+
+    fn tables(&self) -> AccountTables<'_> {
+        AccountTables {
+            node: &self.node,
+            users: &self.users,
+            groups: &self.groups,
+        }
+    }
 }
 
 /// Collects the properties of this machine that are compared with other nodes. `node` is its name
@@ -62,15 +80,18 @@ pub fn collect_node_properties_for_comparison(
     let local_modules = modules
         .iter()
         .filter(|module| local_id.is_some_and(|id| module.nodes.contains(&id)));
-    let directories = local_modules
-        .flat_map(|module| &module.replicate)
-        .map(|replicate| replicate.directory.as_path());
-    let table = |file: &str| {
-        let text = std::fs::read_to_string(file).unwrap_or_default();
-        system::parse_accounts(&text)
-            .take(limits::MAX_ACCOUNTS)
-            .collect()
+    let table = |kind: AccountKind| {
+        let text = std::fs::read_to_string(format!("/etc/{}", kind.database())).unwrap_or_default();
+        let owners = local_modules.clone().flat_map(|module| &module.owners);
+        let declared = owners
+            .filter(|account| account.kind == kind)
+            .filter_map(|account| Some((account.name.clone(), account.find_id()?)));
+        let local = system::parse_accounts(&text).take(limits::MAX_ACCOUNTS);
+        local.chain(declared).collect()
     };
+    let data_owners = local_modules
+        .clone()
+        .map(|module| (module.name.clone(), read_data_owners(module)));
     NodeFacts {
         node: node.into(),
         version: version.into(),
@@ -88,34 +109,31 @@ pub fn collect_node_properties_for_comparison(
                 (module.name.clone(), nodes.collect())
             })
             .collect(),
-        owners: directories.filter_map(read_directory_owner).collect(),
-        users: table("/etc/passwd"),
-        groups: table("/etc/group"),
+        data_owners: data_owners.collect(),
+        users: table(AccountKind::User),
+        groups: table(AccountKind::Group),
         clock: SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .map_or(0, |since| since.as_millis() as u64),
     }
 }
 
-/// Returns the name of an account, unless only the node that runs its service knows it.
-fn find_permanent_name(id: u32, lookup: fn(u32) -> Option<String>) -> Option<String> {
-    lookup(id).filter(|_| !system::is_dynamic_id(id))
+fn read_data_owners(module: &Module) -> DataOwners {
+    let mut accounts = module.owners.clone();
+    for replicate in &module.replicate {
+        if let Ok(metadata) = std::fs::metadata(&replicate.directory) {
+            accounts.extend(Account::find_by_id(AccountKind::User, metadata.uid()));
+            accounts.extend(Account::find_by_id(AccountKind::Group, metadata.gid()));
+        }
+    }
+    DataOwners {
+        has_unexpected_owner: accounts != module.owners,
+        accounts,
+    }
 }
 
-fn read_directory_owner(directory: &Path) -> Option<(String, Owner)> {
-    let metadata = std::fs::metadata(directory).ok()?;
-    let (uid, gid) = (metadata.uid(), metadata.gid());
-    let owner = Owner {
-        uid,
-        user: find_permanent_name(uid, system::lookup_user_name),
-        gid,
-        group: find_permanent_name(gid, system::lookup_group_name),
-    };
-    Some((directory.display().to_string(), owner))
-}
-
-/// Returns the differences in configuration, version, clock and accounts between two nodes. The
-/// order of the arguments affects only the wording.
+/// Returns the differences in configuration, version, clock and accounts between two nodes. Unless
+/// the data shows otherwise, the accounts of `a` count as correct.
 pub fn list_differences_between_nodes(a: &NodeFacts, b: &NodeFacts) -> Vec<ConfigFinding> {
     let mut all = Vec::new();
     compare_config_digests(a, b, &mut all);
@@ -145,8 +163,7 @@ pub fn list_differences_between_nodes(a: &NodeFacts, b: &NodeFacts) -> Vec<Confi
             "synchronise both with a time server",
         );
     }
-    compare_directory_owners(a, b, &mut findings);
-    compare_directory_owners(b, a, &mut findings);
+    compare_data_owners(a, b, &mut findings);
     all.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
     all.dedup();
     all
@@ -199,112 +216,19 @@ fn compare_config_digests(a: &NodeFacts, b: &NodeFacts, all: &mut Vec<ConfigFind
     }
 }
 
-/// Checks that the owner of each replicated directory on node `a` has the same numeric IDs on node
-/// `b`, because ownership is replicated by ID.
-fn compare_directory_owners(a: &NodeFacts, b: &NodeFacts, findings: &mut ConfigFindings<'_>) {
-    for (directory, owner) in &a.owners {
-        let user = Account {
-            kind: "user",
-            name: owner.user.as_deref(),
-            id: owner.uid,
-            peer_accounts: &b.users,
-            add: "useradd -u",
-            change: "usermod -u",
-        };
-        let group = Account {
-            kind: "group",
-            name: owner.group.as_deref(),
-            id: owner.gid,
-            peer_accounts: &b.groups,
-            add: "groupadd -g",
-            change: "groupmod -g",
-        };
-        for account in [user, group] {
-            account.compare_with_peer(directory, a, b, findings);
+fn compare_data_owners(a: &NodeFacts, b: &NodeFacts, findings: &mut ConfigFindings<'_>) {
+    for module in a.data_owners.keys() {
+        let mut nodes = [a, b];
+        nodes.sort_by_key(|facts| {
+            let owners = facts.data_owners.get(module);
+            owners.is_some_and(|owners| owners.has_unexpected_owner)
+        });
+        let [first, second] = nodes;
+        let found = first.compare_owners(module, second);
+        if let Some(found) = found.or_else(|| second.compare_owners(module, first)) {
+            let text = format!("the owners of the data of {module} differ: {}", found.text);
+            findings.add(Severity::Error, text, found.to_hint());
         }
-    }
-}
-
-struct Account<'a> {
-    kind: &'static str,
-    name: Option<&'a str>,
-    id: u32,
-    peer_accounts: &'a BTreeMap<String, u32>,
-    add: &'static str,
-    change: &'static str,
-}
-
-impl Account<'_> {
-    fn compare_with_peer(
-        &self,
-        directory: &str,
-        a: &NodeFacts,
-        b: &NodeFacts,
-        findings: &mut ConfigFindings<'_>,
-    ) {
-        let Account {
-            kind,
-            id,
-            add,
-            change,
-            ..
-        } = self;
-        // A UID or GID without an account name cannot be compared. The node's own configuration
-        // check reports it.
-        let Some(name) = self.name else { return };
-        let taken = self
-            .peer_accounts
-            .iter()
-            .find(|(other, number)| *number == id && other.as_str() != name)
-            .map(|(other, _)| other);
-        match (self.peer_accounts.get(name), taken) {
-            (Some(other), _) if other == id => {}
-            (Some(other), _) => findings.add(
-                Severity::Error,
-                format!(
-                    "{kind} {name}, the owner of {directory}, has ID {id} on {} and {other} on {}",
-                    a.node, b.node
-                ),
-                format!(
-                    "use the same ID on both nodes with `{change} NUMBER {name}`, then correct \
-                     the ownership of its files"
-                ),
-            ),
-            (None, Some(taken)) => findings.add(
-                Severity::Error,
-                format!(
-                    "{kind} {name}, the owner of {directory} on {}, is missing on {}, where ID \
-                     {id} belongs to {taken}",
-                    a.node, b.node
-                ),
-                format!(
-                    "give {name} the same unused ID on both nodes, then correct the ownership of \
-                     its files"
-                ),
-            ),
-            // The account may come from a directory service, which the local files do not list.
-            (None, None)
-                if self.peer_accounts.len() >= limits::MAX_ACCOUNTS
-                    || !self.is_local_account(a) => {}
-            (None, None) => findings.add(
-                Severity::Error,
-                format!(
-                    "{kind} {name}, the owner of {directory} on {}, is missing on {}",
-                    a.node, b.node
-                ),
-                format!("run `{add} {id} {name}` on {}", b.node),
-            ),
-        }
-    }
-
-    /// Returns true if the account is listed in the local account files of `a`.
-    fn is_local_account(&self, a: &NodeFacts) -> bool {
-        let table = if self.kind == "user" {
-            &a.users
-        } else {
-            &a.groups
-        };
-        self.name.is_some_and(|name| table.contains_key(name))
     }
 }
 

@@ -8,6 +8,7 @@
 //! configuration of other products.
 
 pub mod access;
+pub mod accounts;
 pub mod add_volume;
 mod backup;
 pub mod changes;

@@ -1,10 +1,11 @@
 //! The settings in `modules/NAME/module.toml`. The file is identical on all nodes of the module.
 
+use super::accounts::Account;
 use super::cluster::Cluster;
 use cluster_core::NodeId;
 use fsrepl::engine::options::{Ack, DirectoryOptions};
 use fsrepl_types::volume::{IMAGE_FILE, VolumeOptions, device_path};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -17,6 +18,8 @@ pub struct Module {
     pub name: String,
     /// The module's configuration directory, which contains its scripts.
     pub dir: PathBuf,
+    /// The template that provides the scripts which are missing in `dir`.
+    pub template: Option<&'static str>,
     /// The kind of module.
     pub kind: ModuleKind,
     /// The nodes on which it may run: two for a mirror, one for a service, 2 to 32 for a farm.
@@ -47,6 +50,10 @@ pub struct Module {
     pub inode_warning: Option<Threshold>,
     /// The paths with application data that are not replicated on purpose.
     pub local_paths: Vec<PathBuf>,
+    /// The host name that the application and the scripts see on both nodes (mirrors only).
+    pub hostname: Option<String>,
+    /// The users and groups that own the data, and must have the same IDs on both nodes.
+    pub owners: BTreeSet<Account>,
     /// The maximum size of the secondary's pre-resync snapshot in bytes. 0 disables the snapshot,
     /// and `None` selects the default.
     pub snapshot_budget: Option<u64>,
@@ -116,6 +123,12 @@ impl Module {
             None => Some(replicate.directory.clone()),
         };
         self.replicate.iter().filter_map(select).collect()
+    }
+
+    /// Returns the systemd units that the module lists, if any.
+    pub fn units(&self) -> &[String] {
+        let application = self.application.as_ref();
+        application.map_or(&[], |application| application.launch.units())
     }
 
     /// Returns the device nodes of the volumes.
@@ -346,6 +359,8 @@ pub enum Launch {
         /// Stops the application. It is called again with `UNDERSTUDY_FORCE=1` if the application
         /// outlives `stop_timeout`.
         stop: PathBuf,
+        /// The systemd units that start after `start`, and stop before `stop`.
+        units: Vec<String>,
     },
     /// A supervised program that runs in the foreground.
     Run(Vec<String>),
@@ -354,11 +369,11 @@ pub enum Launch {
 }
 
 impl Launch {
-    /// Returns the systemd units, or none for another method.
+    /// Returns the systemd units, if there are any.
     pub fn units(&self) -> &[String] {
         match self {
-            Launch::Units(units) => units,
-            Launch::Scripts { .. } | Launch::Run(_) => &[],
+            Launch::Units(units) | Launch::Scripts { units, .. } => units,
+            Launch::Run(_) => &[],
         }
     }
 }

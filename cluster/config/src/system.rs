@@ -252,7 +252,7 @@ pub(super) fn is_unsupported_file_system(kind: &str) -> bool {
 }
 
 /// Returns the reason why root cannot execute the file, or `None` if it can.
-pub(super) fn find_executable_problem(path: &Path) -> Option<String> {
+pub fn find_executable_problem(path: &Path) -> Option<String> {
     match fs::metadata(path) {
         Ok(metadata) if !metadata.is_file() => Some("is not a regular file".into()),
         Ok(metadata) if metadata.mode() & 0o111 == 0 => Some("is not executable".into()),

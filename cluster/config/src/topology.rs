@@ -1,4 +1,4 @@
-//! The edits with which commands remove a node or a module, or move a module to another node, and
+//! The edits with which commands remove a node, or add, remove or move a module, and
 //! with which the console replaces a file.
 //!
 //! They are made to a copy of the files, which is then applied like any other configuration. Each
@@ -17,6 +17,8 @@ use toml_edit::{Array, DocumentMut, Item, Table, Value};
 pub enum TopologyEdit {
     /// Marks a node as removed.
     RemoveNode { node: String },
+    /// Adds a module that consists of a `module.toml` with this text.
+    AddModule { module: String, text: String },
     /// Removes a module's directory.
     RemoveModule { module: String },
     /// Replaces one of a module's nodes.
@@ -48,6 +50,8 @@ pub enum TopologyError {
     UnknownNode(String),
     #[error("the cluster has no module {0}")]
     UnknownModule(String),
+    #[error("the cluster already has a module {0}")]
+    ModuleExists(String),
     #[error(
         "{module} is configured on {node}; run `understudy module move {module} --from {node} --to \
          NODE` first, or remove the module or its entry in `nodes`"
@@ -66,6 +70,7 @@ impl TopologyEdit {
     pub fn apply(&self, files: &mut Vec<FileImage>) -> Result<(), TopologyError> {
         match self {
             TopologyEdit::RemoveNode { node } => remove_node(files, node),
+            TopologyEdit::AddModule { module, text } => add_module(files, module, text),
             TopologyEdit::RemoveModule { module } => {
                 files.retain(|file| file.module_name() != Some(module));
                 Ok(())
@@ -154,6 +159,30 @@ fn remove_node(files: &mut [FileImage], node: &str) -> Result<(), TopologyError>
         table.insert("removed", toml_edit::value(true));
         file.bytes = cluster.to_string().into_bytes();
     }
+    Ok(())
+}
+
+fn add_module(files: &mut Vec<FileImage>, module: &str, text: &str) -> Result<(), TopologyError> {
+    let path = format!("{MODULES_DIR}/{module}/{MODULE_FILE}");
+    let mut existing = files
+        .iter()
+        .filter(|file| file.module_name() == Some(module));
+    match (existing.next(), existing.next()) {
+        (None, _) => {}
+        (Some(file), None) if file.path == path && file.bytes == text.as_bytes() => return Ok(()),
+        _ => return Err(TopologyError::ModuleExists(module.into())),
+    }
+    files.push(FileImage {
+        path,
+        mode: if has_new_secret("", text) {
+            0o600
+        } else {
+            0o644
+        },
+        bytes: text.into(),
+        ..FileImage::default()
+    });
+    files.sort_by(|a, b| a.path.cmp(&b.path));
     Ok(())
 }
 

@@ -78,7 +78,7 @@ impl WriterPolicy {
         let mut files = vec![module.dir.join(MODULE_FILE)];
         if let Some(application) = &module.application {
             match &application.launch {
-                Launch::Scripts { start, stop } => files.extend([start.clone(), stop.clone()]),
+                Launch::Scripts { start, stop, .. } => files.extend([start.clone(), stop.clone()]),
                 Launch::Run(command) => files.extend(list_programs(command, &module.dir)),
                 Launch::Units(_) => {}
             }

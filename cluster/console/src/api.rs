@@ -5,9 +5,9 @@ use crate::login::AuthenticatedUser;
 use crate::users::Role;
 use cluster::module::discovery::Application;
 use cluster_api::events::Entry;
+use cluster_api::protect::ProtectionPlan;
 use cluster_api::{SupportBundle, status};
 use cluster_config::settings::Setting;
-use cluster_config::templates::Values;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
@@ -306,28 +306,27 @@ pub struct ApplicationList {
     pub applications: Vec<Application>,
 }
 
-/// Selects a systemd service on the responding node.
-#[derive(Debug, Deserialize, JsonSchema)]
-pub struct UnitQuery {
-    pub unit: String,
-    /// The data directory. If absent, it is detected.
-    pub directory: Option<String>,
+/// The plan for protecting an application.
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct ProtectionResponse {
+    pub schema: u32,
+    /// Identifies the plan. It can be confirmed for ten minutes, or until the next one is made.
+    pub id: String,
+    pub plan: ProtectionPlan,
 }
 
-/// A module for a systemd service, as `module create --from-unit` proposes it.
+/// Confirms a plan.
+#[derive(Debug, Deserialize, JsonSchema)]
+pub struct PlanConfirmation {
+    /// The `id` of the plan.
+    pub confirm: String,
+}
+
+/// The module that is being created.
 #[derive(Debug, Serialize, JsonSchema)]
-pub struct UnitProposal {
+pub struct ProtectionStarted {
     pub schema: u32,
-    pub template: String,
-    pub values: Values,
-    /// Further tables for `module.toml`.
-    pub tables: String,
-    /// The units that must be disabled on both nodes.
-    pub units: Vec<String>,
-    /// The observations and the conclusions drawn from them.
-    pub reasons: Vec<String>,
-    /// The questions that the administrator must check.
-    pub unknown: Vec<String>,
+    pub module: String,
 }
 
 /// Selects a configuration file.
@@ -444,6 +443,8 @@ pub struct ConfigTask {
     pub planned_steps: usize,
     /// The steps that have begun, including those of a rollback.
     pub steps: Vec<PlannedStep>,
+    /// The descriptions of all those steps, and of the steps that have no structured form.
+    pub descriptions: Vec<String>,
     /// Warnings, and the reason for a rollback.
     pub notes: Vec<String>,
     /// The error of a failed task.

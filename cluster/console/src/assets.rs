@@ -46,6 +46,7 @@ const STATIC_FILES: &[(&str, &str)] = embed![
     "views/login.js",
     "views/module.js",
     "views/new-module.js",
+    "views/protect.js",
     "views/overview.js",
     "views/settings.js",
     "views/setup.js",

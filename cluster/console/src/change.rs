@@ -1,4 +1,5 @@
-//! Plans and applies configuration changes like `understudy config apply` (ADR 103, ADR 127).
+//! Plans and applies configuration changes like `understudy config apply` and `understudy protect`
+//! (ADR 103, ADR 127).
 //!
 //! A change may restart the daemon, so the record of the latest task is in the run directory.
 
@@ -8,24 +9,34 @@ use cluster::daemon::console::DaemonHandle;
 use cluster_api::apply::{ApplyTask, Purpose, Source};
 use cluster_api::codes::FailureCode;
 use cluster_api::operation::{Intent, Task};
+use cluster_api::protect::{ProtectRequest, ProtectTask, ProtectionPlan};
 use cluster_config::topology::{TopologyEdit, compute_text_digest};
 use cluster_ops::journal::{Event, Journal};
 use cluster_ops::worker::locate_intent;
 use fsrepl::engine::control::decode_response;
 use fsrepl_types::report::{Failure, FailureKind, to_single_line};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::time::{Duration, Instant, SystemTime};
 use uuid::Uuid;
 
 const OPERATION: &str = "cannot change the configuration";
 
 /// Serialises plans and the start of tasks.
-static PLANNING: Mutex<()> = Mutex::new(());
+static PLANNING: Mutex<Option<PendingProtection>> = Mutex::new(None);
+/// The time for which a plan to protect an application can be confirmed.
+const PLAN_LIFETIME: Duration = Duration::from_secs(600);
+
+/// The latest plan to protect an application. It is kept, because another inspection could find other evidence.
+struct PendingProtection {
+    id: String,
+    planned_at: Instant,
+    task: ProtectTask,
+}
 
 /// The task that was started last.
 #[derive(Serialize, Deserialize)]
@@ -76,15 +87,7 @@ pub(crate) fn plan_and_start(
     edit: &TopologyEdit,
     confirmation: Option<Confirmation<'_>>,
 ) -> Result<ConfigPlan, Failure> {
-    let refuse = |reason, hint| Failure::new(FailureKind::Refused, OPERATION, reason, hint);
-    let is_running = || read_task(daemon).is_some_and(|task| task.state == TaskState::Running);
-    let Some(_guard) = PLANNING.try_lock().filter(|_| !is_running()) else {
-        let failure = refuse(
-            "another change is in progress",
-            "wait until it has finished",
-        );
-        return Err(failure.with_code(FailureCode::Busy));
-    };
+    let _guard = exclude_other_changes(daemon)?;
     let planned = daemon.plan_edit(edit.clone())?;
     let plan: ConfigPlan = decode_response("the daemon", planned.to_json())?;
     let Some(confirmation) = confirmation else {
@@ -102,21 +105,97 @@ pub(crate) fn plan_and_start(
         }),
         timeout: limits::APPLY_TIMEOUT,
     };
+    start_task(
+        daemon,
+        &intent,
+        confirmation.module,
+        confirmation.user,
+        plan.steps.len(),
+    )?;
+    Ok(plan)
+}
+
+/// Returns the plan for protecting an application, and the ID with which it can be confirmed.
+pub(crate) fn plan_protection(
+    daemon: &DaemonHandle,
+    request: &ProtectRequest,
+) -> Result<(String, ProtectionPlan), Failure> {
+    let mut pending = exclude_other_changes(daemon)?;
+    let (id, plan) = (Uuid::new_v4().to_string(), daemon.plan_protection(request)?);
+    *pending = (plan.changed && plan.problems.is_empty()).then(|| PendingProtection {
+        id: id.clone(),
+        planned_at: Instant::now(),
+        task: plan.task.clone(),
+    });
+    Ok((id, plan))
+}
+
+/// Starts to perform the plan `id`, and returns the name of its module.
+pub(crate) fn start_protection(
+    daemon: &DaemonHandle,
+    id: &str,
+    user: &str,
+) -> Result<String, Failure> {
+    let mut pending = exclude_other_changes(daemon)?;
+    let confirmed = pending.take_if(|one| one.id == id && one.planned_at.elapsed() < PLAN_LIFETIME);
+    let task = confirmed
+        .ok_or_else(|| {
+            refuse(
+                "the plan has problems, or is no longer valid",
+                "nothing was changed; make a new plan",
+            )
+        })?
+        .task;
+    let module = task.module.clone();
+    let intent = Intent {
+        task: Task::Protect(task),
+        timeout: limits::APPLY_TIMEOUT,
+    };
+    start_task(daemon, &intent, Some(module.clone()), user, 0).map(|()| module)
+}
+
+fn refuse(reason: &str, hint: &str) -> Failure {
+    Failure::new(FailureKind::Refused, OPERATION, reason, hint)
+}
+
+fn exclude_other_changes(
+    daemon: &DaemonHandle,
+) -> Result<MutexGuard<'static, Option<PendingProtection>>, Failure> {
+    let is_running = || read_task(daemon).is_some_and(|task| task.state == TaskState::Running);
+    PLANNING
+        .try_lock()
+        .filter(|_| !is_running())
+        .ok_or_else(|| {
+            refuse(
+                "another change is in progress",
+                "wait until it has finished",
+            )
+            .with_code(FailureCode::Busy)
+        })
+}
+
+fn start_task(
+    daemon: &DaemonHandle,
+    intent: &Intent,
+    module: Option<String>,
+    user: &str,
+    planned_steps: usize,
+) -> Result<(), Failure> {
     // The new change must never be shown with the result of the previous one.
     fs::write(locate_record(daemon), "")
         .map_err(|err| Failure::from_io(OPERATION, &err, "check the run directory"))?;
     let record = TaskRecord {
-        operation: daemon.begin_operation(&intent)?,
-        module: confirmation.module,
-        user: confirmation.user.to_owned(),
+        operation: daemon.begin_operation(intent)?,
+        module,
+        user: user.to_owned(),
         started: humantime::format_rfc3339_millis(SystemTime::now()).to_string(),
-        planned_steps: plan.steps.len(),
+        planned_steps,
     };
     // The change is running now, so an error must not be reported as a refusal.
     if let Err(err) = fs::write(locate_record(daemon), json!(record).to_string()) {
         tracing::warn!(%err, "failed to track a configuration change: it continues regardless");
     }
-    Ok(plan)
+    Ok(())
 }
 
 fn locate_record(daemon: &DaemonHandle) -> PathBuf {
@@ -147,12 +226,16 @@ fn summarize_task(record: TaskRecord, events: impl Iterator<Item = Event>) -> Co
         state: TaskState::Running,
         planned_steps: record.planned_steps,
         steps: Vec::new(),
+        descriptions: Vec::new(),
         notes: Vec::new(),
         error: None,
     };
     for event in events {
         match event {
-            Event::Step { step, .. } => task.steps.extend(serde_json::from_value(step).ok()),
+            Event::Step { step, text } => {
+                task.steps.extend(serde_json::from_value(step).ok());
+                task.descriptions.push(text);
+            }
             Event::Warning { text } => task.notes.push(format!("warning: {text}")),
             Event::RollingBack { cause } => {
                 task.notes.push(format!("rolling back: {}", cause.reason))

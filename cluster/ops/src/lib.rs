@@ -6,7 +6,7 @@
 //! - [`lock`]: the locks of one node, and the table of operations that may overlap;
 //! - [`wait`]: the wait loop;
 //! - [`worker`]: the process in which an operation outlives the terminal and the daemon;
-//! - [`apply`], [`restore`] and [`repair`]: the operations that run in a worker;
+//! - [`apply`], [`protect`], [`restore`] and [`repair`]: the operations that run in a worker;
 //! - [`key_rotation`] and [`maintenance`]: the operations that run in a thread of the daemon.
 
 pub mod apply;
@@ -15,6 +15,7 @@ pub mod key_rotation;
 pub mod lock;
 pub mod maintenance;
 mod operation;
+pub mod protect;
 pub mod repair;
 pub mod restore;
 mod steps;

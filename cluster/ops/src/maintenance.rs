@@ -30,6 +30,8 @@ pub fn switch(
             report.is_none_or(|report| report.is_in_maintenance)
         });
     }
-    operation.lock(from_ref(&target), false)?;
+    if !operation.list_locked_nodes().contains(&target) {
+        operation.lock(from_ref(&target), false)?;
+    }
     operation.request(Some(&target), NodeStep::SwitchMaintenance { request })
 }

@@ -54,7 +54,7 @@ pub struct Directories {
 pub struct Operation<'a> {
     pub(crate) daemon: &'a dyn Daemon,
     id: Uuid,
-    scope: Scope,
+    scope: Mutex<Scope>,
     /// The failed operation in the errors, such as "cannot restore db".
     title: String,
     timeout: Duration,
@@ -87,7 +87,7 @@ impl<'a> Operation<'a> {
         Operation {
             daemon,
             id: Uuid::new_v4(),
-            scope,
+            scope: Mutex::new(scope),
             title: title.to_owned(),
             timeout,
             journal: None,
@@ -166,7 +166,7 @@ impl<'a> Operation<'a> {
 
     /// Fails if another operation would keep this one from locking the local node.
     pub fn check_admission(&self) -> Result<(), Failure> {
-        let scope = self.scope.clone();
+        let scope = self.scope.lock().clone();
         let result = self.request::<NodeReport>(None, NodeStep::Admit { scope });
         result
             .map(drop)
@@ -180,6 +180,14 @@ impl<'a> Operation<'a> {
         sorted
             .into_iter()
             .try_for_each(|node| self.lock_node(node, pins_lease).map(drop))
+    }
+
+    /// Exchanges the locks for those of `scope`, so that a long wait excludes fewer operations.
+    pub fn narrow_scope(&self, scope: Scope) -> Result<(), Failure> {
+        let nodes = self.list_locked_nodes();
+        self.send_to_each(&nodes, &NodeStep::Unlock)?;
+        *self.scope.lock() = scope;
+        self.lock(&nodes, false)
     }
 
     /// Locks those of `nodes` that are reachable, and returns their reports.
@@ -202,7 +210,7 @@ impl<'a> Operation<'a> {
             None => self.inspect_local_node()?.node,
         };
         let step = NodeStep::Lock {
-            scope: self.scope.clone(),
+            scope: self.scope.lock().clone(),
             coordinator,
             pins_lease,
         };

@@ -55,6 +55,7 @@ pub(crate) fn execute(operation: &Operation<'_>, task: &RepairTask) -> Result<Ou
         from: &task.damaged,
         to: &task.source,
         needs_sync: true,
+        is_confirmed: false,
     };
     let assess = |reports: &[NodeReport]| match select(reports, module)
         .values()

@@ -25,6 +25,8 @@ pub struct Switchover<'a> {
     pub to: &'a str,
     /// True if the step ends only when `from` is in sync again.
     pub needs_sync: bool,
+    /// True if neither unreplicated data nor an obstacle prevents it.
+    pub is_confirmed: bool,
 }
 
 impl Steps<'_> {
@@ -96,10 +98,11 @@ impl Steps<'_> {
             from,
             to,
             needs_sync,
+            is_confirmed,
         } = *switchover;
         // The secondary may just have restarted, and the primary refuses until it is ready.
         self.wait_for_nodes(Duration::ZERO, |reports| match assess(reports) {
-            Progress::Done => self.request_switchover(module, from),
+            Progress::Done => self.request_switchover(module, from, is_confirmed),
             Progress::Resyncing(text) => Progress::Working(text),
             other => other,
         })?;
@@ -123,9 +126,12 @@ impl Steps<'_> {
         .map(drop)
     }
 
-    fn request_switchover(&self, module: &str, from: &str) -> Progress {
+    fn request_switchover(&self, module: &str, from: &str, confirmed: bool) -> Progress {
         let module = module.to_owned();
-        let Err(failure) = self.operation.send_step(from, NodeStep::Swap { module }) else {
+        let Err(failure) = self
+            .operation
+            .send_step(from, NodeStep::Swap { module, confirmed })
+        else {
             return Progress::Done;
         };
         // Unreplicated data does not go away by itself.

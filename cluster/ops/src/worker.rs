@@ -5,7 +5,7 @@
 
 use crate::journal::{Event, Journal, locate_directory};
 use crate::operation::{Daemon, Directories, Operation};
-use crate::{apply, repair, restore};
+use crate::{apply, protect, repair, restore};
 use cluster_api::operation::{Intent, Task};
 use fsrepl_types::report::Failure;
 use serde_json::json;
@@ -32,6 +32,8 @@ pub fn run(daemon: &dyn Daemon, directories: &Directories, id: Uuid) -> io::Resu
         Task::Apply(_) => apply::OPERATION.to_owned(),
         Task::Restore(task) => restore::format_title(&task.module, &task.action),
         Task::Repair(task) => format!("cannot repair {} from {}", task.module, task.source),
+        Task::Protect(task) => format!("cannot protect {}", task.module),
+        Task::Unprotect(task) => format!("cannot give {} back to systemd", task.module),
     };
     let journal = Journal::locate(&directories.run, id);
     let operation = Operation::new(daemon, intent.task.scope(), &title, intent.timeout)
@@ -44,6 +46,8 @@ pub fn run(daemon: &dyn Daemon, directories: &Directories, id: Uuid) -> io::Resu
             Task::Apply(task) => apply::execute(&operation, task).map(|()| json!(null))?,
             Task::Restore(task) => json!(restore::execute(&operation, directories, task)?),
             Task::Repair(task) => json!(repair::execute(&operation, task)?),
+            Task::Protect(task) => json!(protect::protect(&operation, directories, task)?),
+            Task::Unprotect(task) => json!(protect::unprotect(&operation, directories, task)?),
         })
     });
     journal.append(&Event::Finished { result })

@@ -18,6 +18,7 @@ use cluster_api::health::acknowledgements::AcknowledgeRequest;
 use cluster_api::history::History;
 use cluster_api::maintenance::NodeMaintenanceRequest;
 use cluster_api::operation::Intent;
+use cluster_api::protect::{ProtectRequest, ProtectionPlan};
 use cluster_api::setup::{ModuleCheckResult, NewModule};
 use cluster_api::status::ClusterStatus;
 use cluster_api::{EngineRequest, LogRequest, ModuleCommand, Request};
@@ -150,6 +151,11 @@ impl DaemonHandle {
             Source::Edited(edit),
             Purpose::Change,
         )
+    }
+
+    /// Inspects an application, and returns the plan for protecting it. Its texts are not masked.
+    pub fn plan_protection(&self, request: &ProtectRequest) -> Result<ProtectionPlan, Failure> {
+        operator::protect::plan_protection(&self.node, request)
     }
 
     /// Starts an operation, and returns its ID.

@@ -12,6 +12,7 @@ use crate::module::presence::ApplicationPresence;
 use crate::module::process::CommandError;
 use cluster_api::codes::FailoverReason;
 use cluster_api::health::Condition;
+use cluster_api::health::takeover::Installation;
 use cluster_api::settings::Settings;
 use cluster_api::status::{CanFailOver, CheckOutcome, CheckStatus, ModuleState};
 use cluster_config::ModuleKind;
@@ -186,6 +187,8 @@ pub enum ModuleMessage {
     /// The current output of this node's audit script: unreplicated state that must be equal
     /// on both nodes.
     Drift(DriftValues),
+    /// The accounts, units and programs of this node have been examined. `failed_start` is not set.
+    Installed(Installation),
     /// The stopped mirror gets a new thread with this configuration. Like `Shutdown`, but the
     /// directories that it no longer has become writable.
     Superseded(std::sync::Arc<cluster_config::Module>),
@@ -254,6 +257,9 @@ pub struct ModuleSnapshot {
     pub checks: Vec<CheckStatus>,
     /// The values printed by this node's audit script, which must be equal on both nodes.
     pub drift_values: DriftValues,
+    /// The facts that affect this node's ability to run a mirror's application, once they are known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub installation: Option<Installation>,
     /// The digest of the configuration with which this node runs, or would run, the module.
     pub config: String,
     /// This node's record of the comparisons of a mirror's copies.

@@ -1,47 +1,70 @@
-//! Runs the `audit` script of a mirror periodically, and publishes its conditions.
+//! Audits a mirror periodically: runs its `audit` script, samples the open files of its units, and
+//! examines whether the node has what the application needs.
 //!
-//! The script examines the application only on the serving node. From the start of the application
+//! The application itself is examined only on the serving node. From the start of the application
 //! until the first such run, the result counts as unknown.
 
 use super::mailbox::{ModuleMessage, ModuleSnapshot};
-use super::node::Node;
+use super::node::{LocalConfig, Node};
 use super::parts::build_script_environment;
 use crate::module::audit::{self, AuditResult, DriftValues};
 use crate::module::process::CommandSpec;
-use crate::module::{CallContext, limits};
+use crate::module::systemd::{Systemd, SystemdError};
+use crate::module::unit_inspection::sample_unreplicated_directories;
+use crate::module::{CallContext, installation, limits};
 use cluster_api::health::store::Monitor;
+use cluster_api::health::takeover::Installation;
 use cluster_api::health::{Condition, ConditionCode};
-use cluster_config::Module;
+use cluster_config::{Launch, Module};
 use cluster_core::failover::ReasonCode;
 use crossbeam::channel::{RecvTimeoutError, Sender, bounded};
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// The start of the items of the audit's conditions, and the item of [`Monitor::Audit`] when it expires.
 const ITEM: &str = "audit";
+const OPEN_FILES_ITEM: &str = "audit-open-files";
 
 /// The thread that repeats the audit of one module. Dropping this stops it.
 pub(super) struct ModuleAudit {
     trigger: Sender<()>,
+    /// False if only the installation is examined, which has no effect on a serving node's status.
+    examines_application: bool,
     is_serving: bool,
 }
 
+fn examines_application(module: &Module) -> bool {
+    module.audit.is_some() || !module.units().is_empty()
+}
+
 impl ModuleAudit {
-    /// Starts the thread, which sends the drift values to `mailbox` whenever they change.
+    /// Starts the thread, which sends the drift values and the installation to `mailbox` whenever they
+    /// change. Returns `None` if the module has nothing to audit.
     pub fn start(
         node: &Arc<Node>,
         module: &Arc<Module>,
         mailbox: Sender<ModuleMessage>,
-    ) -> io::Result<ModuleAudit> {
+    ) -> io::Result<Option<ModuleAudit>> {
+        let examines_application = examines_application(module);
+        let has_program = module
+            .application
+            .as_ref()
+            .is_some_and(|one| matches!(one.launch, Launch::Run(_)));
+        if !examines_application && !has_program && module.owners.is_empty() {
+            // The record may be that of an earlier configuration.
+            let _ = mailbox.send(ModuleMessage::Installed(Installation::default()));
+            return Ok(None);
+        }
         let (trigger, triggers) = bounded(1);
         let (node, module) = (Arc::downgrade(node), module.clone());
         let work = move || {
-            let (mut reported, mut has_failed) = (DriftValues::new(), false);
+            let (mut reported, mut installed, mut has_failed) = (DriftValues::new(), None, false);
             while let Some(node) = node.upgrade() {
                 let result = run_and_publish(&node, &module, Occasion::Periodic);
                 if let (Some(err), false) = (&result.error, has_failed) {
-                    (node.status_store).log_notice(
+                    node.status_store.log_notice(
                         &module.name,
                         &err.to_string(),
                         ReasonCode::AuditFailed,
@@ -53,10 +76,18 @@ impl ModuleAudit {
                     let _ = mailbox.send(ModuleMessage::Drift(result.drift_values));
                 }
                 drop(node);
-                let delay = if has_failed {
-                    limits::AUDIT_RETRY_INTERVAL
-                } else {
-                    limits::AUDIT_INTERVAL
+                if let Some(found) =
+                    examine_installation(&module).filter(|found| installed.as_ref() != Some(found))
+                {
+                    let _ = mailbox.send(ModuleMessage::Installed(installed.insert(found).clone()));
+                }
+                let delay = match has_failed
+                    || installed
+                        .as_ref()
+                        .is_some_and(|one| !one.missing.is_empty())
+                {
+                    true => limits::AUDIT_RETRY_INTERVAL,
+                    false => limits::AUDIT_INTERVAL,
                 };
                 if triggers.recv_timeout(delay) == Err(RecvTimeoutError::Disconnected) {
                     return;
@@ -66,10 +97,16 @@ impl ModuleAudit {
         std::thread::Builder::new()
             .name("audit".into())
             .spawn(work)?;
-        Ok(ModuleAudit {
+        Ok(Some(ModuleAudit {
             trigger,
+            examines_application,
             is_serving: false,
-        })
+        }))
+    }
+
+    /// Begins another run now, or after the current one.
+    pub fn repeat(&self) {
+        let _ = self.trigger.try_send(());
     }
 
     /// Publishes the `status` of `module` with `publish`. If the application has started or stopped, the
@@ -81,7 +118,7 @@ impl ModuleAudit {
         status: ModuleSnapshot,
         publish: impl FnOnce(ModuleSnapshot),
     ) {
-        let is_serving = status.runs_managed_application();
+        let is_serving = status.runs_managed_application() && self.examines_application;
         let was_serving = std::mem::replace(&mut self.is_serving, is_serving);
         // No status may show a running application without the result or the lack of one.
         if is_serving && !was_serving {
@@ -94,11 +131,20 @@ impl ModuleAudit {
         }
         publish(status);
         match (was_serving, is_serving) {
-            (false, true) => drop(self.trigger.try_send(())),
+            (false, true) => self.repeat(),
             (true, false) => node.publish_conditions(Monitor::Audit, module, Vec::new(), None),
             _ => {}
         }
     }
+}
+
+/// Returns `None` if systemd does not respond, in which case the previous result stays valid.
+fn examine_installation(module: &Module) -> Option<Installation> {
+    Some(Installation {
+        ids: installation::list_ids(module),
+        missing: installation::list_missing(module, module.units()).ok()?,
+        failed_start: None,
+    })
 }
 
 /// The reason for a run.
@@ -121,12 +167,73 @@ pub(super) fn is_missing_result(condition: &Condition) -> bool {
     condition.item == ITEM
 }
 
-/// Runs the audit script of `module`, if it has one, and publishes the conditions. After a failure,
-/// the earlier ones remain and the result counts as unknown.
-pub(super) fn run_and_publish(node: &Node, module: &Module, occasion: Occasion) -> AuditResult {
-    let (Some(script), name) = (&module.audit, &module.name) else {
+/// Runs the audit script of `module`, if it has one. `state` is that of the module on this node.
+pub(super) fn run_script(
+    config: &LocalConfig,
+    module: &Module,
+    state: &str,
+    is_serving: bool,
+    timeout: Duration,
+) -> AuditResult {
+    let Some(script) = &module.audit else {
         return AuditResult::default();
     };
+    let environment = build_script_environment(config, module);
+    let mut variables =
+        environment.build_variables(&CallContext::new(state, state, "check"), false);
+    variables.push((
+        "UNDERSTUDY_SERVING".into(),
+        u8::from(is_serving).to_string(),
+    ));
+    let command = CommandSpec {
+        command: environment.build_script_command(&module.dir.join(script)),
+        environment: variables,
+        // A proposed module has no directory yet.
+        working_dir: if module.dir.exists() {
+            module.dir.clone()
+        } else {
+            "/".into()
+        },
+    };
+    audit::run_script(&command, timeout)
+}
+
+/// Reports the directories outside the module in which its units have data files open. A directory that an
+/// earlier sample has found stays in the report while it exists, because the file may be closed most of the time.
+fn sample_open_files(node: &Node, module: &Module) -> Result<Option<Condition>, SystemdError> {
+    let (Some(systemd), [_, ..]) = (Systemd::detect(), module.units()) else {
+        return Ok(None);
+    };
+    let known = [module.application_directories(), module.local_paths.clone()].concat();
+    let mut found = sample_unreplicated_directories(&systemd, module.units(), &known)?;
+    let earlier = list_conditions(node, &module.name)
+        .into_iter()
+        .filter(|one| one.item == OPEN_FILES_ITEM);
+    found.extend(
+        earlier
+            .flat_map(|one| one.paths)
+            .map(PathBuf::from)
+            .filter(|path| path.exists()),
+    );
+    let paths = found.iter().take(limits::MAX_AUDIT_CONDITIONS_PER_CODE);
+    let paths = Vec::from_iter(paths.map(|path| audit::sanitize(&path.to_string_lossy())));
+    let (name, node) = (&module.name, node.name());
+    let text = format!(
+        "On {node}, {name} writes files in {}, which a failover leaves behind.",
+        paths.join(", ")
+    );
+    let condition = Condition::new(ConditionCode::UnreplicatedData, name, node, text)
+        .with_item(OPEN_FILES_ITEM);
+    Ok((!paths.is_empty()).then(|| condition.with_paths(paths)))
+}
+
+/// Audits the application of `module`, and publishes the conditions. After a failure, the earlier ones
+/// remain and the result counts as unknown.
+pub(super) fn run_and_publish(node: &Node, module: &Module, occasion: Occasion) -> AuditResult {
+    if !examines_application(module) {
+        return AuditResult::default();
+    }
+    let name = &module.name;
     let read_service = || {
         let status = node
             .status_store
@@ -143,23 +250,16 @@ pub(super) fn run_and_publish(node: &Node, module: &Module, occasion: Occasion) 
         )
     };
     let (state, service) = read_service();
-    let context = CallContext::new(&state, &state, "check");
-    let mut environment =
-        build_script_environment(&node.config, module).build_variables(&context, false);
-    environment.push((
-        "UNDERSTUDY_SERVING".into(),
-        u8::from(service.is_some()).to_string(),
-    ));
-    let command = CommandSpec {
-        command: vec![module.dir.join(script).into_os_string()],
-        environment,
-        working_dir: module.dir.clone(),
-    };
     let timeout = match occasion {
         Occasion::Periodic => limits::AUDIT_TIMEOUT,
         Occasion::Switchover => limits::SWITCHOVER_AUDIT_TIMEOUT,
     };
-    let result = audit::run_script(&command, timeout);
+    let mut result = run_script(&node.config, module, &state, service.is_some(), timeout);
+    let sample = service.as_ref().map(|_| sample_open_files(node, module));
+    let sample = sample.transpose().unwrap_or_else(|err| {
+        result.error.get_or_insert(err.into());
+        None
+    });
     let is_merely_slow =
         occasion == Occasion::Switchover && result.has_timed_out() && result.problems.is_empty();
     // The result says nothing about an application that has started or stopped meanwhile.
@@ -167,6 +267,7 @@ pub(super) fn run_and_publish(node: &Node, module: &Module, occasion: Occasion) 
         return result;
     }
     let mut conditions = build_conditions(name, node.name(), &result.problems);
+    conditions.extend(sample.flatten());
     let mut lifetime = service.map(|_| limits::AUDIT_LIFETIME);
     if result.error.is_some() {
         let mut earlier = list_conditions(node, name);

@@ -6,8 +6,10 @@ use super::node::{LocalConfig, Node};
 use super::status_store::StatusStore;
 use crate::module::application::{self, AppEvent, ApplicationSpec};
 use crate::module::checks::{self, CheckContext, CheckEvent, ModuleUnavailable};
+use crate::module::hostname::Hostname;
 use crate::module::systemd::Systemd;
-use crate::module::{CallContext, Environment};
+use crate::module::units::list_required_ports;
+use crate::module::{CallContext, Environment, shipped_scripts};
 use cluster_config::{Check, CheckKind, Module, ModuleKind};
 use cluster_core::failover::{Event, OnFailure};
 use crossbeam::channel::Sender;
@@ -39,6 +41,12 @@ pub fn build_script_environment(config: &LocalConfig, module: &Module) -> Enviro
             .map(|address| address.address)
             .collect(),
         variables: module.variables.clone(),
+        template_dir: module
+            .template
+            .map(|name| shipped_scripts::locate(&config.paths.run, name)),
+        hostname: module.hostname.as_ref().map(|name| {
+            Hostname::new(name, &module.name, &config.paths.program, &config.paths.run)
+        }),
     }
 }
 
@@ -50,7 +58,16 @@ pub fn build_application_spec(
     engine_pid: Arc<Mutex<Option<u32>>>,
 ) -> ApplicationSpec {
     let (status_store, name) = (node.status_store.clone(), module.name.clone());
+    let ports = list_required_ports(&module.checks);
+    let list_ports = {
+        let (status_store, name) = (status_store.clone(), name.clone());
+        move || match status_store.desired_state(&name).checks {
+            true => ports.clone(),
+            false => Vec::new(),
+        }
+    };
     ApplicationSpec {
+        ports: Arc::new(list_ports),
         environment: build_script_environment(&node.config, module),
         module_dir: module.dir.clone(),
         application: module.application.clone(),

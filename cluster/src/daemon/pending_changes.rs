@@ -175,7 +175,11 @@ fn compare_application(found: &mut KeyChanges, node: &Node, module: &Module) {
     if let Ok(Some(record)) = StartRecord::read(&path)
         && let Some(started_with) = record.launch_digest
     {
-        let current = compute_launch_digest(module.application.as_ref(), &module.variables);
+        let current = compute_launch_digest(
+            module.application.as_ref(),
+            &module.variables,
+            module.hostname.as_deref(),
+        );
         found.compare("application", &started_with, &current, Switchover);
     }
 }

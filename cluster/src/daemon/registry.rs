@@ -8,6 +8,7 @@ use super::node::{LocalConfig, ModuleHandle, Modules, Node};
 use super::{boot_setting, sampler, standalone};
 use crate::engine::{Engine, EnginePaths};
 use crate::module::unit_guard::DropIns;
+use crate::module::{hostname, shipped_scripts};
 use cluster_config::changes::{KeyChange, list_module_changes};
 use cluster_config::{Module, ModuleKind};
 use cluster_core::failover::{Command, Readiness, ReasonCode, State};
@@ -92,7 +93,9 @@ fn remove_stale_farm_rules(adoptable: &[String]) {
 fn remove_systemd_drop_ins(config: &LocalConfig, is_selected: impl Fn(&str) -> bool) {
     if let Some(drop_ins) =
         DropIns::for_system_wide_installation(&config.dir, &config.paths.state, &config.paths.run)
-        && let Err(err) = drop_ins.remove(is_selected)
+        && let Err(err) = drop_ins
+            .remove(&is_selected)
+            .and_then(|()| hostname::units::remove(drop_ins.systemd(), &is_selected))
     {
         tracing::warn!(%err, "failed to remove the systemd drop-ins of a removed module");
     }
@@ -109,6 +112,12 @@ pub fn start_module(node: &Arc<Node>, mut module: Module) -> io::Result<()> {
     }
     let module = Arc::new(module);
     let name = module.name.as_str();
+    // The scripts of the previous version may still work, and a missing one is reported when it is run.
+    if let Some(template) = module.template
+        && let Err(err) = shipped_scripts::install(&node.config.paths.run, template)
+    {
+        tracing::warn!(module = name, %err, "failed to write the scripts of the module's template");
+    }
     let (inputs, receiver) = bounded(mirror::MAILBOX_CAPACITY);
     let stopped = ModuleSnapshot::without_replica(
         module.kind,
@@ -317,6 +326,7 @@ pub fn remove_module(node: &Node, name: &str) -> String {
         (desired.started, desired.maintenance) = (false, false);
         desired.restore = cluster_api::backup::RestoreState::None;
         (desired.failover, desired.failover_explicit, desired.checks) = (true, false, true);
+        desired.takeover_record = Default::default();
         desired.settings = cluster_api::settings::Settings::default();
     });
     node.status_store.remove_module(name);

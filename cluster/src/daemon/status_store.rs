@@ -8,6 +8,7 @@ use crate::module::output::{OutputLine, OutputSource};
 use cluster_api::backup::{BackupStatus, RestoreState};
 use cluster_api::events::EventKind;
 use cluster_api::health::store::{ConditionStore, Monitor};
+use cluster_api::health::takeover::TakeoverRecord;
 use cluster_api::health::{Condition, ConditionCode};
 use cluster_api::settings::Settings;
 use cluster_api::status::{ConfigStatus, Service};
@@ -73,6 +74,9 @@ pub struct DesiredState {
     /// The last comparisons of a mirror's copies.
     #[serde(default, skip_serializing_if = "VerifyRecord::is_empty")]
     pub verify_record: VerifyRecord,
+    /// What is known about the ability of a mirror's nodes to run its application.
+    #[serde(default, skip_serializing_if = "TakeoverRecord::is_empty")]
+    pub takeover_record: TakeoverRecord,
 }
 
 fn default_true() -> bool {
@@ -93,6 +97,7 @@ impl Default for DesiredState {
             maintenance: false,
             restore: RestoreState::None,
             verify_record: VerifyRecord::default(),
+            takeover_record: TakeoverRecord::default(),
         }
     }
 }
@@ -690,13 +695,14 @@ impl StatusStore {
         }
     }
 
-    /// Stores `record` with the desired state, without waiting for the disk. A missing or damaged file is
-    /// not written, because it would then record a stop ([`StatusStore::is_stop_recorded`]).
-    pub fn save_verify_record(&self, module: &str, record: &VerifyRecord) {
+    /// Stores the records of a mirror with its desired state, without waiting for the disk. A missing or
+    /// damaged file is not written, because it would then record a stop ([`StatusStore::is_stop_recorded`]).
+    pub fn save_records(&self, module: &str, verify: &VerifyRecord, takeover: &TakeoverRecord) {
         if let Some(entry) = self.inner.lock().local.get_mut(module)
-            && entry.desired.verify_record != *record
+            && (&entry.desired.verify_record, &entry.desired.takeover_record) != (verify, takeover)
         {
-            entry.desired.verify_record = record.clone();
+            entry.desired.verify_record = verify.clone();
+            entry.desired.takeover_record = takeover.clone();
             if entry.has_desired_file {
                 entry.desired_writer.push(entry.desired.clone());
             }

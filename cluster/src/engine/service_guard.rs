@@ -99,16 +99,14 @@ fn kill_application(spec: &EngineSpec, run: &Path) {
     if let Some(leader) = record.leader {
         signal_session(leader, Signal::KILL);
     }
-    match (Systemd::detect(), &spec.application_units[..]) {
-        (Some(systemd), []) => systemd.kill_scope(&spec.module),
-        (Some(systemd), listed) => {
-            let names = list_units_and_members(&systemd, listed);
-            let names = Vec::from_iter(names.iter().map(String::as_str));
-            // Nothing checks the result, so the stop job must first keep systemd from restarting a unit.
-            let _ = systemd.control_units(&["stop", "--no-block"], &names);
-            systemd.kill_units(&names);
+    if let Some(systemd) = Systemd::detect() {
+        let names = list_units_and_members(&systemd, &spec.application_units);
+        let names = Vec::from_iter(names.iter().map(String::as_str));
+        // Nothing checks the result, so the stop job must first keep systemd from restarting a unit.
+        for verb in [["stop", "--no-block"], ["kill", "--signal=SIGKILL"]] {
+            let _ = systemd.control_units(&verb, &names);
         }
-        (None, _) => {}
+        systemd.kill_scope(&spec.module);
     }
     tracing::warn!("killed the application: this node is fenced and its daemon does not respond");
 }

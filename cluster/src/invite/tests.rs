@@ -51,6 +51,8 @@ impl Pair {
             )
             .unwrap();
         }
+        fs::write(module_dir.join("start"), "#!/bin/sh\n").unwrap();
+        fs::set_permissions(module_dir.join("start"), fs::Permissions::from_mode(0o755)).unwrap();
         pair
     }
 

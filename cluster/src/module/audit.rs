@@ -26,6 +26,8 @@ pub struct AuditResult {
 pub enum AuditError {
     #[error(transparent)]
     Command(#[from] CommandError),
+    #[error("failed to list the processes of the application: {0}")]
+    Systemd(#[from] super::systemd::SystemdError),
     #[error(
         "the audit script printed {} bytes or more; shorten its output",
         limits::AUDIT_OUTPUT_BYTES
@@ -103,7 +105,7 @@ fn parse_problem(line: &str) -> Option<(ConditionCode, String)> {
 
 /// Bounds a text that may quote names which the application's user has chosen. The console offers text
 /// in backticks as a command to copy, and bidirectional controls reorder what a terminal shows.
-fn sanitize(text: &str) -> String {
+pub fn sanitize(text: &str) -> String {
     let end =
         (0..=limits::MAX_AUDIT_TEXT_BYTES.min(text.len())).rfind(|&at| text.is_char_boundary(at));
     let is_control = |one: char| {

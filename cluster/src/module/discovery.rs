@@ -2,74 +2,70 @@
 //! proposal: the module is validated on all nodes before it is created.
 
 use super::systemd::Systemd;
-use cluster_config::Module;
 use cluster_config::create::list_application_directories;
+use cluster_config::import::unit::is_system_unit;
 use cluster_config::templates::{Values, all_templates};
+use cluster_config::{Module, ModuleKind};
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Arc;
 
-/// The units of the applications that have a template, without a version or an instance.
-const TEMPLATE_UNITS: [(&str, &str); 12] = [
-    ("apache2", "apache"),
-    ("firebird", "firebird"),
-    ("httpd", "apache"),
-    ("k3s", "k3s"),
-    ("mariadb", "mariadb"),
-    ("mssql-server", "sqlserver"),
-    ("mysql", "mysql"),
-    ("mysqld", "mysql"),
-    ("nginx", "nginx"),
-    ("postgresql", "postgresql"),
-    ("smb", "samba"),
-    ("smbd", "samba"),
-];
-
-/// The beginnings of the names of units that belong to the operating system.
-const SYSTEM_UNITS: &str = "NetworkManager ModemManager acpid atd. auditd chrony console-getty \
-    container-getty containerd cron dbus docker. firewalld getty irqbalance multipathd networkd- \
-    ntp packagekit polkit qemu-guest-agent rpc rsyslog serial-getty snapd ssh sssd systemd- tuned \
-    udisks2 understudy unattended-upgrades user@";
-
 /// An application that is installed or running.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Application {
-    /// The template for the application. If null, request a proposal for `unit`.
+    /// The template for the application, if there is one.
     pub template: Option<String>,
     /// The detected values of the template's keys.
     pub values: Values,
     /// The running systemd service, if the application was found as one.
     pub unit: Option<String>,
+    /// True if `unit` can be protected with one request. Otherwise use the template.
+    pub can_be_protected: bool,
 }
 
-/// Returns the data directories that templates recognise and that none of `modules` replicates,
-/// followed by the other running services.
+/// Returns the running services that none of `modules` manages, followed by the data directories that
+/// templates recognise, and that belong neither to one of those services nor to a module.
 pub fn discover_applications(modules: &[Arc<Module>]) -> Vec<Application> {
-    let is_replicated = |directory: &PathBuf| {
-        (modules.iter().flat_map(|module| &module.replicate))
-            .any(|one| directory.starts_with(&one.directory))
+    let mut found = parse_services(&list_running_services().unwrap_or_default());
+    let is_managed = |one: &Application| {
+        modules.iter().any(|module| {
+            let has_template =
+                module.template.is_some() && module.template == one.template.as_deref();
+            has_template
+                || one
+                    .unit
+                    .as_ref()
+                    .is_some_and(|unit| module.units().contains(unit))
+        })
     };
-    let (mut found, mut installed) = (Vec::new(), Vec::new());
+    found.retain(|one| !is_managed(one));
+    let is_replicated = |directory: &PathBuf| {
+        let mut replicated = modules.iter().flat_map(|module| &module.replicate);
+        replicated.any(|one| directory.starts_with(&one.directory))
+    };
     for template in all_templates() {
+        if found
+            .iter()
+            .any(|one| one.template.as_deref() == Some(template.name))
+        {
+            continue;
+        }
         for key in &template.keys {
-            let directories = list_application_directories(key);
-            if !directories.is_empty() {
-                installed.push(template.name);
-            }
-            for directory in directories.iter().filter(|one| !is_replicated(one)) {
+            for directory in list_application_directories(key)
+                .iter()
+                .filter(|one| !is_replicated(one))
+            {
                 found.push(Application {
                     template: Some(template.name.to_owned()),
                     values: Values::from([(key.name.clone(), directory.display().to_string())]),
                     unit: None,
+                    can_be_protected: false,
                 });
             }
         }
     }
-    let mut services = parse_services(&list_running_services().unwrap_or_default());
-    services.retain(|one| (one.template.as_deref()).is_none_or(|name| !installed.contains(&name)));
-    found.extend(services);
     found
 }
 
@@ -93,26 +89,25 @@ fn list_running_services() -> Option<String> {
 
 /// Returns the services that are not part of the system. Those with a template come first.
 fn parse_services(listing: &str) -> Vec<Application> {
-    let is_system = |unit: &str| (SYSTEM_UNITS.split(' ')).any(|prefix| unit.starts_with(prefix));
-    let mut services: Vec<Application> = (listing.lines())
-        .filter_map(|line| line.split_whitespace().next())
-        .filter(|unit| unit.ends_with(".service") && !is_system(unit))
-        .map(|unit| Application {
-            template: find_template_of_unit(unit).map(str::to_owned),
+    let describe = |unit: &str| {
+        let template = all_templates()
+            .iter()
+            .find(|template| template.has_service(unit));
+        Application {
+            template: template.map(|template| template.name.to_owned()),
             values: Values::new(),
             unit: Some(unit.to_owned()),
-        })
-        .collect();
+            can_be_protected: template
+                .is_none_or(|one| one.proven && one.kind == ModuleKind::Mirror),
+        }
+    };
+    let units = listing
+        .lines()
+        .filter_map(|line| line.split_whitespace().next());
+    let units = units.filter(|unit| unit.ends_with(".service") && !is_system_unit(unit));
+    let mut services = Vec::from_iter(units.map(describe));
     services.sort_by_key(|one| one.template.is_none());
     services
-}
-
-fn find_template_of_unit(unit: &str) -> Option<&'static str> {
-    let name = unit.strip_suffix(".service")?.split('@').next()?;
-    let is_version = |rest: &str| rest.bytes().all(|byte| b"-.0123456789".contains(&byte));
-    (TEMPLATE_UNITS.iter())
-        .find(|(prefix, _)| name.strip_prefix(prefix).is_some_and(is_version))
-        .map(|&(_, template)| template)
 }
 
 #[cfg(test)]
@@ -135,8 +130,5 @@ mod tests {
             "nginx-exporter.service ",
         ];
         assert_eq!(found, expected);
-        for (_, template) in TEMPLATE_UNITS {
-            cluster_config::templates::find_template(template).unwrap();
-        }
     }
 }

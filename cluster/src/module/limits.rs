@@ -31,6 +31,8 @@ pub const PROCESS_POLL_MAX: Duration = Duration::from_millis(500);
 pub const UNIT_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The interval at which a wait for the start of a unit checks whether it is cancelled.
 pub const UNIT_CANCELLATION_INTERVAL: Duration = Duration::from_millis(100);
+/// The interval at which the log names a port that started units have not opened yet.
+pub const PORT_WAIT_LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// The maximum number of an application's units, including their members.
 pub const MAX_UNITS: usize = 256;
 /// The maximum size of the properties of all these units, in bytes.
@@ -84,7 +86,7 @@ pub const ECHO_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The interval between two runs of a module's audit script.
 pub const AUDIT_INTERVAL: Duration = Duration::from_secs(60);
-/// The interval after a run that has failed.
+/// The interval after a run that has failed, or has found that a unit or program is missing.
 pub const AUDIT_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 pub const AUDIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The timeout of the run before a switchover, which must be shorter than that of the request.

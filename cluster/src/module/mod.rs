@@ -15,11 +15,13 @@ pub mod audit;
 pub mod checks;
 pub mod discovery;
 pub mod events;
+pub mod hostname;
+pub mod installation;
 pub mod limits;
 pub mod output;
 pub mod presence;
 pub mod process;
-
+pub mod shipped_scripts;
 pub mod stale;
 pub mod systemd;
 #[cfg(test)]
@@ -28,8 +30,9 @@ pub mod unit_guard;
 pub mod unit_inspection;
 pub mod units;
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 // The environment variables of scripts, commands and checks.
 
@@ -50,6 +53,10 @@ pub struct Environment {
     pub virtual_ips: Vec<IpAddr>,
     /// The variables defined in the module's file.
     pub variables: BTreeMap<String, String>,
+    /// The directory with the scripts of the module's template.
+    pub template_dir: Option<PathBuf>,
+    /// The module's own host name.
+    pub hostname: Option<hostname::Hostname>,
 }
 
 /// The context in which a script or command is called.
@@ -75,6 +82,27 @@ impl CallContext {
 }
 
 impl Environment {
+    /// Returns the command line that runs the module's `script`, or else that of its template.
+    pub fn build_script_command(&self, script: &Path) -> Vec<OsString> {
+        let shipped = self.template_dir.as_ref().zip(script.file_name());
+        let shipped = shipped.map(|(dir, name)| dir.join(name));
+        self.wrap_command(match shipped {
+            // The run directory is usually mounted with `noexec`.
+            Some(shipped) if script.symlink_metadata().is_err() => {
+                vec!["/bin/sh".into(), shipped.into()]
+            }
+            _ => vec![script.into()],
+        })
+    }
+
+    /// Returns the command line that runs `command` with the module's host name.
+    pub fn wrap_command(&self, command: Vec<OsString>) -> Vec<OsString> {
+        match &self.hostname {
+            Some(hostname) => hostname.wrap_command(command),
+            None => command,
+        }
+    }
+
     /// Returns the variables as name and value. The module's variables come first, so they cannot
     /// override the built-in ones.
     pub fn build_variables(&self, context: &CallContext, force: bool) -> Vec<(String, String)> {
@@ -101,9 +129,19 @@ impl Environment {
             ("LOCAL_PATHS", join_paths(&self.local_paths)),
             ("VIRTUAL_IPS", addresses.join(" ")),
         ];
+        let template_dir = self
+            .template_dir
+            .as_ref()
+            .map(|dir| dir.to_string_lossy().into_owned());
+        let hostname = self.hostname.as_ref().map(|hostname| hostname.name.clone());
+        let optional = [("TEMPLATE_DIR", template_dir), ("HOSTNAME", hostname)];
+        let optional = optional
+            .into_iter()
+            .filter_map(|(name, value)| Some((name, value?)));
         values.extend(
             builtin
                 .into_iter()
+                .chain(optional)
                 .map(|(name, value)| (format!("UNDERSTUDY_{name}"), value)),
         );
         values
@@ -127,6 +165,7 @@ mod tests {
             variables: [("PORT", "5432"), ("UNDERSTUDY_NODE", "liar")]
                 .map(|(n, v)| (n.to_owned(), v.to_owned()))
                 .into(),
+            ..Environment::default()
         };
         let values = environment.build_variables(&CallContext::new("PRIM", "STOP", "stop"), true);
         let last = |name: &str| {

@@ -27,11 +27,14 @@ pub fn find_application(inspector: &Inspector, record: &Path) -> ApplicationPres
     let leader = (StartRecord::read(record).ok().flatten()).and_then(|record| record.leader);
     match (&inspector.application.launch, &inspector.context.systemd) {
         (Launch::Run(_), _) => running_or(leader.is_some_and(|one| one.is_alive()), Stopped),
-        (Launch::Units(units), Some(systemd)) => UnitStates::query(systemd, units)
-            .map_or(Unconfirmed, |states| {
+        (Launch::Units(units) | Launch::Scripts { units, .. }, Some(systemd))
+            if !units.is_empty() =>
+        {
+            UnitStates::query(systemd, units).map_or(Unconfirmed, |states| {
                 running_or(states.find_failure().is_none(), Stopped)
-            }),
-        (Launch::Units(_), None) => Unconfirmed,
+            })
+        }
+        (Launch::Units(_), _) => Unconfirmed,
         (Launch::Scripts { .. }, _) => {
             let found = (inspector.application.probe.as_ref())
                 .and_then(|_| inspector.find_application_units_and_processes().ok());

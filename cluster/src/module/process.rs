@@ -218,11 +218,27 @@ const INHERITED_VARIABLES: [&str; 5] = ["PATH", "HOME", "LANG", "LC_ALL", "TZ"];
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 impl CommandSpec {
+    /// Returns a command that runs in the root directory, with only the inherited variables.
+    pub fn new(command: impl IntoIterator<Item = impl Into<OsString>>) -> CommandSpec {
+        CommandSpec {
+            command: command.into_iter().map(Into::into).collect(),
+            environment: Vec::new(),
+            working_dir: "/".into(),
+        }
+    }
+
     /// Returns the name of the program, for messages.
     pub fn program_name(&self) -> String {
         self.command.first().map_or_else(String::new, |program| {
             program.to_string_lossy().into_owned()
         })
+    }
+
+    /// Returns the path of a script, which is the last word because it may follow an interpreter.
+    pub fn script_name(&self) -> String {
+        self.command
+            .last()
+            .map_or_else(String::new, |script| script.to_string_lossy().into_owned())
     }
 
     /// Returns the command, with no standard input.

@@ -10,7 +10,7 @@ use super::process::{
     CommandError, CommandSpec, ProcessIdentity, signal_process, summarize_output,
 };
 use super::systemd::SystemdError;
-use super::units::UnitStates;
+use super::units::{UnitStates, is_listening, list_required_ports};
 use super::{CallContext, limits};
 use cluster_config::{Application, Check, CheckKind, FailurePolicy, Launch};
 use fsrepl::engine::mount::holders::{MountAccess, find_processes_by_access};
@@ -56,7 +56,7 @@ impl KillPermit {
 pub struct Findings {
     /// All units of the application, running or not.
     pub units: UnitStates,
-    /// The instances that the probe script reported.
+    /// The instances that the probe script or an open port has revealed.
     instances: Vec<String>,
 }
 
@@ -119,7 +119,7 @@ impl Inspector {
     /// # Errors
     /// The probe script or `systemctl` failed or timed out.
     pub fn find_application_units_and_processes(&self) -> Result<Findings, InspectionError> {
-        let (mut names, instances) = match &self.application.probe {
+        let (mut names, mut instances) = match &self.application.probe {
             Some(script) => parse_probe_output(&self.run_probe_script(script)?),
             None => (Vec::new(), Vec::new()),
         };
@@ -130,6 +130,13 @@ impl Inspector {
             }
             None => UnitStates::default(),
         };
+        // A server that was started by hand would pass for the units, and receive their clients.
+        if !self.application.launch.units().is_empty() && units.running().next().is_none() {
+            let open = list_required_ports(&self.checks)
+                .into_iter()
+                .filter(is_listening);
+            instances.extend(open.map(|address| format!("a process that listens on {address}")));
+        }
         Ok(Findings { units, instances })
     }
 
@@ -256,7 +263,10 @@ impl Inspector {
             ..(self.context.context)()
         };
         CommandSpec {
-            command: vec![self.context.directory.join(script).into_os_string()],
+            command: self
+                .context
+                .environment
+                .build_script_command(&self.context.directory.join(script)),
             environment: self.context.environment.build_variables(&context, force),
             working_dir: self.context.directory.clone(),
         }
@@ -269,7 +279,10 @@ impl Inspector {
     /// from a PID file that was replicated from the other node.
     fn detect_running_application_via_checks(&self) -> Option<String> {
         let has_scripts = matches!(self.application.launch, Launch::Scripts { .. });
-        if !has_scripts || self.application.probe.is_some() {
+        if !has_scripts
+            || self.application.probe.is_some()
+            || !self.application.launch.units().is_empty()
+        {
             return None;
         }
         let results: Vec<String> = self
@@ -330,7 +343,7 @@ fn parse_probe_output(output: &str) -> (Vec<String>, Vec<String>) {
 /// Runs `spec` and returns its output if it exits with 0 within `timeout`.
 fn run_and_capture_output(spec: &CommandSpec, timeout: Duration) -> Result<String, CommandError> {
     spec.run(None, timeout)?
-        .require_success(&spec.program_name(), timeout)
+        .require_success(&spec.script_name(), timeout)
 }
 
 #[cfg(test)]

@@ -7,14 +7,16 @@
 
 use super::limits;
 use super::process::{CommandError, CommandSpec, summarize_output};
-use std::collections::BTreeMap;
+use cluster_config::import::unit::Unit;
 use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// A directory that exists if systemd is the init system of this machine or container.
-const SYSTEMD_RUNTIME_DIR: &str = "/run/systemd/system";
+pub(super) const SYSTEMD_RUNTIME_DIR: &str = "/run/systemd/system";
+/// The directory of the units and drop-ins of the local administrator.
+pub(super) const UNIT_DIRECTORY: &str = "/etc/systemd/system";
 /// The slice for the scopes of applications.
 const APPLICATIONS_SLICE: &str = "understudy-applications.slice";
 /// The slice for the scopes of engines.
@@ -25,7 +27,7 @@ const DBUS_MANAGER: &str =
     "org.freedesktop.systemd1 /org/freedesktop/systemd1 org.freedesktop.systemd1.Manager";
 
 /// The properties that [`UnitState`] contains.
-const UNIT_PROPERTIES: &str = "--property=Id,LoadState,ActiveState,SubState,Result,InvocationID,Job,Type,\
+const UNIT_PROPERTIES: &str = "Id,LoadState,ActiveState,SubState,Result,InvocationID,Job,Type,\
     RemainAfterExit,ConditionResult,ConditionTimestampMonotonic,ConsistsOf,Accept,Triggers,Wants,Requires,\
     BindsTo,Upholds";
 
@@ -69,8 +71,43 @@ impl Systemd {
         if units.is_empty() {
             return Ok(());
         }
-        build_command_spec(self.build_systemctl_command(verb, units))
+        CommandSpec::new(self.build_systemctl_command(verb, units))
             .run_and_require_success(&format!("systemctl {}", verb[0]), limits::SYSTEMD_TIMEOUT)
+    }
+
+    /// Makes systemd read changed unit files. Running services are not affected.
+    ///
+    /// # Errors
+    /// `systemctl` failed or timed out.
+    pub fn reload(&self) -> Result<(), CommandError> {
+        CommandSpec::new([self.systemctl.as_os_str(), "daemon-reload".as_ref()])
+            .run_and_require_success("systemctl daemon-reload", limits::SYSTEMD_TIMEOUT)
+    }
+
+    /// Returns true if systemd starts `unit` at boot, because an administrator or a package has enabled it.
+    pub fn is_enabled(&self, unit: &str) -> bool {
+        let command = CommandSpec::new(self.build_systemctl_command(&["is-enabled"], &[unit]));
+        let result = command.run(None, limits::SYSTEMD_TIMEOUT);
+        result.is_ok_and(|result| result.output.lines().last() == Some("enabled"))
+    }
+
+    /// Enables or disables `unit` durably. A unit file outside systemd's directories stays linked.
+    ///
+    /// # Errors
+    /// `systemctl` failed or timed out.
+    pub fn set_enabled(&self, unit: &str, is_enabled: bool) -> Result<(), SystemdError> {
+        if self.is_enabled(unit) == is_enabled {
+            return Ok(());
+        }
+        let link = Path::new(UNIT_DIRECTORY).join(unit);
+        let linked_file = fs::read_link(&link).and_then(|_| link.canonicalize());
+        self.control_units(&[if is_enabled { "enable" } else { "disable" }], &[unit])?;
+        if let (Ok(file), false) = (linked_file, link.exists()) {
+            self.control_units(&["link"], &[&file.to_string_lossy()])?;
+        }
+        // systemctl flushes nothing. If this fails, only a power cut can undo the change.
+        let _ = fs::File::open(UNIT_DIRECTORY).map(rustix::fs::syncfs);
+        Ok(())
     }
 
     /// Kills `units`, and keeps systemd from restarting them. The caller must check the result.
@@ -91,7 +128,7 @@ impl Systemd {
         command.extend(["--quiet", "--no-pager", "--boot", "--output=cat"].map(OsString::from));
         command.push(format!("--lines={}", limits::JOURNAL_LINES).into());
         command.push(format!("--unit={unit}").into());
-        let result = build_command_spec(command).run(None, limits::JOURNAL_TIMEOUT);
+        let result = CommandSpec::new(command).run(None, limits::JOURNAL_TIMEOUT);
         result.map_or(String::new(), |result| result.output)
     }
 
@@ -140,7 +177,7 @@ impl Systemd {
         .join(" ");
         let mut command = vec![self.busctl.clone().into_os_string()];
         command.extend(arguments.split(' ').map(OsString::from));
-        build_command_spec(command).run_and_require_success("busctl", limits::SYSTEMD_TIMEOUT)
+        CommandSpec::new(command).run_and_require_success("busctl", limits::SYSTEMD_TIMEOUT)
     }
 
     /// Kills all processes that remain in the application's scope, including those that have left
@@ -156,7 +193,7 @@ impl Systemd {
             self.systemctl.clone().into_os_string(),
             "is-system-running".into(),
         ];
-        let result = build_command_spec(command).run(None, limits::SYSTEMD_TIMEOUT);
+        let result = CommandSpec::new(command).run(None, limits::SYSTEMD_TIMEOUT);
         result.is_ok_and(|result| result.output.trim() == "stopping")
     }
 
@@ -175,11 +212,36 @@ impl Systemd {
         units: &[&str],
         timeout: Duration,
     ) -> Result<Vec<UnitState>, SystemdError> {
-        let output =
-            build_command_spec(self.build_systemctl_command(&["show", UNIT_PROPERTIES], units))
-                .run_with_output_limit(None, timeout, limits::MAX_UNIT_PROPERTIES_BYTES)?
-                .require_success(&format!("systemctl show {}", units.join(" ")), timeout)?;
-        let states = Vec::from_iter(output.split("\n\n").filter_map(UnitState::parse));
+        self.show(units, UNIT_PROPERTIES, timeout, UnitState::parse)
+    }
+
+    /// Returns the comma-separated `properties` of `units`, in the same order.
+    pub fn query_properties(
+        &self,
+        units: &[&str],
+        properties: &str,
+    ) -> Result<Vec<Unit>, SystemdError> {
+        self.show(units, properties, limits::SYSTEMD_TIMEOUT, |text| {
+            Some(Unit::parse(text))
+        })
+    }
+
+    fn show<T>(
+        &self,
+        units: &[&str],
+        properties: &str,
+        timeout: Duration,
+        parse: impl Fn(&str) -> Option<T>,
+    ) -> Result<Vec<T>, SystemdError> {
+        // Without a unit, systemctl would describe the manager.
+        if units.is_empty() {
+            return Ok(Vec::new());
+        }
+        let verb = ["show", &format!("--property={properties}")];
+        let output = CommandSpec::new(self.build_systemctl_command(&verb, units))
+            .run_with_output_limit(None, timeout, limits::MAX_UNIT_PROPERTIES_BYTES)?
+            .require_success(&format!("systemctl show {}", units.join(" ")), timeout)?;
+        let states = Vec::from_iter(output.split("\n\n").filter_map(parse));
         match states.len() == units.len() {
             true => Ok(states),
             false => Err(SystemdError::UnexpectedOutput {
@@ -187,14 +249,6 @@ impl Systemd {
                 output,
             }),
         }
-    }
-}
-
-fn build_command_spec(command: Vec<OsString>) -> CommandSpec {
-    CommandSpec {
-        command,
-        working_dir: "/".into(),
-        ..CommandSpec::default()
     }
 }
 
@@ -249,16 +303,12 @@ pub struct UnitState {
 
 impl UnitState {
     pub(super) fn parse(text: &str) -> Option<UnitState> {
-        let properties =
-            BTreeMap::from_iter(text.lines().filter_map(|line| line.trim().split_once('=')));
-        let get = |name| properties.get(name).copied().unwrap_or_default();
-        // systemctl quotes names that contain a backslash.
-        let unquote = |name: &str| name.trim_matches('"').replace("\\\\", "\\");
-        let list = |name| get(name).split_whitespace().map(unquote);
+        let unit = Some(Unit::parse(text)).filter(|unit| unit.has_property("ActiveState"))?;
+        let (get, list) = (|name| unit.get_property(name), |name| unit.list_names(name));
         Some(UnitState {
             name: get("Id").to_owned(),
             load: get("LoadState").to_owned(),
-            active: (*properties.get("ActiveState")?).to_owned(),
+            active: get("ActiveState").to_owned(),
             sub: get("SubState").to_owned(),
             result: get("Result").to_owned(),
             invocation: get("InvocationID").to_owned(),

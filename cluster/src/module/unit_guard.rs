@@ -3,15 +3,12 @@
 //! The condition is that the replicated directories are mounted by an engine. It is read from the
 //! mount table, so it holds at boot and while the daemon is stopped (ADR 65).
 
-use super::limits;
-use super::process::{CommandError, CommandSpec};
-use super::systemd::Systemd;
+use super::systemd::{Systemd, UNIT_DIRECTORY};
 use fsrepl::engine::mount::mountinfo::FUSE_FS_TYPE;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-const UNIT_DIRECTORY: &str = "/etc/systemd/system";
 /// A drop-in is named `PREFIX`, module name, `SUFFIX`. `packaging/after-removal` relies on this.
 const PREFIX: &str = "understudy-guard-";
 const SUFFIX: &str = ".conf";
@@ -55,7 +52,7 @@ impl DropIns {
     /// Installs the drop-in of `module` for exactly the services among `units`. Sockets and timers
     /// need no drop-in, because they only start a service.
     ///
-    /// Returns true if a file changed, in which case [`DropIns::reload_systemd`] must follow.
+    /// Returns true if a file changed, in which case [`Systemd::reload`] must follow.
     ///
     /// # Errors
     /// A drop-in could not be written or removed.
@@ -79,7 +76,7 @@ impl DropIns {
                 changed = true;
             }
         }
-        for (owner, path) in self.list()? {
+        for (owner, path) in list_drop_ins(&self.directory, PREFIX)? {
             if owner == module && !wanted.contains(&path) {
                 remove_drop_in(&path)?;
                 changed = true;
@@ -95,54 +92,43 @@ impl DropIns {
     /// # Errors
     /// A drop-in could not be removed.
     pub fn remove(&self, is_selected: impl Fn(&str) -> bool) -> io::Result<()> {
-        let mut selected = self.list()?;
+        let mut selected = list_drop_ins(&self.directory, PREFIX)?;
         selected.retain(|(module, _)| is_selected(module));
         for (_, path) in &selected {
             remove_drop_in(path)?;
         }
         if !selected.is_empty()
-            && let Err(err) = self.reload_systemd()
+            && let Err(err) = self.systemd.reload()
         {
             tracing::warn!(%err, "failed to reload systemd after removing a drop-in");
         }
         Ok(())
     }
 
-    /// Makes systemd read the changed drop-ins. Running services are not affected.
-    ///
-    /// # Errors
-    /// `systemctl` failed or timed out.
-    pub fn reload_systemd(&self) -> Result<(), CommandError> {
-        let plan = CommandSpec {
-            command: vec![
-                self.systemd.systemctl.clone().into(),
-                "daemon-reload".into(),
-            ],
-            working_dir: "/".into(),
-            ..CommandSpec::default()
-        };
-        plan.run_and_require_success("systemctl daemon-reload", limits::SYSTEMD_TIMEOUT)
+    /// Returns the interface to the systemd that reads the drop-ins.
+    pub fn systemd(&self) -> &Systemd {
+        &self.systemd
     }
+}
 
-    /// Returns the module name and path of every drop-in.
-    fn list(&self) -> io::Result<Vec<(String, PathBuf)>> {
-        let mut found = Vec::new();
-        for unit in fs::read_dir(&self.directory)? {
-            let unit = unit?.path();
-            if unit.extension().is_none_or(|extension| extension != "d") {
-                continue;
-            }
-            // Another module may remove the directory concurrently.
-            for file in fs::read_dir(unit).into_iter().flatten().flatten() {
-                let name = file.file_name();
-                let module = name
-                    .to_str()
-                    .and_then(|name| name.strip_prefix(PREFIX)?.strip_suffix(SUFFIX));
-                found.extend(module.map(|module| (module.to_owned(), file.path())));
-            }
+/// Returns the module name and path of every drop-in in `directory` whose name begins with `prefix`.
+pub(super) fn list_drop_ins(directory: &Path, prefix: &str) -> io::Result<Vec<(String, PathBuf)>> {
+    let mut found = Vec::new();
+    for unit in fs::read_dir(directory)? {
+        let unit = unit?.path();
+        if unit.extension().is_none_or(|extension| extension != "d") {
+            continue;
         }
-        Ok(found)
+        // Another module may remove the directory concurrently.
+        for file in fs::read_dir(unit).into_iter().flatten().flatten() {
+            let name = file.file_name();
+            let module = name
+                .to_str()
+                .and_then(|name| name.strip_prefix(prefix)?.strip_suffix(SUFFIX));
+            found.extend(module.map(|module| (module.to_owned(), file.path())));
+        }
     }
+    Ok(found)
 }
 
 /// Returns the text of the drop-in to store at `path`. It is the same on both nodes.
@@ -176,7 +162,7 @@ ExecCondition=+/bin/sh -c 'PATH=/usr/sbin:/usr/bin:/sbin:/bin; \
 }
 
 /// Quotes a path as one argument of a systemd command line.
-fn quote_systemd_argument(path: &Path) -> String {
+pub(super) fn quote_systemd_argument(path: &Path) -> String {
     let mut quoted = String::from('"');
     for c in path.to_string_lossy().chars() {
         match c {
@@ -198,7 +184,7 @@ fn write_durably(path: &Path, text: &str) -> io::Result<()> {
     unit_directory.map_or(Ok(()), |directory| File::open(directory)?.sync_all())
 }
 
-fn remove_drop_in(path: &Path) -> io::Result<()> {
+pub(super) fn remove_drop_in(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(err) if err.kind() != io::ErrorKind::NotFound => return Err(err),
         _ => {}
@@ -256,6 +242,9 @@ mod tests {
         assert!(!root.path().join("a.service.d").exists());
         drop_ins.remove(|module| module == "db").unwrap();
         let remaining = root.path().join("b.service.d/understudy-guard-db-2.conf");
-        assert_eq!(drop_ins.list().unwrap(), [("db-2".to_owned(), remaining)]);
+        assert_eq!(
+            list_drop_ins(root.path(), PREFIX).unwrap(),
+            [("db-2".to_owned(), remaining)]
+        );
     }
 }

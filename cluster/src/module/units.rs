@@ -11,10 +11,12 @@ use super::limits;
 use super::output::{OutputLine, OutputSink, OutputSource, log_message};
 use super::process::{CommandSpec, signal_session};
 use super::systemd::{DAEMON_UNIT, Systemd, SystemdError, UnitState};
+use cluster_config::{Check, CheckKind, FailurePolicy};
 use crossbeam::channel::{Receiver, RecvTimeoutError};
 use rustix::process::Signal;
 use std::collections::BTreeSet;
 use std::fs::File;
+use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
 /// The state of an application's units at one moment.
@@ -200,6 +202,10 @@ impl UnitStates {
         };
         let names = Vec::from_iter(self.running().filter(is_new).map(|unit| unit.name.as_str()));
         systemd.kill_units(&names);
+        // A unit that waits for its dependencies is inactive, but would still start.
+        let queued = self.iter().filter(|unit| unit.has_job && unit.is_stopped());
+        let queued = Vec::from_iter(queued.map(|unit| unit.name.as_str()));
+        let _ = systemd.control_units(&["stop", "--no-block"], &queued);
     }
 
     /// Clears the failures of the units, because they count towards systemd's limit of starts.
@@ -232,6 +238,24 @@ pub fn list_units_and_members(systemd: &Systemd, listed: &[String]) -> Vec<Strin
     }
 }
 
+/// Returns the loopback addresses of the TCP checks whose failure restarts the application.
+pub fn list_required_ports(checks: &[Check]) -> Vec<SocketAddr> {
+    let addresses = checks
+        .iter()
+        .flat_map(|check| match (&check.kind, check.on_failure) {
+            (CheckKind::Tcp { addresses }, FailurePolicy::Restart) => &addresses[..],
+            _ => &[],
+        });
+    addresses
+        .filter(|address| address.ip().is_loopback())
+        .copied()
+        .collect()
+}
+
+pub fn is_listening(address: &SocketAddr) -> bool {
+    TcpStream::connect_timeout(address, limits::STALE_CHECK_TIMEOUT).is_ok()
+}
+
 /// Ends a wait when its sender is dropped.
 pub struct Cancellation(pub Receiver<()>);
 
@@ -262,10 +286,12 @@ pub struct Units {
     pub output: File,
     pub log: OutputSink,
     pub cancellation: Cancellation,
+    /// The local ports that are open once the application is ready.
+    pub ports: Vec<SocketAddr>,
 }
 
 impl Units {
-    /// Starts each unit when the previous one and its members have started.
+    /// Starts each unit when the previous one and its members have started, and waits for the ports.
     pub fn start(&self) -> Result<(), UnitError> {
         let before = self.poll(limits::PROCESS_POLL_MIN, |states| Ok(Some(states)))?;
         if before.is_truncated {
@@ -294,17 +320,34 @@ impl Units {
                 Ok((!is_starting).then_some(()))
             })?;
         }
-        Ok(())
+        self.wait_for_ports()
+    }
+
+    /// Many services are active long before they listen, and a check would restart them meanwhile.
+    fn wait_for_ports(&self) -> Result<(), UnitError> {
+        let mut logged_at = Instant::now();
+        self.poll(limits::PROCESS_POLL_MIN, |states| {
+            if let Some(unit) = states.find_failure() {
+                return Err(self.report_failure(&unit.name, &unit.describe()));
+            }
+            let Some(closed) = self.ports.iter().find(|address| !is_listening(address)) else {
+                return Ok(Some(()));
+            };
+            if logged_at.elapsed() >= limits::PORT_WAIT_LOG_INTERVAL {
+                log_message(
+                    &self.log,
+                    format!("the units have started; waiting for {closed} to open"),
+                );
+                logged_at = Instant::now();
+            }
+            Ok(None)
+        })
     }
 
     /// Runs `systemctl start`, which also waits for the unit's dependencies.
     fn start_unit(&self, name: &str) -> Result<(), UnitError> {
         self.cancellation.sleep(Duration::ZERO)?;
-        let command = CommandSpec {
-            command: self.systemd.build_systemctl_command(&["start"], &[name]),
-            working_dir: "/".into(),
-            ..CommandSpec::default()
-        };
+        let command = CommandSpec::new(self.systemd.build_systemctl_command(&["start"], &[name]));
         let mut process = command
             .spawn(&self.output)
             .map_err(|err| UnitError::Failed(format!("failed to run systemctl: {err}")))?;
@@ -376,12 +419,6 @@ impl Units {
         let mut previous = UnitStates::default();
         self.poll(limits::PROCESS_POLL_MIN, |states| {
             states.kill(&self.systemd, &previous);
-            // A unit that waits for its dependencies is inactive, but would still start.
-            let queued = states
-                .iter()
-                .filter(|unit| unit.has_job && unit.is_stopped());
-            let queued = Vec::from_iter(queued.map(|unit| unit.name.as_str()));
-            let _ = self.systemd.control_units(&["stop", "--no-block"], &queued);
             let is_done = states.find_unstopped(&self.systemd).is_none();
             previous = states;
             Ok(is_done.then_some(()))
@@ -437,11 +474,14 @@ mod tests {
             let line = units
                 .iter()
                 .find(|line| line.split(';').next() == Some(name));
-            UnitState::parse(&format!(
-                "ActiveState=active\nId={}",
-                line.unwrap().replace(';', "\n")
-            ))
-            .unwrap()
+            let text = format!("ActiveState=active;Id={}", line.unwrap());
+            // A later value replaces an earlier one.
+            let pairs = text.split(';').filter_map(|pair| pair.split_once('='));
+            let properties = std::collections::BTreeMap::from_iter(pairs);
+            let lines = properties
+                .iter()
+                .map(|(key, value)| format!("{key}={value}\n"));
+            UnitState::parse(&String::from_iter(lines)).unwrap()
         };
         let listed = Vec::from_iter(listed.split(' ').map(str::to_owned));
         UnitStates::collect(&listed, |names| Ok(names.iter().map(show).collect())).unwrap()

@@ -4,7 +4,7 @@ use crate::Target;
 use crate::input::{join_records, split_records};
 use crate::sandbox::Scratch;
 use cluster_config::Problem;
-use cluster_config::import::unit::{self, Evidence, ServiceFacts, Unit};
+use cluster_config::import::unit::{self, ApplicationFacts, Evidence, Unit};
 use cluster_config::import::{self, Import, ImportContext, Source, keepalived, safekit};
 use cluster_config::push::{self, FileImage};
 use cluster_config::templates::{self, RenderedFile};
@@ -261,32 +261,36 @@ fn build_safekit_seeds() -> Vec<Vec<u8>> {
 
 /// Fuzzes the systemd unit importer. The input is the output of `systemctl show`.
 fn fuzz_systemd_unit_import(input: &[u8]) -> bool {
-    let mut facts = ServiceFacts {
-        unit: Unit::parse(&String::from_utf8_lossy(input)),
-        ..ServiceFacts::default()
-    };
+    let unit = Unit::parse(&String::from_utf8_lossy(input));
     let declared = [
-        facts.unit.state_directories(),
-        facts.unit.parse_path_property("ReadWritePaths"),
+        unit.state_directories(),
+        unit.parse_path_property("ReadWritePaths"),
     ]
     .concat();
-    for path in declared
+    let paths = declared
         .iter()
-        .map(|path| facts.unit.translate_to_host_path(path))
-    {
-        if unit::is_printable_path(&path) {
-            facts.evidence.insert((path, Evidence::Declared));
-        }
-    }
-    let Ok(proposal) = unit::propose_module(&facts, None) else {
+        .map(|path| unit.translate_to_host_path(path));
+    let evidence = paths
+        .filter(|path| unit::is_printable_path(path))
+        .map(|path| (path, Evidence::Declared));
+    let facts = ApplicationFacts {
+        evidence: evidence.collect(),
+        units: vec![unit],
+        ..ApplicationFacts::default()
+    };
+    let options = unit::Options {
+        nodes: ["node1", "node2"].map(str::to_owned),
+        ..unit::Options::default()
+    };
+    let Ok(proposal) = unit::propose_module(&facts, &options, |_| unit::Contents::default()) else {
         return false;
     };
-    let template = templates::find_template(unit::TEMPLATE).expect("the template exists");
-    let Ok(mut files) = templates::render_template(template, &proposal.values) else {
-        return false;
-    };
-    files[0].bytes = proposal.add_explanation_and_tables_to_module_toml(&files[0].bytes);
-    assert_generated_module_is_valid(&files);
+    assert_generated_module_is_valid(&[RenderedFile {
+        path: "module.toml".into(),
+        bytes: proposal.text.into_bytes(),
+        executable: false,
+        access: None,
+    }]);
     true
 }
 

@@ -54,12 +54,7 @@ fn assert_roles_limit_changes(site: &Site, viewer: &Session, operator: &Session)
             "POST notices"
         ]
     );
-    for path in [
-        "config",
-        "config/task",
-        "applications",
-        "applications/proposal?unit=cron",
-    ] {
+    for path in ["config", "config/task", "applications"] {
         let statuses = [viewer, operator].map(|user| user.call(site, 0, &format!("GET {path}")).0);
         assert_eq!(statuses, [403; 2], "{path}");
     }

@@ -63,7 +63,8 @@ fn assert_switchover_replaces_manually_started_app(name: &str, edits: &[(&str, &
             format!("UNDERSTUDY_MODULE={MODULE}"),
             format!("APP_COMMAND={command}"),
             "APP_LOG=/run/app/log".to_owned(),
-            format!("{}/config/modules/{MODULE}/start", host.dir.display()),
+            "sh".to_owned(),
+            format!("{}/run/templates/mirror/start", host.dir.display()),
         ]);
         wait_until_test_app_serves_value(host, "old");
         fs::write(primary.mounted_dir().join("value"), "new").expect("change the data");

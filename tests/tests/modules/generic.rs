@@ -1,5 +1,5 @@
-//! Tests the generic templates, with the application given as a command or as a systemd unit. A
-//! fake `systemctl` manages the units.
+//! Tests the generic templates, with the application given as a command, and provides the fake
+//! `systemctl` for the other templates.
 
 use crate::LIMIT;
 use crate::attacker::Attacker;
@@ -117,76 +117,13 @@ fn missing_command_or_user_fails_start() {
     with_module_from_template("module-mirror-nothing", "mirror", |mut rig| {
         rig.run_script("start")
             .assert_failure()
-            .assert_contains("APP_UNIT")
+            .assert_contains("units")
             .assert_contains("APP_COMMAND");
         rig.set_variable("APP_COMMAND", "sleep 600");
         rig.set_variable("APP_USER", "nobody-of-this-name");
         rig.run_script("start")
             .assert_failure()
             .assert_contains("there is no user 'nobody-of-this-name'");
-    });
-}
-
-#[test]
-fn scripts_disable_start_stop_and_kill_systemd_unit() {
-    with_module_from_template("module-mirror-unit", "mirror", |mut rig| {
-        rig.set_variable("APP_UNIT", "thing.service");
-        rig.run_script("start")
-            .assert_failure()
-            .assert_contains("systemd is not running");
-        install_fake_systemd(&rig, &[("thing.service", "exec sleep 600\n")]);
-        rig.set_variable("APP_UNIT", "other.service");
-        rig.run_script("start")
-            .assert_failure()
-            .assert_contains("systemd unit 'other.service' was not found");
-        rig.set_variable("APP_UNIT", "thing.service");
-        rig.run_script("start")
-            .assert_success()
-            .assert_contains("disabled thing.service")
-            .assert_contains("to undo: systemctl enable thing.service");
-        rig.assert_running("sleep");
-        rig.assert_probe_reports_running(true)
-            .assert_contains("unit thing.service");
-        rig.run_script("check-running").assert_success();
-        rig.run_script("start")
-            .assert_success()
-            .assert_contains("already running")
-            .assert_does_not_contain("disabled");
-        rig.run_script("stop").assert_success();
-        rig.assert_not_running("sleep");
-        rig.assert_probe_reports_running(false)
-            .assert_contains("unit thing.service");
-        rig.run_script("start").assert_success();
-        rig.take_stub_call_log();
-        rig.force_stop().assert_success();
-        rig.assert_not_running("sleep");
-        let calls = rig.take_stub_call_log();
-        assert!(
-            calls.contains("systemctl kill --signal=KILL thing.service"),
-            "{calls}"
-        );
-        assert!(
-            calls.contains("systemctl stop --no-block thing.service"),
-            "without a stop, systemd would restart the unit: {calls}"
-        );
-    });
-}
-
-/// Regression test: the forced stop waited 10 s for the new instance, and then failed.
-#[test]
-fn forced_stop_kills_a_unit_that_is_started_again() {
-    const START_AGAIN_ONCE: &str = r#"status=$?
-if [ "$verb" = stop ] && mkdir "$STAND_IN/restarted" 2> /dev/null; then "$0" start "$unit"; fi
-exit $status
-"#;
-    with_module_from_template("module-mirror-again", "mirror", |mut rig| {
-        install_fake_systemd(&rig, &[("thing.service", "exec sleep 600\n")]);
-        rig.install_stub("systemctl", &[SYSTEMCTL, START_AGAIN_ONCE].concat());
-        rig.set_variable("APP_UNIT", "thing.service");
-        rig.run_script("start").assert_success();
-        rig.force_stop().assert_success();
-        assert!(rig.stub_state_dir().join("restarted").exists());
-        rig.assert_not_running("sleep");
     });
 }
 
@@ -203,43 +140,22 @@ fn stop_script_resumes_a_suspended_application() {
         };
         rig.set_variable("APP_COMMAND", "tail -f /dev/null");
         suspend_and_stop(&rig);
-        install_fake_systemd(&rig, &[("thing.service", "exec tail -f /dev/null\n")]);
-        rig.set_variable("APP_UNIT", "thing.service");
-        suspend_and_stop(&rig);
     });
 }
 
-/// Regression test: a unit is "active" long before it listens. Its port was checked in between, so
-/// a slowly starting server was restarted endlessly.
+/// Regression test: a server's port was checked before it listened, so it was restarted endlessly.
 #[test]
-fn systemd_unit_start_waits_for_port_and_handles_socket_unit() {
+fn start_waits_for_the_port() {
     with_module_from_template("module-mirror-port", "mirror", |mut rig| {
-        let slow = "sleep 1; exec perl -MIO::Socket::INET -e 'my $s = \
-             IO::Socket::INET->new(Listen => 1, LocalPort => 8080) or die; sleep 600'\n";
-        install_fake_systemd(
-            &rig,
-            &[
-                ("thing.service", slow),
-                ("thing.socket", "exec sleep 601\n"),
-            ],
-        );
-        for (name, value) in [
-            ("APP_UNIT", "thing.service"),
-            ("APP_TRIGGERS", "thing.socket"),
-            ("APP_PORT", "8080"),
-        ] {
-            rig.set_variable(name, value);
-        }
-        rig.run_script("start")
-            .assert_success()
-            .assert_contains("disabled thing.service")
-            .assert_contains("disabled thing.socket");
+        let slow = "perl -MIO::Socket::INET -e 'sleep 1; my $s = \
+             IO::Socket::INET->new(Listen => 1, LocalPort => 8080) or die; sleep 600'";
+        rig.set_variable("APP_COMMAND", slow);
+        rig.set_variable("APP_PORT", "8080");
+        rig.run_script("start").assert_success();
         rig.host
             .run(["grep", "-q", ":1F90 00000000:0000 0A", "/proc/net/tcp"]);
-        rig.assert_running("sleep");
         rig.run_script("stop").assert_success();
         rig.assert_not_running("perl");
-        rig.assert_not_running("sleep");
     });
 }
 

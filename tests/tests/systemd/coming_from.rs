@@ -136,24 +136,20 @@ fn migrate_from_unit(pair: &Pair) {
         .iter()
         .for_each(|node| drop(node.run_shell_command("systemctl enable --now shop")));
     wait_for_response_then_submit_order(pair, "10.0.0.1", "node1:", "tea");
-    run_documented_commands(
-        &[one],
-        &["understudy module create shop --from-unit shop.service --set address=10.0.0.100/24"],
-    );
-    run_documented_commands(&[one, two], &["systemctl disable --now shop.service"]);
-    run_documented_commands(
-        &[one],
-        &[
-            "understudy config apply",
-            "understudy promote shop --accept first",
-        ],
-    );
+    let protect = "understudy protect shop.service --address 10.0.0.100";
+    assert!(PAGES.iter().any(|page| page.contains(protect)));
+    one.run_shell_command(&format!("{protect} --directory /srv/shop --yes"));
     pair.wait_in_sync(0);
     wait_for_response_then_submit_order(pair, VIRTUAL_IP, "node1: tea", "milk");
     one.run_shell_command("! mountpoint /var/log/shop && understudy swap shop");
     wait_for_response_then_submit_order(pair, VIRTUAL_IP, "node2: tea milk", "");
     pair.wait_in_sync(1);
-    revert_migration(pair, "shop");
+    two.run_shell_command("understudy swap shop");
+    pair.wait_in_sync(0);
+    one.run_shell_command("understudy unprotect shop --yes");
+    wait_for_response_then_submit_order(pair, "10.0.0.1", "node1: tea milk", "");
+    run_documented_commands(&[two], &["understudy release shop --accept conflicts"]);
+    one.run_shell_command("systemctl disable --now shop");
 }
 
 fn migrate_from_keepalived(pair: &Pair) {
@@ -162,11 +158,6 @@ fn migrate_from_keepalived(pair: &Pair) {
         .iter()
         .for_each(|node| drop(node.run_shell_command(KEEPALIVED)));
     for node in [one, two] {
-        // The replica of a mirror without data needs file handles, which the root's overlay lacks.
-        node.run_shell_command(
-            "cd /var/lib/understudy; mkdir -p -m 700 generations /srv/generations; \
-             mount --bind /srv/generations generations",
-        );
         node.run_shell_command("systemctl start shop; systemctl enable --now keepalived");
         wait_for_response_then_submit_order(pair, VIRTUAL_IP, "node1: tea milk", "");
     }

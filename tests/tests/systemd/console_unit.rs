@@ -34,30 +34,31 @@ pub fn run_scenario(lab: &Arc<Lab>, image: &Path) {
     wait_for_response_then_submit_order(&pair, "10.0.0.1", "node1:", "tea");
     let token = poll_until_some(REACTION_TIMEOUT, || log_in(&pair)).expect("a login");
     let call = |path, body: Option<&Value>| call_api(&pair, &token, path, body);
-    let postgresql = json!({ "data_directory": "/var/lib/postgresql/15/main" });
+    let applications = call("applications", None)["applications"].take();
+    let shop =
+        json!({ "template": null, "values": {}, "unit": "shop.service", "can_be_protected": true });
+    assert_eq!(applications[1], shop, "{applications}");
+    assert_eq!(applications[0]["template"], "postgresql");
+    let request = json!({ "units": ["shop.service"], "address": "10.0.0.100" });
+    let plan = || Some(call("protection/plan", Some(&request))).filter(|one| one["id"].is_string());
+    let planned = poll_until_some(REACTION_TIMEOUT, plan).expect("both nodes respond");
     assert_eq!(
-        call("applications", None)["applications"],
-        json!([
-            { "template": "postgresql", "values": postgresql, "unit": null },
-            { "template": null, "values": {}, "unit": "shop.service" },
-        ])
+        planned["plan"]["task"]["directories"][0]["path"], "/srv/shop",
+        "{planned}"
     );
-    let proposal = call("applications/proposal?unit=shop.service", None);
-    assert_eq!(proposal["values"]["directory"], "/srv/shop", "{proposal}");
-    let mut new = json!({ "name": "shop", "dry_run": true });
-    for key in ["template", "values", "tables", "units"] {
-        new[key] = proposal[key].clone();
-    }
-    new["values"]["address"] = "10.0.0.100/24".into();
-    let validate = || Some(call("modules", Some(&new))).filter(|one| one["services"].is_array());
-    let checked = poll_until_some(REACTION_TIMEOUT, validate).expect("both nodes respond");
-    (new["dry_run"], new["stop"]) = (json!(false), checked["services"].clone());
-    let created = call("modules", Some(&new));
-    assert!(created["services"].is_array(), "{created} {checked}");
+    let refused = call("protection", Some(&json!({ "confirm": "another plan" })));
+    assert!(refused["reason"].is_string(), "{refused}");
+    let started = call("protection", Some(&json!({ "confirm": planned["id"] })));
+    assert_eq!(started["module"], "shop", "{started} {planned}");
+    let read_result = || {
+        let task = call("config/task", None)["task"].take();
+        (task.is_object() && task["state"] != "running").then_some(task)
+    };
+    let task = poll_until_some(3 * REACTION_TIMEOUT, read_result).expect("the operation ends");
+    assert_eq!(task["state"], "done", "{task}");
     for node in &pair.nodes {
-        node.run_shell_command("! systemctl is-active shop && ! systemctl is-enabled shop");
+        node.run_shell_command("! systemctl is-enabled shop");
     }
-    pair.nodes[0].run_shell_command("understudy promote shop --accept first");
     pair.wait_in_sync(0);
     pair.nodes[0].run_shell_command("understudy swap shop");
     wait_for_response_then_submit_order(&pair, "10.0.0.100", "node2: tea", "");

@@ -1,4 +1,4 @@
-//! Debian's redis, set up with `--from-unit`, is started on the secondary. systemd must refuse the
+//! Debian's redis, set up with `protect`, is started on the secondary. systemd must refuse the
 //! start, and if the refusal is bypassed, clients must still get the current data after a swap.
 
 use super::{Machine, Pair, REACTION_TIMEOUT};
@@ -8,10 +8,7 @@ use std::time::Duration;
 use tests::engine::poll_until_some;
 use tests::lab::Lab;
 
-/// The machine's root is an overlay, which has no file handles, so the data is kept in `/srv`.
 const INSTALL: &str = "set -e; systemctl disable --now postgresql
-install -d -o redis -g redis -m 750 /srv/redis
-echo '/srv/redis /var/lib/redis none bind' >> /etc/fstab; mount /var/lib/redis
 printf 'bind 0.0.0.0\\nprotected-mode no\\n' >> /etc/redis/redis.conf";
 
 /// Installs a socket-activated service that reads its data only once. The name of its directory
@@ -128,12 +125,8 @@ pub fn set_up_redis_module(pair: &Pair) {
         "systemctl start redis-server && redis-cli SET key first && redis-cli SAVE",
     );
     one.run_shell_command(
-        "understudy module create cache --from-unit redis-server.service --set \
-         directory=/var/lib/redis --set address=10.0.0.100/24 && understudy config apply",
+        "understudy protect redis-server --name cache --address 10.0.0.100 --no-test --yes",
     );
-    // Until the module's first start, systemd still allows the redis service to be started by hand.
-    one.run_shell_command("systemctl restart redis-server && systemctl disable --now redis-server");
-    one.run_shell_command("understudy promote cache --accept first");
     pair.wait_in_sync(0);
     pair.nodes.iter().for_each(wait_until_unit_start_is_blocked);
     assert_eq!(send_redis_command(two, "GET key"), "first");

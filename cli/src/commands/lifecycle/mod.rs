@@ -28,8 +28,8 @@ const LOSS_ACCEPTED: &str = "accepted as lost";
 /// The label printed before the description of the data loss, while the result of the promotion is
 /// not known.
 const LOSS_PENDING: &str = "lost if the promotion succeeds";
-/// The label printed before the data that a switchover would not move.
-const LEFT_BEHIND: &str = "the command needs --yes, because data may stay behind";
+/// The label printed before the risks of a switchover.
+const LEFT_BEHIND: &str = "the command needs --yes";
 
 pub fn start_module(args: &StartArgs, global: &Global) -> EngineResult {
     let ModuleNodeArgs { module, node, pace } = &args.target;

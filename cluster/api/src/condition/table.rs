@@ -264,6 +264,12 @@ conditions! {
         "The application has failed too often on the secondary.",
         "Fix the cause on {peer}, then run `understudy reset {module}`. Otherwise {peer} becomes \
          eligible again 30 s after the failure.";
+    TakeoverObstacle: Warning, Prompt,
+        "the application may be unable to run on one of the nodes",
+        "A node lacks a unit or program, has other IDs for the owners of the data, or has failed to \
+         start the application the last time. A failover is [still \
+         attempted](applications.md#obstacles-to-a-takeover).",
+        "Correct the installation on {node}.";
     NodeSuspect: Warning, Prompt,
         "a serving node may have a fault",
         "A disk, the engine or the client network of the primary is [not \

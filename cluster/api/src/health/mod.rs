@@ -20,6 +20,7 @@ pub mod snapshot;
 pub mod space;
 pub mod store;
 mod summary;
+pub mod takeover;
 #[cfg(test)]
 mod tests;
 

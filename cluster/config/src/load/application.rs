@@ -7,7 +7,7 @@ use crate::{
     limits, load, parse,
 };
 use std::fs::File;
-use std::io::Read;
+use std::io::{ErrorKind, Read};
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -52,16 +52,15 @@ pub(super) fn read_application(
     })
 }
 
-/// Parses the launch method, which must be exactly one of: start and stop scripts, a program, or
-/// systemd units.
+/// Parses the launch method: a program, or start and stop scripts and systemd units in any
+/// combination.
 fn read_launch_method(section: &Section<'_>, context: &ModuleContext<'_>) -> Option<Launch> {
     let (start, stop) = (section.get("start"), section.get("stop"));
     let (run, units) = (section.get("run"), section.get("units"));
     let scripts = start.is_some() || stop.is_some();
-    let method_count =
-        usize::from(scripts) + usize::from(run.is_some()) + usize::from(units.is_some());
-    let hint = "set exactly one of: `start` and `stop` (scripts), `run` (a program), `units` \
-        (systemd units)";
+    let method_count = usize::from(scripts || units.is_some()) + usize::from(run.is_some());
+    let hint = "set `units` (systemd units), `start` and `stop` (scripts), or both; or set only \
+        `run` (a program)";
     if method_count != 1 {
         section.report_problem(
             if method_count == 0 {
@@ -84,8 +83,8 @@ fn read_launch_method(section: &Section<'_>, context: &ModuleContext<'_>) -> Opt
     if let Some(argv) = run {
         return argv.map(Launch::Run);
     }
-    if let Some(units) = units {
-        return units.map(Launch::Units);
+    if !scripts {
+        return units?.map(Launch::Units);
     }
     for (key, given) in [("start", &start), ("stop", &stop)] {
         if given.is_none() {
@@ -99,17 +98,25 @@ fn read_launch_method(section: &Section<'_>, context: &ModuleContext<'_>) -> Opt
     Some(Launch::Scripts {
         start: start??,
         stop: stop??,
+        units: units.unwrap_or(Some(Vec::new()))?,
     })
 }
 
-/// Validates the name of an executable in the module's directory and returns its path.
+/// Validates the name of a script and returns its path in the module's directory, where it need not
+/// exist if the template provides it.
 pub(super) fn read_script_path(value: &Value<'_>, context: &ModuleContext<'_>) -> Option<PathBuf> {
     let name = value.read_validated_text(
         "the name of an executable in the module's directory",
         load::is_non_escaping_relative_path,
     )?;
     let path = context.files_dir.join(&name);
+    let is_shipped = context
+        .template
+        .is_some_and(|template| template.has_script(&name));
     match std::fs::metadata(&path) {
+        Err(error) if is_shipped && error.kind() == ErrorKind::NotFound => {
+            return Some(context.module_dir.join(name));
+        }
         Ok(metadata) if !metadata.is_file() => value.report_problem(
             format!("{} is not a regular file", path.display()),
             "specify a script",

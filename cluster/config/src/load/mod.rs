@@ -13,6 +13,7 @@ mod volume;
 use super::read::{self, Document, Section};
 use super::{Cluster, Module, ModuleKind, Problem, limits, parse};
 use crate::read::Value;
+use crate::templates::Template;
 use cluster_core::NodeId;
 use std::ffi::OsStr;
 use std::fs::File;
@@ -204,7 +205,8 @@ fn check_outside_config_dir(value: &Value<'_>, directory: &Path, context: &Modul
 /// digest.
 ///
 /// # Errors
-/// As for [`load_module_as_if_installed`].
+/// Returns the module's errors, its conflicts with the other modules, and the errors of those
+/// modules. No module is added while another is invalid.
 pub fn load_module_from_text(dir: &Path, name: &str, text: &str) -> Result<Module, Vec<Problem>> {
     let (cluster, mut modules) = load_cluster_and_modules(dir)?;
     modules.retain(|(other, _)| other != name);
@@ -218,23 +220,6 @@ pub fn load_module_from_text(dir: &Path, name: &str, text: &str) -> Result<Modul
             String::new(),
         )
     })?;
-    check_against_other_modules(new, modules)
-}
-
-/// Validates a module that is stored elsewhere as if it were added to `dir`.
-///
-/// # Errors
-/// Returns the new module's errors, its conflicts with the existing modules, and the errors of
-/// those modules. No module is added while another is invalid.
-pub fn load_module_as_if_installed(dir: &Path, file: &Path) -> Result<Module, Vec<Problem>> {
-    let (cluster, modules) = load_cluster_and_modules(dir)?;
-    check_against_other_modules(load_module_file(file, &cluster)?, modules)
-}
-
-fn check_against_other_modules(
-    new: Module,
-    mut modules: Vec<(String, Result<Module, Vec<Problem>>)>,
-) -> Result<Module, Vec<Problem>> {
     modules.push((new.name.clone(), Ok(new.clone())));
     let conflicts = module::find_cross_module_problems(&modules)
         .into_iter()
@@ -509,6 +494,7 @@ struct ModuleContext<'a> {
     module_dir: &'a Path,
     /// The directory in which the files are now. It differs from `module_dir` for staged files.
     files_dir: &'a Path,
+    template: Option<&'static Template>,
     kind: ModuleKind,
     nodes: &'a [NodeId],
 }

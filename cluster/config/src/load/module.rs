@@ -2,7 +2,9 @@
 
 use super::{MODULE_FILE, ModuleContext, address, application, read_directory_path, volume};
 use crate::Threshold;
+use crate::accounts::Account;
 use crate::read::{Section, Value};
+use crate::templates::{Template, find_template};
 use crate::{
     Backup, Boot, CheckKind, Cluster, Module, ModuleKind, Problem, ReplicateConfig, Schedule,
     limits, load, parse,
@@ -10,15 +12,16 @@ use crate::{
 use cluster_core::NodeId;
 use fsrepl::apply::Exclude;
 use fsrepl::engine::options::{Ack, Transport};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use vip::farm::Settings;
 
 const DEFAULT_BACKUP_TIMEOUT: Duration = Duration::from_secs(12 * 3600);
 
-const COMMON_KEYS: [&str; 10] = [
+const COMMON_KEYS: [&str; 11] = [
     "schema",
+    "template",
     "kind",
     "nodes",
     "boot",
@@ -31,8 +34,10 @@ const COMMON_KEYS: [&str; 10] = [
 ];
 
 /// The keys that are valid only for a mirror.
-const MIRROR_KEYS: [&str; 16] = [
+const MIRROR_KEYS: [&str; 18] = [
     "backup",
+    "hostname",
+    "owners",
     "preferred_node",
     "failback",
     "ack",
@@ -91,6 +96,7 @@ pub(super) fn read_module(
         cluster,
         module_dir,
         files_dir,
+        template: root.get("template").and_then(|value| read_template(&value)),
         kind,
         nodes: &nodes,
     };
@@ -128,6 +134,7 @@ pub(super) fn read_module(
     let module = Module {
         name: name.into(),
         dir: module_dir.into(),
+        template: context.template.map(|template| template.name),
         kind,
         nodes: nodes.clone(),
         preferred: mirror.preferred,
@@ -142,6 +149,8 @@ pub(super) fn read_module(
         space_warning: mirror.space_warning,
         inode_warning: mirror.inode_warning,
         local_paths: mirror.local_paths,
+        hostname: mirror.hostname,
+        owners: mirror.owners,
         snapshot_budget: mirror.snapshot_budget,
         low_latency: mirror.low_latency,
         idmap: mirror.idmap,
@@ -167,6 +176,11 @@ pub(super) fn read_module(
         root.report_problem(err.reason, "");
     }
     Some(module)
+}
+
+fn read_template(value: &Value<'_>) -> Option<&'static Template> {
+    let expected = "a name from `understudy module templates`";
+    value.parse_with(expected, |name| find_template(name).ok())
 }
 
 fn read_backup(section: &Section<'_>, module_dir: &Path) -> Option<Backup> {
@@ -239,6 +253,8 @@ struct MirrorKeys {
     space_warning: Option<Threshold>,
     inode_warning: Option<Threshold>,
     local_paths: Vec<PathBuf>,
+    hostname: Option<String>,
+    owners: BTreeSet<Account>,
     snapshot_budget: Option<u64>,
     low_latency: bool,
     idmap: bool,
@@ -268,6 +284,8 @@ fn read_mirror_settings(
             space_warning: None,
             inode_warning: None,
             local_paths: Vec::new(),
+            hostname: None,
+            owners: BTreeSet::new(),
             snapshot_budget: None,
             low_latency: false,
             idmap: false,
@@ -331,6 +349,20 @@ fn read_mirror_settings(
         .flatten()
         .map(PathBuf::from)
         .collect();
+    let expected = "a host name of at most 64 letters, digits, `-` and `.`";
+    let hostname = root
+        .get("hostname")
+        .and_then(|value| value.read_validated_text(expected, parse::is_valid_hostname));
+    let expected = "the name of a user or group, as in \"user\", \"user:group\" or \":group\"";
+    let owners = root.get("owners").and_then(|value| {
+        value.read_text_list(expected, |text| Account::parse_owner(text).is_some())
+    });
+    let owners = owners.iter().flatten();
+    let owners = BTreeSet::from_iter(
+        owners
+            .filter_map(|text| Account::parse_owner(text))
+            .flatten(),
+    );
     let verify_interval = match root.get("verify_interval") {
         Some(value) => value
             .parse_duration(true)
@@ -356,6 +388,8 @@ fn read_mirror_settings(
         space_warning,
         inode_warning,
         local_paths,
+        hostname,
+        owners,
         snapshot_budget: snapshot_budget.unwrap_or_default(),
         low_latency: low_latency?,
         idmap: idmap?,

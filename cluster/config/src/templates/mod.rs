@@ -4,7 +4,8 @@
 //! The directories under `modules/` are compiled into the binary. A template's `module.toml`
 //! contains placeholders, and its `template.toml` describes each value, so that values can be
 //! validated before anything is written. Scripts have no placeholders. They read the module's
-//! `[variables]` instead, so the installed scripts are byte for byte the tested ones.
+//! `[variables]` instead. They are not copied into a module: the daemon runs those of its own version,
+//! unless the module has a file of the same name (ADR 130).
 //!
 //! This module is pure and does not access the file system.
 
@@ -37,16 +38,56 @@ pub struct Template {
     pub proven_on: String,
     /// The keys that `--set` accepts, in display order.
     pub keys: Vec<Key>,
-    /// The base name of the systemd units that the Linux distribution ships for the application:
-    /// the text before any `@`, `-` or `.`.
+    /// The names of the systemd services that distributions ship for the application, without a
+    /// version, an instance or `.service`.
     #[serde(skip)]
-    pub service: Option<String>,
+    pub services: Vec<String>,
     #[serde(skip)]
     module: &'static str,
     #[serde(skip)]
     files: &'static [TemplateFile],
     #[serde(skip)]
     parts: Vec<Template>,
+}
+
+impl Template {
+    /// Returns the name and the text of each script and shell library.
+    pub fn list_scripts(&self) -> Vec<(String, &'static str)> {
+        let own = self.files.iter().filter(|(name, _)| *name != README);
+        let mut scripts = Vec::from_iter(own.map(|&(name, text)| (name.to_owned(), text)));
+        for part in &self.parts {
+            let unshared = part
+                .files
+                .iter()
+                .filter(|file| file.0 != README && !self.files.contains(file));
+            scripts.extend(unshared.map(|&(name, text)| (format!("{}-{name}", part.name), text)));
+        }
+        scripts
+    }
+
+    /// Returns true if the template has a program of this name. By convention, the name of a library
+    /// has a dot.
+    pub fn has_script(&self, name: &str) -> bool {
+        !name.contains('.') && self.list_scripts().iter().any(|(other, _)| other == name)
+    }
+
+    /// Returns true if `unit` is one of the application's services, such as `name@15-main.service` or
+    /// `name3.0.service`.
+    pub fn has_service(&self, unit: &str) -> bool {
+        let name = unit
+            .strip_suffix(".service")
+            .and_then(|name| name.split('@').next());
+        let is_version = |rest: &str| rest.bytes().all(|byte| b"-.0123456789".contains(&byte));
+        let is_match = |service: &String| name?.strip_prefix(service).map(is_version);
+        self.services
+            .iter()
+            .any(|service| is_match(service) == Some(true))
+    }
+
+    /// Returns true if the scripts run the application through its systemd service.
+    pub fn uses_service(&self) -> bool {
+        find_key(&self.keys, "unit").is_some()
+    }
 }
 
 /// A parameter of a template.
@@ -159,7 +200,8 @@ struct Description {
     summary: String,
     proven: bool,
     proven_on: String,
-    service: Option<String>,
+    #[serde(default)]
+    services: Vec<String>,
     files: Vec<String>,
     shared: Vec<String>,
     /// Other templates to include. Their files are added under the name `TEMPLATE-FILE`, and their
@@ -172,6 +214,7 @@ struct Description {
 
 /// The supported version of `template.toml`.
 const SCHEMA: u32 = 1;
+const README: &str = "README.md";
 
 /// Returns all templates, in display order.
 pub fn all_templates() -> &'static [Template] {
@@ -200,38 +243,27 @@ pub fn find_template(name: &str) -> Result<&'static Template, Error> {
         })
 }
 
-/// Returns the files of a new module: `module.toml` with the values substituted, README.md and the
-/// scripts.
+/// Returns the files of a new module: `module.toml` with the values substituted, and the READMEs.
 ///
 /// # Errors
 /// Fails on an unknown key, a missing required key or an invalid value.
 pub fn render_template(template: &Template, values: &Values) -> Result<Vec<RenderedFile>, Error> {
     validate_values(template, values)?;
     let module = substitute_placeholders(template.module, &template.keys, values);
-    let mut files = vec![RenderedFile {
-        path: "module.toml".to_owned(),
-        bytes: module.into_bytes(),
+    let file = |path: String, text: &str| RenderedFile {
+        path,
+        bytes: text.into(),
         executable: false,
         access: None,
-    }];
-    let file = |path: String, text: &str| RenderedFile {
-        executable: is_executable(&path),
-        path,
-        bytes: text.as_bytes().to_vec(),
-        access: None,
     };
-    files.extend(
-        template
-            .files
-            .iter()
-            .map(|&(name, text)| file(name.to_owned(), text)),
-    );
-    for part in &template.parts {
-        let unshared = part
-            .files
-            .iter()
-            .filter(|file| !template.files.contains(file));
-        files.extend(unshared.map(|(name, text)| file(format!("{}-{name}", part.name), text)));
+    let mut files = vec![file("module.toml".into(), &module)];
+    let parts = template
+        .parts
+        .iter()
+        .map(|part| (part, format!("{}-{README}", part.name)));
+    for (source, path) in [(template, README.to_owned())].into_iter().chain(parts) {
+        let readme = source.files.iter().find(|(name, _)| *name == README);
+        files.extend(readme.map(|(_, text)| file(path, text)));
     }
     Ok(files)
 }
@@ -283,11 +315,6 @@ pub(crate) fn find_key_rejecting_variable(name: &str, value: &str) -> Option<&'s
     let definitions = find_variable_definitions(name);
     let is_rejected = definitions.iter().all(|key| key.is_some_and(rejects));
     (*definitions.first()?).filter(|_| is_rejected)
-}
-
-/// By convention, executables have no dot in their name, whereas libraries and documents do.
-fn is_executable(name: &str) -> bool {
-    !name.contains('.')
 }
 
 fn validate_values(template: &Template, values: &Values) -> Result<(), Error> {
@@ -371,7 +398,7 @@ fn parse_template(source: &TemplateSource) -> Template {
         proven_on: description.proven_on,
         keys,
         parts,
-        service: description.service,
+        services: description.services,
         module: source.module,
         files: source.files,
     }
@@ -433,7 +460,7 @@ const SOURCES: &[TemplateSource] = &[
 //
 // A placeholder is `{{key}}` or `{{key|default}}`. A line may begin with one or more `{{?key}}`
 // conditions. If any of these keys has no value, the line is written as a comment with the key's
-// example, so that the module documents its optional settings.
+// example, so that the module documents its optional settings. `{{?!key}}` is the opposite condition.
 
 /// The maximum length of a value in bytes.
 const MAX_VALUE_BYTES: usize = 1000;
@@ -577,10 +604,11 @@ fn substitute_placeholders(text: &str, keys: &[Key], values: &Values) -> String 
     let mut filled = String::with_capacity(text.len());
     for line in text.lines() {
         let (conditions, rest) = split_off_leading_template_conditions(line);
-        if conditions
-            .iter()
-            .any(|name| effective_value(keys, values, name).is_none())
-        {
+        let is_met = |condition: &&str| match condition.strip_prefix('!') {
+            Some(name) => effective_value(keys, values, name).is_none(),
+            None => effective_value(keys, values, condition).is_some(),
+        };
+        if !conditions.iter().all(is_met) {
             filled.push_str("# ");
         }
         filled.push_str(&substitute_line(rest, keys, values));

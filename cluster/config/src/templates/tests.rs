@@ -24,17 +24,25 @@ fn parse_module(files: &[RenderedFile]) -> (String, toml::Table) {
     (text, table)
 }
 
+fn list_checks(module: &toml::Table) -> &[toml::Value] {
+    module
+        .get("check")
+        .map_or(&[], |checks| checks.as_array().unwrap())
+}
+
 /// Returns the scripts that a module refers to.
 fn list_referenced_scripts(module: &toml::Table) -> Vec<String> {
     let application = module["application"].as_table().unwrap();
-    let mut found: Vec<_> = ["start", "stop"]
-        .iter()
-        .map(|key| application[*key].as_str().unwrap().to_owned())
-        .collect();
-    if module["kind"].as_str() == Some("mirror") {
-        found.push(application["probe"].as_str().unwrap().to_owned());
-    }
-    let checks = module["check"].as_array().unwrap();
+    let keys: &[&str] = match module["kind"].as_str() {
+        _ if application.contains_key("units") => &[],
+        Some("mirror") => &["start", "stop", "probe"],
+        _ => &["start", "stop"],
+    };
+    let mut found = Vec::from_iter(
+        keys.iter()
+            .map(|key| application[*key].as_str().unwrap().to_owned()),
+    );
+    let checks = list_checks(module);
     found.extend(
         module
             .get("audit")
@@ -58,18 +66,18 @@ fn assert_valid_module(template: &Template, files: &[RenderedFile]) {
     );
     assert_eq!(module["kind"].as_str(), Some(template.kind.as_str()));
     assert_eq!(module["schema"].as_integer(), Some(1));
+    assert_eq!(module["template"].as_str(), Some(template.name));
     for script in list_referenced_scripts(&module) {
-        let file = files.iter().find(|file| file.path == script);
-        let file =
-            file.unwrap_or_else(|| panic!("{}: {script} is referenced but missing", template.name));
         assert!(
-            file.executable && file.bytes.starts_with(b"#!/bin/sh\n"),
-            "{}: {script}",
+            template.has_script(&script),
+            "{}: {script} is missing",
             template.name
         );
     }
     let known = [
         "schema",
+        "template",
+        "owners",
         "kind",
         "nodes",
         "preferred_node",
@@ -92,7 +100,7 @@ fn assert_valid_module(template: &Template, files: &[RenderedFile]) {
             template.name
         );
     }
-    for check in module["check"].as_array().unwrap() {
+    for check in list_checks(&module) {
         for key in ["name", "kind", "interval", "timeout", "on_failure"] {
             assert!(
                 check.get(key).is_some(),
@@ -217,7 +225,7 @@ fn template_manifests_match_their_files() {
             let key = template
                 .keys
                 .iter()
-                .find(|key| key.name == name.trim_start_matches('?'));
+                .find(|key| key.name == name.trim_start_matches(['?', '!']));
             let key = key.unwrap_or_else(|| {
                 panic!("{}: template.toml does not describe {name}", template.name)
             });
@@ -291,20 +299,37 @@ fn every_template_directory_is_compiled_in() {
 }
 
 #[test]
-fn scripts_are_executable_and_libraries_are_not() {
+fn programs_are_shell_scripts_and_libraries_are_not_programs() {
     for template in all_templates() {
-        for file in
-            render_template(template, &example_values(template, |key| key.required)).unwrap()
-        {
+        for (name, text) in template.list_scripts() {
+            let is_program = text.starts_with("#!/bin/sh\n");
             assert_eq!(
-                file.executable,
-                file.bytes.starts_with(b"#!"),
-                "{}/{}",
-                template.name,
-                file.path
+                template.has_script(&name),
+                is_program,
+                "{}/{name}",
+                template.name
             );
-            assert!(!file.path.contains('/'), "{}/{}", template.name, file.path);
+            assert!(!name.contains('/'), "{}/{name}", template.name);
         }
+    }
+}
+
+#[test]
+fn services_are_recognised_with_a_version_or_an_instance() {
+    let find = |unit| {
+        all_templates()
+            .iter()
+            .find(|template| template.has_service(unit))
+    };
+    for (unit, expected) in [
+        ("postgresql@15-main.service", Some("postgresql")),
+        ("postgresql-16.service", Some("postgresql")),
+        ("firebird3.0.service", Some("firebird")),
+        ("mysqld.service", Some("mysql")),
+        ("postgresql-backup.service", None),
+        ("mariadb.socket", None),
+    ] {
+        assert_eq!(find(unit).map(|template| template.name), expected, "{unit}");
     }
 }
 
@@ -449,6 +474,7 @@ fn rendered_modules_load_without_errors() {
                 "wal_directory",
                 "tablespace_directory",
             ],
+            ["unit"; 4],
         ] {
             let set = example_values(template, |key| {
                 key.required || wanted.contains(&key.name.as_str())

@@ -4,11 +4,9 @@
 use super::*;
 
 fn example_node_properties(node: &str) -> NodeFacts {
-    let owner = Owner {
-        uid: 105,
-        user: Some("postgres".into()),
-        gid: 110,
-        group: Some("postgres".into()),
+    let owners = DataOwners {
+        accounts: BTreeSet::from_iter(Account::parse_owner("postgres:postgres").unwrap()),
+        has_unexpected_owner: false,
     };
     NodeFacts {
         module_nodes: Default::default(),
@@ -20,7 +18,7 @@ fn example_node_properties(node: &str) -> NodeFacts {
             ("web".to_owned(), "w".to_owned()),
         ]
         .into(),
-        owners: [("/srv/db".to_owned(), owner)].into(),
+        data_owners: [("db".to_owned(), owners)].into(),
         users: [("root".to_owned(), 0), ("postgres".to_owned(), 105)].into(),
         groups: [("root".to_owned(), 0), ("postgres".to_owned(), 110)].into(),
         clock: 1_700_000_000_000,
@@ -43,14 +41,8 @@ fn identical_nodes_report_no_differences() {
         ),
         []
     );
-    let root = Owner {
-        uid: 0,
-        user: Some("root".into()),
-        gid: 0,
-        group: Some("root".into()),
-    };
     let mut empty = example_node_properties("n2");
-    empty.owners.insert("/srv/db".into(), root);
+    empty.data_owners.insert("db".into(), DataOwners::default());
     empty.clock += 4_999;
     assert_eq!(
         list_differences_between_nodes(&example_node_properties("n1"), &empty),
@@ -74,7 +66,7 @@ fn file_version_and_clock_differences_are_reported() {
 fn mismatched_data_owners_are_reported() {
     let with = |change: &dyn Fn(&mut NodeFacts)| {
         let mut other = example_node_properties("n2");
-        other.owners.clear();
+        other.data_owners.insert("db".into(), DataOwners::default());
         change(&mut other);
         render_differences(&example_node_properties("n1"), &other).join("\n")
     };
@@ -101,6 +93,22 @@ fn mismatched_data_owners_are_reported() {
 }
 
 #[test]
+fn node_whose_accounts_do_not_match_the_data_is_corrected() {
+    let (mut wrong, right) = (example_node_properties("n1"), example_node_properties("n2"));
+    wrong.users.insert("postgres".into(), 106);
+    wrong
+        .data_owners
+        .get_mut("db")
+        .unwrap()
+        .has_unexpected_owner = true;
+    let text = render_differences(&wrong, &right).join("\n");
+    assert!(
+        text.contains("on n1, run") && text.contains("usermod -u 105 postgres"),
+        "{text}"
+    );
+}
+
+#[test]
 fn node_properties_survive_serialization() {
     let facts = example_node_properties("n1");
     assert_eq!(
@@ -120,7 +128,7 @@ fn node_properties_are_collected_from_local_host() {
     let data = tempfile::tempdir().unwrap();
     dir.write_module(
         "db",
-        &MODULE.replace(
+        &format!("owners = ['nobody']\n{MODULE}").replace(
             "/var/lib/postgresql/15/main",
             &data.path().display().to_string(),
         ),
@@ -131,9 +139,8 @@ fn node_properties_are_collected_from_local_host() {
         .map(|(_, module)| module.unwrap())
         .collect();
     let facts = collect_node_properties_for_comparison(&cluster, &modules, "node1", "1.0");
-    let metadata = data.path().metadata().unwrap();
-    let owner = &facts.owners[&data.path().display().to_string()];
-    assert_eq!((owner.uid, owner.gid), (metadata.uid(), metadata.gid()));
+    let nobody = Account::new(AccountKind::User, "nobody").unwrap();
+    assert!(facts.data_owners["db"].accounts.contains(&nobody));
     assert_eq!(facts.users["root"], 0);
     assert_eq!(facts.modules["db"], modules[0].digest);
     assert_eq!(

@@ -115,6 +115,7 @@ fn reference_module_loads() {
         module.application,
         Some(Application {
             launch: Launch::Scripts {
+                units: Vec::new(),
                 start: module_dir.join("start"),
                 stop: module_dir.join("stop")
             },

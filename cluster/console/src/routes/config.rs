@@ -5,7 +5,7 @@ use super::ConsoleCall;
 use super::audit::log_command;
 use crate::api::{
     ApplicationList, ConfigEdit, ConfigFile, ConfigPlanResponse, ConfigQuery, ConfigTaskResponse,
-    NoParams, UnitProposal, UnitQuery,
+    NoParams, PlanConfirmation, ProtectionResponse, ProtectionStarted,
 };
 use crate::blocking::Workload;
 use crate::change::{self, Confirmation};
@@ -13,13 +13,12 @@ use crate::response::HttpFailure;
 use crate::router::Call;
 use cluster::daemon::console::DaemonHandle;
 use cluster::module::discovery::discover_applications;
-use cluster::module::unit_inspection::propose_module_for_service;
 use cluster::redaction::mask_failure;
 use cluster_api::SCHEMA;
+use cluster_api::protect::ProtectRequest;
 use cluster_config::load::{CLUSTER_FILE, MODULE_FILE, MODULES_DIR, list_module_names};
 use cluster_config::secrets::redact_config_for_editing;
 use cluster_config::settings::apply_settings;
-use cluster_config::templates::Values;
 use cluster_config::topology::{TopologyEdit, compute_text_digest};
 use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::json;
@@ -116,7 +115,12 @@ pub async fn get_task(
     let read = |daemon: &DaemonHandle| {
         let mut task = change::read_task(daemon)?;
         let secrets = LazyCell::new(|| daemon.refresh_secrets());
-        for text in task.notes.iter_mut().chain(&mut task.error) {
+        for text in task
+            .notes
+            .iter_mut()
+            .chain(&mut task.descriptions)
+            .chain(&mut task.error)
+        {
             *text = secrets.mask(text);
         }
         Some(task)
@@ -137,20 +141,42 @@ pub async fn list_applications(
     })
 }
 
-pub async fn propose_module(
-    Call { console, input, .. }: ConsoleCall<NoParams, UnitQuery>,
-) -> Result<UnitProposal, HttpFailure> {
-    let inspect = move |_: &DaemonHandle| {
-        let mut values = Values::from_iter(input.directory.map(|path| ("directory".into(), path)));
-        propose_module_for_service(&input.unit, &mut values).map(|proposal| UnitProposal {
-            schema: SCHEMA,
-            template: cluster_config::import::unit::TEMPLATE.to_owned(),
-            values,
-            tables: proposal.tables,
-            units: proposal.units,
-            reasons: proposal.reasons,
-            unknown: proposal.unknown,
+pub async fn plan_protection(
+    Call { console, input, .. }: ConsoleCall<NoParams, ProtectRequest>,
+) -> Result<ProtectionResponse, HttpFailure> {
+    let plan = move |daemon: &DaemonHandle| {
+        change::plan_protection(daemon, &input)
+            .map_err(|err| mask_failure(&daemon.refresh_secrets(), err))
+    };
+    let (id, plan) = console
+        .run_blocking(Workload::for_command(true), plan)
+        .await??;
+    Ok(ProtectionResponse {
+        schema: SCHEMA,
+        id,
+        plan,
+    })
+}
+
+pub async fn start_protection(
+    Call {
+        console,
+        principal,
+        from,
+        input,
+        ..
+    }: ConsoleCall<NoParams, PlanConfirmation>,
+) -> Result<ProtectionStarted, HttpFailure> {
+    let start = move |daemon: &DaemonHandle| {
+        change::start_protection(daemon, &input.confirm, &principal.name).inspect(|module| {
+            tracing::info!(by = principal.name, %from, module, "protection of an application requested");
         })
     };
-    Ok(console.run_blocking(Workload::Read, inspect).await??)
+    let module = console
+        .run_blocking(Workload::for_command(false), start)
+        .await??;
+    Ok(ProtectionStarted {
+        schema: SCHEMA,
+        module,
+    })
 }

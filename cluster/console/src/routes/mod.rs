@@ -144,11 +144,18 @@ pub fn build_api_routes() -> ApiRouter<Console> {
             config::list_applications,
         )
         .add_route(
-            &Method::GET,
-            "/api/v1/applications/proposal",
+            &Method::POST,
+            "/api/v1/protection/plan",
             admin,
-            "Inspects a systemd service on this node, and proposes a module for it",
-            config::propose_module,
+            "Inspects an application under systemd, and returns the plan for protecting it",
+            config::plan_protection,
+        )
+        .add_route(
+            &Method::POST,
+            "/api/v1/protection",
+            admin,
+            "Begins to perform that plan; `GET /config/task` shows the progress",
+            config::start_protection,
         )
         .add_route(
             &Method::GET,

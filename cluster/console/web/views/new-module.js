@@ -1,6 +1,6 @@
 // The last steps of the setup: a new module, its initial data, and a test switchover.
 import { request } from "../api.js";
-import { attempt, confirmAction, describeError, onSubmit } from "../dialog.js";
+import { confirmAction, describeError, onSubmit } from "../dialog.js";
 import { byId, h, keyedRegion, setContent } from "../dom.js";
 import { t, translateCode } from "../i18n.js";
 import { isUninitialized } from "../model.js";
@@ -9,6 +9,7 @@ import { findModule, listConditions, state } from "../state.js";
 import { runningTasks, withEvents } from "./activity.js";
 import { conditionBanners, needsAttention } from "./conditions.js";
 import { members } from "./module.js";
+import { protectionForm, protectionProgress } from "./protect.js";
 import { commandButton, healthSummary, moduleRegion, remedyButton } from "./summary.js";
 import { card, field, prose, selectField, setupHeading } from "./widgets.js";
 
@@ -23,9 +24,9 @@ const renderFinding = ({ severity, node, text }) =>
 
 /**
  * @param {Api.Template} template
- * @param {{ name?: string, values?: Record<string, string>, proposal?: Api.UnitProposal }} detected
+ * @param {Record<string, string>} initial The detected values.
  */
-function moduleForm(template, { name = template.name, values: initial = {}, proposal } = {}) {
+function moduleForm(template, initial = {}) {
   const isDetected = (/** @type {Api.Key} */ key) => key.marker_files.length > 0 || ["node", "nodes"].includes(key.name);
   const isCommon = (/** @type {Api.Key} */ key) => key.required || key.kind === "address" || isDetected(key) || key.name in initial;
   const renderKey = (/** @type {Api.Key} */ key) => h("div", { class: "stack" },
@@ -40,7 +41,7 @@ function moduleForm(template, { name = template.name, values: initial = {}, prop
     h("div", { id: `found-${key.name}`, class: "live" }));
   const more = h("details", {}, h("summary", {}, t("more")), h("div", { class: "fields" }, template.keys.filter((key) => !isCommon(key)).map(renderKey)));
   const submit = onSubmit(async ({ [NAME_FIELD]: name, ...fields }, form) => {
-    const draft = { name, template: template.name, tables: proposal?.tables, units: proposal?.units };
+    const draft = { name, template: template.name };
     const given = Object.fromEntries(Object.entries(fields).filter(([, value]) => value));
     const { values, findings, services } = await request("POST /modules", {}, { ...draft, values: given, dry_run: true });
     const errors = findings.filter(({ severity }) => severity === "error");
@@ -62,14 +63,7 @@ function moduleForm(template, { name = template.name, values: initial = {}, prop
   return h("form", { class: "card", onsubmit: submit },
     h("h2", {}, template.summary),
     !template.proven && h("p", { class: "callout warning" }, t("unproven")),
-    proposal && [
-      h("ul", { lang: "en" }, proposal.reasons.map((reason) => h("li", {}, prose(reason)))),
-      h("div", { class: "callout warning" },
-        h("p", {}, t("not_determined")),
-        h("ul", { lang: "en" }, proposal.unknown.map((question) => h("li", {}, prose(question))))),
-      proposal.tables && h("pre", {}, proposal.tables.trim()),
-    ],
-    h("div", { class: "fields" }, field(t("module_name"), { name: NAME_FIELD, value: name }), template.keys.filter(isCommon).map(renderKey)),
+    h("div", { class: "fields" }, field(t("module_name"), { name: NAME_FIELD, value: template.name }), template.keys.filter(isCommon).map(renderKey)),
     more,
     h("div", { id: "findings", class: "live", role: "alert" }),
     h("button", { class: "primary" }, t("validate")));
@@ -81,39 +75,29 @@ function moduleForm(template, { name = template.name, values: initial = {}, prop
  */
 function applicationChooser(templates, applications) {
   const draft = h("div", { class: "region" });
-  /** @type {(name: string, detected?: Parameters<typeof moduleForm>[1]) => void} */
-  const showForm = (name, detected) => {
+  const showProgress = (/** @type {string} */ name) => setContent(chooser, protectionProgress(name));
+  const showForm = (/** @type {Api.Application} */ { template: name, values, unit, can_be_protected }) => {
     const template = templates.find((one) => one.name === name);
-    setContent(draft, template && moduleForm(template, detected));
+    setContent(draft, can_be_protected ? protectionForm({ unit, template }, showProgress) : template && moduleForm(template, values));
     draft.querySelector("input")?.focus();
   };
-  /** @type {(unit: string, directory?: string) => Promise<void>} */
-  const showProposal = async (unit, directory) => {
-    const proposal = await request("GET /applications/proposal", {}, { unit, directory: directory || null });
-    showForm(proposal.template, { name: unit.replace(/\.service$/, "").replace(/[^\w.-]/g, "-"), values: proposal.values, proposal });
-  };
-  const choice = (/** @type {Api.Application} */ { template, values, unit }) => h("button",
-    { class: "choice", onclick: () => (template ? showForm(template, { values }) : attempt(() => showProposal(`${unit}`))) },
+  const choice = (/** @type {Api.Application} */ application, { template, values, unit } = application) => h("button",
+    { class: "choice", onclick: () => showForm(application) },
     h("strong", {}, template ?? unit),
     h("small", {}, Object.values(values)[0] ?? (template ? unit : t("systemd_service"))));
   const selectTemplate = (/** @type {{ target: HTMLSelectElement }} */ { target }) => {
     setContent(draft, templates.filter(({ name }) => name === target.value).map((template) => moduleForm(template)));
   };
-  return [
+  const chooser = h("div", { class: "region" },
     card(t("detected_applications"),
       h("p", { class: "quiet" }, t(applications.length > 0 ? "detected_hint" : "nothing_detected")),
-      h("div", { class: "choices", id: "detected" }, applications.map(choice))),
+      h("div", { class: "choices", id: "detected" }, applications.map((application) => choice(application)))),
     h("div", { class: "columns" },
       card(t("from_template"),
         selectField(t("application"), { id: "template", onchange: selectTemplate }, [["", "…"], ...templates.map(({ name }) => [name, name])])),
-      h("form", { class: "card", onsubmit: onSubmit(({ unit, directory }) => showProposal(unit, directory)) },
-        h("h2", {}, t("from_unit")),
-        h("div", { class: "fields" },
-          field(t("service_name"), { name: "unit", placeholder: t("example", { example: "gitea.service" }) }),
-          field(t("service_directory"), { name: "directory", required: false, placeholder: t("detected") })),
-        h("button", {}, t("inspect")))),
-    draft,
-  ];
+      protectionForm({}, showProgress)),
+    draft);
+  return chooser;
 }
 
 export function newModuleScreen() {

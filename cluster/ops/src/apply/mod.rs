@@ -17,6 +17,7 @@ use cluster_api::apply::{
 use cluster_api::codes::FailureCode;
 use cluster_api::operation::{OperationKind, Scope};
 use cluster_api::step::{NodeReport, NodeStep};
+use cluster_config::topology::TopologyEdit;
 use fsrepl_types::report::{Failure, FailureKind};
 use outcome::Expectation;
 use plan::{Plan, Survey, build_plan};
@@ -62,15 +63,34 @@ pub(crate) fn execute(operation: &Operation<'_>, task: &ApplyTask) -> Result<(),
         Some(consent) => consent.clone(),
         None => require_no_confirmation(&coordinator.plan()?)?,
     };
-    operation.lock(&consent.nodes, false)?;
-    let (survey, plan) = coordinator.plan_again(&consent)?;
-    let expected = build_expectation(&survey, &plan);
-    operation.remember(BASELINE, &(&consent, &expected))?;
-    let result = coordinator
-        .run
-        .perform(&survey, &plan, &coordinator.target, &expected);
-    let has_news = plan.has_changes() || !plan.absent.is_empty();
-    coordinator.finish(&consent.nodes, expected, result, has_news)
+    coordinator.execute(&consent)
+}
+
+/// Applies `edit` as a part of another operation. It may interrupt only `module`, and it must reach the
+/// `required` nodes. The errors are those of [`execute`].
+pub(crate) fn apply_edit(
+    operation: &Operation<'_>,
+    edit: TopologyEdit,
+    module: &str,
+    required: &[String],
+) -> Result<(), Failure> {
+    let mut coordinator = Coordinator::new(
+        operation,
+        Source::Edited(edit),
+        Purpose::Relocate(module.into()),
+    );
+    let plan = coordinator.plan()?;
+    if let Some(node) = required.iter().find(|node| !plan.nodes.contains(node)) {
+        return Err(operation.fail(
+            FailureKind::Unreachable,
+            format!("{node} is unreachable"),
+            "",
+        ));
+    }
+    let mut others = plan.clone();
+    others.interruptions.retain(|one| one.module != module);
+    require_no_confirmation(&others)?;
+    coordinator.execute(&plan.to_consent())
 }
 
 fn require_no_confirmation(plan: &Plan) -> Result<Consent, Failure> {
@@ -132,6 +152,17 @@ impl<'a> Coordinator<'a> {
         self.run.operation.check_admission()?;
         let survey = self.survey(true)?;
         self.build_plan(&survey)
+    }
+
+    fn execute(mut self, consent: &Consent) -> Result<(), Failure> {
+        let operation = self.run.operation;
+        operation.lock(&consent.nodes, false)?;
+        let (survey, plan) = self.plan_again(consent)?;
+        let expected = build_expectation(&survey, &plan);
+        operation.remember(BASELINE, &(consent, &expected))?;
+        let result = self.run.perform(&survey, &plan, &self.target, &expected);
+        let has_news = plan.has_changes() || !plan.absent.is_empty();
+        self.finish(&consent.nodes, expected, result, has_news)
     }
 
     /// Plans under the lock, because the state may have changed since the operator's `consent`.

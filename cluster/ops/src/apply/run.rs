@@ -74,6 +74,7 @@ impl Steps<'_> {
                         from,
                         to,
                         needs_sync,
+                        is_confirmed: false,
                     };
                     self.switch_over(&switchover, |reports| expected.assess(reports))?
                 }
@@ -373,6 +374,7 @@ mod tests {
             from: "a",
             to: "b",
             needs_sync: true,
+            is_confirmed: false,
         };
         let result = run.switch_over(&switchover, |_| Progress::Done);
         assert_eq!(

@@ -401,7 +401,10 @@ impl<'a> ModuleControl<'a> {
             .operation
             .call::<CommandResponse>(Request::Reset(command));
         let start = match before.is_mirror_before_first_sync() {
-            true => NodeStep::StartFirst { module },
+            true => NodeStep::StartFirst {
+                module,
+                replace: None,
+            },
             false => NodeStep::Start { module },
         };
         self.send_step(before, &before.node, start)?;

@@ -216,19 +216,19 @@ impl Mirror {
             Effect::WithdrawAddresses(claimed) => self.withdraw_addresses(&claimed),
             Effect::RestoreAddresses(context) => self.restore_withdrawn_addresses(context, inputs),
             Effect::RemoveAddresses(context) => self.release_virtual_ips(context.into()),
-            Effect::StartApplication(context) => {
-                match self.stale.kill_application_started_during_mount() {
-                    Ok(()) => self.send_application_command(ApplicationRunner::start, context),
-                    Err(err) => inputs.push_back(Input::Event(Event::AppFailed(err.to_string()))),
-                }
-            }
-            Effect::LeaveApplicationToOperator => {
-                // An instance from before the mount must not be adopted when the maintenance ends.
-                match self.stale.kill_application_started_during_mount() {
-                    Ok(()) => self.app.assume_running(),
-                    Err(err) => self.stale.log_failure(&err),
-                }
-            }
+            Effect::StartApplication(context) => match self.prepare_application() {
+                Ok(()) => self.send_application_command(ApplicationRunner::start, context),
+                Err(reason) => inputs.push_back(Input::Event(Event::AppFailed(reason))),
+            },
+            // An instance from before the mount must not be adopted when the maintenance ends.
+            Effect::LeaveApplicationToOperator => match self.prepare_application() {
+                Ok(()) => self.app.assume_running(),
+                Err(reason) => self.status_store.log_notice(
+                    &self.module.name,
+                    &reason,
+                    ReasonCode::StaleCheckFailed,
+                ),
+            },
             Effect::StopApplication(context) => {
                 self.send_application_command(ApplicationRunner::stop, context)
             }
@@ -239,6 +239,16 @@ impl Mirror {
                 self.send_application_command(ApplicationRunner::kill, context)
             }
         }
+    }
+
+    /// Ensures that an application that starts now uses the current mount and the module's host name.
+    fn prepare_application(&mut self) -> Result<(), String> {
+        self.stale
+            .kill_application_started_during_mount()
+            .map_err(|err| err.to_string())?;
+        let result = self.stale.apply_hostname_to_units();
+        result
+            .map_err(|err| format!("failed to set the host name of the application's units: {err}"))
     }
 
     /// Returns true if an engine is running, and it or one of its disks is suspect or has failed.

@@ -75,6 +75,9 @@ impl Mirror {
             }
             ModuleMessage::Command(command, reply) => {
                 let result = self.run_command(command);
+                if command == Command::Reset {
+                    self.reset_obstacles();
+                }
                 if result.is_ok() {
                     self.status_store
                         .save_desired_state_for_command(&self.module.name, command);
@@ -143,6 +146,7 @@ impl Mirror {
             }
             ModuleMessage::PeerReplaced(reply) => drop(reply.send(self.on_peer_replaced())),
             ModuleMessage::Drift(lines) => self.drift_values = lines,
+            ModuleMessage::Installed(installation) => self.takeover.set_installation(installation),
             ModuleMessage::Shutdown | ModuleMessage::Superseded(_) => {}
         }
     }

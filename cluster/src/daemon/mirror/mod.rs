@@ -26,6 +26,7 @@
 //! - `stale` handles application instances that predate the mount.
 //! - `state_probe` detects that the state directory hangs together with a replicated disk.
 //! - `stray` removes virtual IPs that belong on the peer.
+//! - `takeover` records the obstacles to running the application on either node.
 //! - `verification` compares the copies periodically, and remembers the results.
 //! - `volumes` stops the processes that use a block volume.
 //! - `withdrawal` gives up the virtual IPs while a suspended primary may have been superseded.
@@ -55,6 +56,7 @@ mod secondary_probe;
 mod stale;
 mod state_probe;
 mod stray;
+mod takeover;
 mod verification;
 mod volumes;
 mod withdrawal;
@@ -111,6 +113,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
+use takeover::Takeover;
 use verification::Verification;
 
 /// A promotion request in flight. Dropping it cancels the request.
@@ -182,6 +185,7 @@ pub struct Mirror {
     protection_check: Option<MountCheck>,
     mount_problems: MountProblems,
     verification: Verification,
+    takeover: Takeover,
     /// A dependency of this module that is not serving.
     missing_dependency: Option<String>,
     last_published: Option<(Phase, ReasonCode, String)>,
@@ -222,8 +226,7 @@ impl Mirror {
             parts::build_check_context(node, module),
             parts::create_check_event_forwarder(&mailbox),
         )?;
-        let start_audit = |_| ModuleAudit::start(node, module, mailbox.clone());
-        let audit = module.audit.as_ref().map(start_audit).transpose()?;
+        let audit = ModuleAudit::start(node, module, mailbox.clone())?;
         let scripted = ScriptedAddresses::start(node, module, &mailbox)?;
         Ok(Mirror {
             node: node.clone(),
@@ -290,6 +293,11 @@ impl Mirror {
             mount_problems: MountProblems::default(),
             verification: Verification::new(
                 node.status_store.desired_state(&module.name).verify_record,
+            ),
+            takeover: Takeover::new(
+                node.status_store
+                    .desired_state(&module.name)
+                    .takeover_record,
             ),
             missing_dependency: None,
             last_published: None,
@@ -426,6 +434,7 @@ impl Mirror {
         if !serves {
             self.status_store.mark_not_serving(&self.module.name);
         }
+        self.record_start_result(step);
         let is_retry = step.reason_code == ReasonCode::Exhausted && step.to == Phase::Restarting;
         if step.reason_code == ReasonCode::Restart || is_retry {
             self.status_store.increment_restart_count(&self.module.name);
@@ -510,8 +519,11 @@ impl Mirror {
         snapshot.scratch_error.clone_from(&self.scratch.error);
         snapshot.is_arbiter_suspended = self.is_arbiter_suspended();
         snapshot.drift_values = self.drift_values.clone();
-        let (node, name) = (&self.node, &self.module.name);
         let advertised = machine.advertised_state();
+        self.add_takeover_to_status(&mut snapshot);
+        let (node, name) = (&self.node, &self.module.name);
+        self.status_store
+            .save_records(name, &snapshot.verify_record, &self.takeover.record);
         let publish = |snapshot| node.publish_module_status(name, snapshot, Some(advertised));
         match &mut self.audit {
             Some(audit) => audit.follow_service(node, name, snapshot, publish),

@@ -8,6 +8,7 @@
 use super::super::node::Node;
 use super::super::parts;
 use super::super::status_store::StatusStore;
+use crate::module::hostname;
 use crate::module::process::CommandError;
 use crate::module::stale::{Findings, InspectionError, Inspector, KillPermit, StaleError};
 use crate::module::unit_guard::{DropIns, uses_default_system_directories};
@@ -191,6 +192,32 @@ impl StaleGuard {
         Ok(())
     }
 
+    /// Gives the application's services the module's host name, or takes a previous one from them. An error
+    /// fails the start, because the application would not find its data.
+    pub(super) fn apply_hostname_to_units(&self) -> Result<(), DropInError> {
+        let (Some(inspector), name) = (&self.inspector, &self.module.name) else {
+            return Ok(());
+        };
+        let hostname = inspector.context.environment.hostname.as_ref();
+        match (hostname.filter(|one| !one.is_native()), &self.drop_ins) {
+            (Some(hostname), Some(drop_ins)) => {
+                let found = inspector.find_application_units_and_processes()?;
+                let units = Vec::from_iter(found.units.iter().map(|unit| unit.name.as_str()));
+                Ok(hostname::units::install(
+                    drop_ins.systemd(),
+                    name,
+                    hostname,
+                    &units,
+                )?)
+            }
+            (Some(_), None) if !self.module.units().is_empty() => Err(DropInError::NotSystemWide),
+            (None, Some(drop_ins)) => Ok(hostname::units::remove(drop_ins.systemd(), |module| {
+                module == name
+            })?),
+            (_, None) => Ok(()),
+        }
+    }
+
     /// Returns true if no running instance can predate the current mount.
     pub(super) fn is_mount_verified(&self) -> bool {
         self.is_mount_verified
@@ -312,7 +339,9 @@ fn kill_and_log_instances(
 
 /// The reason why the systemd drop-ins could not be installed or removed.
 #[derive(Debug, thiserror::Error)]
-enum DropInError {
+pub(super) enum DropInError {
+    #[error("the daemon runs with a non-default --config, --state or --run")]
+    NotSystemWide,
     #[error(transparent)]
     ListUnits(#[from] InspectionError),
     #[error(transparent)]
@@ -338,7 +367,20 @@ fn install_drop_ins(
         *current == revision && drop_ins.install(&module.name, &units, &directories)?
     };
     if changed {
-        drop_ins.reload_systemd()?;
+        drop_ins.systemd().reload()?;
+    }
+    // This is repeated before each start, but then needs no reload of systemd.
+    if let Some(hostname) = inspector
+        .context
+        .environment
+        .hostname
+        .as_ref()
+        .filter(|one| !one.is_native())
+    {
+        let current = current.lock();
+        if *current == revision {
+            hostname::units::install(drop_ins.systemd(), &module.name, hostname, &units)?;
+        }
     }
     Ok(found)
 }

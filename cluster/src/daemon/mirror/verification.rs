@@ -60,7 +60,7 @@ fn read_clock_ms() -> u64 {
 }
 
 impl Mirror {
-    /// Adds the peer's record, new exposures and the engine's results to the record, and saves it.
+    /// Adds the peer's record, new exposures and the engine's results to the record.
     pub(super) fn update_verify_record(&mut self) {
         let Some(set) = (self.disk.replica_set_id()).filter(|_| !self.module.is_dataless) else {
             return;
@@ -70,7 +70,6 @@ impl Mirror {
         }
         self.record_exposures();
         self.record_verify_results();
-        (self.status_store).save_verify_record(&self.module.name, &self.verification.record);
     }
 
     fn log_condition(&self, code: ConditionCode, text: &str) {

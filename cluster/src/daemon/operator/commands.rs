@@ -350,7 +350,7 @@ pub fn run_local_command(
         }
     };
     let loss = match command {
-        Command::Swap => switchover::check_unreplicated_data(node, &handle, args)?,
+        Command::Swap => switchover::check_risks(node, &handle, args)?,
         _ => None,
     };
     // The dry run and the command share one timeout, so that the client does not give up first.

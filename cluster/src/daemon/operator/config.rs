@@ -112,6 +112,31 @@ pub fn collect_local_facts_for_node_comparison(node: &Node) -> NodeFacts {
     }
 }
 
+/// Fails if another node has different files. `config apply` transfers all of them, so a command that adds
+/// or removes one module would change more than that. `operation` is the failed operation in the error.
+pub(super) fn require_equal_config(node: &Arc<Node>, operation: &str) -> Result<(), Failure> {
+    let differences = diff_config_with_nodes(node, None)?.nodes;
+    let Some(other) = differences
+        .iter()
+        .find(|other| other.diff != Diff::Text(String::new()))
+    else {
+        return Ok(());
+    };
+    let (name, local) = (&other.node, node.name());
+    let (reason, hint) = match &other.diff {
+        Diff::Unknown { error } => (
+            format!("the configuration of {name} cannot be read: {error}"),
+            "check that its daemon is running",
+        ),
+        Diff::Text(_) => (
+            format!("the configuration of {name} differs from that of {local}"),
+            "see `understudy config diff`, and run `understudy config apply` on the node with the \
+             correct configuration",
+        ),
+    };
+    Err(super::build_refusal_failure(operation, reason, hint))
+}
+
 /// Compares this node's configuration, version and accounts with those of every other node, and
 /// returns the differences.
 pub fn compare_config_with_other_nodes(node: &Arc<Node>) -> Result<ConfigComparison, Failure> {

@@ -107,12 +107,7 @@ pub(super) fn run_to_completion(node: &Node, intent: &Intent) -> Result<(), Fail
 fn spawn_worker(node: &Node, id: Uuid, output: &File) -> io::Result<Process> {
     let mut command = node.config.build_command_line("operation-worker");
     command.push(id.to_string().into());
-    let spec = CommandSpec {
-        command,
-        working_dir: "/".into(),
-        ..CommandSpec::default()
-    };
-    spec.spawn(output)
+    CommandSpec::new(command).spawn(output)
 }
 
 fn remove_old_journals(node: &Node) -> io::Result<()> {

@@ -2,23 +2,20 @@
 //! anywhere, because a browser cannot correct a file afterwards.
 
 use super::super::node::{LocalConfig, Node};
-use super::{build_refusal_failure, build_usage_failure, config};
+use super::{build_refusal_failure, build_usage_failure, config, trial};
 use crate::daemon::operator;
-use crate::module::audit::{self, DriftValues};
 use crate::module::process::CommandSpec;
 use crate::module::systemd::{Systemd, SystemdError};
 use cluster_api::apply::{ApplyTask, Purpose, Source};
 use cluster_api::health::describe_drift;
 use cluster_api::operation::{Intent, Task};
 use cluster_api::setup::{FieldFinding, ModuleCheckResult, NewModule, NodeService};
-use cluster_api::{Diff, Request, SCHEMA};
+use cluster_api::{Request, SCHEMA};
 use cluster_config::check::{Severity, check_module};
-use cluster_config::compare::{
-    NodeFacts, collect_node_properties_for_comparison, list_differences_between_nodes,
-};
+use cluster_config::compare::list_differences_between_nodes;
 use cluster_config::create::{detect_template_values, validate_module_name, write_module};
-use cluster_config::load::{MODULE_FILE, MODULES_DIR, load_module, load_module_as_if_installed};
-use cluster_config::templates::{self, RenderedFile, Template, Values};
+use cluster_config::load::{MODULE_FILE, MODULES_DIR, load_module, load_module_from_text};
+use cluster_config::templates::{self, Template, Values};
 use cluster_config::{Module, Problem};
 use fsrepl::engine::control;
 use fsrepl::engine::mount::holders::find_processes_using_dir;
@@ -34,22 +31,9 @@ const FAILED_OPERATION: &str = "cannot create the module";
 const APPLY_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(30);
 /// The timeout for stopping a service. It is shorter than the calling node's request timeout.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
-/// The timeout of a template's `audit` script, which is also shorter than that request timeout.
-const DRIFT_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn template_error_to_failure(err: templates::Error) -> Failure {
     build_usage_failure(FAILED_OPERATION, err.to_string(), "")
-}
-
-fn render_module(
-    template: &Template,
-    new: &NewModule,
-) -> Result<Vec<RenderedFile>, templates::Error> {
-    let mut files = templates::render_template(template, &new.values)?;
-    if let Some(file) = files.iter_mut().find(|file| file.path == MODULE_FILE) {
-        file.bytes.extend(new.tables.as_bytes());
-    }
-    Ok(files)
 }
 
 /// Validates the module on all nodes. Unless this is a dry run, writes it, applies it on the other
@@ -71,7 +55,7 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
         values: new.values.clone(),
         ..ModuleCheckResult::default()
     };
-    let files = match render_module(template, &new) {
+    let files = match templates::render_template(template, &new.values) {
         Err(templates::Error::BadValue {
             key,
             expected,
@@ -131,24 +115,7 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
             )
         }));
     }
-    // `config apply` transfers all files, so refuse if it would change more than this module.
-    if let Some(other) = config::diff_config_with_nodes(node, None)?
-        .nodes
-        .iter()
-        .find(|other| other.diff != Diff::Text(String::new()))
-    {
-        let err = format!(
-            "the configuration of {} differs from that of {}",
-            other.node,
-            node.name()
-        );
-        return Err(build_refusal_failure(
-            FAILED_OPERATION,
-            err,
-            "see `understudy config diff`, and run `understudy config apply` on the node with the \
-             correct configuration",
-        ));
-    }
+    config::require_equal_config(node, FAILED_OPERATION)?;
     if new.dry_run {
         return Ok(report);
     }
@@ -239,37 +206,22 @@ pub fn prepare_module_on_node(
             "choose another name",
         ));
     }
-    let files = render_module(template, new).map_err(template_error_to_failure)?;
-    let trial_dir = config
-        .paths
-        .run
-        .join(format!(".trial-{}", uuid::Uuid::new_v4()));
-    let module_dir = trial_dir.join(&new.name);
-    let checked = write_module(&module_dir, &files).map(|()| {
-        let loaded = load_module_as_if_installed(&config.dir, &module_dir.join(MODULE_FILE));
-        let drift_values = (loaded.as_ref().ok())
-            .filter(|module| module.nodes.contains(&config.local_id))
-            .and_then(|module| run_drift_check(module, &module_dir));
-        ModuleCheckResult {
-            drift_values: drift_values.unwrap_or_default(),
-            ..validate_module_on_node(config, template, new, loaded)
-        }
-    });
-    let _ = fs::remove_dir_all(trial_dir);
-    checked
-}
-
-/// Runs the `audit` script of a template that was written to `dir`. Returns `None` if it has none.
-fn run_drift_check(module: &Module, dir: &Path) -> Option<DriftValues> {
-    // The run directory is usually mounted with `noexec`. The templates' scripts are shell scripts.
-    let script = dir.join(module.audit.as_ref()?.file_name()?);
-    let command = CommandSpec {
-        command: vec!["sh".into(), script.into()],
-        environment: module.variables.clone().into_iter().collect(),
-        working_dir: dir.to_owned(),
-    };
-    let result = audit::run_script(&command, DRIFT_TIMEOUT);
-    result.error.is_none().then_some(result.drift_values)
+    let files =
+        templates::render_template(template, &new.values).map_err(template_error_to_failure)?;
+    let loaded = load_module_from_text(
+        &config.dir,
+        &new.name,
+        &String::from_utf8_lossy(&files[0].bytes),
+    );
+    let local = loaded
+        .as_ref()
+        .ok()
+        .filter(|module| module.nodes.contains(&config.local_id));
+    let drift_values = local.and_then(|module| trial::read_drift_values(config, module).ok());
+    Ok(ModuleCheckResult {
+        drift_values: drift_values.unwrap_or_default(),
+        ..validate_module_on_node(config, template, new, loaded)
+    })
 }
 
 /// Disables the application's own services, because the module starts the application from now on.
@@ -315,22 +267,19 @@ fn run_systemctl(verb: &[&str], unit: &str) -> Result<(), SystemdError> {
     let command = Systemd::detect()
         .ok_or(SystemdError::NotRunning)?
         .build_systemctl_command(verb, &[unit]);
-    CommandSpec {
-        command,
-        working_dir: "/".into(),
-        ..CommandSpec::default()
-    }
-    .run_and_require_success("systemctl", STOP_TIMEOUT)?;
+    CommandSpec::new(command).run_and_require_success("systemctl", STOP_TIMEOUT)?;
     Ok(())
 }
 
 /// Returns the systemd unit that the distribution provides for the application if it is enabled,
 /// whether or not it is running.
 fn find_enabled_unit(template: &Template) -> Option<String> {
-    let unit = format!("{}.service", template.service.as_ref()?);
-    run_systemctl(&["is-enabled", "--quiet"], &unit)
-        .ok()
-        .map(|()| unit)
+    let systemd = Systemd::detect()?;
+    let mut units = template
+        .services
+        .iter()
+        .map(|name| format!("{name}.service"));
+    units.find(|unit| systemd.is_enabled(unit))
 }
 
 fn build_validation_finding_for_form_field(
@@ -372,7 +321,7 @@ fn validate_module_on_node(
             for one in problems {
                 // Name the file if the problem belongs to another module than the one being
                 // validated.
-                let location = if one.file.starts_with(&config.dir) {
+                let location = if !one.file.ends_with(Path::new(&new.name).join(MODULE_FILE)) {
                     format!("{}: ", one.file.display())
                 } else {
                     String::new()
@@ -395,17 +344,6 @@ fn validate_module_on_node(
             ),
         );
     }
-    // A failed query also means that there is nothing to stop: the unit or systemd is missing.
-    let is_in_use = |unit: &&String| {
-        (["is-active", "is-enabled"].iter())
-            .any(|query| run_systemctl(&[query, "--quiet"], unit).is_ok())
-    };
-    for unit in new.units.iter().filter(is_in_use) {
-        checked.services.push(NodeService {
-            node: config.node_name().to_owned(),
-            unit: unit.clone(),
-        });
-    }
     for directory in module
         .replicate
         .iter()
@@ -415,13 +353,7 @@ fn validate_module_on_node(
         for holder in find_processes_using_dir(directory) {
             let cgroups =
                 fs::read_to_string(format!("/proc/{}/cgroup", holder.pid)).unwrap_or_default();
-            let unit = template
-                .service
-                .as_ref()
-                .and_then(|service| find_application_unit(&cgroups, service))
-                .or_else(|| {
-                    find_unit(&cgroups).filter(|unit| new.units.iter().any(|one| one == unit))
-                });
+            let unit = find_unit(&cgroups).filter(|unit| template.has_service(unit));
             match unit.map(|unit| NodeService {
                 node: config.node_name().to_owned(),
                 unit: unit.to_owned(),
@@ -442,19 +374,7 @@ fn validate_module_on_node(
             );
         }
     }
-    // The configuration digests are not needed here, because the requesting node has already
-    // compared the files themselves.
-    let facts = collect_node_properties_for_comparison(
-        &config.cluster,
-        &[module],
-        config.node_name(),
-        env!("CARGO_PKG_VERSION"),
-    );
-    checked.facts = Some(NodeFacts {
-        cluster: String::new(),
-        modules: Default::default(),
-        ..facts
-    });
+    checked.facts = Some(trial::collect_facts(config, &module));
     checked
 }
 
@@ -479,46 +399,26 @@ fn find_unit(cgroups: &str) -> Option<&str> {
     path.split('/').find(|part| !part.ends_with(".slice"))
 }
 
-/// Returns the systemd unit named in a process's `cgroups` if that unit belongs to the application.
-/// Other units are ignored: for example, cron must not be disabled because a backup job reads the
-/// files.
-fn find_application_unit<'a>(cgroups: &'a str, service: &str) -> Option<&'a str> {
-    let unit = find_unit(cgroups)?;
-    // Matches names such as `mysqld`, `postgresql@15-main` and `postgresql-16`.
-    let is_application = matches!(
-        unit.strip_suffix(".service")?
-            .strip_prefix(service)?
-            .as_bytes(),
-        [] | [b'd'] | [b'@', ..] | [b'-', b'0'..=b'9', ..]
-    );
-    is_application.then_some(unit)
-}
-
 #[cfg(test)]
 mod tests {
+    use super::find_unit;
+
     #[test]
-    fn only_systemd_units_of_the_application_are_found() {
-        let unit = |cgroups| super::find_application_unit(cgroups, "postgresql");
+    fn only_units_of_the_host_are_found() {
         assert_eq!(
-            unit("0::/system.slice/system-postgresql.slice/postgresql@15-main.service"),
+            find_unit("0::/system.slice/system-postgresql.slice/postgresql@15-main.service"),
             Some("postgresql@15-main.service")
         );
         assert_eq!(
-            unit("2:cpu:/\n1:name=systemd:/system.slice/postgresql-16.service"),
+            find_unit("2:cpu:/\n1:name=systemd:/system.slice/postgresql-16.service"),
             Some("postgresql-16.service")
         );
         assert_eq!(
-            super::find_application_unit("0::/system.slice/mysqld.service", "mysql"),
-            Some("mysqld.service")
-        );
-        assert_eq!(unit("0::/system.slice/postgresql-backup.service"), None);
-        assert_eq!(unit("0::/system.slice/cron.service"), None);
-        assert_eq!(
-            unit("0::/system.slice/docker-1.scope/system.slice/postgresql.service"),
-            None
+            find_unit("0::/system.slice/docker-1.scope/system.slice/postgresql.service"),
+            Some("docker-1.scope")
         );
         assert_eq!(
-            unit("0::/user.slice/user@1000.service/system.slice/postgresql.service"),
+            find_unit("0::/user.slice/user@1000.service/system.slice/postgresql.service"),
             None
         );
     }

@@ -40,7 +40,7 @@ const MIN_AGE_DIFFERENCE: Duration = Duration::from_secs(3600);
 const TOLERANCE_DIVISOR: u64 = 20;
 
 /// Describes `problem`. `target` is the chosen source, and `other` would be overwritten.
-fn describe_source_problem(problem: SourceProblem, target: &str, other: &str) -> String {
+pub(super) fn describe_source_problem(problem: SourceProblem, target: &str, other: &str) -> String {
     match problem {
         SourceProblem::Empty => format!("{target} has no files, but {other} does"),
         SourceProblem::Smaller => format!("{target} has less data than {other}"),
@@ -66,7 +66,7 @@ fn compare_possibly_incomplete_counts(one: (u64, bool), other: (u64, bool)) -> O
 }
 
 /// Returns the reason to doubt `target` as the source, or `None` if it needs no confirmation.
-fn check_initial_sync_source_for_likely_mistake(
+pub(super) fn check_initial_sync_source_for_likely_mistake(
     target: &DataSummary,
     other: &DataSummary,
 ) -> Option<SourceProblem> {
@@ -90,27 +90,25 @@ fn check_initial_sync_source_for_likely_mistake(
         counts.contains(&Ordering::Less),
         counts.contains(&Ordering::Greater),
     );
-    let time = |side: &DataSummary| {
-        side.newest
-            .as_ref()
-            .and_then(|newest| humantime::parse_rfc3339(newest).ok())
-    };
-    let older = target.complete
-        && time(target)
-            .zip(time(other))
-            .is_some_and(|(source, theirs)| source + MIN_AGE_DIFFERENCE < theirs);
     match (less, more) {
         (true, false) => Some(SourceProblem::Smaller),
         // A source with clearly more data is plausible, even if its files are older.
         (false, true) => None,
-        _ => older.then_some(SourceProblem::Older),
+        _ => is_clearly_older(target, other).then_some(SourceProblem::Older),
     }
     .or_else(|| lacks_space_for_copy(target, other).then_some(SourceProblem::NoSpace))
 }
 
+/// Returns true if the last change of `source` was long before that of `other`.
+pub(super) fn is_clearly_older(source: &DataSummary, other: &DataSummary) -> bool {
+    let time = |side: &DataSummary| humantime::parse_rfc3339(side.newest.as_ref()?).ok();
+    let times = time(source).zip(time(other));
+    source.complete && times.is_some_and(|(ours, theirs)| ours + MIN_AGE_DIFFERENCE < theirs)
+}
+
 /// Returns true if a file system of `other` has less free space than the directories that it must
 /// receive use on `source`.
-fn lacks_space_for_copy(source: &DataSummary, other: &DataSummary) -> bool {
+pub(super) fn lacks_space_for_copy(source: &DataSummary, other: &DataSummary) -> bool {
     other.usage.iter().any(|file_system| {
         let is_stored_there = |copied: &&DirectoryUsage| {
             other.usage.iter().any(|destination| {
@@ -129,7 +127,7 @@ fn lacks_space_for_copy(source: &DataSummary, other: &DataSummary) -> bool {
 ///
 /// Each item holds the configured path, the path through which the directory is read (`None` if it
 /// is missing), and the exclusion patterns.
-fn summarize_directories<'a>(
+pub(super) fn summarize_directories<'a>(
     directories: impl ExactSizeIterator<Item = (&'a Path, Option<PathBuf>, &'a [String])>,
 ) -> DataSummary {
     let deadline = Instant::now() + COUNT_TIME_LIMIT;
@@ -342,6 +340,7 @@ pub fn validate_first_start_source(
     if handle.module.kind != ModuleKind::Mirror || handle.module.nodes.iter().any(has_copy) {
         return Ok(());
     }
+    refuse_different_ids(node, handle, target)?;
     refuse_doubtful_sync_source_unless_confirmed(
         module,
         &compare_node_data_for_first_start(
@@ -351,6 +350,35 @@ pub fn validate_first_start_source(
         )?,
         replace,
     )
+}
+
+/// Refuses a first start if the data would belong to other accounts on the peer of `target`. A peer that does
+/// not respond is compared later, by the audit.
+fn refuse_different_ids(node: &Node, handle: &ModuleHandle, target: NodeId) -> Result<(), Failure> {
+    let query = |id: NodeId| match id == node.config.local_id {
+        true => Some(super::config::collect_local_facts_for_node_comparison(node)),
+        false if !node.is_reachable(id) => None,
+        false => operator::call_node_with_timeout(
+            node,
+            id,
+            &Request::ConfigFactsHere {},
+            REQUEST_TIMEOUT,
+        )
+        .ok(),
+    };
+    let module = &handle.module.name;
+    let facts = query(target).zip(handle.peer_of(target).and_then(query));
+    match facts.and_then(|(source, other)| source.compare_owners(module, &other)) {
+        None => Ok(()),
+        Some(found) => Err(build_refusal_failure(
+            format!("cannot start {module} for the first time"),
+            format!(
+                "the owners of its data differ between the nodes: {}",
+                found.text
+            ),
+            &found.to_hint(),
+        )),
+    }
 }
 
 fn refuse_doubtful_sync_source_unless_confirmed(

@@ -16,11 +16,13 @@ mod keys;
 pub mod locks;
 mod maintenance;
 mod offline_edits;
+pub mod protect;
 pub mod settings;
 pub mod status;
 pub mod steps;
 mod storage_changes;
 mod switchover;
+mod trial;
 
 pub(super) use engine::query_engine_status as engine_status;
 
@@ -101,6 +103,8 @@ pub fn dispatch_request(node: &Arc<Node>, mut request: Request) -> Result<Value,
             maintenance::handle_package_run(node, pid, is_finished);
             to_json(Confirmed { schema: SCHEMA })
         }
+        Request::PlanProtection(request) => to_json(protect::plan_protection(node, &request)?),
+        Request::PlanUnprotection { module } => to_json(protect::plan_unprotection(node, &module)?),
         Request::BeginOperation(intent) => to_json(coordinator::begin(node, &intent)?),
         Request::CancelOperation(request) => to_json(CancelResponse {
             schema: SCHEMA,
@@ -185,6 +189,7 @@ pub fn execute_request_locally(node: &Arc<Node>, request: Request) -> Result<Val
             to_json(first_start::summarize_local_data(node, &module)?)
         }
         Request::ModulePrepare(new) => to_json(create::prepare_module_on_node(&node.config, &new)?),
+        Request::TryModule(trial) => to_json(trial::try_module(&node.config, &trial)?),
         Request::ReadLog(log_request) => to_json(read_log(node, &log_request)?),
         Request::Reload {} => to_json(config::reload_config(node)?),
         Request::Step(request) => steps::perform_step(node, &request),
@@ -279,7 +284,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 pub fn build_unknown_module_failure(node: &Node, module: &str) -> Failure {
     let known: Vec<String> = node.modules.names();
     let hint = if known.is_empty() {
-        "create one with `understudy module create`".to_owned()
+        "create one with `understudy protect` or `understudy module create`".to_owned()
     } else {
         format!("specify one of: {}", known.join(", "))
     };

@@ -3,7 +3,7 @@
 use super::apply_preview::preview_config;
 use super::{
     FIRST_REPORT_TIMEOUT, build_refusal_failure, commands, config, first_start, install_notes,
-    keys, locks, maintenance, require_known_state,
+    keys, locks, maintenance, protect, require_known_state,
 };
 use crate::daemon::mailbox::{ModuleMessage, PeerStatus};
 use crate::daemon::node::Node;
@@ -125,14 +125,24 @@ pub fn perform_step(node: &Arc<Node>, request: &StepRequest) -> Result<Value, Fa
             is_everywhere,
         } => stop_module(node, id, module, *is_everywhere)?,
         NodeStep::Start { module } => start_module(node, id, module, Command::Start)?,
-        NodeStep::StartFirst { module } => {
+        NodeStep::CreateDirectories { paths } => protect::create_directories(node, paths)?,
+        NodeStep::ControlUnit { unit, change } => {
+            return Ok(json!(protect::control_unit(node, unit, *change)?));
+        }
+        NodeStep::StartFirst { module, replace } => {
             let handle = operator::find_module(node, module)?;
-            first_start::validate_first_start_source(node, &handle, node.config.local_id, None)?;
+            first_start::validate_first_start_source(
+                node,
+                &handle,
+                node.config.local_id,
+                replace.as_deref(),
+            )?;
             start_module(node, id, module, Command::Promote(Some(Accept::First)))?;
         }
-        NodeStep::Swap { module } => {
+        NodeStep::Swap { module, confirmed } => {
             let command = ModuleCommand {
                 module: module.clone(),
+                confirmed: *confirmed,
                 ..ModuleCommand::default()
             };
             commands::run_local_command(node, &Request::Swap(command.clone()), &command)?;

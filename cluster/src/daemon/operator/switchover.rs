@@ -106,11 +106,12 @@ pub(super) fn explain_if_redundant(
     }
 }
 
-/// Repeats the audit on the primary, and returns the data that a switchover would leave behind.
+/// Repeats the audit on the primary, and describes the risks of a switchover: data that it would leave
+/// behind, and obstacles on the secondary.
 ///
 /// # Errors
-/// There is such data or the audit has no result, and the command is neither confirmed nor a dry run.
-pub(super) fn check_unreplicated_data(
+/// There is such a risk or the audit has no result, and the command is neither confirmed nor a dry run.
+pub(super) fn check_risks(
     node: &Arc<Node>,
     handle: &ModuleHandle,
     args: &ModuleCommand,
@@ -131,18 +132,37 @@ pub(super) fn check_unreplicated_data(
         &handle.module,
         node.name(),
     ));
-    let loss = Vec::from_iter(conditions.iter().map(|one| one.text.as_str())).join(" ");
-    if loss.is_empty() || args.dry_run {
-        return Ok(Some(loss).filter(|loss| !loss.is_empty()));
+    let mut obstacles = node.status_store.local_conditions();
+    obstacles.retain(|one| {
+        one.module == *module
+            && one.code == ConditionCode::TakeoverObstacle
+            && one.node != node.name()
+    });
+    let risks = [
+        (
+            format!("data may stay behind on {}", node.name()),
+            conditions,
+        ),
+        (
+            "the application may not work on the secondary".to_owned(),
+            obstacles,
+        ),
+    ];
+    let risks = risks
+        .iter()
+        .filter(|(_, conditions)| !conditions.is_empty());
+    let risks = Vec::from_iter(risks.map(|(risk, conditions)| {
+        let texts = Vec::from_iter(conditions.iter().map(|one| one.text.as_str()));
+        format!("{risk}. {}", texts.join(" ").trim_end_matches('.'))
+    }));
+    let reason = risks.join("; also, ");
+    if risks.is_empty() || args.dry_run {
+        return Ok(Some(reason).filter(|_| !risks.is_empty()));
     }
     let target = (args.to.as_ref()).map_or_else(String::new, |to| format!(" --to {to}"));
     let failure = super::build_refusal_failure(
         format!("cannot swap {module}"),
-        format!(
-            "data may stay behind on {}. {}",
-            node.name(),
-            loss.trim_end_matches('.')
-        ),
+        reason,
         &format!(
             "correct that as `understudy status` describes, or move the module regardless with \
              `understudy swap {module}{target} --yes`"

@@ -19,6 +19,7 @@ use cluster_config::Launch;
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender};
 use rustix::process::Signal;
 use std::ffi::OsString;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -93,6 +94,8 @@ pub(super) struct Actor {
     forced: bool,
     /// Whether all steps to stop the application are done, so that only its exit is outstanding.
     stop_issued: bool,
+    /// The context for the stop script, which runs when the units have stopped.
+    stop_context: CallContext,
     sweeping: bool,
     /// The latest thread that controls or monitors the application's units.
     unit_job: Option<UnitJob>,
@@ -127,6 +130,7 @@ impl Actor {
             next_token: 0,
             forced: false,
             stop_issued: false,
+            stop_context: CallContext::default(),
             sweeping: false,
             unit_job: None,
             verify_units_after_sweep: false,
@@ -219,12 +223,18 @@ impl Actor {
         self.launch_digest = Some(compute_launch_digest(
             self.spec.application.as_ref(),
             &self.spec.environment.variables,
+            self.spec
+                .environment
+                .hostname
+                .as_ref()
+                .map(|hostname| &*hostname.name),
         ));
         self.enter_stage(ApplicationStage::Starting);
         let spawned = match self.launch_method() {
             None => return self.on_started(),
             Some(Launch::Run(command)) => {
                 let command = command.into_iter().map(OsString::from).collect();
+                let command = self.spec.environment.wrap_command(command);
                 self.wake_at = Some(Instant::now() + limits::STARTUP_SETTLE_TIME);
                 self.spawn_process(
                     ProcessPurpose::Main,
@@ -233,7 +243,7 @@ impl Actor {
                 )
             }
             Some(Launch::Scripts { start, .. }) => {
-                let command = vec![self.spec.module_dir.join(start).into_os_string()];
+                let command = self.build_script_command(&start);
                 self.spawn_process(
                     ProcessPurpose::Start,
                     self.wrap_in_systemd_scope(command),
@@ -264,6 +274,12 @@ impl Actor {
 
     fn has_units(&self) -> bool {
         !self.spec.units().is_empty()
+    }
+
+    fn build_script_command(&self, script: &Path) -> Vec<OsString> {
+        self.spec
+            .environment
+            .build_script_command(&self.spec.module_dir.join(script))
     }
 
     fn wrap_in_systemd_scope(&self, command: Vec<OsString>) -> Vec<OsString> {
@@ -411,7 +427,10 @@ impl Actor {
                 self.on_failed(description)
             }
             (ProcessPurpose::Start, ApplicationStage::Starting) if end.success() => {
-                self.on_started()
+                match self.has_units() {
+                    true => self.start_units(),
+                    false => self.on_started(),
+                }
             }
             (ProcessPurpose::Start, ApplicationStage::Starting) => self.on_failed(description),
             (ProcessPurpose::Main, ApplicationStage::Stopping) => {

@@ -34,6 +34,7 @@ use serde_json::json;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
+use std::net::SocketAddr;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -59,6 +60,8 @@ pub struct ApplicationSpec {
     /// Returns the PIDs of the processes that may use the replicated directories without being
     /// killed, above all the module's engine. It is called before each round of killing.
     pub spared: Arc<dyn Fn() -> Vec<u32> + Send + Sync>,
+    /// Returns the local ports for which the start of the units waits.
+    pub ports: Arc<dyn Fn() -> Vec<SocketAddr> + Send + Sync>,
     /// The module's log.
     pub log: OutputSink,
 }
@@ -222,16 +225,24 @@ pub struct StartRecord {
 pub fn compute_launch_digest(
     application: Option<&cluster_config::Application>,
     variables: &BTreeMap<String, String>,
+    hostname: Option<&str>,
 ) -> String {
     let launch = match application.map(|application| &application.launch) {
         None => json!(null),
-        Some(Launch::Scripts { start, stop }) => {
+        Some(Launch::Scripts { start, stop, .. }) => {
             json!({ "scripts": [start.to_string_lossy(), stop.to_string_lossy()] })
         }
         Some(Launch::Run(command)) => json!({ "run": command }),
         Some(Launch::Units(units)) => json!({ "units": units }),
     };
-    let settings = json!([launch, variables]).to_string();
+    // Optional settings are appended, so that a module without them keeps the digest of earlier versions.
+    let mut settings = vec![launch, json!(variables)];
+    if let Some(Launch::Scripts { units, .. }) = application.map(|application| &application.launch)
+    {
+        settings.extend(units.iter().map(|unit| json!(unit)));
+    }
+    settings.extend(hostname.map(|name| json!({ "hostname": name })));
+    let settings = json!(settings).to_string();
     blake3::hash(settings.as_bytes()).to_hex().to_string()
 }
 

@@ -50,6 +50,7 @@ impl Fixture {
         fixture.write_script("start", start);
         fixture.write_script("stop", stop);
         fixture.launch = Some(Launch::Scripts {
+            units: Vec::new(),
             start: "start".into(),
             stop: "stop".into(),
         });
@@ -77,6 +78,7 @@ impl Fixture {
         let lines = self.lines.clone();
         let spared = self.spared.clone();
         let spec = ApplicationSpec {
+            ports: Arc::new(Vec::new),
             environment: Environment {
                 volumes: Vec::new(),
                 local_paths: Vec::new(),
@@ -86,6 +88,8 @@ impl Fixture {
                 directories: vec![self.path("data")],
                 virtual_ips: vec!["10.0.0.100".parse().unwrap()],
                 variables: [("PORT".to_owned(), "5432".to_owned())].into(),
+                template_dir: None,
+                hostname: None,
             },
             module_dir: self.path("module"),
             application: self

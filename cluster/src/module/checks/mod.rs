@@ -70,7 +70,9 @@ impl CheckContext {
         script: &Path,
         timeout: Duration,
     ) -> Result<RunOutput, CommandError> {
-        let command = vec![self.directory.join(script).into_os_string()];
+        let command = self
+            .environment
+            .build_script_command(&self.directory.join(script));
         let environment = self.environment.build_variables(&(self.context)(), false);
         CommandSpec {
             command,

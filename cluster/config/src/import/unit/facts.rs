@@ -1,41 +1,19 @@
-//! The facts gathered about a systemd unit and its processes.
+//! The facts gathered about the systemd units of an application and their processes.
 //!
 //! Paths and names are untrusted input, because the service's user chose them. None contains a
 //! control character ([`is_printable_path`]).
 
+use crate::accounts::Account;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// The properties requested from `systemctl show`.
-pub const PROPERTIES: [&str; 26] = [
-    "Id",
-    "LoadState",
-    "ActiveState",
-    "User",
-    "DynamicUser",
-    "WorkingDirectory",
-    "RootDirectory",
-    "RootImage",
-    "StateDirectory",
-    "ReadWritePaths",
-    "BindPaths",
-    "EnvironmentFiles",
-    "FragmentPath",
-    "DropInPaths",
-    "ExecStart",
-    "ExecMainStartTimestampMonotonic",
-    "ControlGroup",
-    "TimeoutStartUSec",
-    "TimeoutStopUSec",
-    "TriggeredBy",
-    "Requires",
-    "BindsTo",
-    "Wants",
-    "RequiredBy",
-    "BoundBy",
-    "ConsistsOf",
-];
+pub const PROPERTIES: &str = "Id,LoadState,ActiveState,SubState,Type,Restart,User,DynamicUser,WorkingDirectory,\
+    RootDirectory,RootImage,StateDirectory,ConfigurationDirectory,ReadWritePaths,BindPaths,EnvironmentFiles,\
+    FragmentPath,SourcePath,DropInPaths,ExecStart,ControlGroup,InactiveExitTimestampMonotonic,\
+    ActiveEnterTimestampMonotonic,TimeoutStartUSec,TimeoutStopUSec,TriggeredBy,Requires,BindsTo,Wants,\
+    RequiredBy,BoundBy,ConsistsOf,UnitFileState";
 
 /// The properties of a unit, as printed by `systemctl show`.
 #[derive(Clone, Debug, Default)]
@@ -58,16 +36,34 @@ impl Unit {
         self.0.get(property).map_or("", String::as_str)
     }
 
+    pub fn has_property(&self, property: &str) -> bool {
+        self.0.contains_key(property)
+    }
+
+    /// Returns the names in a property that lists units.
+    pub fn list_names(&self, property: &str) -> impl Iterator<Item = String> {
+        // systemctl quotes names that contain a backslash.
+        let unquote = |name: &str| name.trim_matches('"').replace("\\\\", "\\");
+        self.get_property(property).split_whitespace().map(unquote)
+    }
+
+    /// Returns the programs of `ExecStart=`.
+    pub fn list_programs(&self) -> impl Iterator<Item = &Path> {
+        let commands = self.get_property("ExecStart").split("{ path=").skip(1);
+        commands.filter_map(|command| Some(Path::new(command.split_once(" ; ")?.0)))
+    }
+
+    /// Parses a monotonic timestamp, which is the time since the boot. Returns `None` if it is unset.
+    pub fn parse_timestamp(&self, property: &str) -> Option<Duration> {
+        let micros = self.get_property(property).parse().ok();
+        micros
+            .filter(|micros| *micros > 0)
+            .map(Duration::from_micros)
+    }
+
     /// Returns the unit's canonical name, including its type suffix.
     pub fn name(&self) -> &str {
         self.get_property("Id")
-    }
-
-    pub fn user(&self) -> &str {
-        match self.get_property("User") {
-            "" => "root",
-            user => user,
-        }
     }
 
     /// Returns true if the unit has running processes that can be inspected.
@@ -76,6 +72,11 @@ impl Unit {
             self.get_property("ActiveState"),
             "active" | "reloading" | "refreshing"
         )
+    }
+
+    /// Returns true if the unit is running, or if systemd is about to restart it.
+    pub fn is_in_use(&self) -> bool {
+        self.is_running() || self.get_property("SubState").starts_with("auto-restart")
     }
 
     /// Parses a duration property. Returns `None` if it is infinite or missing.
@@ -96,20 +97,16 @@ impl Unit {
     }
 
     /// Returns the service, socket, timer and path units named in the given list-valued
-    /// `properties`, except those of systemd and D-Bus.
+    /// `properties`, except those of the operating system.
     pub fn list_related_units(&self, properties: &[&str]) -> BTreeSet<String> {
-        let ordinary = |unit: &&str| {
+        let is_ordinary = |unit: &String| {
             let kind = unit.rsplit_once('.').map_or("", |(_, kind)| kind);
-            !matches!(kind, "service" | "socket" | "timer" | "path")
-                || unit.starts_with("systemd-")
-                || unit.starts_with("dbus")
+            matches!(kind, "service" | "socket" | "timer" | "path") && !is_system_unit(unit)
         };
         let all = properties
             .iter()
-            .flat_map(|property| self.get_property(property).split_whitespace());
-        all.filter(|unit| !ordinary(unit))
-            .map(str::to_owned)
-            .collect()
+            .flat_map(|property| self.list_names(property));
+        all.filter(is_ordinary).collect()
     }
 
     /// Translates a path in the service's mount namespace to the host path, according to
@@ -137,82 +134,131 @@ impl Unit {
         };
         self.get_property("StateDirectory")
             .split_whitespace()
-            .map(|name| Path::new(base).join(name))
+            .filter_map(|name| Some(Path::new(base).join(name.split(':').next()?)))
             .collect()
     }
 }
 
-/// The evidence that a directory holds the service's data.
+/// The names of the units that belong to the operating system. A final `*` stands for any text.
+const SYSTEM_UNITS: &str = "NetworkManager* ModemManager acpid atd auditd chrony chronyd console-getty \
+    container-getty@* containerd cron crond dbus dbus-* docker firewalld getty@* irqbalance multipathd \
+    networkd-* networking ntp ntpd ntpsec packagekit polkit qemu-guest-agent rpcbind rpc-* rsyslog \
+    serial-getty@* snapd ssh sshd sssd* systemd-* tuned udisks2 understudy understudy-* \
+    unattended-upgrades user@*";
+
+/// Returns true if every node needs its own instance of `unit`.
+pub fn is_system_unit(unit: &str) -> bool {
+    matches_any_pattern(
+        unit.rsplit_once('.').map_or(unit, |(name, _)| name),
+        SYSTEM_UNITS,
+    )
+}
+
+/// Returns true if `name` matches one of the space-separated `patterns`, in which a final `*` stands
+/// for any text.
+pub(super) fn matches_any_pattern(name: &str, patterns: &str) -> bool {
+    patterns
+        .split(' ')
+        .any(|pattern| match pattern.strip_suffix('*') {
+            Some(prefix) => name.starts_with(prefix),
+            None => name == pattern,
+        })
+}
+
+/// The evidence that a directory holds the application's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Evidence {
-    /// A file is open or mapped for writing.
-    Open,
-    /// A file has changed since the service was started.
+    /// A process has written a file during the inspection, or has one open or mapped for writing.
+    Written,
+    /// A file has changed since the application was started.
     Changed,
-    /// The unit declares that the service may write in the directory.
+    /// Like `Written`, but the file looks like a log or a temporary file.
+    Logged,
+    /// It is the working directory of a process that may write to it.
+    WorkingDirectory,
+    /// A unit declares that it may write in the directory.
     Declared,
-    /// The directory belongs to the service's own user.
+    /// A package of the application contains the directory.
+    Packaged,
+    /// The directory belongs to a user of the application, or that user's group may write to it.
     Owned,
 }
 
-/// A kind of file that need not be replicated although it is inside the data directory.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum LocalKind {
-    /// A directory named `log` or `logs` that contains only text files. The name alone is not
-    /// enough, because databases store data in such directories.
-    Logs,
-    PidFile,
-    Socket,
+impl Evidence {
+    pub(super) fn is_write(self) -> bool {
+        matches!(self, Evidence::Written | Evidence::Changed)
+    }
+
+    pub(super) fn describe(self) -> &'static str {
+        match self {
+            Evidence::Written => "the application writes there",
+            Evidence::Changed => "files have changed since the start",
+            Evidence::Logged => "it has logs",
+            Evidence::WorkingDirectory => "it is the working directory",
+            Evidence::Declared => "a unit declares it",
+            Evidence::Packaged => "its package contains it",
+            Evidence::Owned => "its user may write there",
+        }
+    }
 }
 
-/// A TCP port that the service listens on.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+/// A fixed TCP port on which a service listens.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Port {
     pub number: u16,
+    pub unit: String,
+    /// True if it has accepted a connection to 127.0.0.1.
+    pub is_on_loopback: bool,
     pub reach: Reach,
 }
 
-/// The addresses on which a port is reachable.
+/// The addresses on which a port is open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reach {
-    /// The service listens on all addresses and accepted a connection to 127.0.0.1.
+    /// The wildcard address, which includes any virtual IP.
     All,
-    /// The service listens only on 127.0.0.1.
+    /// Particular addresses of the node's networks.
+    Specific,
     Loopback,
-    /// The service listens only on one address of this machine, or is not reachable at 127.0.0.1.
-    Other,
 }
 
-/// Everything that was observed about a service.
+/// The findings of a walk through a directory.
 #[derive(Clone, Debug, Default)]
-pub struct ServiceFacts {
-    pub unit: Unit,
-    /// Candidate data directories, each with its evidence. For a file, its parent directory is
-    /// recorded.
-    pub evidence: BTreeSet<(PathBuf, Evidence)>,
-    pub local: BTreeSet<(PathBuf, LocalKind)>,
-    /// The users other than root that the service's processes run as. Many services drop privileges
-    /// themselves.
-    pub users: BTreeSet<String>,
-    /// The executables of the service's processes.
-    pub programs: BTreeSet<PathBuf>,
-    pub ports: BTreeSet<Port>,
-    /// The system's ephemeral port range. Such ports change with each start.
-    pub ephemeral_ports: Option<(u16, u16)>,
-    /// Whether the service's processes see a different file system, because of a container or a
-    /// separate root directory.
-    pub confined: bool,
-    /// The service's existing configuration files.
-    pub settings: BTreeSet<PathBuf>,
+pub struct Contents {
+    pub owners: BTreeSet<Account>,
+    /// A path whose name contains the node's host name.
+    pub named_after_host: Option<PathBuf>,
 }
 
-impl ServiceFacts {
-    /// Returns the user that owns the files that the service writes.
-    pub fn user(&self) -> &str {
-        match self.unit.user() {
-            "root" => self.users.first().map_or("root", String::as_str),
-            user => user,
-        }
+/// Everything that was observed about an application.
+#[derive(Clone, Debug, Default)]
+pub struct ApplicationFacts {
+    /// The units that the operator has named and those that activate them, in the order of their start.
+    pub units: Vec<Unit>,
+    /// Their members.
+    pub members: Vec<Unit>,
+    /// Candidate data directories, each with its evidence. A file is represented by its directory.
+    pub evidence: BTreeSet<(PathBuf, Evidence)>,
+    /// The directories that root has assigned to the application, through a unit, a package or an
+    /// account. Unlike the evidence, the application cannot influence them.
+    pub declared: BTreeSet<PathBuf>,
+    /// The executables of the processes.
+    pub programs: BTreeSet<PathBuf>,
+    pub packages: BTreeSet<String>,
+    pub ports: BTreeSet<Port>,
+    /// True if a process runs in a container.
+    pub is_confined: bool,
+    /// The paths in `/etc` that the units name or the packages contain.
+    pub settings: BTreeSet<PathBuf>,
+    /// The files in `/etc` that the packages contain, and that an upgrade may therefore replace.
+    pub packaged_settings: BTreeSet<PathBuf>,
+    /// The host name of this node.
+    pub hostname: String,
+}
+
+impl ApplicationFacts {
+    pub fn all_units(&self) -> impl Iterator<Item = &Unit> {
+        self.units.iter().chain(&self.members)
     }
 }
 

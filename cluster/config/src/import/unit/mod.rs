@@ -1,732 +1,558 @@
-//! Proposes a module for an existing systemd service (`understudy module create --from-unit`), with
-//! an explanation of each choice.
+//! Proposes a module for an application that runs under systemd (`understudy protect`, ADR 130).
 //!
 //! This module performs no I/O; `cluster::module::unit_inspection` inspects the machine.
-//!
-//! When in doubt, more is replicated rather than less. Data that is missing after a failover is
-//! lost, whereas extra data only costs a little work.
 
+mod directories;
 mod facts;
+mod paths;
 #[cfg(test)]
 mod tests;
 
-use crate::limits::MAX_DIRECTORIES;
-use crate::templates::Values;
+pub use directories::ProposedDirectory;
 pub use facts::{
-    Evidence, LocalKind, PROPERTIES, Port, Reach, ServiceFacts, Unit, is_printable_path,
+    ApplicationFacts, Contents, Evidence, PROPERTIES, Port, Reach, Unit, is_printable_path,
+    is_system_unit,
 };
-use fsrepl_types::report::to_single_line;
-use std::collections::{BTreeMap, BTreeSet};
+pub use paths::{PathClass, classify_path, may_be_replicated};
+
+use crate::accounts::{Account, AccountKind};
+use crate::templates::{self, Template, Values, all_templates, render_template};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use toml_edit::{Array, ArrayOfTables, DocumentMut, Item, Table, value};
 
-/// The name of the module template on which every proposal is based.
-pub const TEMPLATE: &str = "mirror";
+/// The value of [`Options::hostname`] that declines a host name.
+pub const NO_HOSTNAME: &str = "none";
+/// The minimum start timeout. systemd does not know how long an application takes to become ready.
+const MIN_START_TIMEOUT: Duration = Duration::from_secs(300);
+/// The longest time that the stop of one unit is given, because a failover must not wait forever.
+const MAX_STOP_TIMEOUT: Duration = Duration::from_secs(600);
+/// The margin that lets systemd's own timeouts expire first.
+const STOP_TIMEOUT_MARGIN: Duration = Duration::from_secs(10);
+/// The programs whose units only control a container.
+const CONTAINER_ENGINES: &str = "docker docker-compose lxc-start nerdctl podman systemd-nspawn";
 
-/// A proposed module: template values, extra tables and explanations.
-#[derive(Debug, Default)]
-pub struct Proposal {
-    pub values: Values,
-    /// Additional tables for `module.toml`.
-    pub tables: String,
-    /// The directories to replicate.
+/// The operator's choices.
+#[derive(Clone, Debug, Default)]
+pub struct Options {
+    /// The two nodes, beginning with the one on which the application runs.
+    pub nodes: [String; 2],
+    /// The virtual IP, with its prefix length.
+    pub address: Option<String>,
     pub directories: Vec<PathBuf>,
-    /// The observations and the conclusions drawn from them.
-    pub reasons: Vec<String>,
-    /// The open questions that the administrator must check. They are printed as a list below the
-    /// heading "Could not be determined:", so each is worded to complete that phrase.
-    pub unknown: Vec<String>,
-    /// The units that must be disabled on both nodes.
-    pub units: Vec<String>,
+    pub local_paths: Vec<PathBuf>,
+    /// A host name, or [`NO_HOSTNAME`]. If absent, the data decides.
+    pub hostname: Option<String>,
+    /// The values of the template's keys.
+    pub values: Values,
 }
 
-impl Proposal {
-    /// Returns the rendered `module.toml` with the explanations as a leading comment and the extra
-    /// tables appended.
-    pub fn add_explanation_and_tables_to_module_toml(&self, module: &[u8]) -> Vec<u8> {
-        let reasons: String = self
-            .render_explanation()
-            .lines()
-            .map(|line| format!("# {line}\n"))
-            .collect();
-        let tables = if self.tables.is_empty() {
-            String::new()
-        } else {
-            format!("\n# Also detected.{}", self.tables)
-        };
-        [reasons.as_bytes(), b"\n", module, tables.as_bytes()].concat()
-    }
-
-    /// Returns the explanations, the open questions, and the step to take before the first start.
-    pub fn render_explanation(&self) -> String {
-        let mut text = String::new();
-        for (title, lines) in [
-            ("Observations and conclusions:", &self.reasons),
-            ("Could not be determined:", &self.unknown),
-        ] {
-            text += title;
-            // The lines contain process names, in which a newline would inject a line into the
-            // module file.
-            lines
-                .iter()
-                .for_each(|line| text += &format!("\n- {}", to_single_line(line)));
-            text.push('\n');
-        }
-        let units = self.units.join(" ");
-        text + &format!("Before the first start, on both nodes: systemctl disable --now {units}\n")
-    }
+/// A proposed module, with explanations.
+#[derive(Debug, Default)]
+pub struct Proposal {
+    /// The text of `module.toml`.
+    pub text: String,
+    pub directories: Vec<ProposedDirectory>,
+    /// Further decisions, as sentences.
+    pub notes: Vec<String>,
+    /// The points that the operator should check, as sentences.
+    pub warnings: Vec<String>,
+    /// The data that would stay behind, as sentences. The operator must decide about it.
+    pub doubts: Vec<String>,
 }
 
 /// The reason why no module can be proposed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// The service runs in a container.
-    Container,
-    /// The service has its own root directory.
-    OwnRoot,
-    /// The service is running, but no directory in which it writes data was found.
-    NoWrites,
-    /// The service is not running, and its unit file names no data directory.
-    Stopped,
+    #[error("{0} runs in a container, whose files cannot be identified from the host")]
+    Container(String),
+    #[error("no directory in which it keeps data was found")]
+    NoData,
+    #[error("{} belongs to the node, and cannot move with an application", .0.display())]
+    SystemDirectory(PathBuf),
+    #[error("its template, {0}, has not been tested with the application")]
+    UnprovenTemplate(&'static str),
+    #[error("it has no template, so --set does not apply")]
+    NoTemplate,
+    #[error(
+        "{0} listens only on the loopback address, so clients could not reach it at the virtual IP"
+    )]
+    Unreachable(String),
+    #[error(transparent)]
+    Template(#[from] templates::Error),
 }
 
 impl Refusal {
-    /// Returns the reason and a hint for the operator.
-    pub fn reason_and_hint(self) -> (&'static str, &'static str) {
+    /// Returns the next step for the operator.
+    pub fn hint(&self) -> String {
         match self {
-            Refusal::Container => (
-                "it runs in a container, whose files cannot be identified from the host",
-                "use the podman or docker template instead; see `understudy module templates \
-                 podman`",
-            ),
-            Refusal::OwnRoot => (
-                "it has its own root directory, so its paths differ from those of the host",
-                "use `--from mirror`, and specify the directory as the host sees it: --set \
-                 directory=DIR",
-            ),
-            Refusal::NoWrites => (
-                "no directory in which it writes data was found",
-                "specify its data with --set directory=DIR. If it has none, `--from farm` runs \
-                 it on all nodes and `--from service` on one",
-            ),
-            Refusal::Stopped => (
-                "it is not running, and its unit does not specify where it writes",
-                "start it and run this command again, or specify its data with --set directory=DIR",
-            ),
+            Refusal::Container(_) => {
+                "use a template for containers; see `understudy module templates`".into()
+            }
+            Refusal::NoData => "name it with --directory DIR; if the application has no data, see \
+                 `understudy module templates farm`"
+                .into(),
+            Refusal::SystemDirectory(_) => "name only the application's own directories".into(),
+            Refusal::UnprovenTemplate(name) => {
+                format!("run `understudy module create NAME --from {name}`, and read its README")
+            }
+            Refusal::Unreachable(_) => {
+                "change that on both nodes, or see `understudy module templates` for a \
+                 setting such as `--set clients=NETWORK`"
+                    .into()
+            }
+            Refusal::NoTemplate => "omit it".into(),
+            Refusal::Template(_) => String::new(),
         }
     }
 }
 
-/// The classification of a path to which a service writes.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PathClass {
-    /// Application data below this directory, which can be replicated.
-    Data(PathBuf),
-    /// Node-local files: logs, caches and temporary files.
-    Local,
-    /// System files or a shared parent directory, which the administrator must handle.
-    System,
-}
-
-/// Parent directories in which each application has its own subdirectory.
-const SHARED: [&str; 14] = [
-    "/home",
-    "/media",
-    "/mnt",
-    "/opt",
-    "/srv",
-    "/usr/local",
-    "/var",
-    "/var/lib",
-    "/var/lib/private",
-    "/var/local",
-    "/var/opt",
-    "/var/spool",
-    "/var/www",
-    "/export",
-];
-const LOCAL: [&str; 9] = [
-    "/dev",
-    "/proc",
-    "/run",
-    "/sys",
-    "/tmp",
-    "/var/cache",
-    "/var/lock",
-    "/var/log",
-    "/var/run",
-];
-const SYSTEM: [&str; 16] = [
-    "/bin",
-    "/boot",
-    "/etc",
-    "/lib",
-    "/lib64",
-    "/root",
-    "/sbin",
-    "/usr/local/bin",
-    "/usr/local/etc",
-    "/usr/local/lib",
-    "/usr/local/sbin",
-    "/usr/local/share",
-    "/var/lib/dpkg",
-    "/var/lib/rpm",
-    "/var/lib/systemd",
-    "/var/lib/understudy",
-];
-
-/// Classifies a directory to which a service writes.
-pub fn classify_directory(directory: &Path) -> PathClass {
-    let within = |list: &[&str]| list.iter().any(|top| directory.starts_with(top));
-    if within(&LOCAL) || directory.starts_with("/var/tmp") {
-        return PathClass::Local;
-    }
-    let shared = SHARED
-        .iter()
-        .map(Path::new)
-        .filter(|shared| directory.starts_with(shared))
-        .max_by_key(|shared| shared.components().count());
-    let base = shared.unwrap_or(Path::new("/"));
-    if within(&SYSTEM)
-        || directory == base
-        || (directory.starts_with("/usr") && base == Path::new("/"))
-    {
-        return PathClass::System;
-    }
-    // A top-level directory often holds several applications, so select a directory one level below
-    // it, such as /data/shop.
-    let depth = base.components().count() + if base == Path::new("/") { 2 } else { 1 };
-    PathClass::Data(directory.components().take(depth).collect())
-}
-
-/// Proposes a module for the service. `directory`, if given, overrides the detected data
-/// directories.
-pub fn propose_module(facts: &ServiceFacts, directory: Option<&str>) -> Result<Proposal, Refusal> {
-    let unit = &facts.unit;
-    if ["RootDirectory", "RootImage"]
-        .iter()
-        .any(|property| !unit.get_property(property).is_empty())
-    {
-        return Err(Refusal::OwnRoot);
-    }
-    if facts.confined || starts_container(unit) {
-        return Err(Refusal::Container);
-    }
-    let mut proposal = Proposal::default();
-    let directories = match directory {
-        Some(directory) => vec![PathBuf::from(directory)],
-        None => find_data_directories(facts, &mut proposal),
+/// Returns the template of the first unit that has one. Only a mirror can take over an application.
+pub fn find_matching_template<'a>(
+    units: impl IntoIterator<Item = &'a Unit>,
+) -> Option<&'static Template> {
+    let mirrors = || {
+        all_templates()
+            .iter()
+            .filter(|template| template.kind == crate::ModuleKind::Mirror)
     };
-    if directories.is_empty() {
-        return Err(if unit.is_running() {
-            Refusal::NoWrites
-        } else {
-            Refusal::Stopped
-        });
+    units
+        .into_iter()
+        .find_map(|unit| mirrors().find(|template| template.has_service(unit.name())))
+}
+
+/// Proposes a module. `scan` walks through a directory.
+pub fn propose_module(
+    facts: &ApplicationFacts,
+    options: &Options,
+    scan: impl Fn(&Path) -> Contents,
+) -> Result<Proposal, Refusal> {
+    let container = facts
+        .all_units()
+        .find(|unit| facts.is_confined || is_container(unit));
+    if let Some(unit) = container {
+        return Err(Refusal::Container(unit.name().to_owned()));
     }
-    add_replicated_directories(facts, &directories, &mut proposal);
-    proposal.reasons.push(format!(
-        "systemd still runs {}, so its user, sandbox and all its other settings stay in effect.",
-        unit.name()
-    ));
-    add_port_checks(facts, &mut proposal);
-    propose_start_and_stop_timeouts(unit, &mut proposal);
-    add_user_and_config_files_to_proposal(facts, &directories, &mut proposal);
-    add_triggers_and_dependencies_to_proposal(unit, &mut proposal);
-    add_manual_review_items_to_proposal(facts, &mut proposal);
-    proposal
-        .values
-        .insert("unit".into(), unit.name().to_owned());
-    proposal.directories = directories;
+    let template = find_matching_template(facts.all_units());
+    let mut module = match template {
+        Some(template) => render_from_template(template, options)?,
+        None if options.values.is_empty() => build_generic_module(options),
+        None => return Err(Refusal::NoTemplate),
+    };
+    let mut proposal = Proposal::default();
+    add_replicated_directories(&mut module, facts, options, &mut proposal)?;
+    let contents = Vec::from_iter(proposal.directories.iter().map(|one| scan(&one.path)));
+    add_owners(&mut module, &contents);
+    add_hostname(&mut module, facts, options, &contents, &mut proposal);
+    if !options.local_paths.is_empty() {
+        module["local_paths"] = build_list(
+            options
+                .local_paths
+                .iter()
+                .map(|path| path.to_string_lossy()),
+        );
+    }
+    let has_template =
+        |unit: &Unit| template.is_some_and(|template| template.has_service(unit.name()));
+    let uses_service = template.is_none_or(Template::uses_service);
+    let managed = facts
+        .units
+        .iter()
+        .filter(|unit| uses_service || !has_template(unit));
+    let names = Vec::from_iter(managed.map(Unit::name));
+    if !names.is_empty() {
+        module["application"]["units"] = build_list(names);
+    }
+    let others = Vec::from_iter(facts.all_units().filter(|unit| !has_template(unit)));
+    remove_check_of_internal_service(&mut module, facts, &others, options)?;
+    add_timeouts(&mut module, &others);
+    add_checks(&mut module, facts, &others, options, &mut proposal);
+    add_compared_settings(&mut module, facts, &mut proposal);
+    add_warnings_about_related_units(facts, &mut proposal);
+    proposal.text = format!("# Created by `understudy protect`.\n{module}");
     Ok(proposal)
 }
 
-/// Returns true if the unit starts a container, whose processes belong to the container engine
-/// rather than to the unit.
-fn starts_container(unit: &Unit) -> bool {
-    let program = unit
-        .get_property("ExecStart")
-        .split_whitespace()
-        .find_map(|word| word.strip_prefix("path="));
-    let name = program.and_then(|program| program.rsplit('/').next());
-    name.is_some_and(|name| {
-        [
-            "docker",
-            "docker-compose",
-            "podman",
-            "nerdctl",
-            "systemd-nspawn",
-            "lxc-start",
-        ]
-        .contains(&name)
-    })
-}
-
-/// Returns the directories to replicate: the smallest service-specific directories that contain
-/// everything it writes.
-fn find_data_directories(facts: &ServiceFacts, proposal: &mut Proposal) -> Vec<PathBuf> {
-    let (mut data, mut local, mut system) = (
-        BTreeMap::<PathBuf, BTreeSet<(&Path, Evidence)>>::new(),
-        BTreeSet::new(),
-        BTreeSet::new(),
-    );
-    for (directory, evidence) in &facts.evidence {
-        match classify_directory(directory) {
-            PathClass::Data(top) => {
-                data.entry(top).or_default().insert((directory, *evidence));
-            }
-            PathClass::Local => drop(local.insert(directory.as_path())),
-            // System paths that the unit merely declares as writable are ignored, because services
-            // seldom write to them.
-            PathClass::System if *evidence != Evidence::Declared => {
-                system.insert(directory.as_path());
-            }
-            PathClass::System => {}
-        }
-    }
-    let logs = |directory: &Path| {
-        facts
-            .local
-            .iter()
-            .any(|(path, kind)| *kind == LocalKind::Logs && directory.starts_with(path))
-    };
-    let mut found: Vec<PathBuf> = Vec::new();
-    for (top, signs) in data {
-        let programs = facts
-            .programs
-            .iter()
-            .any(|program| program.starts_with(&top));
-        let written: BTreeSet<&Path> = signs
-            .iter()
-            .filter(|(directory, evidence)| *evidence != Evidence::Owned && !logs(directory))
-            .map(|(directory, _)| *directory)
-            .collect();
-        if written.is_empty() && programs {
-            proposal.unknown.push(format!(
-                "whether it ever writes in {}, which holds its programs and is not replicated. \
-                 Install the same version on both nodes",
-                top.display()
-            ));
-        } else if written.is_empty()
-            && signs
-                .iter()
-                .all(|(_, evidence)| *evidence != Evidence::Owned)
-        {
-            local.extend(signs.iter().map(|(directory, _)| *directory));
-        } else if programs {
-            found.push(choose_data_dir_within_program_dir(
-                &top, &written, facts, proposal,
-            ));
-        } else if !found.iter().any(|above| top.starts_with(above)) {
-            found.push(top);
-        }
-    }
-    if !local.is_empty() {
-        proposal.reasons.push(format!(
-            "Each node keeps its own {}: logs, caches and temporary files.",
-            join_paths(&local)
-        ));
-    }
-    if !system.is_empty() {
-        proposal.unknown.push(format!(
-            "the changes that it makes in {}, which is a system path and is not replicated. Keep \
-             it identical on both nodes, or make the service write elsewhere",
-            join_paths(&system)
-        ));
-    }
-    if found.len() > MAX_DIRECTORIES {
-        let rest: BTreeSet<&Path> = found[MAX_DIRECTORIES..]
-            .iter()
-            .map(PathBuf::as_path)
-            .collect();
-        proposal.unknown.push(format!(
-            "how to replicate {}: a module has at most {MAX_DIRECTORIES} directories",
-            join_paths(&rest)
-        ));
-        found.truncate(MAX_DIRECTORIES);
-    }
-    found
-}
-
-/// For a directory that holds the service's programs, chooses what to replicate: the subdirectory
-/// that the service writes to, if there is only one, or else the whole directory.
-fn choose_data_dir_within_program_dir(
-    top: &Path,
-    written: &BTreeSet<&Path>,
-    facts: &ServiceFacts,
-    proposal: &mut Proposal,
-) -> PathBuf {
-    let below = |directory: &Path| {
-        directory
-            .strip_prefix(top)
-            .ok()
-            .and_then(|rest| rest.components().next())
-            .map(|first| top.join(first))
-    };
-    let subdirs: BTreeSet<Option<PathBuf>> =
-        written.iter().map(|directory| below(directory)).collect();
-    let shown = top.display();
-    if let [Some(subdir)] = subdirs.iter().collect::<Vec<_>>()[..]
-        && !facts
-            .programs
-            .iter()
-            .any(|program| program.starts_with(subdir))
-    {
-        proposal.unknown.push(format!(
-            "whether it writes in {shown} outside {}, the only part that is replicated. If it \
-             stores settings there, replicate all of it with --set directory={shown}. Otherwise, \
-             install the same version on both nodes",
-            subdir.display()
-        ));
-        return subdir.clone();
-    }
-    proposal.unknown.push(format!(
-        "how to update it: {shown} is replicated with its programs, because the service writes \
-         its data next to them. Install updates on the primary only, and install nothing in that \
-         directory on the other node"
-    ));
-    top.to_owned()
-}
-
-fn join_paths(paths: &BTreeSet<&Path>) -> String {
-    paths
+/// Removes the template's check of the virtual IP if its service only serves the `others`, as the database of
+/// a web application does.
+fn remove_check_of_internal_service(
+    module: &mut DocumentMut,
+    facts: &ApplicationFacts,
+    others: &[&Unit],
+    options: &Options,
+) -> Result<(), Refusal> {
+    let (foreign, own): (Vec<&Port>, Vec<&Port>) = facts
+        .ports
         .iter()
-        .map(|path| path.display().to_string())
-        .collect::<Vec<_>>()
-        .join(", ")
+        .partition(|port| others.iter().any(|unit| unit.name() == port.unit));
+    let is_internal = |ports: &[&Port]| ports.iter().all(|port| port.reach == Reach::Loopback);
+    // With the setting `clients`, the template opens the port itself.
+    if own.is_empty()
+        || !is_internal(&own)
+        || options.address.is_none()
+        || options.values.contains_key("clients")
+    {
+        return Ok(());
+    }
+    if is_internal(&foreign) {
+        return Err(Refusal::Unreachable(own[0].unit.clone()));
+    }
+    if let Some(checks) = module
+        .get_mut("check")
+        .and_then(Item::as_array_of_tables_mut)
+    {
+        checks.retain(|check| check.get("name").and_then(Item::as_str) != Some("clients"));
+    }
+    Ok(())
+}
+
+/// Returns true if the paths of the unit's application are not those of the host.
+fn is_container(unit: &Unit) -> bool {
+    let is_engine = |program: &Path| {
+        CONTAINER_ENGINES
+            .split(' ')
+            .any(|name| program.ends_with(name))
+    };
+    let has_own_root = ["RootDirectory", "RootImage"]
+        .iter()
+        .any(|key| !unit.get_property(key).is_empty());
+    has_own_root || unit.list_programs().any(is_engine)
+}
+
+fn render_from_template(
+    template: &'static Template,
+    options: &Options,
+) -> Result<DocumentMut, Refusal> {
+    if !template.proven {
+        return Err(Refusal::UnprovenTemplate(template.name));
+    }
+    let mut values = options.values.clone();
+    values.insert("nodes".into(), options.nodes.join(","));
+    values.extend(
+        options
+            .address
+            .clone()
+            .map(|address| ("address".into(), address)),
+    );
+    let needs_directory = template
+        .keys
+        .iter()
+        .any(|key| key.required && key.name == "directory");
+    if needs_directory && !values.contains_key("directory") {
+        let first = options.directories.first().ok_or(Refusal::NoData)?;
+        values.insert("directory".into(), first.display().to_string());
+    }
+    let files = render_template(template, &values)?;
+    // The comments refer to a README, and show options in places where tables are about to be added.
+    let text = String::from_utf8_lossy(&files[0].bytes);
+    let mut lines = Vec::from_iter(text.lines().filter(|line| !line.starts_with('#')));
+    lines.dedup_by(|line, previous| line.is_empty() && previous.is_empty());
+    Ok(lines
+        .join("\n")
+        .parse()
+        .expect("a rendered template should be valid TOML"))
+}
+
+/// Returns a module whose only script is the audit, which compares the settings of the nodes.
+fn build_generic_module(options: &Options) -> DocumentMut {
+    let mut module = DocumentMut::new();
+    module["schema"] = value(1);
+    module["template"] = value("mirror");
+    module["kind"] = value("mirror");
+    module["nodes"] = build_list(&options.nodes);
+    module["audit"] = value("audit");
+    module["application"] = Table::new().into();
+    if let Some(address) = &options.address {
+        push_table(&mut module, "virtual_ip", [("address", value(address))]);
+    }
+    module
+}
+
+fn build_list(items: impl IntoIterator<Item = impl AsRef<str>>) -> Item {
+    value(Array::from_iter(
+        items.into_iter().map(|item| item.as_ref().to_owned()),
+    ))
+}
+
+fn push_table<const N: usize>(module: &mut DocumentMut, name: &str, keys: [(&str, Item); N]) {
+    let tables = module.entry(name).or_insert(ArrayOfTables::new().into());
+    if let Some(tables) = tables.as_array_of_tables_mut() {
+        tables.push(Table::from_iter(keys));
+    }
+}
+
+/// Returns the value of `key` in each of the tables `name`.
+fn list_values<'a>(
+    module: &'a DocumentMut,
+    name: &str,
+    key: &'a str,
+) -> impl Iterator<Item = &'a str> {
+    let tables = module.get(name).and_then(Item::as_array_of_tables);
+    let tables = tables.into_iter().flat_map(ArrayOfTables::iter);
+    tables.filter_map(move |table| table.get(key)?.as_str())
+}
+
+fn join_paths(paths: impl IntoIterator<Item = impl AsRef<Path>>) -> String {
+    Vec::from_iter(
+        paths
+            .into_iter()
+            .map(|path| path.as_ref().display().to_string()),
+    )
+    .join(", ")
 }
 
 fn add_replicated_directories(
-    facts: &ServiceFacts,
-    directories: &[PathBuf],
+    module: &mut DocumentMut,
+    facts: &ApplicationFacts,
+    options: &Options,
+    proposal: &mut Proposal,
+) -> Result<(), Refusal> {
+    let declare = |path: PathBuf, reason: &str| ProposedDirectory {
+        path,
+        reason: reason.to_owned(),
+        is_declared: true,
+    };
+    let in_template = list_values(module, "replicate", "directory");
+    proposal
+        .directories
+        .extend(in_template.map(|path| declare(path.into(), "the template replicates it")));
+    let count_in_template = proposal.directories.len();
+    for path in BTreeSet::from_iter(&options.directories) {
+        if !may_be_replicated(path) {
+            return Err(Refusal::SystemDirectory(path.clone()));
+        }
+        if !proposal
+            .directories
+            .iter()
+            .any(|one| path.starts_with(&one.path))
+        {
+            proposal
+                .directories
+                .push(declare(path.clone(), "you have named it"));
+        }
+    }
+    directories::add_directories(facts, &options.local_paths, proposal);
+    for ProposedDirectory { path, .. } in &proposal.directories[count_in_template..] {
+        let path = path.to_string_lossy();
+        let name = path.trim_matches('/').replace('/', "-");
+        push_table(
+            module,
+            "replicate",
+            [("name", value(name)), ("directory", value(&*path))],
+        );
+    }
+    match proposal.directories.is_empty() {
+        true => Err(Refusal::NoData),
+        false => Ok(()),
+    }
+}
+
+fn add_owners(module: &mut DocumentMut, contents: &[Contents]) {
+    let listed = module
+        .get("owners")
+        .and_then(Item::as_array)
+        .into_iter()
+        .flatten();
+    let listed = listed
+        .filter_map(|owner| Account::parse_owner(owner.as_str()?))
+        .flatten();
+    let found = contents.iter().flat_map(|one| one.owners.iter().cloned());
+    let accounts = BTreeSet::from_iter(listed.chain(found));
+    let has =
+        |kind, name: &str| Account::new(kind, name).is_some_and(|one| accounts.contains(&one));
+    let names = BTreeSet::from_iter(accounts.iter().map(|account| &account.name));
+    let format = |name: &String| match (has(AccountKind::User, name), has(AccountKind::Group, name))
+    {
+        (true, true) => format!("{name}:{name}"),
+        (true, false) => name.clone(),
+        (false, _) => format!(":{name}"),
+    };
+    if !names.is_empty() {
+        module["owners"] = build_list(names.into_iter().map(format));
+    }
+}
+
+fn add_hostname(
+    module: &mut DocumentMut,
+    facts: &ApplicationFacts,
+    options: &Options,
+    contents: &[Contents],
     proposal: &mut Proposal,
 ) {
-    let mut clear = Vec::new();
-    for (index, directory) in directories.iter().enumerate() {
-        let mut excluded = Vec::new();
-        for (path, kind) in facts
-            .local
-            .iter()
-            .filter(|(path, _)| path.starts_with(directory) && path != directory)
-        {
-            let Some(pattern) = path
-                .strip_prefix(directory)
-                .ok()
-                .and_then(path_to_literal_exclude_pattern)
-            else {
-                continue;
-            };
-            excluded.push(if *kind == LocalKind::Logs {
-                format!("{pattern}/**")
-            } else {
-                pattern
-            });
-            // Exclude PID files and sockets, because leftover ones prevent some applications from
-            // starting after a crash.
-            if *kind != LocalKind::Logs && !path.to_string_lossy().contains(' ') {
-                clear.push(path.display().to_string());
-            }
-        }
-        let signs: BTreeSet<Evidence> = facts
-            .evidence
-            .iter()
-            .filter(|(path, _)| path.starts_with(directory))
-            .map(|(_, evidence)| *evidence)
-            .collect();
-        let reasons: Vec<&str> = signs
-            .iter()
-            .map(|evidence| describe_data_directory_evidence(*evidence))
-            .collect();
-        let reasons = if reasons.is_empty() {
-            "it was specified with --set".to_owned()
-        } else {
-            reasons.join(", ")
-        };
-        let shown = directory.display();
-        proposal
-            .reasons
-            .push(format!("{shown} is replicated: {reasons}."));
-        if !excluded.is_empty() {
-            proposal.reasons.push(format!(
-                "Each node keeps its own {} in that directory: logs, PID files and sockets.",
-                excluded.join(", ")
-            ));
-        }
-        if index == 0 {
-            proposal
-                .values
-                .insert("directory".into(), shown.to_string());
-            proposal
-                .values
-                .insert("exclude".into(), join_within_length_limit(excluded, ","));
-        } else {
-            let name = shown.to_string().trim_matches('/').replace('/', "-");
-            let exclude: Vec<String> = excluded
-                .iter()
-                .map(|pattern| quote_toml_string(pattern))
-                .collect();
-            proposal.tables += &format!(
-                "\n[[replicate]]\nname = {}\ndirectory = {}\nexclude = [{}]\n",
-                quote_toml_string(&name),
-                quote_toml_string(&shown.to_string()),
-                exclude.join(", ")
-            );
-        }
-    }
-    proposal
-        .values
-        .insert("clear".into(), join_within_length_limit(clear, " "));
-}
-
-fn describe_data_directory_evidence(evidence: Evidence) -> &'static str {
-    match evidence {
-        Evidence::Open => "files in it are open for writing",
-        Evidence::Changed => "files in it have changed since the service started",
-        Evidence::Declared => "the unit declares it as a data directory",
-        Evidence::Owned => "it belongs to the service's user",
-    }
-}
-
-/// Joins as many items as fit into the length limit of a template value. The items are PID files or
-/// settings files, so omitting the rest is harmless.
-fn join_within_length_limit(items: Vec<String>, separator: &str) -> String {
-    let mut remaining = 1000_usize;
-    let fits = |item: &String| {
-        remaining = remaining.saturating_sub(item.len() + separator.len());
-        remaining > 0
+    let evidence = contents
+        .iter()
+        .find_map(|one| one.named_after_host.as_ref());
+    let (name, reason) = match (options.hostname.as_deref(), evidence) {
+        (Some(NO_HOSTNAME), _) | (None, None) => return,
+        (Some(name), _) => (name, String::new()),
+        (None, Some(path)) => (
+            &*facts.hostname,
+            format!(", because {} is named after it", path.display()),
+        ),
     };
-    items
-        .into_iter()
-        .take_while(fits)
-        .collect::<Vec<_>>()
-        .join(separator)
-}
-
-/// Returns a pattern that matches only `path`, or `None` if the path contains characters that are
-/// special in patterns or lists.
-fn path_to_literal_exclude_pattern(path: &Path) -> Option<String> {
-    let text = path.to_str()?;
-    (!text.contains(['*', '?', '[', ']', '{', '}', '\\', '!', ',', '"']))
-        .then(|| format!("/{text}"))
-}
-
-/// Quotes `text`, which must not contain control characters, as a TOML string.
-fn quote_toml_string(text: &str) -> String {
-    format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\""))
-}
-
-/// Adds a TCP check for each port. The first port that is open on all addresses determines the
-/// application's health, and a start of the module waits until it is open. Failures of the other
-/// ports are only logged.
-fn add_port_checks(facts: &ServiceFacts, proposal: &mut Proposal) {
-    let is_ephemeral = |port: &Port| {
-        facts
-            .ephemeral_ports
-            .is_some_and(|(first, last)| (first..=last).contains(&port.number))
-    };
-    for port in &facts.ports {
-        let number = port.number;
-        match port.reach {
-            _ if is_ephemeral(port) => {
-                proposal.unknown.push(format!(
-                    "why port {number} is open. It is an ephemeral port that changes with each \
-                     start, so it is not checked"
-                ));
-            }
-            Reach::All if !proposal.values.contains_key("port") => {
-                proposal.values.insert("port".into(), number.to_string());
-                proposal.reasons.push(format!(
-                    "Port {number} is checked: a start succeeds once it is listening, and the \
-                     application is restarted if it stops responding."
-                ));
-            }
-            Reach::All | Reach::Loopback => {
-                proposal.tables += &format!(
-                    "\n\
-                     [[check]]\n\
-                     name = \"port-{number}\"\n\
-                     kind = \"tcp\"\n\
-                     address = \"127.0.0.1:{number}\"\n\
-                     interval = \"5s\"\n\
-                     timeout = \"3s\"\n\
-                     fall = 2\n\
-                     on_failure = \"log\"\n"
-                );
-                proposal.reasons.push(format!(
-                    "Port {number} is checked, but a failure is only logged."
-                ));
-            }
-            Reach::Other => {}
-        }
-        if port.reach != Reach::All && !is_ephemeral(port) {
-            let open = if port.reach == Reach::Loopback {
-                "to local clients only"
-            } else {
-                "on only one address of this node"
-            };
-            proposal.unknown.push(format!(
-                "whether clients need port {number}: it is open {open}. Make the application \
-                 listen on all addresses on both nodes, so that clients can reach it at the \
-                 virtual IP"
-            ));
-        }
-    }
-}
-
-/// The minimum start timeout. systemd does not know how long the application takes to become ready,
-/// so allow a few minutes.
-const MIN_START_TIMEOUT: Duration = Duration::from_secs(300);
-/// The stop timeout for a unit whose own timeout is infinite.
-const DEFAULT_STOP_TIMEOUT: Duration = Duration::from_secs(600);
-/// The margin that lets systemd's own timeout expire first.
-const STOP_TIMEOUT_MARGIN: Duration = Duration::from_secs(10);
-
-fn propose_start_and_stop_timeouts(unit: &Unit, proposal: &mut Proposal) {
-    let start = unit
-        .parse_duration_property("TimeoutStartUSec")
-        .unwrap_or(MIN_START_TIMEOUT)
-        .max(MIN_START_TIMEOUT);
-    let stop = unit
-        .parse_duration_property("TimeoutStopUSec")
-        .map_or(DEFAULT_STOP_TIMEOUT, |time| time + STOP_TIMEOUT_MARGIN);
-    let mut set = |key: &str, time: Duration| {
-        proposal
-            .values
-            .insert(key.into(), format!("{}s", time.as_secs().max(1)))
-    };
-    set("start_timeout", start);
-    set("stop_timeout", stop);
-    let reason = match unit.parse_duration_property("TimeoutStopUSec") {
-        Some(_) => "systemd's own timeout plus a margin",
-        None => "systemd sets no limit, but a failover must not wait forever",
-    };
-    proposal.reasons.push(format!(
-        "Its stop timeout is set to {} s: {reason}.",
-        stop.as_secs()
+    module["hostname"] = value(name);
+    proposal.notes.push(format!(
+        "The application has the host name {name} on both nodes{reason}. Run its administration tools \
+         with `understudy exec`."
     ));
 }
 
-/// Records the user and the settings files, which are not replicated but must be equal on both
-/// servers.
-fn add_user_and_config_files_to_proposal(
-    facts: &ServiceFacts,
-    directories: &[PathBuf],
+/// Extends the timeouts by those of `units`.
+fn add_timeouts(module: &mut DocumentMut, units: &[&Unit]) {
+    let services = || {
+        units
+            .iter()
+            .filter(|unit| unit.name().ends_with(".service"))
+    };
+    if services().next().is_none() {
+        return;
+    }
+    let start = services().filter_map(|unit| unit.parse_duration_property("TimeoutStartUSec"));
+    let stop = services().map(|unit| {
+        let timeout = unit.parse_duration_property("TimeoutStopUSec");
+        timeout.map_or(MAX_STOP_TIMEOUT, |timeout| timeout.min(MAX_STOP_TIMEOUT))
+    });
+    for (key, added) in [
+        (
+            "start_timeout",
+            start
+                .fold(Duration::ZERO, Duration::saturating_add)
+                .max(MIN_START_TIMEOUT),
+        ),
+        ("stop_timeout", stop.sum::<Duration>() + STOP_TIMEOUT_MARGIN),
+    ] {
+        let item = &mut module["application"][key];
+        let current = item
+            .as_str()
+            .and_then(crate::parse_duration)
+            .unwrap_or_default();
+        let total = current
+            .saturating_add(added)
+            .min(crate::limits::MAX_DURATION);
+        *item = value(format!("{}s", total.as_secs()));
+    }
+}
+
+/// Checks the lowest port of each service. The start of the module also waits for these ports.
+fn add_checks(
+    module: &mut DocumentMut,
+    facts: &ApplicationFacts,
+    units: &[&Unit],
+    options: &Options,
     proposal: &mut Proposal,
 ) {
-    let (unit, user) = (&facts.unit, facts.user());
-    if unit.get_property("DynamicUser") == "yes" {
-        let user = "whether its user has the same UID on both nodes: systemd creates the user \
-             at each start (see `systemctl show -p UID`)";
-        proposal.unknown.push(user.into());
-    } else {
-        proposal.values.insert("user".into(), user.to_owned());
-        if user != "root" {
-            proposal.reasons.push(format!(
-                "It runs as user {user}, which must exist with the same UID on both nodes. \
-                 `understudy status` reports a mismatch."
+    for unit in units {
+        let name = unit.name();
+        let ports = || facts.ports.iter().filter(|port| port.unit == name);
+        if let Some(Port { number, .. }) = ports().find(|port| port.is_on_loopback) {
+            let address = format!("127.0.0.1:{number}");
+            let keys = [
+                ("name", value(format!("port-{number}"))),
+                ("kind", value("tcp")),
+                ("address", value(address)),
+            ];
+            push_table(module, "check", keys);
+            proposal.notes.push(format!(
+                "{name} is restarted if port {number} stops responding."
             ));
+        } else if unit.is_in_use() && !matches!(unit.get_property("Restart"), "" | "no") {
+            // A unit that systemd keeps restarting has not failed, but the status must show it.
+            let keys = [
+                ("name", name),
+                ("kind", "unit"),
+                ("unit", name),
+                ("on_failure", "log"),
+            ];
+            push_table(module, "check", keys.map(|(key, text)| (key, value(text))));
+        }
+        let Some(port) = ports()
+            .min_by_key(|port| port.reach)
+            .filter(|_| options.address.is_some())
+        else {
+            continue;
+        };
+        let number = port.number;
+        match port.reach {
+            Reach::All => {
+                let name = value(format!("clients-{number}"));
+                let port = value(i64::from(number));
+                let keys = [("name", name), ("kind", value("tcp")), ("port", port), ("on_failure", value("log"))];
+                push_table(module, "check", keys);
+            }
+            Reach::Specific | Reach::Loopback => proposal.warnings.push(format!(
+                "{name} does not listen on all addresses. If clients need port {number}, make sure that \
+                 it is also opened on the virtual IP."
+            )),
         }
     }
-    let files = facts.settings.iter().filter(|file| {
-        !directories
-            .iter()
-            .any(|directory| file.starts_with(directory))
-    });
-    let files: Vec<String> = files
-        .map(|file| file.display().to_string())
-        .filter(|file| !file.contains([' ', '*', '?', '[']))
-        .collect();
-    if !files.is_empty() {
-        proposal.reasons.push(format!(
-            "Both nodes need the same {}. `understudy status` reports any difference.",
-            files.join(", ")
-        ));
+}
+
+/// Makes the audit compare the settings and the packages.
+fn add_compared_settings(
+    module: &mut DocumentMut,
+    facts: &ApplicationFacts,
+    proposal: &mut Proposal,
+) {
+    let is_replicated = |path: &Path| {
         proposal
-            .values
-            .insert("drift_files".into(), join_within_length_limit(files, " "));
-    }
-}
-
-/// Records the units that trigger this one, that it needs, and that depend on it.
-fn add_triggers_and_dependencies_to_proposal(unit: &Unit, proposal: &mut Proposal) {
-    let triggers = unit.list_related_units(&["TriggeredBy"]);
-    if !triggers.is_empty() {
-        let all = triggers.iter().cloned().collect::<Vec<_>>().join(" ");
-        proposal.reasons.push(format!(
-            "{all} can start it at any time, so the module also starts and stops these trigger \
-             units."
-        ));
-        proposal.values.insert("triggers".into(), all);
-    }
-    proposal.units = triggers
-        .iter()
-        .cloned()
-        .chain([unit.name().to_owned()])
-        .collect();
-    for needed in unit
-        .list_related_units(&["Requires", "BindsTo", "Wants"])
-        .difference(&triggers)
-    {
-        proposal.unknown.push(format!(
-            "whether its dependency {needed} stores data. Run it on both nodes; if it has data \
-             (such as a database), make it a module too and list it in depends_on"
-        ));
-    }
-    for other in unit.list_related_units(&["RequiredBy", "BoundBy", "ConsistsOf"]) {
-        proposal.unknown.push(format!(
-            "whether clients need {other}: systemd stops it together with {}, and it is not \
-             restarted unless the module's scripts do so",
-            unit.name()
-        ));
-    }
-}
-
-/// Programs that have a dedicated template, with the template's name.
-const DEDICATED_TEMPLATES: [(&str, &str); 10] = [
-    ("postgres", "postgresql"),
-    ("mariadbd", "mariadb"),
-    ("mysqld", "mysql"),
-    ("firebird", "firebird"),
-    ("sqlservr", "sqlserver"),
-    ("nginx", "nginx"),
-    ("apache2", "apache"),
-    ("httpd", "apache"),
-    ("k3s", "k3s"),
-    ("qemu-system-x86_64", "kvm"),
-];
-
-fn add_manual_review_items_to_proposal(facts: &ServiceFacts, proposal: &mut Proposal) {
-    let names: BTreeSet<&str> = facts
-        .programs
-        .iter()
-        .filter_map(|program| program.file_name()?.to_str())
-        .collect();
-    let templates: BTreeSet<&str> = DEDICATED_TEMPLATES
-        .iter()
-        .filter(|(program, _)| names.contains(program))
-        .map(|(_, template)| *template)
-        .collect();
-    for template in templates {
-        proposal.unknown.insert(
-            0,
-            format!(
-                "what else this application needs. The {template} template was written for it, \
-                 so prefer --from {template}"
-            ),
-        );
-    }
-    if !facts.unit.is_running() {
-        let first = "which files and ports it uses, because it is not running. Start it and \
-            inspect it again";
-        proposal.unknown.insert(0, first.into());
-    }
-    proposal.unknown.extend(
-        [
-            "whether it writes other files from time to time. Check its manual, or let it run \
-             for a day and inspect it again",
-            "whether its licence is bound to this node. Ask the vendor for one that is valid \
-             on both nodes",
-        ]
-        .map(str::to_owned),
+            .directories
+            .iter()
+            .any(|one| path.starts_with(&one.path))
+    };
+    let files = facts.settings.iter().filter(|path| !is_replicated(path));
+    let files = files.filter_map(|path| path.to_str());
+    let variables = module.entry("variables").or_insert(Table::new().into());
+    let mut extend = |key: &str, added: Vec<&str>| {
+        let current = variables
+            .get(key)
+            .and_then(Item::as_str)
+            .unwrap_or_default()
+            .to_owned();
+        // The script splits the list at spaces, and expands patterns.
+        let added = added
+            .into_iter()
+            .filter(|word| !word.contains([' ', '*', '?', '[']));
+        let words = Vec::from_iter(BTreeSet::from_iter(current.split_whitespace().chain(added)));
+        if !words.is_empty() {
+            variables[key] = value(words.join(" "));
+        }
+        words.join(", ")
+    };
+    extend(
+        "DRIFT_PACKAGES",
+        facts.packages.iter().map(String::as_str).collect(),
     );
+    let compared = extend("DRIFT_FILES", files.collect());
+    if !compared.is_empty() {
+        proposal.notes.push(format!(
+            "The status warns if the nodes differ in {compared}."
+        ));
+    }
+}
+
+fn add_warnings_about_related_units(facts: &ApplicationFacts, proposal: &mut Proposal) {
+    let list_outside = |properties: &[&str]| {
+        let related = facts
+            .all_units()
+            .flat_map(|unit| unit.list_related_units(properties));
+        let outside = related.filter(|name| facts.all_units().all(|unit| unit.name() != name));
+        Vec::from_iter(BTreeSet::from_iter(outside)).join(", ")
+    };
+    let (needed, dependent) = (
+        list_outside(&["Requires", "BindsTo", "Wants"]),
+        list_outside(&["RequiredBy", "BoundBy"]),
+    );
+    if !needed.is_empty() {
+        proposal.warnings.push(format!(
+            "It depends on {needed}. Each node runs its own instance, unless you add the unit to the \
+             command, as you must if it stores data."
+        ));
+    }
+    if !dependent.is_empty() {
+        proposal.warnings.push(format!(
+            "systemd stops {dependent} together with the application, and nothing starts it again \
+             unless you add it to the command."
+        ));
+    }
 }

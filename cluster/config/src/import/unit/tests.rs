@@ -1,374 +1,385 @@
-//! Tests the configuration that `understudy module create --from-unit` proposes for typical systemd
-//! services.
+//! Tests the modules that `understudy protect` proposes for typical applications.
 
 use super::*;
-use crate::templates::{find_template, render_template};
+use crate::{CheckKind, FailurePolicy, Launch, Module};
 
-/// Returns the facts of a running service. `properties` override the defaults, and `open` lists the
-/// directories in which it has open files.
-fn make_service_facts(properties: &str, open: &[&str]) -> ServiceFacts {
-    let defaults = "Id=shop.service\n\
-         LoadState=loaded\n\
-         ActiveState=active\n\
-         User=shop\n\
-         TimeoutStartUSec=1min 30s\n\
-         TimeoutStopUSec=1min 30s\n\
-         Requires=system.slice sysinit.target\n\
-         ExecStart={ path=/usr/bin/java ; argv[]=/usr/bin/java -jar /opt/shop/shop.jar ; }\n";
-    // As in systemd, an overriding property replaces the default.
-    let differs = |line: &&str| {
-        !properties
-            .lines()
-            .any(|other| other.split('=').next() == line.split('=').next())
-    };
-    let text: String = defaults
-        .lines()
-        .filter(differs)
-        .chain(properties.lines())
-        .map(|line| format!("{line}\n"))
-        .collect();
-    let evidence = open
-        .iter()
-        .map(|path| (PathBuf::from(path), Evidence::Open))
-        .collect();
-    ServiceFacts {
-        unit: Unit::parse(&text),
-        evidence,
-        ephemeral_ports: Some((32768, 60999)),
-        ..ServiceFacts::default()
+/// `properties` are separated by `|`, and override the defaults.
+fn make_unit(name: &str, properties: &str) -> Unit {
+    let defaults = "ActiveState=active|TimeoutStartUSec=1min 30s|TimeoutStopUSec=1min 30s|\
+        Requires=system.slice sysinit.target|ExecStart={ path=/usr/bin/shop ; argv[]=shop --password hunter2 ; }";
+    let is_kept = |line: &&str| !properties.contains(line.split_inclusive('=').next().unwrap());
+    let lines = defaults
+        .split('|')
+        .filter(is_kept)
+        .chain(properties.split('|'));
+    Unit::parse(&format!("Id={name}\n{}", Vec::from_iter(lines).join("\n")))
+}
+
+/// Returns the facts of a service that writes in the `written` directories.
+fn make_facts(properties: &str, written: &[&str]) -> ApplicationFacts {
+    ApplicationFacts {
+        units: vec![make_unit("shop.service", properties)],
+        evidence: written
+            .iter()
+            .map(|path| (path.into(), Evidence::Written))
+            .collect(),
+        hostname: "alpha".into(),
+        ..ApplicationFacts::default()
     }
 }
 
-fn make_path_set<const N: usize>(paths: [&str; N]) -> BTreeSet<PathBuf> {
-    paths.into_iter().map(PathBuf::from).collect()
+fn make_options() -> Options {
+    Options {
+        nodes: ["node1", "node2"].map(str::to_owned),
+        address: Some("10.0.0.100/24".into()),
+        ..Options::default()
+    }
 }
 
-/// Renders the proposed module, validates it like `config check`, and returns it parsed.
-fn render_and_validate_module(proposal: &Proposal) -> toml::Table {
-    let dir = tempfile::tempdir().expect("a directory");
-    let node = |number: u32| {
-        format!("[[node]]\nname = \"node{number}\"\naddresses = [\"10.0.0.{number}\"]\n")
-    };
+fn propose(facts: &ApplicationFacts, options: &Options) -> Result<Proposal, Refusal> {
+    propose_module(facts, options, |_| Contents::default())
+}
+
+/// Validates the proposal like `config check`.
+fn load(proposal: &Proposal) -> Module {
+    let dir = tempfile::tempdir().unwrap();
+    let node =
+        |number| format!("[[node]]\nname = 'node{number}'\naddresses = ['10.0.0.{number}']\n");
     let cluster = format!(
-        "schema = 1\nname = \"demo\"\nkey_file = \"cluster.key\"\n{}{}",
+        "schema = 1\nname = 'demo'\nkey_file = 'key'\n{}{}",
         node(1),
         node(2)
     );
-    std::fs::write(dir.path().join("cluster.toml"), cluster).expect("written");
-    let module_dir = dir.path().join("modules/shop");
-    std::fs::create_dir_all(&module_dir).expect("made");
-    let mut files = render_template(
-        find_template(TEMPLATE).expect("the template exists"),
-        &proposal.values,
-    )
-    .unwrap_or_else(|err| panic!("{err}"));
-    files[0].bytes = proposal.add_explanation_and_tables_to_module_toml(&files[0].bytes);
-    for file in &files {
-        let path = module_dir.join(&file.path);
-        std::fs::write(&path, &file.bytes).expect("written");
-        std::fs::set_permissions(&path, std::os::unix::fs::PermissionsExt::from_mode(0o755))
-            .expect("set");
+    std::fs::write(dir.path().join("cluster.toml"), cluster).unwrap();
+    crate::load::load_module_from_text(dir.path(), "shop", &proposal.text)
+        .unwrap_or_else(|problems| panic!("{problems:?}\n{}", proposal.text))
+}
+
+/// Returns the replicated directories. Those that need confirmation end with `?`.
+fn list_directories(facts: &ApplicationFacts, options: &Options) -> String {
+    let proposal = propose(facts, options).unwrap();
+    let paths = Vec::from_iter(proposal.directories.iter().map(|one| one.path.clone()));
+    assert_eq!(load(&proposal).application_directories(), paths);
+    let format = |one: &ProposedDirectory| {
+        format!(
+            "{}{}",
+            one.path.display(),
+            if one.is_declared { "" } else { "?" }
+        )
+    };
+    Vec::from_iter(proposal.directories.iter().map(format)).join(" ")
+}
+
+fn make_port(unit: &str, number: u16, reach: Reach) -> Port {
+    Port {
+        number,
+        unit: unit.into(),
+        is_on_loopback: true,
+        reach,
     }
-    let text = String::from_utf8(files[0].bytes.clone()).expect("text");
-    let cluster = crate::load_cluster(dir.path()).expect("valid");
-    let problems = crate::load_module(dir.path(), "shop", &cluster)
-        .err()
-        .unwrap_or_default();
-    assert!(problems.is_empty(), "{problems:?}\n{text}");
-    text.parse().expect("TOML")
-}
-
-fn list_replicated_directories(module: &toml::Table) -> Vec<&str> {
-    let all = module["replicate"].as_array().expect("a list");
-    all.iter()
-        .map(|entry| entry["directory"].as_str().expect("text"))
-        .collect()
-}
-
-fn assert_contains(lines: &[String], expected: &str) {
-    assert!(
-        lines.iter().any(|line| line.contains(expected)),
-        "{expected}: {lines:#?}"
-    );
 }
 
 #[test]
-fn data_is_replicated_but_programs_are_not() {
-    let mut facts = make_service_facts(
-        "EnvironmentFiles=/etc/default/shop (ignore_errors=yes)",
-        &["/var/lib/shop/db", "/var/log/shop", "/opt/shop/logs"],
-    );
-    facts.programs = make_path_set(["/opt/shop/jre/bin/java"]);
-    facts.local = BTreeSet::from([
-        (PathBuf::from("/opt/shop/logs"), LocalKind::Logs),
-        (PathBuf::from("/var/lib/shop/shop.pid"), LocalKind::PidFile),
-    ]);
-    facts.evidence.insert(("/opt/shop".into(), Evidence::Owned));
-    facts.settings = make_path_set(["/etc/default/shop"]);
-    facts.ports = BTreeSet::from(
-        [
-            (8005, Reach::Loopback),
-            (8080, Reach::All),
-            (41234, Reach::All),
-        ]
-        .map(|(number, reach)| Port { number, reach }),
-    );
-    let proposal = propose_module(&facts, None).expect("a proposal");
-    let module = render_and_validate_module(&proposal);
-    assert_eq!(
-        list_replicated_directories(&module),
-        ["/var/lib/shop"],
-        "writing only logs is no reason to replicate the programs"
-    );
-    assert_eq!(
-        module["replicate"][0]["exclude"]
-            .as_array()
-            .expect("a list")[0]
-            .as_str(),
-        Some("/shop.pid")
-    );
-    assert_eq!(module["application"]["stop_timeout"].as_str(), Some("100s"));
-    let (variables, checks) = (
-        &module["variables"],
-        module["check"].as_array().expect("a list"),
-    );
-    assert_eq!(variables["APP_UNIT"].as_str(), Some("shop.service"));
-    assert_eq!(variables["APP_PORT"].as_str(), Some("8080"));
-    assert_eq!(variables["DRIFT_FILES"].as_str(), Some("/etc/default/shop"));
-    let fails = |name: &str| {
-        checks
-            .iter()
-            .find(|check| check["name"].as_str() == Some(name))
-            .map(|check| check["on_failure"].as_str())
+fn generic_module_is_short_and_has_no_command_line() {
+    let mut facts = make_facts("", &["/var/lib/shop/db", "/var/log/shop"]);
+    facts.settings = ["/etc/shop".into(), "/etc/default/shop".into()].into();
+    facts.packages = ["shop".into()].into();
+    facts.ports = [(8005, Reach::Loopback), (8080, Reach::All)]
+        .map(|(number, reach)| make_port("shop.service", number, reach))
+        .into();
+    let scan = |_: &Path| Contents {
+        owners: ["shop:shop", ":mail"]
+            .into_iter()
+            .filter_map(Account::parse_owner)
+            .flatten()
+            .collect(),
+        named_after_host: Some("/var/lib/shop/db@alpha".into()),
+    };
+    let proposal = propose_module(&facts, &make_options(), scan).unwrap();
+    load(&proposal);
+    insta::assert_snapshot!(proposal.text);
+    let options = Options {
+        hostname: Some(NO_HOSTNAME.into()),
+        ..make_options()
     };
     assert_eq!(
-        (fails("port"), fails("port-8005")),
-        (Some(Some("restart")), Some(Some("log")))
+        load(&propose_module(&facts, &options, scan).unwrap()).hostname,
+        None
     );
+}
+
+/// The application's user controls the evidence.
+#[test]
+fn only_declared_directories_need_no_confirmation_and_system_paths_are_never_proposed() {
+    let system = [
+        "/",
+        "/etc",
+        "/etc/ssh",
+        "/etc/ssl/private",
+        "/etc/sudoers.d",
+        "/etc/profile.d",
+        "/etc/understudy",
+        "/root/.ssh",
+        "/home/alice/.ssh",
+        "/home/bob",
+        "/srv",
+        "/var/lib",
+        "/var/lib/dpkg",
+        "/var/lib/systemd",
+        "/var/mail",
+        "/var/spool/cron/crontabs",
+        "/usr/bin",
+        "/tmp",
+    ];
+    let mut facts = make_facts("", &system);
     assert_eq!(
-        fails("port-41234"),
-        None,
-        "a check of an ephemeral port would stop a healthy application"
+        propose(&facts, &make_options()).unwrap_err(),
+        Refusal::NoData
     );
-    assert_contains(&proposal.reasons, "/var/log/shop");
-    assert_contains(&proposal.unknown, "port 41234");
-    assert_contains(&proposal.unknown, "whether it ever writes in /opt/shop");
-    assert_contains(&proposal.unknown, "licence");
-    assert_eq!(proposal.units, ["shop.service"]);
+    for path in [
+        "/srv/other/x",
+        "/var/lib/shop/a/b",
+        "/etc/shop/dynamic/x",
+        "/etc/shop/dynamic",
+    ] {
+        facts.evidence.insert((path.into(), Evidence::Written));
+    }
+    facts.declared = ["/var/lib/shop/a".into(), "/etc/shop".into()].into();
+    assert_eq!(
+        list_directories(&facts, &make_options()),
+        "/etc/shop/dynamic /srv/other? /var/lib/shop/a"
+    );
 }
 
 #[test]
-fn two_data_directories_share_one_module() {
-    let facts = make_service_facts("", &["/srv/a/files", "/srv/a", "/srv/b/x/y", "/tmp"]);
-    let module = render_and_validate_module(&propose_module(&facts, None).expect("a proposal"));
-    assert_eq!(list_replicated_directories(&module), ["/srv/a", "/srv/b"]);
+fn operator_names_shared_and_local_directories() {
+    let facts = make_facts(
+        "",
+        &["/srv/a/data/x", "/srv/a/index", "/srv/b", "/var/mail"],
+    );
+    let mut options = make_options();
+    options.directories = vec!["/var/mail".into(), "/srv/a/data".into()];
+    options.local_paths = vec!["/srv/b".into()];
+    assert_eq!(
+        list_directories(&facts, &options),
+        "/srv/a/data /var/mail /srv/a/index?"
+    );
+    for path in [
+        "/etc",
+        "/etc/ssh",
+        "/var",
+        "/var/lib",
+        "/var/log",
+        "/usr",
+        "/run/shop",
+        "/",
+    ] {
+        options.directories = vec![path.into()];
+        assert_eq!(
+            propose(&facts, &options).unwrap_err(),
+            Refusal::SystemDirectory(path.into())
+        );
+    }
 }
 
 #[test]
-fn smallest_data_directory_is_chosen_inside_program_directory() {
-    let mut facts = make_service_facts("User=", &["/opt/app/data/db", "/opt/app/conf"]);
-    facts.programs = make_path_set(["/opt/app/bin/server"]);
-    let proposal = propose_module(&facts, None).expect("a proposal");
-    assert_eq!(
-        list_replicated_directories(&render_and_validate_module(&proposal)),
-        ["/opt/app"]
-    );
-    assert_contains(&proposal.unknown, "is replicated with its programs");
-
-    facts.evidence = [("/opt/app/data/db".into(), Evidence::Open)].into();
-    let proposal = propose_module(&facts, None).expect("a proposal");
-    assert_eq!(
-        list_replicated_directories(&render_and_validate_module(&proposal)),
-        ["/opt/app/data"]
-    );
-    assert_contains(&proposal.unknown, "--set directory=/opt/app");
-}
-
-#[test]
-fn triggers_and_dependencies_of_a_systemd_instance_unit_are_reported() {
-    let unit = "Id=shop@1.service\nTriggeredBy=shop@1.socket\n\
-                Requires=shop@1.socket postgresql.service sysinit.target\nRequiredBy=worker.service\nTimeoutStopUSec=infinity";
-    let proposal =
-        propose_module(&make_service_facts(unit, &["/var/lib/shop/1"]), None).expect("a proposal");
-    let module = render_and_validate_module(&proposal);
-    assert_eq!(
-        module["variables"]["APP_UNIT"].as_str(),
-        Some("shop@1.service")
-    );
-    assert_eq!(
-        module["variables"]["APP_TRIGGERS"].as_str(),
-        Some("shop@1.socket")
-    );
-    assert_eq!(module["application"]["stop_timeout"].as_str(), Some("600s"));
-    assert_eq!(proposal.units, ["shop@1.socket", "shop@1.service"]);
-    assert_contains(
-        &proposal.unknown,
-        "whether its dependency postgresql.service stores data",
-    );
-    assert_contains(&proposal.unknown, "whether clients need worker.service");
-    assert!(!proposal.unknown.iter().any(|line| line.contains("sysinit")));
-}
-
-#[test]
-fn containers_and_chroots_are_refused() {
-    let podman = make_service_facts(
-        "ExecStart={ path=/usr/bin/podman ; argv[]=/usr/bin/podman run shop ; }",
-        &["/srv/a"],
-    );
-    assert_eq!(
-        propose_module(&podman, None).unwrap_err(),
-        Refusal::Container
-    );
-    let confined = ServiceFacts {
-        confined: true,
-        ..make_service_facts("", &["/data/x"])
+fn programs_are_replicated_only_if_the_data_is_among_them() {
+    let mut facts = make_facts("", &["/var/lib/shop"]);
+    facts.programs = ["/opt/app/bin/server".into()].into();
+    let mut add = |path: &str, evidence| {
+        facts.evidence.insert((path.into(), evidence));
+        list_directories(&facts, &make_options())
     };
+    assert_eq!(add("/opt/app", Evidence::Owned), "/var/lib/shop?");
     assert_eq!(
-        propose_module(&confined, None).unwrap_err(),
-        Refusal::Container
+        add("/opt/app/data/db", Evidence::Written),
+        "/opt/app/data? /var/lib/shop?"
     );
     assert_eq!(
-        propose_module(&make_service_facts("RootDirectory=/srv/root", &[]), None).unwrap_err(),
-        Refusal::OwnRoot
+        add("/opt/app/conf", Evidence::Changed),
+        "/opt/app? /var/lib/shop?"
     );
 }
 
 #[test]
-fn embedded_database_is_replicated_and_its_module_template_suggested() {
-    let mut facts = make_service_facts("", &["/var/lib/shop/pg/base", "/var/lib/shop/files"]);
-    facts.programs = make_path_set(["/usr/lib/postgresql/15/bin/postgres", "/usr/bin/java"]);
-    // A directory named `log` is not excluded unless it was seen to contain only logs.
-    facts
-        .evidence
-        .insert(("/var/lib/shop/derby/log".into(), Evidence::Changed));
-    let proposal = propose_module(&facts, None).expect("a proposal");
-    let module = render_and_validate_module(&proposal);
-    assert_eq!(list_replicated_directories(&module), ["/var/lib/shop"]);
-    assert!(
-        module["replicate"][0]["exclude"]
-            .as_array()
-            .expect("a list")
-            .is_empty()
-    );
-    assert_contains(&proposal.unknown, "--from postgresql");
-}
-
-/// The service's user controls process names, and root loads the module, so names must not inject
-/// configuration.
-#[test]
-fn process_names_cannot_inject_configuration() {
-    let mut proposal =
-        propose_module(&make_service_facts("", &["/srv/a"]), None).expect("a proposal");
-    proposal
-        .unknown
-        .push("why x\n[fence]\ncommand = 1 (pid 7) is there".into());
-    assert!(render_and_validate_module(&proposal).get("fence").is_none());
-}
-
-#[test]
-fn proposal_for_stopped_service_uses_only_unit_properties() {
-    let mut facts = make_service_facts("ActiveState=inactive", &[]);
-    assert_eq!(propose_module(&facts, None).unwrap_err(), Refusal::Stopped);
+fn cache_is_replicated_only_as_a_declared_working_directory() {
+    let mut facts = make_facts("", &["/var/cache/a", "/var/lib/shop"]);
+    facts.declared = ["/var/cache/a".into(), "/var/cache/b".into()].into();
+    for path in ["/var/cache/b", "/var/cache/c"] {
+        facts
+            .evidence
+            .insert((path.into(), Evidence::WorkingDirectory));
+    }
     assert_eq!(
-        propose_module(&make_service_facts("", &["/var/log/shop"]), None).unwrap_err(),
-        Refusal::NoWrites
+        list_directories(&facts, &make_options()),
+        "/var/cache/b /var/lib/shop?"
     );
-    facts.evidence = [
-        ("/var/lib/shop".into(), Evidence::Declared),
-        ("/etc/shop".into(), Evidence::Declared),
+}
+
+#[test]
+fn template_is_combined_with_the_other_units() {
+    let mut facts = make_facts(
+        "Requires=queue.service",
+        &["/var/lib/mysql/shop", "/srv/shop"],
+    );
+    facts.units.insert(0, make_unit("mariadb.service", ""));
+    facts.ports = [
+        make_port("mariadb.service", 3306, Reach::All),
+        make_port("shop.service", 80, Reach::All),
     ]
     .into();
-    let proposal = propose_module(&facts, None).expect("a proposal");
-    assert!(
-        proposal.unknown[0].contains("Start it and inspect it again"),
-        "{:?}",
-        proposal.unknown
-    );
     assert_eq!(
-        list_replicated_directories(&render_and_validate_module(&proposal)),
-        ["/var/lib/shop"]
+        list_directories(&facts, &make_options()),
+        "/var/lib/mysql /srv/shop?"
     );
-    let named = propose_module(&facts, Some("/data/shop")).expect("a proposal");
+    let proposal = propose(&facts, &make_options()).unwrap();
+    assert!(proposal.warnings[0].starts_with("It depends on queue.service."));
+    let module = load(&proposal);
+    assert_eq!(module.template, Some("mariadb"));
+    assert_eq!(module.units(), ["mariadb.service", "shop.service"]);
+    assert!(matches!(
+        module.application.unwrap().launch,
+        Launch::Scripts { .. }
+    ));
+    let checks = Vec::from_iter(module.checks.iter().map(|check| &*check.name));
+    assert_eq!(checks, ["sql", "clients", "port-80", "clients-80"]);
+
+    facts.ports = [make_port("mariadb.service", 3306, Reach::Loopback)].into();
+    let refusal = propose(&facts, &make_options()).unwrap_err();
+    assert_eq!(refusal, Refusal::Unreachable("mariadb.service".into()));
+    facts
+        .ports
+        .insert(make_port("shop.service", 80, Reach::All));
+    let module = load(&propose(&facts, &make_options()).unwrap());
+    assert!(module.checks.iter().all(|check| check.name != "clients"));
+}
+
+#[test]
+fn choice_of_a_subdirectory_does_not_hide_the_data_around_it() {
+    let facts = make_facts("", &["/var/lib/shop", "/var/lib/shop/uploads"]);
+    let mut options = make_options();
+    options.local_paths = vec!["/var/lib/shop/uploads".into()];
+    assert_eq!(list_directories(&facts, &options), "/var/lib/shop?");
+    options.directories = std::mem::take(&mut options.local_paths);
+    let doubts = propose(&facts, &options).unwrap().doubts;
+    assert!(doubts[0].contains("`--directory /var/lib/shop`"));
+}
+
+#[test]
+fn settings_of_a_package_are_replicated_only_if_they_are_written() {
+    let mut facts = make_facts("", &["/srv/shop"]);
+    facts.packaged_settings = ["/etc/shop/shop.conf".into()].into();
+    facts.evidence.insert(("/etc/shop".into(), Evidence::Owned));
+    assert_eq!(list_directories(&facts, &make_options()), "/srv/shop?");
+    facts
+        .evidence
+        .insert(("/etc/shop".into(), Evidence::Written));
     assert_eq!(
-        list_replicated_directories(&render_and_validate_module(&named)),
-        ["/data/shop"]
+        list_directories(&facts, &make_options()),
+        "/etc/shop? /srv/shop?"
     );
 }
 
 #[test]
-fn directories_are_classified_as_data_local_or_system() {
-    let data = |path: &str| match classify_directory(Path::new(path)) {
-        PathClass::Data(top) => top.display().to_string(),
-        other => format!("{other:?}"),
+fn service_is_not_listed_if_its_template_runs_the_server_directly() {
+    let mut facts = make_facts("", &[]);
+    facts.units = vec![make_unit("smbd.service", "")];
+    assert_eq!(
+        propose(&facts, &make_options()).unwrap_err(),
+        Refusal::NoData
+    );
+    let mut options = make_options();
+    options.directories = vec!["/srv/share".into()];
+    assert_eq!(
+        list_directories(&facts, &options),
+        "/srv/share /var/lib/samba"
+    );
+    assert!(load(&propose(&facts, &options).unwrap()).units().is_empty());
+    facts.units = vec![make_unit("k3s.service", "")];
+    assert_eq!(
+        propose(&facts, &options).unwrap_err(),
+        Refusal::UnprovenTemplate("k3s")
+    );
+}
+
+/// Regression test: a camera that was switched off caused a failover of its recorder.
+#[test]
+fn service_that_systemd_restarts_only_causes_a_warning() {
+    let facts = make_facts("Restart=always|TimeoutStopUSec=infinity", &["/srv/video"]);
+    let module = load(&propose(&facts, &make_options()).unwrap());
+    assert!(matches!(module.checks[0].kind, CheckKind::Unit { .. }));
+    assert_eq!(module.checks[0].on_failure, FailurePolicy::Log);
+    assert_eq!(
+        module.application.unwrap().stop_timeout,
+        Duration::from_secs(610)
+    );
+}
+
+#[test]
+fn containers_are_refused() {
+    let confined = ApplicationFacts {
+        is_confined: true,
+        ..make_facts("", &["/srv/a"])
     };
-    let cases = [
-        ("/var/lib/shop/a/b", "/var/lib/shop"),
-        ("/var/lib/private/shop/a", "/var/lib/private/shop"),
-        ("/srv/a", "/srv/a"),
-        ("/srv", "System"),
-        ("/data/shop/x", "/data/shop"),
-        ("/data", "/data"),
-        ("/home/shop/x", "/home/shop"),
-        ("/usr/local/shop/data", "/usr/local/shop"),
-        ("/usr/share/shop", "System"),
-        ("/var/lib", "System"),
-        ("/var/log/shop", "Local"),
-        ("/run/shop", "Local"),
-        ("/", "System"),
-        ("/etc/shop", "System"),
-    ];
-    for (path, expected) in cases {
-        assert_eq!(data(path), expected, "{path}");
+    let engine = "ExecStart={ path=/usr/bin/podman ; argv[]=/usr/bin/podman run shop ; }";
+    for facts in [
+        confined,
+        make_facts(engine, &["/srv/a"]),
+        make_facts("RootDirectory=/srv/root", &[]),
+    ] {
+        assert_eq!(
+            propose(&facts, &make_options()).unwrap_err(),
+            Refusal::Container("shop.service".into())
+        );
+    }
+}
+
+#[test]
+fn names_of_directories_cannot_inject_configuration() {
+    let path = "/srv/a\"] [fence] '\\";
+    assert_eq!(
+        list_directories(&make_facts("", &[path]), &make_options()),
+        format!("{path}?")
+    );
+}
+
+#[test]
+fn only_the_units_of_the_system_are_reserved() {
+    for unit in [
+        "ssh.socket",
+        "systemd-journald.service",
+        "understudy.service",
+        "getty@tty1.service",
+    ] {
+        assert!(is_system_unit(unit), "{unit}");
+    }
+    for unit in [
+        "sshwifty.service",
+        "cronicle.service",
+        "docker-registry.service",
+    ] {
+        assert!(!is_system_unit(unit), "{unit}");
     }
 }
 
 #[test]
 fn systemctl_show_properties_are_parsed() {
-    let text = "Id=a.service\n\
-         ExecStart={ path=/a ; }\n\
-         ExecStart={ path=/b ; }\n\
-         ReadWritePaths=-/var/lib/a +/srv/a\n\
-         BindPaths=/srv/real:/data:rbind\n\
-         DynamicUser=yes\n\
-         StateDirectory=a b/c";
-    let unit = Unit::parse(text);
+    let unit = Unit::parse(
+        "Id=a.service\nExecStart={ path=/a b ; }\nExecStart={ path=/c ; }\nReadWritePaths=-/var/lib/a +/srv/a\n\
+         BindPaths=/srv/real:/data:rbind\nDynamicUser=yes\nStateDirectory=a b/c:link",
+    );
+    assert_eq!(join_paths(unit.list_programs()), "/a b, /c");
     assert_eq!(
-        unit.parse_path_property("ReadWritePaths"),
-        [Path::new("/var/lib/a"), Path::new("/srv/a")]
+        join_paths(unit.parse_path_property("ReadWritePaths")),
+        "/var/lib/a, /srv/a"
     );
     assert_eq!(
         unit.translate_to_host_path(Path::new("/data/x")),
         Path::new("/srv/real/x")
     );
     assert_eq!(
-        unit.state_directories(),
-        [
-            Path::new("/var/lib/private/a"),
-            Path::new("/var/lib/private/b/c")
-        ]
+        join_paths(unit.state_directories()),
+        "/var/lib/private/a, /var/lib/private/b/c"
     );
-    assert_eq!(
-        (unit.user(), unit.parse_duration_property("TimeoutStopUSec")),
-        ("root", None)
-    );
-}
-
-/// A copy of the command line would run without the unit's user and sandbox, and would publish its
-/// arguments in `module.toml`.
-#[test]
-fn unit_is_run_by_systemd_and_its_command_line_is_not_copied() {
-    let command = "ExecStart={ path=/usr/bin/shop ; argv[]=/usr/bin/shop --password hunter2 ; }";
-    let facts = make_service_facts(command, &["/var/lib/shop"]);
-    let proposal = propose_module(&facts, None).expect("a proposal");
-    let module = render_and_validate_module(&proposal);
-    assert_eq!(
-        module["variables"]["APP_UNIT"].as_str(),
-        Some("shop.service")
-    );
-    assert_eq!(module["variables"]["APP_COMMAND"].as_str(), Some(""));
-    let text = module.to_string() + &proposal.render_explanation();
-    assert!(
-        text.contains("stay in effect") && !text.contains("hunter2"),
-        "{text}"
-    );
+    assert_eq!(unit.parse_duration_property("TimeoutStopUSec"), None);
 }

@@ -13,7 +13,6 @@ use crate::module::{CallContext, limits};
 use cluster_config::Launch;
 use fsrepl::engine::mount::holders::describe_processes;
 use rustix::process::Signal;
-use std::ffi::OsString;
 use std::thread;
 use std::time::Instant;
 
@@ -47,19 +46,13 @@ impl Actor {
         match self.launch_method() {
             None => self.on_stopped(),
             Some(Launch::Run(_)) => self.send_sigterm(),
-            Some(Launch::Scripts { stop, .. }) => {
+            Some(Launch::Scripts { .. } | Launch::Units(_)) => {
                 if let Some(start) = self.find_process(ProcessPurpose::Start) {
                     self.log("the start script is still running; sending SIGTERM");
                     signal_session(start, Signal::TERM);
                 }
-                self.run_stop_command(
-                    ProcessPurpose::Stop,
-                    vec![self.spec.module_dir.join(stop).into_os_string()],
-                    context,
-                );
+                self.stop_units_and_run_script(context);
             }
-            Some(Launch::Units(_)) if self.spec.systemd.is_none() => self.on_stopped(),
-            Some(Launch::Units(_)) => self.run_unit_job(Units::stop),
         }
         if self.stage == ApplicationStage::Stopping {
             resume_in_background(&self.spec, self.leader);
@@ -83,17 +76,36 @@ impl Actor {
             .map(|watched| watched.identity)
     }
 
-    /// Runs a stop command. If it cannot be started, the application is killed.
-    fn run_stop_command(
-        &mut self,
-        purpose: ProcessPurpose,
-        command: Vec<OsString>,
-        context: &CallContext,
-    ) {
-        if let Err(err) = self.spawn_process(purpose, command, context) {
+    /// Stops the units, or kills them if the stop is forced. The stop script follows.
+    fn stop_units_and_run_script(&mut self, context: &CallContext) {
+        self.stop_context = context.clone();
+        if self.has_units() && self.spec.systemd.is_some() {
+            self.run_unit_job(if self.forced {
+                Units::kill
+            } else {
+                Units::stop
+            });
+        } else if !self.run_stop_script() {
+            self.on_stopped();
+        }
+    }
+
+    /// Returns false if there is no stop script. If it cannot be started, the application is killed.
+    pub(super) fn run_stop_script(&mut self) -> bool {
+        let Some(Launch::Scripts { stop, .. }) = self.launch_method() else {
+            return false;
+        };
+        let purpose = if self.forced {
+            ProcessPurpose::Force
+        } else {
+            ProcessPurpose::Stop
+        };
+        let (command, context) = (self.build_script_command(&stop), self.stop_context.clone());
+        if let Err(err) = self.spawn_process(purpose, command, &context) {
             self.log(format!("{err}; killing the remaining processes"));
             self.start_killing_remaining_processes(true);
         }
+        true
     }
 
     pub(super) fn stop_with_force(&mut self, context: &CallContext) {
@@ -119,7 +131,7 @@ impl Actor {
                 self.stop_issued = true;
                 self.check_if_application_stopped();
             }
-            Some(_) => self.run_forced_stop_command(context),
+            Some(_) => self.stop_units_and_run_script(context),
         }
     }
 
@@ -137,21 +149,6 @@ impl Actor {
             log_message(log, format!("{} has not exited; killing it", script.name));
             signal_session(script.identity, Signal::KILL);
             script.killed = true;
-        }
-    }
-
-    fn run_forced_stop_command(&mut self, context: &CallContext) {
-        match self.launch_method() {
-            Some(Launch::Scripts { stop, .. }) => {
-                self.run_stop_command(
-                    ProcessPurpose::Force,
-                    vec![self.spec.module_dir.join(stop).into_os_string()],
-                    context,
-                );
-            }
-            Some(Launch::Units(_)) if self.spec.systemd.is_none() => self.on_stopped(),
-            Some(Launch::Units(_)) => self.run_unit_job(Units::kill),
-            Some(Launch::Run(_)) | None => {}
         }
     }
 
@@ -173,7 +170,7 @@ impl Actor {
             return self.start_killing_remaining_processes(true);
         }
         self.wake_at = Some(Instant::now() + limits::FORCE_STOP_TIMEOUT);
-        self.run_forced_stop_command(context);
+        self.stop_units_and_run_script(context);
     }
 
     /// Starts a thread that kills the remaining processes of the application's process sessions and
@@ -239,7 +236,11 @@ fn kill_remaining_processes(
     verifies_units: bool,
     kill_holders: bool,
 ) -> Option<String> {
-    if let (Some(systemd), false) = (&spec.systemd, verifies_units) {
+    let launch = spec
+        .application
+        .as_ref()
+        .map(|application| &application.launch);
+    if let (Some(systemd), false) = (&spec.systemd, matches!(launch, Some(Launch::Units(_)))) {
         systemd.kill_scope(spec.module());
     }
     let directories = if kill_holders {

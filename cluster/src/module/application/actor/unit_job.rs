@@ -22,7 +22,7 @@ impl Actor {
                           configuration, replace it with a `run` command or with start and stop scripts";
             return self.on_failed(reason.to_owned());
         }
-        match self.save_record(None, false) {
+        match self.save_record(self.leader, false) {
             Ok(()) => self.run_unit_job(Units::start),
             Err(err) => self.on_failed(err.to_string()),
         }
@@ -56,6 +56,7 @@ impl Actor {
             output: self.output.file().try_clone()?,
             log: self.spec.log.clone(),
             cancellation: Cancellation(cancellation),
+            ports: (self.spec.ports)(),
         };
         let (token, sender, previous) =
             (self.next_token, self.sender.clone(), self.unit_job.take());
@@ -99,11 +100,15 @@ impl Actor {
             (ApplicationStage::Starting | ApplicationStage::Up, Err(reason)) => {
                 self.on_failed(reason)
             }
-            (ApplicationStage::Stopping, Ok(())) => self.on_stopped(),
-            (ApplicationStage::Stopping | ApplicationStage::Killing, result) => {
+            (stage @ (ApplicationStage::Stopping | ApplicationStage::Killing), result) => {
+                let is_clean = stage == ApplicationStage::Stopping && result.is_ok();
                 result.unwrap_or_else(|reason| self.log(reason));
-                self.verify_units_after_sweep = true;
-                self.start_killing_remaining_processes(true);
+                self.verify_units_after_sweep = !is_clean;
+                match self.run_stop_script() {
+                    true => {}
+                    false if is_clean => self.on_stopped(),
+                    false => self.start_killing_remaining_processes(true),
+                }
             }
             _ => {}
         }

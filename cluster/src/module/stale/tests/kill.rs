@@ -50,7 +50,14 @@ fn create_restarting_application(directory: &Path) -> Inspector {
     let stop = write_script(directory, "stop", "echo $UNDERSTUDY_FORCE >> kills");
     let probe = "[ $(wc -l < kills) -ge 2 ] || echo running server";
     let start = PathBuf::new();
-    let mut inspector = create_inspector(directory, Launch::Scripts { start, stop });
+    let mut inspector = create_inspector(
+        directory,
+        Launch::Scripts {
+            start,
+            stop,
+            units: Vec::new(),
+        },
+    );
     inspector.application.probe = Some(write_script(directory, "probe", probe));
     inspector
 }

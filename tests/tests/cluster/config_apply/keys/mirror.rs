@@ -212,6 +212,22 @@ pub(super) const SUITE: Suite = Suite {
             change: |rig| rig.set_module("local_paths = ['/var/cache/one', '/two']"),
             observe: |rig| rig.wait_for_file("local", "/var/cache/one:/two"),
         },
+        Case {
+            keys: "module.owners",
+            class: Live,
+            change: |rig| rig.set_module("owners = ['nobody']"),
+            observe: |rig| rig.wait_for_output(0, "cat $LAB/a/state/desired/*", "user nobody"),
+        },
+        Case {
+            keys: "module.template module.hostname",
+            class: Swap,
+            change: |rig| {
+                let script = "echo \"$(uname -n) $(ls $UNDERSTUDY_TEMPLATE_DIR/lib.sh)\" >> $LAB/environment";
+                rig.write_module_script("audit", script);
+                rig.set_module("template = 'mirror'\nhostname = 'books'");
+            },
+            observe: |rig| rig.wait_for_file("environment", "books /"),
+        },
     ],
 };
 

@@ -1,0 +1,145 @@
+//! The plan and the tasks of `understudy protect` and `understudy unprotect` (ADR 130).
+
+use crate::DataSummary;
+use cluster_config::check::ConfigFinding;
+use cluster_config::compare::NodeFacts;
+pub use cluster_config::import::unit::ProposedDirectory;
+use cluster_config::templates::Values;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+/// An application on the responding node, and the operator's choices for its module.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct ProtectRequest {
+    /// The systemd units, in the order in which they start.
+    pub units: Vec<String>,
+    /// The name of the module. The default is that of the first unit.
+    pub name: Option<String>,
+    /// The other node. It is needed only in a cluster of more than two nodes.
+    pub peer: Option<String>,
+    /// The virtual IP, with or without its prefix length.
+    pub address: Option<String>,
+    /// Directories to replicate in addition to the detected ones.
+    pub directories: Vec<PathBuf>,
+    /// Paths that are neither replicated nor compared.
+    pub local_paths: Vec<PathBuf>,
+    /// The application's host name on both nodes, or `none`. If absent, the data decides.
+    pub hostname: Option<String>,
+    /// The values for the keys of the application's template.
+    pub values: Values,
+    /// The node whose files are replaced even if they look like the better copy.
+    pub replace: Option<String>,
+    /// Omits the switchover to the other node and back.
+    pub skips_test: bool,
+}
+
+/// The effects of protecting an application. All texts are sentences.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct ProtectionPlan {
+    pub schema: u32,
+    /// False if `task.module` already protects the units. Only that name is set then.
+    pub changed: bool,
+    pub task: ProtectTask,
+    pub template: Option<String>,
+    pub notes: Vec<String>,
+    pub warnings: Vec<String>,
+    /// The choices that an operator must see, because `--yes` cannot confirm them.
+    pub doubts: Vec<String>,
+    /// The reasons why the plan cannot be performed.
+    pub problems: Vec<PlanProblem>,
+    pub interruption: String,
+}
+
+/// A problem that must be corrected first.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct PlanProblem {
+    pub text: String,
+    /// The lines of a shell script that corrects it, if there is one.
+    pub commands: Vec<String>,
+}
+
+/// The intent of `protect`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct ProtectTask {
+    pub module: String,
+    /// The text of its `module.toml`.
+    pub text: String,
+    /// The node on which the application runs.
+    pub node: String,
+    pub peer: String,
+    /// The units that are stopped and disabled on both nodes.
+    pub units: Vec<String>,
+    pub directories: Vec<ProposedDirectory>,
+    pub skips_test: bool,
+}
+
+impl ProtectTask {
+    pub fn list_paths(&self) -> Vec<PathBuf> {
+        self.directories
+            .iter()
+            .map(|one| one.path.clone())
+            .collect()
+    }
+}
+
+/// The intent of `unprotect`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnprotectTask {
+    pub module: String,
+    /// The node that keeps the application.
+    pub node: String,
+    pub peer: String,
+    /// The units that are enabled and started there.
+    pub units: Vec<String>,
+    pub directories: Vec<PathBuf>,
+}
+
+/// A module that is not installed yet.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TrialRequest {
+    pub module: String,
+    /// The text of its `module.toml`.
+    pub text: String,
+    /// The units that run the application so far.
+    pub units: Vec<String>,
+}
+
+/// The response to [`TrialRequest`].
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct TrialReport {
+    pub findings: Vec<ConfigFinding>,
+    pub facts: NodeFacts,
+    /// The output of the module's audit.
+    pub drift_values: BTreeMap<String, String>,
+    pub data: DataSummary,
+}
+
+/// A change that an operation makes to a unit. Each can be repeated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum UnitAction {
+    Query,
+    Enable,
+    Disable,
+    /// Queues a start.
+    Start,
+    /// Queues a stop of the unit and its members.
+    Stop,
+}
+
+/// The state of a unit after a [`UnitAction`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnitReport {
+    /// It is determined only by [`UnitAction::Query`].
+    pub is_enabled: bool,
+    /// True if the unit or one of its members is running, or has a pending job.
+    pub is_running: bool,
+    /// True while one of them has a pending job.
+    pub is_busy: bool,
+    /// A clause that names one of them which should be running, but is not.
+    pub failure: Option<String>,
+}

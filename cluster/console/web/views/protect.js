@@ -1,0 +1,109 @@
+// Protects an application that runs under systemd, like `understudy protect` (ADR 130).
+import { request } from "../api.js";
+import { confirmAction, dialogButtons, onSubmit, openDialog } from "../dialog.js";
+import { h, region, withPolling } from "../dom.js";
+import { t, translateCode } from "../i18n.js";
+import { buildLink } from "../router.js";
+import { state } from "../state.js";
+import { badge, field, prose } from "./widgets.js";
+
+const POLL_PAUSE_MS = 1000;
+
+/** The prefix of the form fields for the keys of a template. */
+const KEY_PREFIX = "key ";
+
+/** The keys of a template that the operation sets itself. */
+const AUTOMATIC_KEYS = ["address", "node", "nodes"];
+
+const splitWords = (/** @type {string} */ text) => text.split(/\s+/).filter(Boolean);
+
+const splitPaths = (/** @type {string} */ text) => text.split(",").map((path) => path.trim()).filter(Boolean);
+
+/**
+ * @param {string} title
+ * @param {import("../dom.js").Content[]} items
+ * @param {string} [tone]
+ */
+const renderSection = (title, items, tone) => items.length > 0 && h("section", { class: tone ? `callout ${tone}` : "stack" },
+  h("h3", {}, title),
+  h("ul", { lang: "en" }, items.map((item) => h("li", {}, typeof item === "string" ? prose(item) : item))));
+
+/** @param {Api.ProtectionPlan} plan */
+const renderPlan = ({ task, notes, warnings, doubts, problems, interruption }) => [
+  renderSection(t("plan_problems"), problems.map(({ text, commands }) => [prose(text), commands.length > 0 && h("pre", {}, commands.join("\n"))]), "critical"),
+  renderSection(t("plan_units"), task.units),
+  renderSection(t("plan_directories"), task.directories.map(({ path, reason }) => [h("code", {}, path), `: ${reason}`])),
+  renderSection(t("plan_effects"), [...notes, interruption]),
+  renderSection(t("plan_warnings"), [...warnings, ...doubts], "warning"),
+];
+
+/**
+ * Returns the form that plans the protection of an application.
+ * @param {{ unit?: string | null, template?: Api.Template }} detected
+ * @param {(name: string) => void} onStart It receives the name of the module.
+ */
+export function protectionForm({ unit, template }, onStart) {
+  const submit = onSubmit(async ({ units, name, address, directories, local_paths, hostname, ...keys }) => {
+    const values = Object.entries(keys).filter(([, value]) => value).map(([key, value]) => [key.slice(KEY_PREFIX.length), value]);
+    const { id, plan } = await request("POST /protection/plan", {}, {
+      units: splitWords(units),
+      name: name || null,
+      address: address || null,
+      directories: splitPaths(directories),
+      local_paths: splitPaths(local_paths),
+      hostname: hostname || null,
+      values: Object.fromEntries(values),
+    });
+    const title = t("protect_title", { name: plan.task.module });
+    if (!plan.changed) return openDialog(title, h("p", {}, t("already_protected")), dialogButtons());
+    if (plan.problems.length > 0) return openDialog(title, renderPlan(plan), dialogButtons());
+    confirmAction({ title, label: t("protect") }, renderPlan(plan), async () => {
+      const { module } = await request("POST /protection", {}, { confirm: id });
+      onStart(module);
+    });
+  });
+  const optional = (/** @type {string} */ name, placeholder = t("detected")) => ({ name, required: false, placeholder });
+  const keys = template?.keys.filter(({ name }) => !AUTOMATIC_KEYS.includes(name)) ?? [];
+  const isCommon = (/** @type {Api.Key} */ key) => key.name === "clients" || (key.required && key.marker_files.length === 0);
+  const renderKey = (/** @type {Api.Key} */ key) =>
+    field(translateCode("template_key.", key.name), optional(KEY_PREFIX + key.name, key.default || t("example", key)), key.description);
+  return h("form", { class: "card", onsubmit: submit },
+    h("h2", {}, t("from_unit")),
+    h("div", { class: "fields" },
+      field(t("service_name"), { name: "units", value: unit ?? "", placeholder: t("example", { example: "postfix dovecot" }) }),
+      field(t("template_key.address"), optional("address", t("example", { example: "10.0.0.100" }))),
+      keys.filter(isCommon).map(renderKey)),
+    h("details", {}, h("summary", {}, t("more")),
+      h("div", { class: "fields" },
+        field(t("module_name"), optional("name")),
+        field(t("service_directory"), optional("directories")),
+        field(t("service_local_paths"), optional("local_paths", "")),
+        field(t("service_hostname"), optional("hostname")),
+        keys.filter((key) => !isCommon(key)).map(renderKey))),
+    h("button", { class: unit ? "primary" : "" }, t("inspect")));
+}
+
+/**
+ * Shows the steps of the operation that protects the module `name`, and its result.
+ * @param {string} name
+ */
+export function protectionProgress(name) {
+  /** @type {Api.ConfigTask | null | undefined} */
+  let task;
+  const load = async () => {
+    ({ task } = await request("GET /config/task"));
+    state.isApplyingChange = task?.state === "running";
+  };
+  const render = () => {
+    if (!task) return h("p", { class: "empty" }, t("waiting"));
+    const tone = task.state === "done" ? "ok" : task.state === "running" ? "neutral" : "critical";
+    return h("section", { class: "card" },
+      h("h2", {}, t("protect_title", { name }), " ", badge(tone, t(`task.${task.state}`))),
+      h("ol", { class: "plan", lang: "en" }, task.descriptions.map((text) => h("li", {}, prose(text)))),
+      [...task.notes, task.error].map((text) => text && h("p", { class: "lines", lang: "en" }, prose(text))),
+      task.state === "done" && h("div", { class: "row" },
+        h("a", { class: "button primary", href: buildLink("settings") }, t("create_user")),
+        h("a", { class: "button", href: buildLink("module", name) }, t("open_module", { name }))));
+  };
+  return withPolling(POLL_PAUSE_MS, load, h("div", { role: "status", class: "live" }, region(render)));
+}

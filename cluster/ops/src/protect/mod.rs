@@ -1,0 +1,491 @@
+//! Takes an application over from systemd, and gives it back (ADR 130).
+//!
+//! The peer starts only after the application has proved to work on the replicated directories. Until then
+//! it has no copy and cannot become primary, so that the takeover can be undone without it.
+
+mod units;
+
+use crate::apply::apply_edit;
+use crate::operation::{Directories, Operation};
+use crate::steps::{Steps, Switchover, select};
+use crate::wait::{Progress, Wait};
+use cluster_api::Request;
+use cluster_api::health::acknowledgements::{AcknowledgeRequest, AcknowledgeResponse};
+use cluster_api::health::{ConditionCode, describe_failure};
+use cluster_api::operation::{OperationKind, Scope};
+use cluster_api::protect::{ProtectTask, UnprotectTask};
+use cluster_api::status::CheckOutcome;
+use cluster_api::step::{ModuleReport, NodeReport, NodeStep};
+use cluster_config::topology::TopologyEdit;
+use cluster_core::failover::State;
+use cluster_core::replica::{Relation, Replica, Role, compare_generation_histories};
+use fsrepl::engine::control::conflict_commands::has_conflict_copy;
+use fsrepl::engine::offline::ReleasableDirectory;
+use fsrepl::engine::records::registry::Registry;
+use fsrepl_types::report::{DataState, Failure, FailureKind};
+use serde_json::Value;
+use std::path::{Path, PathBuf};
+use std::slice::from_ref;
+use std::time::Duration;
+use units::Services;
+
+/// The name of the note with the states of the units before the takeover.
+const UNIT_STATES: &str = "units";
+/// The name of the note that the peer may have been started.
+const COMMITTED: &str = "committed";
+/// The name of the note that the module was stopped with the newest data on this node.
+const VERIFIED: &str = "verified";
+/// The name of the note that the peer has given up the module, so that the directories may be released.
+const REMOVED: &str = "removed";
+/// The time for which the application must work. It exceeds the interval at which units are monitored.
+const PROOF_TIME: Duration = Duration::from_secs(3);
+
+pub(crate) fn protect(
+    operation: &Operation<'_>,
+    directories: &Directories,
+    task: &ProtectTask,
+) -> Result<(), Failure> {
+    let ProtectTask {
+        module, node, peer, ..
+    } = task;
+    let run = Run::new(operation, directories, module, [node, peer], &task.units);
+    let has_died = || operation.fail(FailureKind::Failed, "its process has died", "");
+    if operation.recall::<bool>(COMMITTED).is_some() {
+        return Err(run.describe_remaining_module(&has_died()));
+    }
+    if operation.is_resumed() {
+        return Err(match operation.recall(UNIT_STATES) {
+            Some(states) => run.undo_takeover(task, &states, &has_died()),
+            None => has_died(),
+        });
+    }
+    operation.lock(&run.steps.watched, false)?;
+    // A failure must never remove a module that another command has created since the plan was made.
+    if !select(&operation.inspect(&run.steps.watched)?, module).is_empty() {
+        let reason = "a module of this name has been created in the meantime";
+        return Err(operation.fail(FailureKind::Refused, reason, "run the command again"));
+    }
+    let states = [run.services(node).query()?, run.services(peer).query()?];
+    operation.remember(UNIT_STATES, &states)?;
+    run.take_over(task)
+        .and_then(|()| operation.remember(COMMITTED, &true))
+        .map_err(|cause| run.undo_takeover(task, &states, &cause))?;
+    run.replicate_and_test(task)
+        .map_err(|cause| run.describe_remaining_module(&cause))
+}
+
+pub(crate) fn unprotect(
+    operation: &Operation<'_>,
+    directories: &Directories,
+    task: &UnprotectTask,
+) -> Result<(), Failure> {
+    let UnprotectTask {
+        module,
+        node,
+        peer,
+        units,
+        directories: paths,
+    } = task;
+    let run = Run::new(operation, directories, module, [node, peer], units);
+    let nodes = &run.steps.watched;
+    let remove = || {
+        operation.lock(nodes, false)?;
+        let was_verified = operation.recall::<bool>(VERIFIED).is_some();
+        if was_verified && select(&operation.inspect(nodes)?, module).is_empty() {
+            return Ok(());
+        }
+        run.require_newest_replica()?;
+        operation.begin_step(format!("stop {module} on {node}, {peer}"), Value::Null);
+        run.steps.stop_module(module, nodes, true)?;
+        // The roles may have changed during the stop. After a failure, the module starts again.
+        run.require_newest_replica()?;
+        paths
+            .iter()
+            .try_for_each(|path| run.require_no_conflict_copy(path))?;
+        operation.check_interruption()?;
+        operation.ignore_interruption();
+        operation.remember(VERIFIED, &true)?;
+        run.remove_module(nodes)?;
+        operation.remember(REMOVED, &true)
+    };
+    if operation.recall::<bool>(REMOVED).is_none() {
+        remove()?;
+    }
+    let start = || {
+        run.release_directories(paths)?;
+        run.services(node).enable_and_start()
+    };
+    start().map_err(|cause| run.describe_manual_return(&cause))
+}
+
+/// Returns true if `local` has all the data that `peer` has.
+fn is_newest(local: &Replica, peer: &Replica) -> bool {
+    let is_complete = local.data == DataState::Uptodate && local.role == Role::Primary;
+    !local.is_unreadable
+        && !peer.is_unreadable
+        && match compare_generation_histories(local, peer) {
+            Relation::Empty => true,
+            Relation::Ahead | Relation::Same => is_complete,
+            Relation::Behind | Relation::Diverged { .. } | Relation::Unrelated => false,
+        }
+}
+
+/// Judges the application on `node`. A single failure counts, although the module would retry.
+fn assess_application(report: &ModuleReport, node: &str) -> Progress {
+    if let Some(failure) = &report.failure {
+        let cause = describe_failure(failure, report.application_output.as_deref());
+        return Progress::Failed(format!("the application has failed on {node}: {cause}"));
+    }
+    if !report.is_serving() {
+        return Progress::Working(format!(
+            "the application has not started on {node}: {}",
+            report.reason
+        ));
+    }
+    let checks = report.checks.iter().map(|check| {
+        let subject = format!("the check `{}` on {node}", check.name);
+        match check.outcome {
+            CheckOutcome::Passed => Progress::Done,
+            CheckOutcome::Pending | CheckOutcome::FailedOnce => {
+                Progress::Working(format!("{subject} has not passed"))
+            }
+            CheckOutcome::Failed => Progress::Failed(format!("{subject} fails: {}", check.output)),
+        }
+    });
+    checks.max().unwrap_or(Progress::Done)
+}
+
+/// The context of both operations.
+struct Run<'a> {
+    operation: &'a Operation<'a>,
+    steps: Steps<'a>,
+    state_dir: &'a Path,
+    module: &'a str,
+    /// The local node.
+    node: &'a String,
+    peer: &'a String,
+    units: &'a [String],
+}
+
+impl<'a> Run<'a> {
+    fn new(
+        operation: &'a Operation<'a>,
+        directories: &'a Directories,
+        module: &'a str,
+        [node, peer]: [&'a String; 2],
+        units: &'a [String],
+    ) -> Run<'a> {
+        let watched = vec![node.clone(), peer.clone()];
+        Run {
+            operation,
+            steps: Steps { operation, watched },
+            state_dir: &directories.state,
+            module,
+            node,
+            peer,
+            units,
+        }
+    }
+
+    fn services(&self, node: &'a str) -> Services<'a> {
+        Services {
+            operation: self.operation,
+            node,
+            units: self.units,
+        }
+    }
+
+    fn take_over(&self, task: &ProtectTask) -> Result<(), Failure> {
+        let (operation, module) = (self.operation, self.module.to_owned());
+        let paths = task.list_paths();
+        operation.send_step(self.peer, NodeStep::CreateDirectories { paths })?;
+        let edit = TopologyEdit::AddModule {
+            module: module.clone(),
+            text: task.text.clone(),
+        };
+        apply_edit(operation, edit, &module, &self.steps.watched)?;
+        self.services(self.peer).disable_and_stop()?;
+        self.services(self.node).disable_and_stop()?;
+        operation.check_interruption()?;
+        operation.begin_step(format!("start {module} on {}", self.node), Value::Null);
+        // The plan has compared the data of the nodes.
+        let replace = Some(self.peer.clone());
+        operation.send_step(self.node, NodeStep::StartFirst { module, replace })?;
+        self.wait_for_application(self.node)
+    }
+
+    fn wait_for_application(&self, node: &str) -> Result<(), Failure> {
+        let assess = |reports: &[NodeReport]| match select(reports, self.module).get(node) {
+            Some(report) => assess_application(report, node),
+            None => Progress::Settling(format!("{node} does not report the module")),
+        };
+        self.steps.wait_for_nodes(PROOF_TIME, assess).map(drop)
+    }
+
+    fn replicate_and_test(&self, task: &ProtectTask) -> Result<(), Failure> {
+        let (operation, module) = (self.operation, self.module.to_owned());
+        operation.send_step(self.peer, NodeStep::Start { module })?;
+        operation.narrow_scope(Scope::for_module(OperationKind::Protect, self.module))?;
+        operation.begin_step(format!("copy the data to {}", self.peer), Value::Null);
+        self.wait_until_in_sync()?;
+        // The confirmed plan has announced this copy. There is none if the peer had no files.
+        let _ = operation.call::<AcknowledgeResponse>(Request::Acknowledge(AcknowledgeRequest {
+            code: ConditionCode::ConflictCopies.to_string(),
+            module: Some(self.module.into()),
+            ..AcknowledgeRequest::default()
+        }));
+        if task.skips_test {
+            return Ok(());
+        }
+        self.switch_over(self.node, self.peer)?;
+        let result = self.wait_for_application(self.peer);
+        // Clients may be unable to use the application there, so it returns in any case.
+        let way_back = self.switch_over(self.peer, self.node);
+        result.and(way_back)?;
+        self.wait_for_application(self.node)
+    }
+
+    /// Waits for as long as the first copy makes progress.
+    fn wait_until_in_sync(&self) -> Result<(), Failure> {
+        let wait = Wait {
+            timeout: Duration::MAX,
+            ..self.operation.default_wait()
+        };
+        let assess = || {
+            let reports = self.operation.inspect(&self.steps.watched)?;
+            let states = select(&reports, self.module);
+            let has = |test: fn(&ModuleReport) -> bool| states.values().any(|report| test(report));
+            let reasons = states
+                .iter()
+                .map(|(node, report)| format!("{node}: {}", report.reason));
+            let text = format!(
+                "the first copy has not finished ({})",
+                Vec::from_iter(reasons).join("; ")
+            );
+            Ok(
+                match has(|one| one.state == State::Prim) && has(ModuleReport::is_standing_by) {
+                    true => Progress::Done,
+                    false if has(|one| one.is_resyncing) => Progress::Working(text),
+                    false => Progress::Settling(text),
+                },
+            )
+        };
+        self.operation.wait(wait, assess).map(drop)
+    }
+
+    fn switch_over(&self, from: &str, to: &str) -> Result<(), Failure> {
+        let module = self.module;
+        let find_primary = |reports: &[NodeReport]| {
+            let mut states = select(reports, module).into_iter();
+            states
+                .find(|(_, report)| report.is_serving())
+                .map(|(node, _)| node.to_owned())
+        };
+        if find_primary(&self.operation.inspect(&self.steps.watched)?).as_deref() == Some(to) {
+            return Ok(());
+        }
+        self.operation
+            .begin_step(format!("move {module} from {from} to {to}"), Value::Null);
+        let switchover = Switchover {
+            module,
+            from,
+            to,
+            needs_sync: true,
+            is_confirmed: to == self.node,
+        };
+        let assess = |reports: &[NodeReport]| match find_primary(reports) {
+            Some(_) => Progress::Done,
+            None => Progress::Working(format!("{module} is not serving")),
+        };
+        self.steps
+            .switch_over(&switchover, assess)
+            .map_err(|failure| {
+                // The failure of the application explains more than its consequence.
+                let report = self.operation.send_step(to, NodeStep::Inspect).ok();
+                let report = report
+                    .as_ref()
+                    .and_then(|report| report.modules.get(module));
+                match report.map(|report| assess_application(report, to)) {
+                    Some(Progress::Failed(reason)) => Failure { reason, ..failure },
+                    _ => failure,
+                }
+            })
+    }
+
+    fn describe_remaining_module(&self, cause: &Failure) -> Failure {
+        let Run { module, node, .. } = self;
+        let hint = format!(
+            "the module was created and keeps the application running; see `understudy status {module}`, \
+             or give the application back to systemd with `understudy unprotect {module}` on {node}"
+        );
+        self.operation
+            .fail(cause.kind, self.describe_cause(cause), &hint)
+    }
+
+    fn describe_manual_return(&self, cause: &Failure) -> Failure {
+        let Run { module, node, .. } = self;
+        let hint = format!(
+            "the data on {node} is complete; there, run `understudy module remove {module}`, `understudy \
+             release {module}` and `systemctl enable --now {}`",
+            self.units.join(" ")
+        );
+        self.operation
+            .fail(FailureKind::Failed, self.describe_cause(cause), &hint)
+    }
+
+    fn describe_cause(&self, cause: &Failure) -> String {
+        match cause.operation == self.operation.title() {
+            true => cause.reason.clone(),
+            false => cause.without_hint(),
+        }
+    }
+
+    /// Returns the units of both nodes to their earlier `states`, and returns the failure of the whole run.
+    fn undo_takeover(
+        &self,
+        task: &ProtectTask,
+        states: &[units::States; 2],
+        cause: &Failure,
+    ) -> Failure {
+        let (operation, reason) = (self.operation, self.describe_cause(cause));
+        operation.report(&crate::journal::Event::RollingBack {
+            cause: cause.clone(),
+        });
+        operation.ignore_interruption();
+        let undo = || {
+            let local = Steps {
+                operation,
+                watched: vec![self.node.clone()],
+            };
+            operation.lock(&local.watched, false)?;
+            if operation
+                .inspect_local_node()?
+                .modules
+                .contains_key(self.module)
+            {
+                local.stop_module(self.module, &local.watched, true)?;
+                self.remove_module(from_ref(self.node))?;
+            }
+            self.release_directories(&task.list_paths())?;
+            self.services(self.node).restore(&states[0])
+        };
+        if let Err(failure) = undo() {
+            let reason = format!(
+                "{reason}; the return to systemd has failed too: {}",
+                self.describe_cause(&failure)
+            );
+            return self.describe_manual_return(&operation.fail(FailureKind::Failed, reason, ""));
+        }
+        if let Err(failure) = self.services(self.peer).restore(&states[1]) {
+            operation.warn(format!(
+                "the units on {} were not restored: {}",
+                self.peer,
+                self.describe_cause(&failure)
+            ));
+        }
+        let reason = format!(
+            "{reason}; systemd runs the application on {} as before",
+            self.node
+        );
+        operation.fail(
+            FailureKind::Failed,
+            reason,
+            "remove the cause, and run the command again",
+        )
+    }
+
+    fn require_newest_replica(&self) -> Result<(), Failure> {
+        let reports = self.operation.inspect(&self.steps.watched)?;
+        let states = select(&reports, self.module);
+        let find = |node: &str| states.get(node)?.replica.as_ref();
+        let is_peer_primary = states
+            .get(&**self.peer)
+            .is_some_and(|peer| peer.is_primary());
+        match find(self.node).zip(find(self.peer)) {
+            Some((local, peer)) if is_newest(local, peer) && !is_peer_primary => Ok(()),
+            _ => {
+                let reason = format!("{} is not known to have the newest data", self.node);
+                let hint = "run the command on the primary";
+                Err(self.operation.fail(FailureKind::Refused, reason, hint))
+            }
+        }
+    }
+
+    /// Removes the stopped module from the configuration of the `required` nodes and all other reachable ones.
+    fn remove_module(&self, required: &[String]) -> Result<(), Failure> {
+        let module = self.module.to_owned();
+        apply_edit(
+            self.operation,
+            TopologyEdit::RemoveModule { module },
+            self.module,
+            required,
+        )
+        .map(drop)
+    }
+
+    fn require_no_conflict_copy(&self, path: &Path) -> Result<(), Failure> {
+        if !has_conflict_copy(path)? {
+            return Ok(());
+        }
+        let reason = format!(
+            "{} holds conflict copies that would be lost",
+            path.display()
+        );
+        let hint = format!(
+            "export or remove them; see `understudy conflicts {}`",
+            self.module
+        );
+        Err(self.operation.fail(FailureKind::Refused, reason, &hint))
+    }
+
+    /// Releases the replicas among `paths`. An earlier module of the same name may have left others.
+    fn release_directories(&self, paths: &[PathBuf]) -> Result<(), Failure> {
+        let is_listed = |dir: &Path| {
+            let is_same =
+                |path: &PathBuf| path == dir || path.canonicalize().is_ok_and(|real| real == dir);
+            paths.iter().any(is_same)
+        };
+        let records = Registry::new(self.state_dir).list()?;
+        for record in records
+            .iter()
+            .filter(|record| record.name == self.module && is_listed(record.dir.as_ref()))
+        {
+            ReleasableDirectory::open(Path::new(&record.dir), self.state_dir)?
+                .convert_to_ordinary_directory(self.state_dir)?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use cluster_core::replica::PastGeneration;
+    use uuid::Uuid;
+
+    #[test]
+    fn only_the_last_primary_of_the_newest_generation_may_keep_the_data() {
+        let replica = |generation, role| Replica {
+            current: Some(Uuid::from_u128(generation)),
+            data: DataState::Uptodate,
+            role,
+            ..Replica::default()
+        };
+        let (primary, secondary) = (replica(1, Role::Primary), replica(1, Role::Secondary));
+        assert!(is_newest(&primary, &secondary) && !is_newest(&secondary, &primary));
+        let successor = Replica {
+            history: vec![PastGeneration {
+                generation: Uuid::from_u128(1),
+                was_primary: false,
+            }],
+            ..replica(2, Role::Primary)
+        };
+        assert!(is_newest(&successor, &primary) && !is_newest(&primary, &successor));
+        assert!(!is_newest(&primary, &replica(3, Role::Primary)));
+        let unreadable = Replica {
+            is_unreadable: true,
+            ..Replica::default()
+        };
+        assert!(is_newest(&primary, &Replica::default()) && !is_newest(&primary, &unreadable));
+    }
+}

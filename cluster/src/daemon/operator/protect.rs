@@ -1,0 +1,612 @@
+//! Plans `understudy protect` and `understudy unprotect`, and performs their steps on this node (ADR 130).
+
+use super::first_start::{
+    check_initial_sync_source_for_likely_mistake, describe_source_problem, is_clearly_older,
+    lacks_space_for_copy,
+};
+use super::{
+    build_refusal_failure, build_usage_failure, config, execute_request_on_node, find_module,
+    find_node, locks,
+};
+use crate::daemon::node::Node;
+use crate::module::hostname::read_hostname;
+use crate::module::systemd::{Systemd, SystemdError};
+use crate::module::unit_inspection::{
+    InspectionError, inspect_application, resolve_units, scan_directory,
+};
+use crate::module::units::UnitStates;
+use cluster_api::codes::SourceProblem;
+use cluster_api::operation::{OperationKind, Scope};
+use cluster_api::protect::{
+    PlanProblem, ProtectRequest, ProtectTask, ProtectionPlan, TrialReport, TrialRequest,
+    UnitAction, UnitReport, UnprotectTask,
+};
+use cluster_api::{Request, SCHEMA};
+use cluster_config::check::{Severity, find_local_prefix_length};
+use cluster_config::create::{detect_template_values, validate_module_name};
+use cluster_config::import::unit::{
+    ApplicationFacts, NO_HOSTNAME, Options, find_matching_template, propose_module,
+};
+use cluster_config::load::MODULES_DIR;
+use cluster_config::templates::find_template;
+use fsrepl::engine::control::decode_response;
+use fsrepl_types::report::{Failure, FailureKind, format_bytes};
+use std::collections::BTreeSet;
+use std::fs;
+use std::net::IpAddr;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The number of differing files that a plan names.
+const MAX_NAMED_FILES: usize = 10;
+
+/// Inspects an application on this node and its installation on the peer. Changes nothing.
+pub fn plan_protection(
+    node: &Arc<Node>,
+    request: &ProtectRequest,
+) -> Result<ProtectionPlan, Failure> {
+    let title = format!("cannot protect {}", request.units.join(", "));
+    let fail = |err: InspectionError| build_usage_failure(&title, err.to_string(), err.hint());
+    let systemd = Systemd::detect().ok_or_else(|| fail(SystemdError::NotRunning.into()))?;
+    let units = resolve_units(&systemd, &request.units).map_err(fail)?;
+    let mut plan = ProtectionPlan {
+        schema: SCHEMA,
+        ..ProtectionPlan::default()
+    };
+    if let Some(module) = find_protecting_module(node, &units, &title)? {
+        require_same_choices(&find_module(node, &module)?.module, request, &title)?;
+        plan.task.module = module;
+        return Ok(plan);
+    }
+    let module = choose_name(node, request, &units, &title)?;
+    locks::admit(
+        node,
+        uuid::Uuid::nil(),
+        &Scope::for_cluster(OperationKind::Apply),
+        &title,
+    )?;
+    let mut options = build_options(node, request, &title)?;
+    config::require_equal_config(node, &title)?;
+    let facts = inspect_application(&systemd, &units).map_err(fail)?;
+    if let Some(template) = find_matching_template(facts.all_units()) {
+        options
+            .values
+            .insert("nodes".into(), options.nodes.join(","));
+        detect_template_values(template, &mut options.values, &node.config.dir)?;
+        plan.template = Some(template.name.to_owned());
+    }
+    let proposal = propose_module(&facts, &options, |path| {
+        scan_directory(path, &facts.hostname)
+    })
+    .map_err(|refusal| build_usage_failure(&title, refusal.to_string(), &refusal.hint()))?;
+    let trial = TrialRequest {
+        module: module.clone(),
+        text: proposal.text.clone(),
+        units: units.clone(),
+    };
+    let reports = try_on_nodes(node, &options.nodes, trial)?;
+    let [local, peer] = options.nodes;
+    plan.changed = true;
+    plan.interruption = describe_interruption(&facts, request.skips_test);
+    plan.notes = proposal.notes;
+    plan.doubts = proposal.doubts;
+    plan.warnings = proposal.warnings;
+    plan.task = ProtectTask {
+        module,
+        text: proposal.text,
+        node: local,
+        peer,
+        units,
+        directories: proposal.directories,
+        skips_test: request.skips_test,
+    };
+    assess_application(&mut plan, &facts);
+    assess_nodes(&mut plan, &reports);
+    assess_data(&mut plan, &reports, request.replace.as_deref());
+    Ok(plan)
+}
+
+/// Returns the module that runs all `units`, or fails if one runs only some of them.
+fn find_protecting_module(
+    node: &Node,
+    units: &[String],
+    title: &str,
+) -> Result<Option<String>, Failure> {
+    for module in node.modules.list().iter().map(|handle| &handle.module) {
+        let template = module.template.and_then(|name| find_template(name).ok());
+        // The module does not tell which instance of the application its scripts run.
+        let template = template.filter(|one| module.units().is_empty() || !one.uses_service());
+        let is_listed = |unit: &&String| {
+            module.units().contains(unit) || template.is_some_and(|one| one.has_service(unit))
+        };
+        let (listed, others): (Vec<_>, Vec<_>) = units.iter().partition(is_listed);
+        match (listed.first(), others.first(), &module.name) {
+            (None, ..) => {}
+            (Some(_), None, name) => return Ok(Some(name.clone())),
+            (Some(unit), Some(other), name) => {
+                let hint = format!(
+                    "add {other} to `units` in its module.toml, or run `understudy unprotect {name}` first"
+                );
+                return Err(build_refusal_failure(
+                    title,
+                    format!("{unit} belongs to module {name}"),
+                    &hint,
+                ));
+            }
+        }
+    }
+    Ok(None)
+}
+
+/// Fails unless the existing `module` has the name, address, directories and host name that `request` asks for.
+fn require_same_choices(
+    module: &cluster_config::Module,
+    request: &ProtectRequest,
+    title: &str,
+) -> Result<(), Failure> {
+    let has_address = |text: &String| {
+        let ip = text.split('/').next().and_then(|ip| ip.parse().ok());
+        module.virtual_ips.iter().any(|one| Some(one.address) == ip)
+    };
+    let replicated = module.application_directories();
+    let is_replicated = |path: &PathBuf| {
+        let real = path.canonicalize().unwrap_or_else(|_| path.clone());
+        replicated
+            .iter()
+            .any(|directory| real.starts_with(directory))
+    };
+    let hostname = module.hostname.as_deref().unwrap_or(NO_HOSTNAME);
+    let options = [
+        (
+            "--name",
+            request.name.iter().all(|name| *name == module.name),
+        ),
+        ("--address", request.address.iter().all(has_address)),
+        ("--directory", request.directories.iter().all(is_replicated)),
+        (
+            "--hostname",
+            request.hostname.iter().all(|name| name == hostname),
+        ),
+    ];
+    match options.iter().find(|(_, is_met)| !is_met) {
+        Some((option, _)) => Err(build_refusal_failure(
+            title,
+            format!(
+                "module {} already runs these units, but does not match {option}",
+                module.name
+            ),
+            "edit its module.toml, and run `understudy config apply`",
+        )),
+        None => Ok(()),
+    }
+}
+
+fn choose_name(
+    node: &Node,
+    request: &ProtectRequest,
+    units: &[String],
+    title: &str,
+) -> Result<String, Failure> {
+    let first = units.first().ok_or_else(|| {
+        build_usage_failure(title, "no unit was named", "see `systemctl list-units`")
+    })?;
+    let name = request.name.clone().unwrap_or_else(|| {
+        let stem = first.rsplit_once('.').map_or(&**first, |(stem, _)| stem);
+        stem.replace(
+            |c: char| !c.is_ascii_alphanumeric() && !matches!(c, '.' | '_'),
+            "-",
+        )
+    });
+    validate_module_name(&name)?;
+    match node.config.dir.join(MODULES_DIR).join(&name).exists() {
+        true => Err(build_refusal_failure(
+            title,
+            format!("a module {name} exists already"),
+            "choose another name with --name",
+        )),
+        false => Ok(name),
+    }
+}
+
+fn build_options(node: &Node, request: &ProtectRequest, title: &str) -> Result<Options, Failure> {
+    let refuse = |reason: String, hint: &str| build_usage_failure(title, reason, hint);
+    let others = Vec::from_iter(
+        node.config
+            .cluster
+            .nodes
+            .iter()
+            .map(|one| &one.name)
+            .filter(|name| *name != node.name()),
+    );
+    let peer = match (&request.peer, &others[..]) {
+        (Some(name), _) if others.contains(&name) => name,
+        (None, [only]) => *only,
+        (_, []) => {
+            return Err(refuse(
+                "the cluster has only one node".into(),
+                "add another with `understudy invite`",
+            ));
+        }
+        _ => {
+            let names = Vec::from_iter(others.iter().map(|name| name.as_str())).join(", ");
+            return Err(refuse(
+                "the other node is not clear".into(),
+                &format!("pass one of these to --peer: {names}"),
+            ));
+        }
+    };
+    if request.replace.as_ref().is_some_and(|name| name != peer) {
+        return Err(refuse(
+            format!("the files that would be replaced are on {peer}"),
+            &format!("use `--replace {peer}`"),
+        ));
+    }
+    let address = request
+        .address
+        .as_ref()
+        .map(|text| match text.parse::<IpAddr>() {
+            Ok(ip) => find_local_prefix_length(ip)
+                .map(|length| format!("{ip}/{length}"))
+                .ok_or_else(|| {
+                    refuse(
+                        format!("{ip} is in no network of {}", node.name()),
+                        "choose an unused address in the clients' network",
+                    )
+                }),
+            Err(_) => Ok(text.clone()),
+        });
+    // A symbolic link cannot be replicated, and must not lead past the checks of the path.
+    let resolve = |path: &PathBuf| {
+        let real = fs::canonicalize(path)
+            .ok()
+            .filter(|real| path.is_absolute() && real.is_dir());
+        real.ok_or_else(|| {
+            refuse(
+                format!("{} is not a directory on {}", path.display(), node.name()),
+                "give its absolute path",
+            )
+        })
+    };
+    Ok(Options {
+        nodes: [node.name().to_owned(), peer.clone()],
+        address: address.transpose()?,
+        directories: request
+            .directories
+            .iter()
+            .map(resolve)
+            .collect::<Result<_, _>>()?,
+        local_paths: request.local_paths.clone(),
+        hostname: request.hostname.clone(),
+        values: request.values.clone(),
+    })
+}
+
+fn try_on_nodes(
+    node: &Arc<Node>,
+    names: &[String; 2],
+    trial: TrialRequest,
+) -> Result<[TrialReport; 2], Failure> {
+    let request = Request::TryModule(trial);
+    let query = |name: &String| -> Result<TrialReport, Failure> {
+        decode_response(
+            name,
+            execute_request_on_node(node, find_node(&node.config, name)?, &request)?,
+        )
+    };
+    std::thread::scope(|threads| {
+        let remote = threads.spawn(|| query(&names[1]));
+        let local = query(&names[0]);
+        let remote = remote
+            .join()
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        Ok([local?, remote?])
+    })
+}
+
+/// Returns the names of the settings that differ between the nodes.
+fn list_differences([local, peer]: &[TrialReport; 2]) -> impl Iterator<Item = &str> {
+    let names = BTreeSet::from_iter(local.drift_values.keys().chain(peer.drift_values.keys()));
+    let differing = names
+        .into_iter()
+        .filter(|name| local.drift_values.get(*name) != peer.drift_values.get(*name));
+    differing.map(String::as_str)
+}
+
+fn describe_interruption(facts: &ApplicationFacts, skips_test: bool) -> String {
+    let durations = facts.all_units().filter_map(|unit| {
+        let started = unit.parse_timestamp("InactiveExitTimestampMonotonic")?;
+        unit.parse_timestamp("ActiveEnterTimestampMonotonic")?
+            .checked_sub(started)
+    });
+    let seconds = durations.sum::<Duration>().as_secs() + 1;
+    let count = match skips_test {
+        true => "once",
+        false => "three times: for the takeover, and for a test switchover and back",
+    };
+    format!(
+        "The application stops and starts {count}. Its last start took up to {seconds} s. It keeps \
+         running during the first copy."
+    )
+}
+
+fn add_problem(plan: &mut ProtectionPlan, text: String) {
+    plan.problems.push(PlanProblem {
+        text,
+        commands: Vec::new(),
+    });
+}
+
+fn assess_application(plan: &mut ProtectionPlan, facts: &ApplicationFacts) {
+    let node = &plan.task.node;
+    if !facts.units.iter().any(|unit| unit.is_in_use()) {
+        let text = format!(
+            "The application is not running on {node}, so it cannot be inspected. Start it, or run the \
+             command on the node where it runs."
+        );
+        add_problem(plan, text);
+    }
+    for directory in plan.task.directories.iter().filter(|one| !one.is_declared) {
+        let path = directory.path.display();
+        plan.doubts.push(format!(
+            "No unit, package or template declares {path}. Confirm it with `--directory {path}`, or \
+             decline it with `--local {path}`."
+        ));
+    }
+}
+
+fn assess_nodes(plan: &mut ProtectionPlan, reports: &[TrialReport; 2]) {
+    let names = [plan.task.node.clone(), plan.task.peer.clone()];
+    for (name, report) in names.iter().zip(reports) {
+        for finding in &report.findings {
+            let separator = if finding.hint.is_empty() { "" } else { "; " };
+            let text = format!("On {name}, {}{separator}{}.", finding.text, finding.hint);
+            match finding.severity {
+                Severity::Error => add_problem(plan, text),
+                Severity::Warning | Severity::Note => plan.warnings.push(text),
+            }
+        }
+    }
+    // The other differences would only be consequences of a missing installation.
+    if !plan.problems.is_empty() {
+        return;
+    }
+    if let Some(found) = reports[0]
+        .facts
+        .compare_owners(&plan.task.module, &reports[1].facts)
+    {
+        plan.problems.push(PlanProblem {
+            text: format!(
+                "The owners of the data differ: {}. To align them, {}:",
+                found.text, found.instruction
+            ),
+            commands: found.commands,
+        });
+    }
+    let (mut files, others): (Vec<_>, Vec<_>) =
+        list_differences(reports).partition(|name| name.starts_with('/'));
+    if !others.is_empty() {
+        plan.warnings.push(format!(
+            "The nodes differ in {}, which the status will report.",
+            others.join(", ")
+        ));
+    }
+    if !files.is_empty() {
+        let more = match files.split_off(MAX_NAMED_FILES.min(files.len())).len() {
+            0 => String::new(),
+            count => format!(" and {count} more"),
+        };
+        let text = format!(
+            "The application would behave differently on {}, because the nodes differ in {}{more}. Make \
+             each equal, replicate its directory with --directory, or accept the difference with --local.",
+            names[1],
+            files.join(", ")
+        );
+        add_problem(plan, text);
+    }
+}
+
+fn assess_data(
+    plan: &mut ProtectionPlan,
+    [local, other]: &[TrialReport; 2],
+    replace: Option<&str>,
+) {
+    let (node, peer) = (plan.task.node.clone(), plan.task.peer.clone());
+    for path in &local.data.missing {
+        add_problem(
+            plan,
+            format!("{} does not exist on {node}.", path.display()),
+        );
+    }
+    let describe = |report: &TrialReport| {
+        let bound = if report.data.complete {
+            ""
+        } else {
+            "more than "
+        };
+        let noun = if report.data.files == 1 {
+            "file"
+        } else {
+            "files"
+        };
+        format!(
+            "{bound}{} {noun} ({})",
+            report.data.files,
+            format_bytes(report.data.bytes)
+        )
+    };
+    plan.notes.push(format!(
+        "{node} has {} in these directories, which are copied to {peer}.",
+        describe(local)
+    ));
+    // Its instance may still write files when it is stopped.
+    plan.notes.push(format!(
+        "{peer} now has {} there. Those that differ are preserved as a conflict copy.",
+        describe(other)
+    ));
+    if lacks_space_for_copy(&local.data, &other.data) {
+        add_problem(
+            plan,
+            describe_source_problem(SourceProblem::NoSpace, &node, &peer) + ".",
+        );
+    }
+    let problem = check_initial_sync_source_for_likely_mistake(&local.data, &other.data);
+    match problem.filter(|problem| *problem != SourceProblem::NoSpace) {
+        _ if replace.is_some() => {}
+        Some(problem) => plan.doubts.push(format!(
+            "The source may be the wrong node, because {}. Confirm it with `--replace {peer}`.",
+            describe_source_problem(problem, &node, &peer)
+        )),
+        None if is_clearly_older(&local.data, &other.data) => plan.warnings.push(format!(
+            "{peer} has less data than {node}, but has changed it more recently. That is normal after an \
+             installation. If clients use {peer}, run the command there instead."
+        )),
+        None => {}
+    }
+}
+
+/// Checks that this node can give `module` back to systemd. The operation checks the replicas under its lock.
+pub fn plan_unprotection(node: &Arc<Node>, name: &str) -> Result<UnprotectTask, Failure> {
+    let title = format!("cannot give {name} back to systemd");
+    let refuse = |reason: String, hint: &str| Err(build_refusal_failure(&title, reason, hint));
+    let handle = find_module(node, name)?;
+    let (module, by_hand) = (
+        &handle.module,
+        "use `understudy module remove` and `understudy release`",
+    );
+    let units = list_services_of_module(module);
+    let (Some(peer), false) = (handle.peer_of(node.config.local_id), units.is_empty()) else {
+        return refuse("it is not a mirror of systemd units".into(), by_hand);
+    };
+    let peer_name = node.config.cluster.node_name(peer).to_owned();
+    if !module.volume_devices().is_empty() {
+        return refuse(
+            "its data is in a volume, which only understudy can mount".into(),
+            "copy the data out of it first",
+        );
+    }
+    if let Some(hostname) = module
+        .hostname
+        .as_ref()
+        .filter(|wanted| **wanted != read_hostname())
+    {
+        let reason = format!(
+            "the application needs the host name {hostname}, which this server does not have"
+        );
+        return refuse(
+            reason,
+            "move the module to a server of that name, and run the command there",
+        );
+    }
+    if !node.is_reachable(peer) {
+        let reason =
+            format!("{peer_name} is unreachable, and could start the application when it returns");
+        return refuse(
+            reason,
+            &format!("bring it back; if it is lost for good, {by_hand}"),
+        );
+    }
+    if super::find_primary(node, name) == Some(peer) {
+        let hint = format!("run the command there, or first run `understudy swap {name}`");
+        return refuse(format!("{peer_name} is the primary"), &hint);
+    }
+    let copies = super::status::local_conflict_copies(&node.config, &handle);
+    if !copies.conflict_copies.is_empty() {
+        let hint = format!("export or remove them; see `understudy conflicts {name}`");
+        return refuse(
+            format!("{} holds conflict copies that would be lost", node.name()),
+            &hint,
+        );
+    }
+    config::require_equal_config(node, &title)?;
+    Ok(UnprotectTask {
+        module: name.to_owned(),
+        node: node.name().to_owned(),
+        peer: peer_name,
+        units,
+        directories: module.application_directories(),
+    })
+}
+
+/// Returns the module's `units`, preceded by the service of its template unless they include that.
+fn list_services_of_module(module: &cluster_config::Module) -> Vec<String> {
+    let template = module.template.and_then(|name| find_template(name).ok());
+    let unlisted =
+        template.filter(|template| !module.units().iter().any(|unit| template.has_service(unit)));
+    let find_installed = |service: &String| {
+        let state = Systemd::detect()?
+            .query_unit_state(service, crate::module::limits::SYSTEMD_TIMEOUT)
+            .ok()?;
+        (state.load == "loaded").then_some(state.name)
+    };
+    let service = unlisted.and_then(|template| template.services.iter().find_map(find_installed));
+    service
+        .into_iter()
+        .chain(module.units().iter().cloned())
+        .collect()
+}
+
+/// Creates the missing directories. Their owners and modes come with the first copy.
+pub(super) fn create_directories(node: &Node, paths: &[PathBuf]) -> Result<(), Failure> {
+    let create = |path: &Path| {
+        // systemd refuses a `DynamicUser=` service if this directory is open to other users.
+        let is_private = path.starts_with("/var/lib/private");
+        fs::DirBuilder::new()
+            .recursive(true)
+            .mode(if is_private { 0o700 } else { 0o755 })
+            .create(path)
+    };
+    paths.iter().try_for_each(|path| {
+        create(path).map_err(|err| {
+            Failure::from_io(
+                format!("cannot create {} on {}", path.display(), node.name()),
+                &err,
+                "",
+            )
+        })
+    })
+}
+
+pub(super) fn control_unit(
+    node: &Node,
+    unit: &str,
+    action: UnitAction,
+) -> Result<UnitReport, Failure> {
+    let control = || {
+        let systemd = Systemd::detect().ok_or(SystemdError::NotRunning)?;
+        let query = || UnitStates::query(&systemd, &[unit.to_owned()]);
+        match action {
+            UnitAction::Query => {}
+            UnitAction::Enable | UnitAction::Disable => {
+                systemd.set_enabled(unit, action == UnitAction::Enable)?
+            }
+            UnitAction::Start => {
+                query()?.reset_failures(&systemd);
+                systemd.control_units(&["start", "--no-block"], &[unit])?;
+            }
+            UnitAction::Stop => {
+                let states = query()?;
+                let running = states.iter().filter(|one| one.has_job || !one.is_stopped());
+                systemd.control_units(
+                    &["stop", "--no-block"],
+                    &Vec::from_iter(running.map(|one| &*one.name)),
+                )?;
+            }
+        }
+        let states = query()?;
+        let is_busy = states.iter().any(|one| one.has_job);
+        Ok(UnitReport {
+            is_enabled: action == UnitAction::Query && systemd.is_enabled(unit),
+            is_running: is_busy || states.running().next().is_some(),
+            is_busy,
+            failure: states
+                .find_failure()
+                .map(|one| format!("{} {}", one.name, one.describe())),
+        })
+    };
+    control().map_err(|err: SystemdError| {
+        let operation = format!("cannot control {unit} on {}", node.name());
+        Failure::new(FailureKind::Failed, operation, err.to_string(), "")
+    })
+}

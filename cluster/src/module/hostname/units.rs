@@ -1,0 +1,282 @@
+//! The helper service and the drop-ins that give a module's services its host name.
+//!
+//! They are in `/run`, and are generated again before each start, because they repeat the commands of
+//! unit files that a package upgrade may change.
+
+use super::{COMMAND, Hostname, ROLE_GATE, ROLE_SERVE, list_replaced_files};
+use crate::module::shipped_scripts::update_file;
+use crate::module::systemd::{SYSTEMD_RUNTIME_DIR, Systemd};
+use crate::module::unit_guard::{list_drop_ins, quote_systemd_argument, remove_drop_in};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+/// The beginning of a drop-in's name. It sorts last, so that it follows the drop-ins that it repeats.
+const PREFIX: &str = "zz-understudy-hostname-";
+/// The commands that get the host name. `ExecCondition=` does not, because it holds the guard.
+const COMMAND_KEYS: [&str; 6] = [
+    "ExecStartPre",
+    "ExecStart",
+    "ExecStartPost",
+    "ExecReload",
+    "ExecStop",
+    "ExecStopPost",
+];
+
+/// Keeps a start from proceeding while another thread has changed the files, but not reloaded systemd.
+static UPDATE_LOCK: Mutex<()> = Mutex::new(());
+
+fn name_helper(module: &str) -> String {
+    format!("understudy-hostname-{module}")
+}
+
+fn locate_helper(module: &str) -> PathBuf {
+    Path::new(SYSTEMD_RUNTIME_DIR).join(name_helper(module) + ".service")
+}
+
+/// Gives exactly the services among `units` the host name, from their next start on.
+///
+/// # Errors
+/// A file cannot be read or written, or systemd does not respond.
+pub fn install(
+    systemd: &Systemd,
+    module: &str,
+    hostname: &Hostname,
+    units: &[&str],
+) -> io::Result<()> {
+    let _lock = UPDATE_LOCK.lock();
+    let services = Vec::from_iter(
+        units
+            .iter()
+            .copied()
+            .filter(|unit| unit.ends_with(".service")),
+    );
+    let query = || {
+        let properties = "Id,FragmentPath,DropInPaths,NeedDaemonReload";
+        systemd
+            .query_properties(&services, properties)
+            .map_err(io::Error::other)
+    };
+    let mut found = query()?;
+    if found
+        .iter()
+        .any(|unit| unit.get_property("NeedDaemonReload") == "yes")
+    {
+        systemd.reload().map_err(io::Error::other)?;
+        found = query()?;
+    }
+    let mut is_changed = update_file(
+        &locate_helper(module),
+        &render_helper(module, hostname, &services),
+    )?;
+    let mut wanted = Vec::new();
+    for unit in found
+        .iter()
+        .filter(|unit| !unit.get_property("FragmentPath").is_empty())
+    {
+        let files = ["FragmentPath", "DropInPaths"]
+            .into_iter()
+            .flat_map(|key| unit.list_names(key));
+        let texts = files.filter(|path| !path.contains(PREFIX)).map(|path| {
+            fs::read(path).map(|mut bytes| {
+                bytes.push(b'\n');
+                String::from_utf8_lossy(&bytes).into_owned()
+            })
+        });
+        let text = render_drop_in(module, hostname, &texts.collect::<io::Result<String>>()?);
+        let path =
+            Path::new(SYSTEMD_RUNTIME_DIR).join(format!("{}.d/{PREFIX}{module}.conf", unit.name()));
+        is_changed |= update_file(&path, &text)?;
+        wanted.push(path);
+    }
+    for (owner, path) in list_drop_ins(SYSTEMD_RUNTIME_DIR.as_ref(), PREFIX)? {
+        if owner == module && !wanted.contains(&path) {
+            remove_drop_in(&path)?;
+            is_changed = true;
+        }
+    }
+    match is_changed {
+        true => systemd.reload().map_err(io::Error::other),
+        false => Ok(()),
+    }
+}
+
+/// Removes the files of the modules for which `is_selected` returns true.
+///
+/// # Errors
+/// A file cannot be removed, or systemd does not respond.
+pub fn remove(systemd: &Systemd, is_selected: impl Fn(&str) -> bool) -> io::Result<()> {
+    let mut selected = list_drop_ins(SYSTEMD_RUNTIME_DIR.as_ref(), PREFIX)?;
+    selected.retain(|(module, _)| is_selected(module));
+    if selected.is_empty() {
+        return Ok(());
+    }
+    let _lock = UPDATE_LOCK.lock();
+    for (module, path) in &selected {
+        remove_drop_in(path)?;
+        // The first of a module's drop-ins has already removed it.
+        let _ = fs::remove_file(locate_helper(module));
+    }
+    systemd.reload().map_err(io::Error::other)
+}
+
+/// Returns the internal command with `role` as systemd's command line. `flags` precede the program.
+fn format_command(flags: &str, role: &str, module: &str, hostname: &Hostname) -> String {
+    let program = quote_systemd_argument(format!("{flags}{}", hostname.program.display()).as_ref());
+    format!(
+        "{program} {COMMAND} {role} {} /run/{}",
+        hostname.name,
+        name_helper(module)
+    )
+}
+
+fn render_helper(module: &str, hostname: &Hostname, services: &[&str]) -> String {
+    let services = Vec::from_iter(
+        services
+            .iter()
+            .map(|name| quote_systemd_argument(name.as_ref())),
+    );
+    format!(
+        "# Generated by understudy; changes are overwritten.\n\
+         [Unit]\nDescription=Host name of module {module}\nStopWhenUnneeded=yes\nStartLimitIntervalSec=0\n\
+         [Service]\nType=notify\nRestart=always\nRuntimeDirectory={}\nRuntimeDirectoryPreserve=yes\n\
+         ExecStart={} {}\n",
+        name_helper(module),
+        format_command("", ROLE_SERVE, module, hostname),
+        services.join(" ")
+    )
+}
+
+/// Returns the drop-in for a service whose unit file and other drop-ins have the concatenated `text`.
+fn render_drop_in(module: &str, hostname: &Hostname, text: &str) -> String {
+    let (helper, settings) = (name_helper(module), parse_service_settings(text));
+    let mut drop_in = format!(
+        "# Generated by understudy; changes are overwritten.\n\
+         [Unit]\nWants={helper}.service\nAfter={helper}.service\n[Service]\nProtectHostname=yes\n"
+    );
+    for file in list_replaced_files() {
+        drop_in += &format!("BindReadOnlyPaths=/run/{helper}/{file}:/etc/{file}\n");
+    }
+    let list = |key: &str| settings.get(key).map_or(&[][..], Vec::as_slice);
+    for key in COMMAND_KEYS.into_iter().filter(|key| !list(key).is_empty()) {
+        drop_in += &format!("{key}=\n");
+        for words in list(key).iter().flat_map(|line| split_commands(line)) {
+            let (flags, program) = split_flags(words[0]);
+            let gate = format_command(&flags.replace('@', ""), ROLE_GATE, module, hostname);
+            // With `@`, the second word is the name of the process.
+            let name = Some(&*program).filter(|_| !flags.contains('@'));
+            let arguments = Vec::from_iter(name.into_iter().chain(words[1..].iter().copied()));
+            drop_in += &format!("{key}={gate} {program} {}\n", arguments.join(" "));
+        }
+    }
+    let first_command = list("ExecStart")
+        .iter()
+        .flat_map(|line| split_commands(line))
+        .next();
+    if let (Some(words), []) = (first_command, list("SyslogIdentifier")) {
+        let program = split_flags(words[0]).1;
+        let name = program
+            .trim_matches(['"', '\''])
+            .rsplit('/')
+            .next()
+            .unwrap_or_default();
+        drop_in += &format!("SyslogIdentifier={name}\n");
+    }
+    drop_in
+}
+
+/// Returns the assignments in `[Service]` that remain in effect, as described in systemd.syntax(7).
+fn parse_service_settings(text: &str) -> BTreeMap<String, Vec<String>> {
+    let (mut settings, mut is_in_service) = (BTreeMap::<_, Vec<_>>::new(), false);
+    let mut joined = String::new();
+    for line in text
+        .lines()
+        .map(str::trim)
+        .filter(|line| !line.starts_with(['#', ';']))
+    {
+        let is_continued = (line.len() - line.trim_end_matches('\\').len()) % 2 == 1;
+        if is_continued {
+            joined += &format!("{} ", &line[..line.len() - 1]);
+            continue;
+        }
+        let line = std::mem::take(&mut joined) + line;
+        if line.starts_with('[') {
+            is_in_service = line == "[Service]";
+        } else if let Some((key, value)) = line.split_once('=').filter(|_| is_in_service) {
+            let values = settings.entry(key.trim().to_owned()).or_default();
+            match value.trim() {
+                "" => values.clear(),
+                value => values.push(value.to_owned()),
+            }
+        }
+    }
+    settings
+}
+
+/// Splits a line at each lone semicolon. The words keep their quotes, and no command is empty.
+fn split_commands(line: &str) -> Vec<Vec<&str>> {
+    let (mut quote, mut is_escaped) = (None, false);
+    let words = line.split(|c: char| {
+        match (std::mem::take(&mut is_escaped), c, quote) {
+            (true, ..) => return false,
+            (_, '\\', _) => is_escaped = true,
+            (_, '"' | '\'', None) => quote = Some(c),
+            _ if quote == Some(c) => quote = None,
+            _ => {}
+        }
+        c.is_whitespace() && quote.is_none()
+    });
+    let words = Vec::from_iter(words.filter(|word| !word.is_empty()));
+    let commands = words
+        .split(|word| *word == ";")
+        .filter(|words| !words.is_empty());
+    commands.map(<[_]>::to_vec).collect()
+}
+
+/// Splits the first word of a command into systemd's prefix characters and the program.
+fn split_flags(word: &str) -> (&str, String) {
+    let unquoted = word.strip_prefix(['"', '\'']).unwrap_or(word);
+    let program = unquoted.trim_start_matches(['@', '-', ':', '+', '!']);
+    let quote = &word[..word.len() - unquoted.len()];
+    (
+        &unquoted[..unquoted.len() - program.len()],
+        format!("{quote}{program}"),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn commands_keep_their_flags_quotes_and_overrides() {
+        let unit = r#"[Unit]
+            ExecStop=/wrong/section
+            [Service]
+            ExecStart=/replaced
+            ExecStartPre = -+/bin/sh -c 'a ; b \' c' ; "-/opt/my app/x" %i \;
+            ExecReload=@/bin/kill killer \
+            # comment
+                -HUP $MAINPID
+            [Service]
+            ExecStart=
+            ExecStart=/usr/bin/shop ${PORT}"#;
+        let hostname = Hostname::new("a", "m", Path::new("/u"), Path::new("/run"));
+        let text = render_drop_in("m", &hostname, unit)
+            .replace(" hostname-helper gate a /run/understudy-hostname-m", "");
+        let lines = Vec::from_iter(text.lines().skip_while(|line| !line.starts_with("Exec")));
+        let expected = [
+            "ExecStartPre=",
+            r#"ExecStartPre="-+/u" /bin/sh /bin/sh -c 'a ; b \' c'"#,
+            r#"ExecStartPre="-/u" "/opt/my app/x" "/opt/my app/x" %i \;"#,
+            "ExecStart=",
+            r#"ExecStart="/u" /usr/bin/shop /usr/bin/shop ${PORT}"#,
+            "ExecReload=",
+            r#"ExecReload="/u" /bin/kill killer -HUP $MAINPID"#,
+            "SyslogIdentifier=shop",
+        ];
+        assert_eq!(lines, expected);
+    }
+}

@@ -1,0 +1,58 @@
+//! Queries the package manager, which is dpkg or RPM. A machine without either has no packages.
+
+use crate::module::process::CommandSpec;
+use std::ffi::OsStr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+const TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_OUTPUT_BYTES: usize = 8 * 1024 * 1024;
+
+/// Returns the output of the first of `commands` that succeeds with `argument`.
+fn query(commands: [&[&str]; 2], argument: &OsStr) -> Option<String> {
+    commands.into_iter().find_map(|command| {
+        let words = command
+            .iter()
+            .map(OsStr::new)
+            .chain([OsStr::new("--"), argument]);
+        let result = CommandSpec::new(words).run_with_output_limit(None, TIMEOUT, MAX_OUTPUT_BYTES);
+        result.ok()?.require_success("", TIMEOUT).ok()
+    })
+}
+
+/// Returns the package that contains `path`, unless there are several.
+pub(super) fn find_package(path: &Path) -> Option<String> {
+    // dpkg would treat these as a pattern.
+    let text = path
+        .to_str()
+        .filter(|text| !text.contains(['*', '?', '[', '\\']))?;
+    // With a merged /usr, the package may know the file by its other name.
+    let alias = text
+        .strip_prefix("/usr")
+        .map_or_else(|| format!("/usr{text}"), str::to_owned);
+    let commands: [&[&str]; 2] = [
+        &["dpkg-query", "--search"],
+        &["rpm", "-qf", "--qf=%{NAME}\n"],
+    ];
+    let output = query(commands, text.as_ref()).or_else(|| query(commands, alias.as_ref()))?;
+    let name = output.split(':').next()?;
+    let is_name = !name.is_empty()
+        && name
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "+-._".contains(c));
+    is_name.then(|| name.to_owned())
+}
+
+/// Returns the files and directories of `package`.
+pub(super) fn list_paths(package: &str) -> Vec<PathBuf> {
+    let output = query(
+        [&["dpkg-query", "--listfiles"], &["rpm", "-ql"]],
+        package.as_ref(),
+    );
+    let output = output.unwrap_or_default();
+    output
+        .lines()
+        .filter(|line| line.starts_with('/'))
+        .map(PathBuf::from)
+        .collect()
+}
