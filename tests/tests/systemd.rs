@@ -10,10 +10,14 @@
 
 #[path = "systemd/apt.rs"]
 mod apt;
+#[path = "systemd/catalogue.rs"]
+mod catalogue;
 #[path = "systemd/coming_from.rs"]
 mod coming_from;
 #[path = "systemd/console_unit.rs"]
 mod console_unit;
+#[path = "systemd/protect.rs"]
+mod protect;
 #[path = "systemd/stale_redis.rs"]
 mod stale_redis;
 #[path = "systemd/templates.rs"]
@@ -71,6 +75,26 @@ fn console_setup_converts_running_postgresql_to_module() {
 fn console_converts_a_detected_service_to_a_module() {
     if SLOW.should_run() {
         run_with_image("systemd-console-unit", "base", console_unit::run_scenario);
+    }
+}
+
+#[test]
+fn catalogue_of_applications_is_protected_with_one_command_each() {
+    if SLOW.should_run() {
+        let timeout = 6 * SCENARIO_TIMEOUT;
+        run_with_timeout(
+            "systemd-catalogue",
+            "catalogue",
+            timeout,
+            catalogue::run_scenario,
+        );
+    }
+}
+
+#[test]
+fn failed_protection_leaves_the_application_running() {
+    if SLOW.should_run() {
+        run_with_image("systemd-protect", "base", protect::run_scenario);
     }
 }
 
