@@ -37,8 +37,8 @@ pub fn run_scenario(lab: &Arc<Lab>, image: &Path) {
     let applications = call("applications", None)["applications"].take();
     let shop =
         json!({ "template": null, "values": {}, "unit": "shop.service", "can_be_protected": true });
-    assert_eq!(applications[1], shop, "{applications}");
-    assert_eq!(applications[0]["template"], "postgresql");
+    assert_eq!(applications[0], shop, "{applications}");
+    assert_eq!(applications[1]["template"], "postgresql");
     let request = json!({ "units": ["shop.service"], "address": "10.0.0.100" });
     let plan = || Some(call("protection/plan", Some(&request))).filter(|one| one["id"].is_string());
     let planned = poll_until_some(REACTION_TIMEOUT, plan).expect("both nodes respond");
