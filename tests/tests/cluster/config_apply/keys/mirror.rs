@@ -64,6 +64,20 @@ pub(super) const SUITE: Suite = Suite {
             },
         },
         Case {
+            keys: "module.template module.hostname",
+            class: Swap,
+            change: |rig| rig.set_module("template = 'mirror'\nhostname = 'books'"),
+            observe: |rig| {
+                let pid = rig.list_applications().into_values().next();
+                let pid = pid.expect("an application").to_string();
+                let environment = fs::read_to_string(format!("/proc/{pid}/environ"));
+                assert!(environment.is_ok_and(|text| text.contains("/templates/mirror")));
+                let mut uname = std::process::Command::new("nsenter");
+                let output = uname.args(["-t", &pid, "-u", "uname", "-n"]).output();
+                assert_eq!(output.expect("run nsenter").stdout, b"books\n");
+            },
+        },
+        Case {
             keys: "module.transport",
             class: Swap,
             change: |rig| rig.set_module("transport = 'plain'"),
@@ -217,16 +231,6 @@ pub(super) const SUITE: Suite = Suite {
             class: Live,
             change: |rig| rig.set_module("owners = ['nobody']"),
             observe: |rig| rig.wait_for_output(0, "cat $LAB/a/state/desired/*", "user nobody"),
-        },
-        Case {
-            keys: "module.template module.hostname",
-            class: Swap,
-            change: |rig| {
-                let script = "echo \"$(uname -n) $(ls $UNDERSTUDY_TEMPLATE_DIR/lib.sh)\" >> $LAB/environment";
-                rig.write_module_script("audit", script);
-                rig.set_module("template = 'mirror'\nhostname = 'books'");
-            },
-            observe: |rig| rig.wait_for_file("environment", "books /"),
         },
     ],
 };
