@@ -74,7 +74,7 @@ pub struct DesiredState {
     /// The last comparisons of a mirror's copies.
     #[serde(default, skip_serializing_if = "VerifyRecord::is_empty")]
     pub verify_record: VerifyRecord,
-    /// What is known about the ability of a mirror's nodes to run its application.
+    /// The last run of a mirror's application, and the known obstacles on each node.
     #[serde(default, skip_serializing_if = "TakeoverRecord::is_empty")]
     pub takeover_record: TakeoverRecord,
 }
