@@ -99,6 +99,14 @@ fn failed_protection_leaves_the_application_running() {
 }
 
 #[test]
+fn protect_and_unprotect_survive_the_death_of_their_worker() {
+    if SLOW.should_run() {
+        let (name, timeout) = ("systemd-protect-killed", 2 * SCENARIO_TIMEOUT);
+        run_with_timeout(name, "base", timeout, protect::kill_worker_at_each_step);
+    }
+}
+
+#[test]
 fn migrates_from_systemd_unit_keepalived_and_pacemaker() {
     if SLOW.should_run() {
         run_with_image(

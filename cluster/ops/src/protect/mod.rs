@@ -91,18 +91,14 @@ pub(crate) fn unprotect(
     let remove = || {
         operation.lock(nodes, false)?;
         let was_verified = operation.recall::<bool>(VERIFIED).is_some();
-        if was_verified && select(&operation.inspect(nodes)?, module).is_empty() {
-            return Ok(());
+        // The replicas cannot be compared again once a node has given up the module. They are
+        // unchanged if the lock has kept the module stopped on the other.
+        let is_unchanged = |report: &NodeReport| {
+            !report.modules.contains_key(module) || report.held.contains(module)
+        };
+        if !was_verified || !operation.inspect(nodes)?.iter().all(is_unchanged) {
+            run.stop_with_newest_data(paths)?;
         }
-        run.require_newest_replica()?;
-        operation.begin_step(format!("stop {module} on {node}, {peer}"), Value::Null);
-        run.steps.stop_module(module, nodes, true)?;
-        // The roles may have changed during the stop. After a failure, the module starts again.
-        run.require_newest_replica()?;
-        paths
-            .iter()
-            .try_for_each(|path| run.require_no_conflict_copy(path))?;
-        operation.check_interruption()?;
         operation.ignore_interruption();
         operation.remember(VERIFIED, &true)?;
         run.remove_module(nodes)?;
@@ -358,12 +354,13 @@ impl<'a> Run<'a> {
                 watched: vec![self.node.clone()],
             };
             operation.lock(&local.watched, false)?;
-            if operation
-                .inspect_local_node()?
-                .modules
-                .contains_key(self.module)
-            {
+            let modules = operation.inspect_local_node()?.modules;
+            let is_loaded = modules.contains_key(self.module);
+            if is_loaded {
                 local.stop_module(self.module, &local.watched, true)?;
+            }
+            // A worker that has died may have left the module in the files, or only on the peer.
+            if is_loaded || operation.is_resumed() {
                 self.remove_module(from_ref(self.node))?;
             }
             self.release_directories(&task.list_paths())?;
@@ -394,6 +391,22 @@ impl<'a> Run<'a> {
         )
     }
 
+    /// Stops the module, and fails unless the local `paths` can be released without a loss of data. After a
+    /// failure, the module starts again.
+    fn stop_with_newest_data(&self, paths: &[PathBuf]) -> Result<(), Failure> {
+        let (module, nodes) = (self.module, &self.steps.watched);
+        self.require_newest_replica()?;
+        let text = format!("stop {module} on {}", nodes.join(", "));
+        self.operation.begin_step(text, Value::Null);
+        self.steps.stop_module(module, nodes, true)?;
+        // The roles may have changed during the stop.
+        self.require_newest_replica()?;
+        for path in paths {
+            self.require_no_conflict_copy(path)?;
+        }
+        self.operation.check_interruption()
+    }
+
     fn require_newest_replica(&self) -> Result<(), Failure> {
         let reports = self.operation.inspect(&self.steps.watched)?;
         let states = select(&reports, self.module);
@@ -420,7 +433,6 @@ impl<'a> Run<'a> {
             self.module,
             required,
         )
-        .map(drop)
     }
 
     fn require_no_conflict_copy(&self, path: &Path) -> Result<(), Failure> {
