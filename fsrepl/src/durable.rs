@@ -5,10 +5,10 @@ use rustix::fd::AsFd;
 use rustix::fs::{CWD, Mode, OFlags, RenameFlags, fsync, openat, renameat, renameat_with};
 use rustix::io::Errno;
 use std::ffi::OsStr;
-use std::fs::{File, OpenOptions};
+use std::fs::{DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 /// Replaces the file at `path` with mode 0600. The content is on stable storage when this returns.
@@ -51,10 +51,31 @@ pub fn replace_file_at(
 /// Replaces the file at `path` atomically but not durably, for files that need not survive a
 /// reboot. It gets mode 0600. Several processes may replace the same file concurrently.
 pub fn replace_without_flush(path: &Path, content: &[u8]) -> io::Result<()> {
+    replace_volatile_file(path, content, 0o600)
+}
+
+/// Like [`replace_without_flush`], for a file that all users may read. Creates the missing directories.
+/// Returns false if the file has this text already.
+pub fn update_public_file(path: &Path, text: &str) -> io::Result<bool> {
+    if std::fs::read(path).is_ok_and(|current| current == text.as_bytes()) {
+        return Ok(false);
+    }
+    let dir = path.parent().unwrap_or(Path::new("/"));
+    DirBuilder::new().recursive(true).mode(0o755).create(dir)?;
+    replace_volatile_file(path, text.as_bytes(), 0o644).map(|()| true)
+}
+
+fn replace_volatile_file(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     let temp = path.with_extension(format!("{}.new", uuid::Uuid::new_v4()));
     let mut options = OpenOptions::new();
-    (options.write(true).create_new(true).mode(0o600).open(&temp))
-        .and_then(|mut file| file.write_all(content))
+    let mut file = options
+        .write(true)
+        .create_new(true)
+        .mode(mode)
+        .open(&temp)?;
+    // The umask must not apply.
+    file.set_permissions(Permissions::from_mode(mode))
+        .and_then(|()| file.write_all(content))
         .and_then(|()| std::fs::rename(&temp, path))
         .inspect_err(|_| drop(std::fs::remove_file(&temp)))
 }

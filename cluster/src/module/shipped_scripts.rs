@@ -3,9 +3,8 @@
 //! They are part of the program, so an upgrade also corrects the modules that exist already.
 
 use cluster_config::templates::find_template;
-use std::fs;
+use fsrepl::durable::update_public_file;
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 /// Returns the absolute path of the directory with the scripts of `template`.
@@ -22,39 +21,20 @@ pub fn install(run: &Path, template: &str) -> io::Result<()> {
         .list_scripts();
     scripts
         .iter()
-        .try_for_each(|(name, text)| update_file(&dir.join(name), text).map(drop))
-}
-
-/// Replaces a public file in a directory that does not survive a reboot, and returns true unless it has
-/// this text already. A process that is reading the file keeps the old one.
-pub(super) fn update_file(path: &Path, text: &str) -> io::Result<bool> {
-    if fs::read(path).is_ok_and(|current| current == text.as_bytes()) {
-        return Ok(false);
-    }
-    let dir = path.parent().unwrap_or(Path::new("/"));
-    fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o755)
-        .create(dir)?;
-    let new = dir.join(format!(".new-{}", uuid::Uuid::new_v4()));
-    let result = fs::write(&new, text)
-        .and_then(|()| fs::set_permissions(&new, fs::Permissions::from_mode(0o644)))
-        .and_then(|()| fs::rename(&new, path));
-    result
-        .inspect_err(|_| drop(fs::remove_file(&new)))
-        .map(|()| true)
+        .try_for_each(|(name, text)| update_public_file(&dir.join(name), text).map(drop))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::module::Environment;
+    use std::fs;
 
     #[test]
     fn scripts_of_an_older_version_are_replaced_and_those_of_the_module_take_precedence() {
         let (run, module) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let shipped = locate(run.path(), "mirror").join("start");
-        update_file(&shipped, "old").unwrap();
+        update_public_file(&shipped, "old").unwrap();
         install(run.path(), "mirror").unwrap();
         assert!(
             fs::read_to_string(&shipped)

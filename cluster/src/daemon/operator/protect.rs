@@ -347,13 +347,6 @@ fn assess_application(plan: &mut ProtectionPlan, facts: &ApplicationFacts) {
         );
         add_problem(plan, text);
     }
-    for directory in plan.task.directories.iter().filter(|one| !one.is_declared) {
-        let path = directory.path.display();
-        plan.doubts.push(format!(
-            "No unit, package or template declares {path}. Confirm it with `--directory {path}`, or \
-             decline it with `--local {path}`."
-        ));
-    }
 }
 
 fn assess_nodes(plan: &mut ProtectionPlan, reports: &[TrialReport; 2]) {
@@ -511,6 +504,7 @@ pub fn plan_unprotection(node: &Arc<Node>, name: &str) -> Result<UnprotectTask, 
         let hint = format!("run the command there, or first run `understudy swap {name}`");
         return refuse(format!("{peer_name} is the primary"), &hint);
     }
+    // The mount hides the metadata, so only the engine can tell. The operation checks again after the stop.
     let copies = super::status::local_conflict_copies(&node.config, &handle);
     if !copies.conflict_copies.is_empty() {
         let hint = format!("export or remove them; see `understudy conflicts {name}`");

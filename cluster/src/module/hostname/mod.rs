@@ -9,7 +9,7 @@
 
 pub mod units;
 
-use super::shipped_scripts::update_file;
+use fsrepl::durable::update_public_file;
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::unistd::{execvp, gethostname, sethostname};
 use rustix::mount::{MountPropagationFlags, mount_bind, mount_change};
@@ -148,7 +148,7 @@ fn write_files(name: &str, directory: &Path) -> io::Result<()> {
     FILES
         .iter()
         .zip(texts)
-        .try_for_each(|(file, text)| update_file(&directory.join(file), &text).map(drop))
+        .try_for_each(|(file, text)| update_public_file(&directory.join(file), &text).map(drop))
 }
 
 /// Returns `hosts` with `name` as a loopback address. It would otherwise lead to the other node, if that

@@ -4,9 +4,9 @@
 //! unit files that a package upgrade may change.
 
 use super::{COMMAND, Hostname, ROLE_GATE, ROLE_SERVE, list_replaced_files};
-use crate::module::shipped_scripts::update_file;
 use crate::module::systemd::{SYSTEMD_RUNTIME_DIR, Systemd};
 use crate::module::unit_guard::{list_drop_ins, quote_systemd_argument, remove_drop_in};
+use fsrepl::durable::update_public_file;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fs;
@@ -67,7 +67,7 @@ pub fn install(
         systemd.reload().map_err(io::Error::other)?;
         found = query()?;
     }
-    let mut is_changed = update_file(
+    let mut is_changed = update_public_file(
         &locate_helper(module),
         &render_helper(module, hostname, &services),
     )?;
@@ -88,7 +88,7 @@ pub fn install(
         let text = render_drop_in(module, hostname, &texts.collect::<io::Result<String>>()?);
         let path =
             Path::new(SYSTEMD_RUNTIME_DIR).join(format!("{}.d/{PREFIX}{module}.conf", unit.name()));
-        is_changed |= update_file(&path, &text)?;
+        is_changed |= update_public_file(&path, &text)?;
         wanted.push(path);
     }
     for (owner, path) in list_drop_ins(SYSTEMD_RUNTIME_DIR.as_ref(), PREFIX)? {

@@ -114,6 +114,13 @@ pub(super) fn add_directories(
             path,
         });
     }
+    for directory in proposal.directories.iter().filter(|one| !one.is_declared) {
+        let path = directory.path.display();
+        proposal.doubts.push(format!(
+            "No unit, package or template declares {path}. Confirm it with `--directory {path}`, or \
+             decline it with `--local {path}`."
+        ));
+    }
     for directory in proposal
         .directories
         .iter()

@@ -58,7 +58,7 @@ pub struct Proposal {
     pub notes: Vec<String>,
     /// The points that the operator should check, as sentences.
     pub warnings: Vec<String>,
-    /// The data that would stay behind, as sentences. The operator must decide about it.
+    /// The undeclared directories and the data that would stay behind, as sentences. The operator must decide.
     pub doubts: Vec<String>,
 }
 
