@@ -19,7 +19,7 @@ fn main() -> ExitCode {
     fsrepl::panics::install_exit_on_panic_hook();
     if let Some(code) = fsrepl::engine::mount::writeback::helper::run_if_requested()
         .or_else(fsrepl::engine::volume::helper::run_if_requested)
-        .or_else(fsrepl::backup::helper::run_if_requested)
+        .or_else(fsrepl_tools::backup::helper::run_if_requested)
         .or_else(cluster::module::hostname::run_if_requested)
     {
         return code;

@@ -10,7 +10,7 @@ use crate::output::to_single_line;
 use cluster_api::health::snapshot::CRASH_CONSISTENT;
 use fsrepl::engine::control::estimate::Estimate;
 use fsrepl::engine::options::Ack;
-use fsrepl::snapshot::SnapshotStatus;
+use fsrepl::preserve::snapshot::SnapshotStatus;
 use fsrepl::verify::{Difference, DifferenceKind};
 pub use fsrepl_types::report::{format_bytes, format_count};
 use std::time::{Duration, SystemTime};
@@ -254,7 +254,7 @@ fn describe_difference(found: &Difference) -> String {
 
 /// Renders the most recently modified files, one row for each.
 pub fn render_newest_files(
-    files: &[fsrepl::conflict_copy::NewestFile],
+    files: &[fsrepl::preserve::conflict_copy::NewestFile],
 ) -> impl Iterator<Item = String> {
     files.iter().enumerate().map(|(index, file)| {
         format_row(

@@ -56,7 +56,7 @@ impl Record {
     /// Replaces the file atomically. It is not flushed, because it is void after a reboot.
     fn write(&self, path: &Path) -> io::Result<()> {
         path.parent().map_or(Ok(()), fs::create_dir_all)?;
-        fsrepl::durable::replace_without_flush(path, &serde_json::to_vec(self)?)
+        fsrepl::os::durable::replace_without_flush(path, &serde_json::to_vec(self)?)
     }
 }
 

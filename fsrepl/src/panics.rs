@@ -36,7 +36,7 @@ pub fn install_exit_on_panic_hook() {
         if !contained {
             // Avoid a core dump. It would contain the keys, and the mount and the session would
             // stay open until it is written.
-            crate::sys::exit_now(1);
+            crate::os::sys::exit_now(1);
         }
     }));
 }

@@ -367,8 +367,8 @@ fn open_replica_for_release(
 /// Returns the data state of a replica without changing its mounts, or `None` if that fails.
 fn read_data_state(record: &ReplicaRecord) -> Option<DataState> {
     let dir = Path::new(&record.dir);
-    let root =
-        (!has_engine_mount(dir)).then(|| fsrepl::resolved_dir::open_configured_dir(dir).ok())??;
+    let root = (!has_engine_mount(dir))
+        .then(|| fsrepl::os::resolved_dir::open_configured_dir(dir).ok())??;
     let location = Location::read("", dir.to_owned(), root.into()).ok()?;
     Some(location.record?.identity.data_state())
 }

@@ -11,7 +11,7 @@ use cluster_api::health::snapshot::CRASH_CONSISTENT;
 use cluster_api::health::{Cause, Condition, HealthSummary, Level, format_time, group_by_cause};
 use cluster_config::QuorumBackend;
 use cluster_core::failover::{Readiness, ReasonCode, State};
-use fsrepl::snapshot::SnapshotStatus;
+use fsrepl::preserve::snapshot::SnapshotStatus;
 use std::time::SystemTime;
 
 /// The column headers of a module's node table.

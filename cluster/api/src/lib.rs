@@ -425,7 +425,7 @@ pub struct DataSummary {
     /// The most recently modified of the counted files, newest first. The console shows them only
     /// to administrators.
     #[serde(default)]
-    pub newest_files: Vec<fsrepl::conflict_copy::NewestFile>,
+    pub newest_files: Vec<fsrepl::preserve::conflict_copy::NewestFile>,
     /// Whether all files were counted.
     pub complete: bool,
     /// Directories that do not exist.

@@ -15,7 +15,7 @@ use cluster_core::heartbeat::LinkState;
 use cluster_core::node_health::ComponentHealth;
 use fsrepl::engine::control::api::{ConflictCopyInfo, Directory, Lag, Resync, ResyncFailure};
 use fsrepl::engine::options::Ack;
-use fsrepl::snapshot::SnapshotStatus;
+use fsrepl::preserve::snapshot::SnapshotStatus;
 use fsrepl_types::report::{DataState, OpenEnum};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};

@@ -542,7 +542,7 @@ fn check_directory(directory: &Path, findings: &mut ConfigFindings<'_>) {
 
 fn probe_file_handle_support(directory: &Path) -> std::io::Result<()> {
     let directory = std::fs::File::open(directory)?;
-    fsrepl::sys::name_to_handle(directory.as_fd(), c"")
+    fsrepl::os::sys::name_to_handle(directory.as_fd(), c"")
         .map(drop)
         .map_err(std::io::Error::from)
 }

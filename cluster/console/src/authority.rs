@@ -4,7 +4,7 @@
 //! one, and all nodes adopt the oldest. See docs/adr/0090.
 
 use cluster_config::load::CONSOLE_AUTHORITY_FILE;
-use fsrepl::durable;
+use fsrepl::os::durable;
 use fsrepl_types::report::Failure;
 use parking_lot::Mutex;
 use rcgen::{KeyPair, PKCS_RSA_SHA256, RsaKeySize};

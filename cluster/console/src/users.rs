@@ -8,7 +8,7 @@ use argon2::Argon2;
 use argon2::password_hash::PasswordHasher;
 use cluster_config::is_valid_name;
 use cluster_config::load::CONSOLE_USERS_FILE;
-use fsrepl::durable;
+use fsrepl::os::durable;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;

@@ -8,6 +8,7 @@
 //! - [`node_health`]: whether this node's disks, engine and client network work;
 //! - [`quorum`]: which node may continue without its peer;
 //! - [`failover`]: the state machine of one module on one node, as a table;
+//! - [`service`]: the state machine of a module without replicated data;
 //! - [`maintenance`]: what the maintenance of a node means for each module;
 //! - [`verification`]: when the copies were last compared, and when that is due again;
 //! - [`controller`]: combines the above for one module.
@@ -20,6 +21,7 @@ pub mod maintenance;
 pub mod node_health;
 pub mod quorum;
 pub mod replica;
+pub mod service;
 pub mod verification;
 
 use serde::{Deserialize, Serialize};

@@ -10,7 +10,7 @@
 use super::node::Node;
 use cluster_api::health::store::Monitor;
 use cluster_api::health::{Condition, ConditionCode};
-use fsrepl::free_space::count_free_bytes;
+use fsrepl::os::free_space::count_free_bytes;
 use rustix::fs::{StatVfsMountFlags, major, minor, statvfs};
 use std::fs::{metadata, read_link, read_to_string};
 use std::os::unix::fs::MetadataExt;

@@ -8,7 +8,7 @@ use crate::io_queue::IoQueue;
 use crate::net;
 use cluster_config::Cluster;
 use cluster_core::NodeId;
-use fsrepl::durable;
+use fsrepl::os::durable;
 use parking_lot::Mutex;
 use std::io;
 use std::path::{Path, PathBuf};

@@ -38,7 +38,7 @@ impl LinkAdvice {
     /// Replaces the file, or removes it if no network is lossy.
     pub fn store(&self, path: &Path) -> io::Result<()> {
         if !self.lossy.is_empty() {
-            return fsrepl::durable::replace_without_flush(path, &serde_json::to_vec(self)?);
+            return fsrepl::os::durable::replace_without_flush(path, &serde_json::to_vec(self)?);
         }
         match std::fs::remove_file(path) {
             Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(()),

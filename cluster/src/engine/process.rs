@@ -119,7 +119,7 @@ impl EnginePaths {
         if new == old {
             return Ok(());
         }
-        fsrepl::durable::replace_file(&path, &serde_json::to_vec_pretty(&new)?)
+        fsrepl::os::durable::replace_file(&path, &serde_json::to_vec_pretty(&new)?)
     }
 
     /// Returns the virtual IPs that an engine renews, or none if its specification is unreadable.
@@ -571,7 +571,7 @@ impl ExitRecord {
         let path = exit_reason_file_path(run, engine);
         let written = serde_json::to_vec(self)
             .map_err(Into::into)
-            .and_then(|text| fsrepl::durable::replace_without_flush(&path, &text));
+            .and_then(|text| fsrepl::os::durable::replace_without_flush(&path, &text));
         if let Err(err) = written {
             tracing::warn!(
                 %err,

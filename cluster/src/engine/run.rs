@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 /// Runs the engine that the file `spec` describes, until it is stopped or fails.
 pub fn run(spec: &Path, dirs: RuntimeDirs, report: Reporter) -> EngineResult {
     // Do not inherit the timer slack of the daemon thread that started this process.
-    fsrepl::sys::set_timer_slack(std::time::Duration::from_micros(50));
+    fsrepl::os::sys::set_timer_slack(std::time::Duration::from_micros(50));
     let spec = read_spec(spec)?;
     let run = dirs.run.clone();
     record_start(&run, &spec.module);

@@ -368,7 +368,7 @@ fn install_witness_key(keys: &Path, cluster: &str, bytes: &[u8]) -> io::Result<(
     }
     DirBuilder::new().mode(0o700).recursive(true).create(keys)?;
     let next = keys.join(format!(".{cluster}.next"));
-    fsrepl::durable::replace_file(&next, bytes)?;
+    fsrepl::os::durable::replace_file(&next, bytes)?;
     if let Err(err) = KeyRing::load(&next) {
         let _ = fs::remove_file(&next);
         return Err(io::Error::new(ErrorKind::InvalidData, err.to_string()));

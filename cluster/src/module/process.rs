@@ -14,7 +14,7 @@ pub use inherited::reap_inherited_children;
 pub use running::{RUNNING_COMMANDS, RunningCommands};
 
 use super::limits;
-use fsrepl::sys::{detach_child_and_reset_inherited_state, gate_child_before_exec};
+use fsrepl::os::sys::{detach_child_and_reset_inherited_state, gate_child_before_exec};
 use procfs::FromRead;
 use procfs::process::Stat;
 use running::Registration;
@@ -856,7 +856,7 @@ mod tests {
              echo oom $(cat /proc/self/oom_score_adj); echo umask $(umask); echo nice $(nice); \
              echo slack $(cat /proc/$$/timerslack_ns); echo io $(ionice -p $$)";
         if std::env::var_os(INSIDE).is_some() {
-            fsrepl::sys::set_timer_slack(Duration::from_millis(5));
+            fsrepl::os::sys::set_timer_slack(Duration::from_millis(5));
             let temp = tempfile::tempdir().unwrap();
             let captured = fs::File::create_new(temp.path().join("said")).unwrap();
             shell_command(inspect_script)

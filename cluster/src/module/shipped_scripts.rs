@@ -3,7 +3,7 @@
 //! They are part of the program, so an upgrade also corrects the modules that exist already.
 
 use cluster_config::templates::find_template;
-use fsrepl::durable::update_public_file;
+use fsrepl::os::durable::update_public_file;
 use std::io;
 use std::path::{Path, PathBuf};
 

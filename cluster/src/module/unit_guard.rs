@@ -178,7 +178,7 @@ pub(super) fn quote_systemd_argument(path: &Path) -> String {
 /// Replaces the file atomically. It must survive a power cut to protect the next boot.
 fn write_durably(path: &Path, text: &str) -> io::Result<()> {
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
-    fsrepl::durable::replace_file_with_mode(path, text.as_bytes(), 0o644)?;
+    fsrepl::os::durable::replace_file_with_mode(path, text.as_bytes(), 0o644)?;
     // The drop-in directory may be new, so its parent must be flushed too.
     let unit_directory = path.ancestors().nth(2);
     unit_directory.map_or(Ok(()), |directory| File::open(directory)?.sync_all())

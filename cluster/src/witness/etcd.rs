@@ -234,15 +234,14 @@ impl EtcdStore {
             }
         }
         let path = &self.counter_path;
-        fsrepl::durable::replace_file(path, format!("{}\n", metadata.count).as_bytes()).map_err(
-            |err| {
+        fsrepl::os::durable::replace_file(path, format!("{}\n", metadata.count).as_bytes())
+            .map_err(|err| {
                 CallError::Unreachable(format!(
                     "failed to write {}, which is used to detect a restore of etcd from a backup: \
                      {err}",
                     path.display()
                 ))
-            },
-        )?;
+            })?;
         Ok(metadata.count)
     }
 

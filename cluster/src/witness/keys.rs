@@ -148,7 +148,7 @@ impl RotationStore {
             schema: SCHEMA,
             rotations,
         };
-        fsrepl::durable::replace_file(&self.path, &serde_json::to_vec(&content)?)?;
+        fsrepl::os::durable::replace_file(&self.path, &serde_json::to_vec(&content)?)?;
         self.rotations = content.rotations;
         Ok(())
     }

@@ -9,7 +9,7 @@ use crate::witness;
 use cluster_api::keys::{KeyRequest, compute_ring_fingerprints};
 use cluster_core::quorum::witness::{Reply, Witness, WitnessRequest};
 use crossbeam::channel::{RecvTimeoutError, Sender, bounded};
-use fsrepl::durable;
+use fsrepl::os::durable;
 use fsrepl_net::connection_limiter::LogRateLimiter;
 use fsrepl_net::wire::{Auth, Channel, Key, KeyRing};
 use fsrepl_types::report::{Failure, FailureKind};

@@ -351,7 +351,7 @@ impl ActivityLog {
         let log_id = self.log.lock().id();
         let saved = self.block_map.lock().encode(log_id);
         saved.map_or(Ok(()), |saved| {
-            crate::durable::replace_file_at(dir, BLOCK_MAP_FILE, &saved, 0o600)
+            crate::os::durable::replace_file_at(dir, BLOCK_MAP_FILE, &saved, 0o600)
         })
     }
 

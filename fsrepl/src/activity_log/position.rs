@@ -10,8 +10,8 @@
 
 use crate::faults::inject_disk_fault_at;
 use crate::id::Seq;
-use crate::reserve::{disable_copy_on_write, retry_with_reserve};
-use crate::sys::Sys;
+use crate::os::reserve::{disable_copy_on_write, retry_with_reserve};
+use crate::os::sys::Sys;
 use parking_lot::Mutex;
 use rustix::fd::OwnedFd;
 use rustix::fs::{Mode, OFlags, fdatasync, fstat, fsync, openat};

@@ -14,7 +14,7 @@ use super::record::{rebuild_state, ring_len};
 use super::set::SlotChange;
 use crate::id::ObjectId;
 use crate::limits;
-use crate::reserve::{disable_copy_on_write, retry_with_reserve};
+use crate::os::reserve::{disable_copy_on_write, retry_with_reserve};
 use rustix::fs::{AtFlags, Mode, OFlags};
 use rustix::io::{Errno, ReadWriteFlags};
 use std::fs::File;

@@ -1,14 +1,14 @@
 //! Operations on file content: read, write, fallocate and seek.
 
 use super::flush::{LocalFlush, SynchronousWrite};
-use super::volume::{Caller, Completion, ReplicatedDir, TrackedOp};
+use super::replicated_dir::{Caller, Completion, ReplicatedDir, TrackedOp};
 use crate::activity_log::ActivityLog;
 use crate::id::{ObjectId, Seq, Timestamp};
 use crate::io::pattern::WritePlan;
 use crate::limits::{FUSE_MAX_WRITE, MAX_STAGED_RENAME_BYTES};
 use crate::objects::{FlushKind, FlushTicket, OpenObject, credentials, mtime};
 use crate::op::{self, Fallocate, Op, kind};
-use crate::sys::{self, Sys};
+use crate::os::sys::{self, Sys};
 use fsrepl_types::report::EngineReason;
 use rustix::fd::AsFd;
 use rustix::io::Errno;

@@ -1,12 +1,12 @@
 //! Directory listing.
 
 use super::META_DIR;
-use super::volume::ReplicatedDir;
+use super::replicated_dir::ReplicatedDir;
 use crate::id::ObjectId;
 use crate::limits::DIRECTORY_BUFFER;
 use crate::objects::RESTORE_DIR;
 use crate::objects::{DirEntry, OpenObject, ReaddirCursor};
-use crate::sys::{self, Sys, to_cstring};
+use crate::os::sys::{self, Sys, to_cstring};
 use rustix::fd::{AsFd, BorrowedFd};
 use rustix::fs::{RawDir, Stat};
 use rustix::io::Errno;

@@ -19,14 +19,14 @@
 
 use super::meta::{ObjectStat, name_to_bytes};
 use super::read_directory;
+use super::replicated_dir::{Completion, ReplicatedDir};
 use super::staging::staging_name;
-use super::volume::{Completion, ReplicatedDir};
 use crate::activity_log::{Aspect, RegionKey};
 use crate::id::{ObjectId, Seq};
 use crate::limits::MAX_STAGED_RENAME_BYTES;
 use crate::objects::{Kind, OpenObject, credentials};
 use crate::op::{Name, Op, Rename, kind};
-use crate::sys::{Sys, to_cstring};
+use crate::os::sys::{Sys, to_cstring};
 use fsrepl_types::report::EngineReason;
 use rustix::fd::AsFd;
 use rustix::fs::AtFlags;

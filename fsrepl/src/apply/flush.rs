@@ -4,12 +4,12 @@
 //! flushes while the secondary does the same. The request completes when both have finished, with the
 //! first error.
 
-use super::volume::{Completion, ReplicatedDir};
+use super::replicated_dir::{Completion, ReplicatedDir};
 use crate::id::ObjectId;
 use crate::io::activity::LOCAL_FLUSHES;
 use crate::objects::{FlushKind, FlushTarget, FlushTicket, Kind, OpenObject};
 use crate::op::{self, Op, kind};
-use crate::sys::Sys;
+use crate::os::sys::Sys;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 use std::ops::Range;

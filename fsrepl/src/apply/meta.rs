@@ -1,13 +1,13 @@
 //! Operations on attributes, extended attributes and inode flags.
 
 use super::peer_limits::is_portable_xattr;
-use super::volume::{Caller, ReplicatedDir, TrackedOp};
+use super::replicated_dir::{Caller, ReplicatedDir, TrackedOp};
 use crate::id::ObjectId;
-use crate::inode_flags;
 use crate::limits::XATTR_LIST;
 use crate::objects::{Kind, OpenObject, credentials, mtime};
 use crate::op::{self, Bytes, Create, Flags, Op, SetAttr, Xattr, kind};
-use crate::sys::{self, Sys, to_cstring};
+use crate::os::inode_flags;
+use crate::os::sys::{self, Sys, to_cstring};
 use rustix::fd::{AsFd, BorrowedFd};
 use rustix::fs::{AtFlags, Stat, Timespec, Timestamps};
 use rustix::io::Errno;
@@ -507,7 +507,7 @@ pub(super) fn replace_xattr(fd: BorrowedFd<'_>, name: &CString, value: &[u8]) ->
         Err(Errno::NOSPC) => {}
         other => return other,
     }
-    let mut old = vec![0; crate::fs_limits::XATTR_VALUE_MAX];
+    let mut old = vec![0; crate::os::fs_limits::XATTR_VALUE_MAX];
     let length = sys::get_xattr(fd, name, &mut old).map_err(|_| Errno::NOSPC)?;
     sys::remove_xattr(fd, name)?;
     // If the disk is really full, the outdated replica should keep its old value.

@@ -11,10 +11,10 @@ mod meta;
 mod names;
 mod peer_limits;
 pub mod remote;
+mod replicated_dir;
 mod scope;
 mod staging;
 mod tmpfile;
-mod volume;
 
 pub use crate::objects::{META_DIR, credentials};
 pub use data::WriteOptions;
@@ -26,5 +26,5 @@ pub use meta::{ObjectStat, SetAttrRequest, list_xattr_names, read_xattrs};
 pub(crate) use meta::{build_create_message, update_owner_and_mode, update_xattrs};
 pub use names::NewObject;
 pub use peer_limits::PeerLimits;
+pub use replicated_dir::{Caller, Completion, ReplicatedDir, ReplicationSink};
 pub use scope::{Cursors, FileCursor, Plan, ResyncState, Scope};
-pub use volume::{Caller, Completion, ReplicatedDir, ReplicationSink};

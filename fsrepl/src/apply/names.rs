@@ -3,12 +3,12 @@
 use super::META_DIR;
 use super::exclusion_boundary::BoundaryCrossing;
 use super::meta::{ObjectStat, build_create_message, chown, name_to_bytes};
-use super::volume::{Caller, Completion, ReplicatedDir, TrackedOp};
+use super::replicated_dir::{Caller, Completion, ReplicatedDir, TrackedOp};
 use crate::id::{ObjectId, Seq};
-use crate::inode_flags;
 use crate::objects::{Entry, Kind, OpenObject, credentials, mtime};
 use crate::op::{self, Name, Op, Rename, kind};
-use crate::sys::{self, Sys, to_cstring};
+use crate::os::inode_flags;
+use crate::os::sys::{self, Sys, to_cstring};
 use rustix::fd::{AsFd, OwnedFd};
 use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags, Stat};
 use rustix::io::Errno;

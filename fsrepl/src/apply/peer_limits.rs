@@ -3,10 +3,10 @@
 //!
 //! The limits also apply to excluded and unnamed files, which can get a replicated name later.
 
-use crate::fs_limits::{FsLimits, count_xattr_bytes};
-use crate::inode_flags;
 use crate::limits::{MAX_FILE_SIZE, XATTR_NAMES_BYTES, XATTR_TOTAL_BYTES};
-use crate::sys::{self, Sys};
+use crate::os::fs_limits::{FsLimits, count_xattr_bytes};
+use crate::os::inode_flags;
+use crate::os::sys::{self, Sys};
 use parking_lot::RwLock;
 use rustix::fd::BorrowedFd;
 use rustix::fs::{AtFlags, StatxFlags, Timespec, UTIME_NOW, UTIME_OMIT};

@@ -7,12 +7,12 @@ use super::META_DIR;
 use super::meta::{replace_xattr, update_owner_and_mode};
 use super::names::{NewObject, create_inode, open_path_fd, remove_acl_of_whiteout};
 use crate::id::{ObjectId, Timestamp};
-use crate::inode_flags;
 use crate::objects::{
     Entry, Kind, MODIFIED_OUT_OF_BAND, Objects, OpenObject, credentials, set_mtime,
 };
 use crate::op::{self, Create, Fallocate, Flags, Name, Rename, SetAttr, Xattr, kind};
-use crate::sys::{self, Sys, to_cstring};
+use crate::os::inode_flags;
+use crate::os::sys::{self, Sys, to_cstring};
 use rustix::fd::AsFd;
 use rustix::fs::{AtFlags, RenameFlags, Stat};
 use rustix::io::Errno;
@@ -616,7 +616,7 @@ mod tests {
     use super::*;
     use crate::apply::Exclude;
     use crate::op::{Bytes, Op, SyncNames};
-    use crate::resync::target::ResyncTarget;
+    use crate::resync::secondary::ResyncTarget;
     use rustix::fs::{Mode, OFlags};
 
     /// Regression test: a peer could remove or replace the metadata directory, and with it the file

@@ -11,13 +11,13 @@
 use super::flush::split_callback_to_await_both;
 use super::meta::{self, build_create_message};
 use super::read_xattrs;
-use super::volume::{Completion, ReplicatedDir};
+use super::replicated_dir::{Completion, ReplicatedDir};
 use crate::id::{ObjectId, Seq, Timestamp};
-use crate::inode_flags;
 use crate::limits::FUSE_MAX_WRITE;
 use crate::objects::{Kind, credentials, mtime};
 use crate::op::{self, Bytes, Flags, Name, Op, Rename, Xattr, kind};
-use crate::sys::{Sys, find_data_end, find_next_data, read_fully};
+use crate::os::inode_flags;
+use crate::os::sys::{Sys, find_data_end, find_next_data, read_fully};
 use rustix::fd::AsFd;
 use rustix::fs::Stat;
 use std::cell::Cell;

@@ -7,13 +7,13 @@
 
 use super::meta::{ObjectStat, name_to_bytes};
 use super::names::{NewObject, create_as_caller};
+use super::replicated_dir::{Caller, Completion, ReplicatedDir, TrackedOp};
 use super::staging::{Chunk, staging_name};
-use super::volume::{Caller, Completion, ReplicatedDir, TrackedOp};
 use crate::id::{ObjectId, Seq};
-use crate::inode_flags;
 use crate::objects::{OpenObject, credentials};
 use crate::op::{Name, Op, kind};
-use crate::sys::{Sys, to_cstring};
+use crate::os::inode_flags;
+use crate::os::sys::{Sys, to_cstring};
 use rustix::fs::{AtFlags, Mode, OFlags, Stat};
 use rustix::io::Errno;
 use std::cell::Cell;

@@ -96,7 +96,7 @@ pub enum Admission {
 
 /// Returns true if these top-level names of a directory include application data. `lost+found`
 /// belongs to the file system, and `.understudy` to the replica. Before overwriting a directory,
-/// also check [`crate::conflict_copy::has_files_in_lost_and_found`].
+/// also check [`crate::preserve::conflict_copy::has_files_in_lost_and_found`].
 pub fn contains_application_data<'a>(names: impl IntoIterator<Item = &'a [u8]>) -> bool {
     names
         .into_iter()

@@ -5,9 +5,9 @@
 //! a thread of its own, because a hung disk blocks it indefinitely.
 
 use super::control::api::{DiskProblem, HealthResponse, SCHEMA};
-use crate::block_device::WriteProgress;
 use crate::limits::{DISK_PROBE_MAX_STEP, DISK_PROBE_WAIT};
-use crate::probe_file::write_probe_file;
+use crate::os::block_device::WriteProgress;
+use crate::os::probe_file::write_probe_file;
 use crate::wakeup::align_delay;
 use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags, fdatasync, openat};

@@ -7,7 +7,7 @@ use crate::faults::inject_disk_fault_at;
 use crate::id::ObjectId;
 use crate::identity::{boot_id, create_meta_dir};
 use crate::objects::{Objects, SnapshotWriter};
-use crate::snapshot::{self, Consistency, RollbackReport, Snapshot, Stage, UndoHeader};
+use crate::preserve::snapshot::{self, Consistency, RollbackReport, Snapshot, Stage, UndoHeader};
 use fsrepl_types::identity::Identity;
 use fsrepl_types::report::{DataState, Failure, FailureKind};
 use rustix::fd::OwnedFd;
@@ -306,7 +306,7 @@ fn roll_back_directory(
     objects.set_snapshot_writer(None);
     objects.suspend_image_copies();
     let report = snapshot::roll_back(objects.root(), meta_dir)?;
-    if let Err(err) = crate::conflict_copy::release_restored_files(meta_dir) {
+    if let Err(err) = crate::preserve::conflict_copy::release_restored_files(meta_dir) {
         tracing::warn!(%err, "failed to unlink restored files from a conflict copy; remove it");
     }
     if let Err(err) = objects.reallocate_image() {

@@ -17,7 +17,7 @@ use crate::io::page_cache;
 use crate::io::pattern::ReadPlan;
 use crate::limits::{CACHED_READ_TIME, FUSE_MAX_WRITE, IO_THREADS, KERNEL_TTL};
 use crate::objects::{FlushKind, OpenObject};
-use crate::sys::Sys;
+use crate::os::sys::Sys;
 use fuser::{
     BsdFileFlags, CopyFileRangeFlags, Errno as FuseErrno, FileHandle, Filesystem, FopenFlags,
     Generation, INodeNo, InitFlags, IoctlFlags, KernelConfig, LockOwner, OpenFlags, Owner,

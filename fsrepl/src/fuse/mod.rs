@@ -5,7 +5,7 @@
 //! [`Bridge`] maintains the kernel's caches and lookup counts. It is shared, because a request may
 //! complete on a different thread from the one that received it.
 
-pub(crate) mod attr;
+pub mod attr;
 mod device;
 mod dispatch;
 mod invalidate;
@@ -19,7 +19,7 @@ use crate::id::ObjectId;
 use crate::io::page_cache;
 use crate::limits::XATTR_LIST;
 use crate::objects::OpenObject;
-use crate::sys::{self, Sys};
+use crate::os::sys::{self, Sys};
 use fuser::{INodeNo, Notifier};
 use rustix::fs::Stat;
 use rustix::io::Errno;

@@ -10,7 +10,7 @@
 //! nothing is mounted on it. Such a false alarm is safe: the replica is treated as if the host had
 //! lost power.
 
-use crate::sys;
+use crate::os::sys;
 use std::os::fd::BorrowedFd;
 
 /// No engine has recorded an intact cache since the file system was mounted.

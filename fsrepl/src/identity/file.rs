@@ -2,8 +2,8 @@
 
 use super::{META_DIR, boot_id, cache_marker};
 use crate::limits::{IDENTITY_FILE, IDENTITY_HISTORY};
-use crate::reserve::{self, retry_with_reserve};
-use crate::resolved_dir::is_trusted;
+use crate::os::reserve::{self, retry_with_reserve};
+use crate::os::resolved_dir::is_trusted;
 use fsrepl_types::identity::{Identity, Member};
 use fsrepl_types::report::{Failure, FailureKind};
 use rustix::fs::{Mode, OFlags, RenameFlags, fsync, mkdirat, openat, renameat, renameat_with};

@@ -20,9 +20,9 @@ mod tracker;
 pub use crate::ranges::Range;
 pub use tracker::{CopyUsage, ImageChange, ImageTrackers, LiveFile, SpaceDemand, Subject, Tracker};
 
-use crate::durable;
 use crate::limits::IMAGE_COPY_STATE_BYTES;
-use crate::sys::{Sys, to_errno};
+use crate::os::durable;
+use crate::os::sys::{Sys, to_errno};
 use rustix::fd::{AsFd, OwnedFd};
 use rustix::fs::{AtFlags, FlockOperation, Mode, OFlags, Stat, flock, openat, statat};
 use rustix::io::Errno;

@@ -3,8 +3,8 @@
 
 use crate::faults::inject_disk_fault_at;
 use crate::limits::CONFLICT_COPY_CHUNK;
+use crate::os::sys::{self, Sys, read_fully, to_errno};
 use crate::ranges::{Range, split_range};
-use crate::sys::{self, Sys, read_fully, to_errno};
 use rustix::fd::{AsFd, BorrowedFd};
 use rustix::fs::{AtFlags, Mode, OFlags, fdatasync, fstat, openat, unlinkat};
 use rustix::io::Errno;

@@ -5,15 +5,15 @@ use super::{
     BASE_STORE, CHANGED_STORE, PROTECTED_FILE, RETAINED_FILE, STAMP_FILE, Stamp,
     stat_retained_file, store_json, write_json,
 };
-use crate::free_space::measure_free_bytes;
-use crate::inode_flags::retry_with_immutable_and_append_cleared;
 use crate::limits::{
     CONFLICT_COPY_CHUNK, CONFLICT_COPY_RETRY_SPACE, IMAGE_COPY_BASE_PER_CHANGE,
     IMAGE_COPY_MIN_FREE, IMAGE_COPY_STATE_BYTES, IMAGE_COPY_TRACKED, LARGE_FILE_BASE_BYTES,
     LARGE_FILE_BASE_STORES, LARGE_FILE_SPACE_DIVISOR,
 };
+use crate::os::free_space::measure_free_bytes;
+use crate::os::inode_flags::retry_with_immutable_and_append_cleared;
+use crate::os::sys::{self, Sys};
 use crate::ranges::{Range, RangeSet, split_range};
-use crate::sys::{self, Sys};
 use parking_lot::Mutex;
 use rustc_hash::{FxHashMap, FxHashSet};
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -378,7 +378,7 @@ enum BaseError {
 /// Returns the aligned protected ranges of an image of `size` bytes, or all of it if they are unknown.
 fn load_protected_ranges(copy_dir: &OwnedFd, size: u64) -> Vec<Range> {
     let is_valid = |ranges: &[Range]| ranges.iter().flat_map(|(from, to)| [from, to]).is_sorted();
-    let loaded = crate::durable::read_json_at::<Vec<Range>>(
+    let loaded = crate::os::durable::read_json_at::<Vec<Range>>(
         copy_dir,
         PROTECTED_FILE,
         IMAGE_COPY_STATE_BYTES,

@@ -12,4 +12,4 @@ mod pool;
 mod throttling;
 
 pub(crate) use pool::Pool;
-pub(crate) use throttling::flush_file_system;
+pub use throttling::flush_file_system;

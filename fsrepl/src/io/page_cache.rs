@@ -3,7 +3,7 @@
 //! Only [`read`] reports an error of the disk. The other calls are hints.
 
 use crate::limits::{PAGE_BYTES, PREFETCH_STEP, PREFETCH_WINDOW};
-use crate::sys::{self, Sys};
+use crate::os::sys::{self, Sys};
 use rustix::fd::AsFd;
 use rustix::fs::{Advice, fadvise};
 use rustix::io::{Errno, ReadWriteFlags, pread, preadv2};

@@ -1,7 +1,7 @@
 //! A bounded pool of threads that grows with the number of blocked jobs.
 
 use crate::limits::POOL_IDLE_TIMEOUT;
-use crate::sys;
+use crate::os::sys;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::collections::VecDeque;
 use std::sync::Arc;

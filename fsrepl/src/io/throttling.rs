@@ -3,9 +3,9 @@
 //! While the reads of a disk take more than 2 ms, Linux sends it one buffered write at a time. Under a
 //! database's load, syncfs(2) then takes many minutes, and so does every checkpoint or resync that needs it.
 
-use crate::block_device::list_request_queues;
 use crate::limits::{RELAXED_READ_LATENCY_TARGET, THROTTLED_FLUSH_DELAY};
-use crate::sys::{self, Sys};
+use crate::os::block_device::list_request_queues;
+use crate::os::sys::{self, Sys};
 use crossbeam::channel::{RecvTimeoutError, bounded};
 use rustix::fd::AsFd;
 use std::cell::LazyCell;
@@ -20,7 +20,7 @@ const TEMPORARY_THRESHOLD: u128 = RELAXED_READ_LATENCY_TARGET.as_micros() + 1;
 
 /// Flushes the file system that contains `directory`. If that takes longer than
 /// [`THROTTLED_FLUSH_DELAY`], the throttling of its disks is relaxed until the flush ends.
-pub(crate) fn flush_file_system(directory: impl AsFd) -> Sys<()> {
+pub fn flush_file_system(directory: impl AsFd) -> Sys<()> {
     let directory = directory.as_fd();
     std::thread::scope(|scope| {
         let (_running, ended) = bounded::<()>(0);

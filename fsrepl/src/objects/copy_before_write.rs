@@ -1,5 +1,5 @@
 //! Copy-before-write hooks that run before the secondary's tree is modified. Applied operations
-//! update a [snapshot](crate::snapshot) only through these hooks. They also run the checks for
+//! update a [snapshot](crate::preserve::snapshot) only through these hooks. They also run the checks for
 //! out-of-band modifications ([`super::ctime_check`]).
 //!
 //! Most of the time there is no snapshot and the checks are off, and each hook only reads atomic
@@ -9,8 +9,8 @@ use super::image::{open_image, stat_image};
 use super::trees::{open_file_or_dir, walk_tree};
 use super::{Kind, Objects};
 use crate::image_copy::{ImageChange, Subject};
-use crate::inode_flags::retry_with_immutable_and_append_cleared;
-use crate::sys::{Sys, to_errno};
+use crate::os::inode_flags::retry_with_immutable_and_append_cleared;
+use crate::os::sys::{Sys, to_errno};
 use rustix::fd::{AsFd, BorrowedFd};
 use rustix::fs::{AtFlags, OFlags, Stat, fstat, statat, unlinkat};
 use std::ffi::{CStr, CString};
@@ -320,7 +320,9 @@ impl Objects {
     ) -> Sys<()> {
         fds.into_iter()
             .filter(|fd| {
-                crate::inode_flags::get_flags(*fd).unwrap_or(0) & crate::inode_flags::LOCKING != 0
+                crate::os::inode_flags::get_flags(*fd).unwrap_or(0)
+                    & crate::os::inode_flags::LOCKING
+                    != 0
             })
             .try_for_each(|fd| self.snapshot_before_attribute_change(fd))
     }

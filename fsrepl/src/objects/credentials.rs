@@ -6,7 +6,7 @@
 //! different ones. Only root can open file handles.
 
 use super::OpenObject;
-use crate::sys::{self, Sys};
+use crate::os::sys::{self, Sys};
 use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 use std::cell::Cell;
 

@@ -8,7 +8,7 @@
 use super::trees::{open_directory, walk_tree};
 use super::{Kind, Objects, credentials};
 use crate::id::ObjectId;
-use crate::sys::{self, Handle, Sys, to_errno};
+use crate::os::sys::{self, Handle, Sys, to_errno};
 use parking_lot::{Mutex, RwLock};
 use rustc_hash::FxHashMap;
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};

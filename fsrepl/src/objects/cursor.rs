@@ -1,7 +1,7 @@
 //! Moves through trees of any depth with a bounded number of descriptors.
 
 use crate::limits::WALK_OPEN_DIRECTORIES;
-use crate::sys::Sys;
+use crate::os::sys::Sys;
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::{Mode, OFlags, fstat, openat};
 use rustix::io::{Errno, fcntl_dupfd_cloexec};

@@ -1,7 +1,7 @@
 //! Entries of the object table, and the changes to them that are not on disk yet.
 
 use crate::id::ObjectId;
-use crate::sys::Handle;
+use crate::os::sys::Handle;
 use rustc_hash::{FxHashMap, FxHashSet};
 use rustix::fs::{FileType, Stat};
 

@@ -9,7 +9,7 @@ use super::flush_state::{FlushErrors, FlushHistory};
 use crate::id::ObjectId;
 use crate::io::pattern::AccessPattern;
 use crate::limits::{OPEN_OBJECTS, ORPHAN_FORGET_DELAY};
-use crate::sys::{self, Sys};
+use crate::os::sys::{self, Sys};
 use parking_lot::{Mutex, RwLock};
 use rustc_hash::FxHashMap;
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};

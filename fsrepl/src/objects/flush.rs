@@ -2,7 +2,7 @@
 
 use super::flush_state::{FlushKind, FlushTicket};
 use super::{OpenObject, credentials};
-use crate::sys::{self, Sys};
+use crate::os::sys::{self, Sys};
 use rustix::fd::{AsFd, BorrowedFd};
 use std::ops::Range;
 

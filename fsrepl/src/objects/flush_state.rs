@@ -1,8 +1,8 @@
 //! The flushes of one open object: their errors, and the changes that they have covered (ADRs 108
 //! and 121). This module performs no I/O.
 
+use crate::os::sys::Sys;
 use crate::sync::{AtomicU64, Mutex};
-use crate::sys::Sys;
 use rustix::io::Errno;
 use std::sync::atomic::Ordering::SeqCst;
 

@@ -6,7 +6,7 @@
 use super::{Kind, Objects, credentials, mtime, set_mtime};
 use crate::id::ObjectId;
 use crate::limits::{FULL_DISK_BYTES, IMAGE_ALLOCATION_STEP, INITIALIZE_BYTES, PAGE_BYTES};
-use crate::sys::{self, Sys};
+use crate::os::sys::{self, Sys};
 use fsrepl_types::volume::IMAGE_FILE;
 use libc::{FALLOC_FL_KEEP_SIZE, FALLOC_FL_PUNCH_HOLE, FALLOC_FL_ZERO_RANGE};
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -48,7 +48,7 @@ impl From<Provisioning> for VolumeLayout {
 /// Returns the recorded provisioning. A missing or damaged record denotes a plain directory, until
 /// the configuration or a handshake replaces it.
 pub(super) fn load_provisioning(meta_dir: impl AsFd) -> Option<Provisioning> {
-    crate::durable::read_json_at(meta_dir, RECORD_FILE, 64)
+    crate::os::durable::read_json_at(meta_dir, RECORD_FILE, 64)
         .ok()
         .flatten()
 }
@@ -106,7 +106,7 @@ impl Objects {
         let provisioning = self.provisioning();
         let record = || -> io::Result<()> {
             let content = serde_json::to_vec(&provisioning)?;
-            crate::durable::replace_file_at(&meta_dir, RECORD_FILE, &content, 0o600)
+            crate::os::durable::replace_file_at(&meta_dir, RECORD_FILE, &content, 0o600)
         };
         if load_provisioning(&meta_dir) != provisioning
             && let Err(err) = record()
@@ -245,7 +245,7 @@ fn check_free_space(file: BorrowedFd<'_>, bytes: u64) -> Sys<()> {
     let space = rustix::fs::fstatvfs(file)?;
     // The blocks that are reserved for root do not count, because ext4 withholds some of them even
     // from root, and a failed allocation cannot be undone between the data of an image.
-    let free = crate::free_space::count_free_bytes(&space);
+    let free = crate::os::free_space::count_free_bytes(&space);
     let fits = space.f_blocks == 0 || bytes <= free.saturating_sub(FULL_DISK_BYTES);
     fits.then_some(()).ok_or(Errno::NOSPC)
 }

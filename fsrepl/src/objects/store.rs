@@ -6,9 +6,9 @@
 use super::{Entry, Kind, credentials};
 use crate::id::ObjectId;
 use crate::limits::{OBJECTS_CACHE, OBJECTS_PREALLOCATION};
+use crate::os::reserve::{disable_copy_on_write, retry_with_reserve};
+use crate::os::sys::Handle;
 use crate::panics::catch_panic;
-use crate::reserve::{disable_copy_on_write, retry_with_reserve};
-use crate::sys::Handle;
 use parking_lot::RwLock;
 use redb::backends::FileBackend;
 use redb::{

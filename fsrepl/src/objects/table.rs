@@ -14,7 +14,7 @@ use super::store::{Meta, Store};
 use super::{Entry, Kind};
 use crate::id::ObjectId;
 use crate::limits::{MAX_OBJECT_ID, OBJECTS_IN_MEMORY, OBJECTS_RANGE};
-use crate::sys::{Handle, Sys};
+use crate::os::sys::{Handle, Sys};
 use parking_lot::{Mutex, RwLock};
 use rustc_hash::FxHashMap;
 use rustix::io::Errno;

@@ -2,8 +2,8 @@
 
 use super::Kind;
 use super::cursor::DirCursor;
-use crate::inode_flags::{self, retry_with_immutable_and_append_cleared};
-use crate::sys::{Sys, fd_path};
+use crate::os::inode_flags::{self, retry_with_immutable_and_append_cleared};
+use crate::os::sys::{Sys, fd_path};
 use rustc_hash::FxHashSet;
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::{AtFlags, Mode, OFlags};
@@ -22,17 +22,6 @@ const DIRECTORY: OFlags = OFlags::RDONLY
 /// Opens the directory `name` in `dir` without following symlinks.
 pub fn open_directory(dir: impl AsFd, name: &CStr) -> Sys<OwnedFd> {
     rustix::fs::openat(dir, name, DIRECTORY, Mode::empty())
-}
-
-/// Opens an entry of any type with `O_PATH`, which neither follows a link nor activates a device.
-pub fn open_entry(dir: impl AsFd, name: impl rustix::path::Arg) -> Sys<OwnedFd> {
-    let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let name = name.into_c_str()?;
-    // Without `O_DIRECTORY`, an automount point would appear as an empty directory.
-    match rustix::fs::openat(&dir, &*name, flags | OFlags::DIRECTORY, Mode::empty()) {
-        Err(Errno::NOTDIR) => rustix::fs::openat(&dir, &*name, flags, Mode::empty()),
-        other => other,
-    }
 }
 
 /// Returns the parent directory of `dir` and the name of `dir` in it. The path in `/proc/self/fd`

@@ -5,7 +5,7 @@
 
 use crate::id::ObjectId;
 use crate::objects::trees::remove_tree;
-use crate::sys::{self, Sys};
+use crate::os::sys::{self, Sys};
 use parking_lot::RwLock;
 use rustc_hash::FxHashSet;
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -40,11 +40,11 @@ impl Unnamed {
         // A file that is filled here before it gets its name must have only the ACL and flags that
         // the primary sends, but this directory may have inherited some from the root of the tree.
         let remove_acl = || sys::remove_xattr(dir.as_fd(), c"system.posix_acl_default");
-        match crate::reserve::retry_with_reserve(&meta_dir, remove_acl) {
+        match crate::os::reserve::retry_with_reserve(&meta_dir, remove_acl) {
             Ok(()) | Err(Errno::NODATA | Errno::OPNOTSUPP | Errno::ROFS) => {}
             Err(err) => return Err(err),
         }
-        crate::inode_flags::set_flags(dir.as_fd(), 0);
+        crate::os::inode_flags::set_flags(dir.as_fd(), 0);
         // A second call opens the same directory, so the first descriptor is kept.
         let _ = self.dir.set(dir);
         Ok(())

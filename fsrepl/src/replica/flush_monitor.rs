@@ -4,8 +4,8 @@
 //! hang from a slow flush ([`super::stall`]). The secondary can: a slow disk completes writes.
 
 use super::keepalive::StallDetector;
-use crate::block_device::WriteProgress;
 use crate::limits::DEVICE_STALL_TIMEOUT;
+use crate::os::block_device::WriteProgress;
 use rustix::fd::BorrowedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};

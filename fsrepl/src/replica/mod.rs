@@ -13,9 +13,9 @@ pub mod stall;
 pub use mode::Ack;
 
 use crate::activity_log::LogPositions;
-use crate::fs_limits::FsLimits;
 use crate::id::ObjectId;
 use crate::objects::image::VolumeLayout;
+use crate::os::fs_limits::FsLimits;
 use crate::resync::space::Space;
 use fsrepl_types::identity::Identity;
 use fsrepl_types::report::{EngineReason, OpenEnum};

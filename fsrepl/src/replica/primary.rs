@@ -538,7 +538,7 @@ impl Primary {
         kind: u8,
         high_water: &[ObjectId],
         checkpoint: u32,
-        reply: Sender<crate::sys::Sys<()>>,
+        reply: Sender<crate::os::sys::Sys<()>>,
     ) {
         let done: Completion = Box::new(move |result| {
             // The requester may have stopped waiting.

@@ -24,10 +24,10 @@ use crate::limits::{
 };
 use crate::objects::{FlushKind, FlushTarget, Objects, OpenObject};
 use crate::op::{self, CreatedRange, kind};
+use crate::os::probe_file::write_probe_file;
+use crate::os::sys;
 use crate::parallel::map_in_parallel;
-use crate::probe_file::write_probe_file;
-use crate::resync::target::{PendingObjects, Purger, ResyncTarget, is_tree_mismatch};
-use crate::sys;
+use crate::resync::secondary::{PendingObjects, Purger, ResyncTarget, is_tree_mismatch};
 use fsrepl_net::transport::{self, Link, TransportStatus};
 use fsrepl_net::wire::{Frame, FrameReader, Header, Sealer, WireError};
 use fsrepl_types::report::{EngineReason, Failure, FailureKind};

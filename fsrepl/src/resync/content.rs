@@ -9,15 +9,15 @@ use super::progress::ResyncActivity;
 use super::source::{BulkChannel, ResyncError, ResyncSource, Round, StatCheck, narrow_region};
 use crate::apply::read_xattrs;
 use crate::id::{ObjectId, Timestamp};
-use crate::inode_flags;
 use crate::limits::{
     COMPARE_BLOCK, COMPARE_FINE, FRAME_BODY, RESYNC_CHUNK, RESYNC_PIPELINE_DEPTH,
     RESYNC_QUERY_BYTES, RESYNC_REQUEST_BYTES, RESYNC_ROUND, RESYNC_ROUND_BYTES,
 };
 use crate::objects::{Kind, OpenObject, credentials, mtime};
 use crate::op::{self, Fallocate, Op, QueryRequest, QueryResult, SyncMeta, Xattr, kind};
+use crate::os::inode_flags;
+use crate::os::sys::{find_data_end, find_next_data, read_fully};
 use crate::ranges::Range;
-use crate::sys::{find_data_end, find_next_data, read_fully};
 use rustix::fd::AsFd;
 use rustix::fs::{AtFlags, Stat};
 use std::collections::VecDeque;

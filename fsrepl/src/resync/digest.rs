@@ -7,8 +7,8 @@ use crate::limits::{
 };
 use crate::objects::{Kind, Objects, mtime};
 use crate::op::{Bytes, Digests};
+use crate::os::sys::{self, Sys, find_data_end, find_next_data, read_fully};
 use crate::parallel::map_overlapped;
-use crate::sys::{self, Sys, find_data_end, find_next_data, read_fully};
 use parking_lot::Mutex;
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::AtFlags;

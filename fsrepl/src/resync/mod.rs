@@ -1,7 +1,7 @@
 //! Online resync: brings a secondary up to date while the application keeps writing.
 //!
 //! Names are resynchronised first ([`names`]), then content, object by object ([`content`]). On the
-//! secondary, [`target`] handles names and [`digest`] handles content. A [`Plan`] describes what
+//! other node, [`secondary`] handles names and [`digest`] handles content. A [`Plan`] describes what
 //! may differ, and a [`Scope`] lets the application's concurrent (live) operations query that plan.
 //!
 //! Every change to the secondary's tree is sent in the ordered stream, under the lock of the
@@ -17,9 +17,9 @@ pub mod digest;
 mod file;
 mod names;
 mod progress;
+pub mod secondary;
 mod source;
 pub mod space;
-pub mod target;
 #[cfg(test)]
 pub(crate) mod tests;
 mod trim;

@@ -8,7 +8,7 @@ use crate::id::ObjectId;
 use crate::limits::{RESYNC_MAX_OBJECT_FAILURES, RESYNC_NAMES, RESYNC_NAMES_BYTES};
 use crate::objects::{Kind, OpenObject, credentials, mtime};
 use crate::op::{self, Create, Op, QueryRequest, QueryResult, SyncNames, kind};
-use crate::sys::{Sys, to_cstring};
+use crate::os::sys::{Sys, to_cstring};
 use rustix::fd::AsFd;
 use rustix::fs::AtFlags;
 use rustix::io::Errno;

@@ -5,10 +5,10 @@
 //! each tree, so it is done only after the secondary has run out of space.
 
 use crate::apply::{Exclude, META_DIR};
-use crate::free_space::count_free_bytes;
 use crate::limits::{RESYNC_SPACE_MARGIN, RESYNC_SPACE_MARGIN_DIVISOR, RESYNC_SPARE_INODES};
 use crate::objects::trees::walk_tree;
 use crate::objects::{Kind, credentials};
+use crate::os::free_space::count_free_bytes;
 use fsrepl_types::report::format_bytes;
 use rustc_hash::FxHashSet;
 use rustix::fd::BorrowedFd;

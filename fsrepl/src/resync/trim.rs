@@ -11,7 +11,7 @@ use crate::id::ObjectId;
 use crate::limits::RESYNC_ROUND;
 use crate::objects::{Kind, credentials, mtime};
 use crate::op::{Op, kind};
-use crate::sys::{find_data_end, find_next_data};
+use crate::os::sys::{find_data_end, find_next_data};
 use std::sync::atomic::Ordering::Relaxed;
 
 impl ResyncSource<'_> {

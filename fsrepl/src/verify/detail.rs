@@ -3,12 +3,12 @@
 
 use crate::apply::{Exclude, META_DIR, list_xattr_names, read_directory};
 use crate::id::ObjectId;
-use crate::inode_flags;
 use crate::limits::{RESYNC_ROUND, VERIFY_NAMES, VERIFY_RESPONSE_BYTES};
 use crate::objects::{Kind, Objects, OpenObject, credentials, mtime};
 use crate::op::{Bytes, Entries, ObjectDetails};
+use crate::os::inode_flags;
+use crate::os::sys::{self, Sys};
 use crate::resync::digest;
-use crate::sys::{self, Sys};
 use rustix::fd::{AsFd, BorrowedFd};
 use rustix::fs::AtFlags;
 use rustix::io::Errno;

@@ -29,8 +29,8 @@ use crate::objects::Kind;
 use crate::op::{
     Bytes, ObjectDetails, PreserveError, Preserved, Query, QueryRequest, QueryResult, Selection,
 };
+use crate::os::sys::Sys;
 use crate::resync::{BulkChannel, BulkError, ResyncStream};
-use crate::sys::Sys;
 use detail::{read_object_details, read_sorted_entries};
 use rustix::fd::AsFd;
 use rustix::io::Errno;

@@ -7,7 +7,7 @@ use crate::sync::{AtomicBool, AtomicU64, Channel};
 use fsrepl::apply::ReplicationSink;
 use fsrepl::id::{ObjectId, Seq};
 use fsrepl::op::{self, Op, kind};
-use fsrepl::sys::Sys;
+use fsrepl::os::sys::Sys;
 use fsrepl_types::report::EngineReason;
 use shipped_net::wire::{FrameReader, Header, Opener, Sealer};
 use std::sync::Arc;

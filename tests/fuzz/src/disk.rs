@@ -20,15 +20,15 @@ use cluster_core::heartbeat::Profile;
 use cluster_core::quorum::witness::WitnessRequest;
 use fsrepl::activity_log::{ActivityLog, Limits};
 use fsrepl::id::ObjectId;
-use fsrepl::snapshot::{Snapshot, UndoHeader};
+use fsrepl::preserve::snapshot::{Snapshot, UndoHeader};
 
 use fsrepl::engine::offline_edits::EditRecord;
 use fsrepl::engine::records::registry::Registry;
 use fsrepl::identity::{IdentityStore, Location, boot_id};
 use fsrepl::objects::Objects;
-use fsrepl::restore::{Journal, RESTORE_DIR};
 use fsrepl::{limits, op};
 use fsrepl_net::wire::KeyRing;
+use fsrepl_tools::restore::{Journal, RESTORE_DIR};
 use fsrepl_types::identity::Identity;
 use serde_json::json;
 use std::fs;
@@ -434,7 +434,7 @@ fn fuzz_state_files(input: &[u8]) -> bool {
 
     // A conflict copy may be the only copy of its data, so it must be listed in any case.
     scratch.write("conflicts/1/manifest.json", input);
-    let copies = fsrepl::conflict_copy::list_copies(open_dir(scratch.path()))
+    let copies = fsrepl::preserve::conflict_copy::list_copies(open_dir(scratch.path()))
         .expect("list the conflict copies");
     assert_eq!(copies.len(), 1);
 
@@ -442,7 +442,7 @@ fn fuzz_state_files(input: &[u8]) -> bool {
         | start.is_ok()
         | addresses.is_ok()
         | registry.lookup(replica).is_ok()
-        | check_json_round_trip::<fsrepl::conflict_copy::Manifest>(input)
+        | check_json_round_trip::<fsrepl::preserve::conflict_copy::Manifest>(input)
         | check_json_round_trip::<DesiredState>(input)
         | check_json_round_trip::<EngineSpec>(input)
 }

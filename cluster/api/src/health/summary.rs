@@ -9,7 +9,7 @@ use crate::status::{ModuleOnNode, ModuleStatus, QuorumStatus, WriteGuarantee};
 use cluster_config::QuorumBackend;
 use cluster_core::failover::{FailedComponent, LastFailure, ReasonCode, State};
 use fsrepl::engine::control::api::ResyncFailure;
-use fsrepl::snapshot::SnapshotState;
+use fsrepl::preserve::snapshot::SnapshotState;
 use fsrepl_types::report::{DataState, OpenEnum};
 use std::time::{Duration, SystemTime};
 

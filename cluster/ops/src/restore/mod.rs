@@ -13,7 +13,7 @@ use cluster_api::backup::{BackupSelection, RestoreAction, RestoreState, RestoreT
 use cluster_api::operation::Scope;
 use cluster_api::status::ModuleStatus;
 use fsrepl::engine::options::EngineResult;
-use fsrepl::restore::{
+use fsrepl_tools::restore::{
     Host, Incoming, Journal, Obstacle, Operation as Exchange, Phase, RESTORE_DIR, ReplaceError,
     Restorer, locate_in_source,
 };

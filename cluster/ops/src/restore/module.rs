@@ -13,7 +13,7 @@ use cluster_core::hold::RestoreParticipant;
 use fsrepl::apply::Exclude;
 use fsrepl::engine::control::api::{self as engine, FreeSpace};
 use fsrepl::engine::options::EngineResult;
-use fsrepl::restore::{Incoming, Journal, Obstacle, Target, find_obstacle};
+use fsrepl_tools::restore::{Incoming, Journal, Obstacle, Target, find_obstacle};
 use fsrepl_types::report::{Failure, FailureKind};
 use fsrepl_types::volume::device_path;
 use serde::{Deserialize, Serialize};

@@ -9,8 +9,8 @@ use fsrepl::engine::mount::mountinfo::{canonicalize_mount_point, leads_into};
 use fsrepl::engine::options::EngineResult;
 use fsrepl::identity::META_DIR;
 use fsrepl::objects::trees::measure_tree_usage;
-use fsrepl::resolved_dir::open_configured_dir;
-use fsrepl::restore::{
+use fsrepl::os::resolved_dir::open_configured_dir;
+use fsrepl_tools::restore::{
     Incoming, Operation, RESTORE_DIR, SourceSize, Target, locate_in_source, measure_source,
 };
 use fsrepl_types::report::{Failure, FailureKind, format_bytes, format_count};

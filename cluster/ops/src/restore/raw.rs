@@ -3,7 +3,7 @@
 
 use super::module::ModuleControl;
 use cluster_config::ReplicateConfig;
-use fsrepl::restore::{Target, open_file_in_source};
+use fsrepl_tools::restore::{Target, open_file_in_source};
 use fsrepl_types::report::{Failure, format_bytes};
 use fsrepl_types::volume::{IMAGE_FILE, device_path};
 use std::fs::File;

@@ -73,7 +73,7 @@ impl NeighborRecord {
         };
         let written = serde_json::to_vec(&content)
             .map_err(io::Error::from)
-            .and_then(|text| fsrepl::durable::replace_without_flush(&self.path, &text));
+            .and_then(|text| fsrepl::os::durable::replace_without_flush(&self.path, &text));
         if let Err(err) = written {
             tracing::debug!(%err, "failed to record the neighbours on the client network");
             // Hosts that have left must not count as evidence for the next daemon.

@@ -33,7 +33,7 @@ impl DeferredOutdate {
         let path = record_path(state, identity);
         serde_json::to_vec(&record)
             .map_err(io::Error::from)
-            .and_then(|text| fsrepl::durable::replace_file(&path, &text))
+            .and_then(|text| fsrepl::os::durable::replace_file(&path, &text))
             .map_err(|err| access_failure("write", &path, &err))
     }
 

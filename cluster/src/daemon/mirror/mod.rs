@@ -314,7 +314,7 @@ impl Mirror {
         self.update_module_maintenance();
         self.reattach_engine_and_application();
         self.update_node_maintenance();
-        fsrepl::sys::set_timer_slack(TICK / 10);
+        fsrepl::os::sys::set_timer_slack(TICK / 10);
         let mut due = Instant::now() + align_delay(self.tick_interval());
         loop {
             crate::watchdog::record_progress();

@@ -3,7 +3,7 @@
 
 use cluster_api::apply::History;
 use cluster_config::push::{FileImage, compute_revision, pack_config_dir};
-use fsrepl::durable;
+use fsrepl::os::durable;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::io;

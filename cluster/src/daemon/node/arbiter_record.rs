@@ -1,7 +1,7 @@
 //! Records the arbiter on which the nodes of each mirror have last agreed (ADR 94).
 
 use cluster_config::{Cluster, Quorum};
-use fsrepl::durable;
+use fsrepl::os::durable;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::json;

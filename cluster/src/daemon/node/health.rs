@@ -37,7 +37,8 @@ impl HealthState {
         assessor.acknowledgements = file.map(|file| file.acknowledgements).unwrap_or_default();
         let write = move |file: AcknowledgementFile, _| {
             let text = serde_json::json!(file).to_string();
-            if let Err(err) = fsrepl::durable::replace_file_using_spare_file(&path, text.as_bytes())
+            if let Err(err) =
+                fsrepl::os::durable::replace_file_using_spare_file(&path, text.as_bytes())
             {
                 tracing::error!(%err, "failed to save the acknowledgements; they end when the daemon restarts");
             }

@@ -1,7 +1,7 @@
 //! Whether this node is in maintenance, and whether a package manager is running on it (ADR 98).
 
 use crate::module::process::ProcessIdentity;
-use fsrepl::durable;
+use fsrepl::os::durable;
 use parking_lot::Mutex;
 use std::fs::{self, File};
 use std::io;

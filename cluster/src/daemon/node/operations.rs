@@ -7,7 +7,7 @@ use cluster_api::operation::{OperationKind, OperationStatus};
 use cluster_ops::journal::locate_directory;
 use cluster_ops::lock::{Lock, Locks};
 use cluster_ops::worker::INTENT_EXTENSION;
-use fsrepl::durable;
+use fsrepl::os::durable;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -15,9 +15,9 @@ use cluster_api::{
 use cluster_config::ModuleKind;
 use cluster_core::NodeId;
 use fsrepl::apply::Exclude;
-use fsrepl::conflict_copy::NewestFiles;
 use fsrepl::engine::mount::private::DetachedView;
-use fsrepl::free_space::count_free_bytes;
+use fsrepl::os::free_space::count_free_bytes;
+use fsrepl::preserve::conflict_copy::NewestFiles;
 use fsrepl_types::report::Failure;
 use std::cmp::Ordering;
 use std::fs;

@@ -194,7 +194,9 @@ pub fn update_keys(node: &Node, kind: KeyKind, update: &KeyUpdate) -> Result<Nod
     };
     // Replace the target of a symbolic link, so that the old key does not remain there.
     (path.canonicalize())
-        .and_then(|target| fsrepl::durable::replace_file(&target, ring.to_file_text().as_bytes()))
+        .and_then(|target| {
+            fsrepl::os::durable::replace_file(&target, ring.to_file_text().as_bytes())
+        })
         .map_err(|err| {
             let reason = format!("cannot write {} on {}: {err}", path.display(), node.name());
             Failure::new(

@@ -15,7 +15,7 @@ use crossbeam::channel::{Receiver, bounded};
 use fsrepl::engine::control::api::{ConflictCopies, ConflictCopyInfo, Lag, Request, Status};
 use fsrepl::engine::control::call_engine;
 use fsrepl::engine::options::Ack;
-use fsrepl::snapshot;
+use fsrepl::preserve::snapshot;
 use fsrepl_types::report::DataState;
 use std::collections::BTreeMap;
 use std::path::Path;

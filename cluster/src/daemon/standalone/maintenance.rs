@@ -2,10 +2,10 @@
 //! (ADR 98).
 
 use super::Standalone;
-use super::table::ServiceEvent;
 use crate::daemon::mailbox::{ApplicationSearch, Refusal};
 use crate::module::presence::ApplicationPresence;
 use cluster_core::failover::{Command, ReasonCode};
+use cluster_core::service::ServiceEvent;
 use crossbeam::channel::Sender;
 
 impl Standalone {

@@ -9,7 +9,6 @@ pub mod leftover_farms;
 mod maintenance;
 mod network;
 mod start_backoff;
-mod table;
 
 use super::mailbox::{ModuleMessage, ModuleSnapshot, Refusal, collect_check_statuses};
 use super::maintenance::Maintenance;
@@ -25,6 +24,9 @@ use cluster_config::{FailurePolicy, Module, ModuleKind};
 use cluster_core::NodeId;
 use cluster_core::failover::{Command, Readiness, ReasonCode, State};
 use cluster_core::node_health::Component;
+use cluster_core::service::{
+    ServiceAction, ServiceEvent, ServiceLimits, ServiceMachine, ServiceStep,
+};
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender};
 use heartbeat_parts::{Reassembly, split_heartbeat};
 use network::NetworkHealth;
@@ -35,7 +37,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
-use table::{ServiceAction, ServiceEvent, ServiceMachine, ServiceStep};
 use vip::farm::{ClientAssignment, Farm, Settings};
 
 /// The interval between timer ticks.
@@ -79,8 +80,17 @@ impl Standalone {
             parts::create_check_event_forwarder(&inputs),
         )?;
         let farm = FarmMembership::new(node, module);
+        let limits = module
+            .application
+            .as_ref()
+            .map(|application| ServiceLimits {
+                start_timeout: application.start_timeout,
+                stop_timeout: application.stop_timeout,
+                max_restarts: application.max_restarts,
+                restart_window: application.restart_window,
+            });
         let machine =
-            ServiceMachine::new(module.application.as_ref(), node.time_since_daemon_start());
+            ServiceMachine::new(limits.unwrap_or_default(), node.time_since_daemon_start());
         Ok(Standalone {
             node: node.clone(),
             module: module.clone(),

@@ -9,7 +9,7 @@
 
 pub mod units;
 
-use fsrepl::durable::update_public_file;
+use fsrepl::os::durable::update_public_file;
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::unistd::{execvp, gethostname, sethostname};
 use rustix::mount::{MountPropagationFlags, mount_bind, mount_change};

@@ -6,7 +6,7 @@
 use super::{COMMAND, Hostname, ROLE_GATE, ROLE_SERVE, list_replaced_files};
 use crate::module::systemd::{SYSTEMD_RUNTIME_DIR, Systemd};
 use crate::module::unit_guard::{list_drop_ins, quote_systemd_argument, remove_drop_in};
-use fsrepl::durable::update_public_file;
+use fsrepl::os::durable::update_public_file;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fs;

@@ -19,7 +19,7 @@ use crossbeam::channel::{Sender, TrySendError};
 #[doc(hidden)] // Public only for the fuzz targets.
 pub use farm::{Packet, ReplayWindow};
 use farm::{SenderKind, SerialTracker};
-use fsrepl::durable;
+use fsrepl::os::durable;
 use fsrepl_net::connection_limiter::LogRateLimiter;
 use fsrepl_net::wire::KeyRing;
 use fsrepl_net::wire::datagram::{DatagramError, DatagramOpener, DatagramSealer};

@@ -5,10 +5,10 @@
 //! command line across an upgrade, so changes must only add fields, and omitted fields take their
 //! default values. `docs/formats.md` describes the encoding.
 
-use crate::conflict_copy::{MoveStage, NewestFile};
 use crate::engine::options::{Ack, DirectoryOptions};
 use crate::op::{PreserveFailure, Preserved};
-use crate::snapshot::{RollbackReport, SnapshotStatus};
+use crate::preserve::conflict_copy::{MoveStage, NewestFile};
+use crate::preserve::snapshot::{RollbackReport, SnapshotStatus};
 use crate::verify::{Difference, Side};
 use fsrepl_net::transport::TransportStatus;
 use fsrepl_types::identity::{Identity, IdentityChange, Role};

@@ -6,14 +6,15 @@ use super::api::{
     MergeResponses, PendingCopy, RemoveResponse, Request, SCHEMA, encode_response,
 };
 use crate::apply::META_DIR;
-use crate::conflict_copy::{self, ExportTarget, Manifest, MoveStage, SET_ASIDE_PREFIX, copy};
 use crate::engine::options::DirectoryOptions;
 use crate::engine::records::consistency;
-use crate::free_space::measure_free_bytes;
 use crate::identity::{IdentityStore, Location};
 use crate::limits::{IMAGE_COPY_MIN_FREE, LARGE_FILE_COUNT, MAX_REPORTED_CONFLICT_COPIES};
 use crate::objects::credentials;
-use crate::resolved_dir::open_configured_dir;
+use crate::os::free_space::measure_free_bytes;
+use crate::os::resolved_dir::open_configured_dir;
+use crate::preserve::conflict_copy::{self, ExportTarget, Manifest, MoveStage, SET_ASIDE_PREFIX};
+use crate::preserve::copy;
 use fsrepl_types::identity::Identity;
 use fsrepl_types::report::{Failure, FailureKind, hint_for_io_error};
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -475,7 +476,7 @@ pub(crate) fn export_copy(
         mixed_files: mixed_files
             .iter()
             .take(LARGE_FILE_COUNT)
-            .map(|path| conflict_copy::sanitize_path(path))
+            .map(|path| crate::preserve::sanitize_path(path))
             .collect(),
     };
     for location in locations.iter().filter(|_| has_several) {

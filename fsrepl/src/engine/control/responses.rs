@@ -2,8 +2,8 @@
 
 use super::api::{Directory, EngineView, FreeSpace, SCHEMA, Status};
 use crate::engine::options::DirectoryOptions;
-use crate::free_space::count_free_bytes;
 use crate::limits::MAX_WATCH_TIMEOUT;
+use crate::os::free_space::count_free_bytes;
 use fsrepl_types::report::{Failure, FailureKind, StateLine};
 use std::time::{Duration, SystemTime};
 

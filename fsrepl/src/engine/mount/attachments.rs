@@ -6,9 +6,9 @@
 //! describes, and the next one with the same device number overwrites it.
 
 use super::mountinfo;
-use crate::block_device::{read_backing_file, sysfs_path};
 use crate::engine::options::DirectoryOptions;
-use crate::resolved_dir::canonicalize_or_original;
+use crate::os::block_device::{read_backing_file, sysfs_path};
+use crate::os::resolved_dir::canonicalize_or_original;
 use fsrepl_types::volume::IMAGE_FILE;
 use std::ffi::OsStr;
 use std::fs;

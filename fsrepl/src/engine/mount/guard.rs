@@ -19,8 +19,8 @@ use crate::limits::{
     LOG_RATE_LIMIT_INTERVAL, MAX_RELOCATED_MOUNTS, MOUNT_CHECK_INTERVAL, REMOUNT_BACKOFF,
     STALE_MOUNTS,
 };
-use crate::resolved_dir::{MountedInode, ResolvedDir};
-use crate::sys::{MountAttributes, set_mount_attributes};
+use crate::os::resolved_dir::{MountedInode, ResolvedDir};
+use crate::os::sys::{MountAttributes, set_mount_attributes};
 use crate::wakeup::align_delay;
 use fsrepl_types::report::{Failure, FailureKind};
 use parking_lot::Mutex;
@@ -641,7 +641,7 @@ mod tests {
     use super::*;
     use crate::engine::mount::holders::HeldBy;
     use crate::engine::mount::private::PrivateTree;
-    use crate::sys::{mount_unresponsive_fuse_file_system, run_in_private_mount_namespace};
+    use crate::os::sys::{mount_unresponsive_fuse_file_system, run_in_private_mount_namespace};
     use rustix::fs::{Mode, OFlags, openat};
     use rustix::mount::{MountFlags, UnmountFlags, mount, mount_bind, unmount};
     use std::fs;
@@ -679,7 +679,7 @@ mod tests {
     #[test]
     fn symlink_in_place_of_a_parent_does_not_redirect_the_cover() {
         let temp = tempfile::tempdir().unwrap();
-        crate::sys::run_in_private_mount_namespace(|| {
+        crate::os::sys::run_in_private_mount_namespace(|| {
             let path = |name: &str| temp.path().join(name);
             for name in ["app/data", "victim/data"] {
                 fs::create_dir_all(path(name)).unwrap();

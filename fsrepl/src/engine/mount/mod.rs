@@ -28,8 +28,8 @@ use crate::limits::{
     UNMOUNT_BACKOFF,
 };
 use crate::objects::Objects;
-use crate::resolved_dir::ResolvedDir;
-use crate::sys;
+use crate::os::resolved_dir::ResolvedDir;
+use crate::os::sys;
 use fsrepl_types::identity::Identity;
 use fsrepl_types::report::{EngineEvent, Failure, FailureKind, Reporter};
 use guard::ReadOnlyCover;
@@ -698,7 +698,9 @@ fn cleanup_failure(dir: &Path, reason: impl Into<String>) -> Failure {
 mod tests {
     use super::*;
     use crate::engine::mount::guard::ReadOnlyCover;
-    use crate::sys::{mount_unresponsive_fuse_file_system as fuse, run_in_private_mount_namespace};
+    use crate::os::sys::{
+        mount_unresponsive_fuse_file_system as fuse, run_in_private_mount_namespace,
+    };
     use rustix::mount::{MountFlags, mount, mount_bind};
     use std::fs;
 

@@ -1,7 +1,7 @@
 //! The mount table of the calling thread, and the stack of mounts on a directory.
 
-use crate::resolved_dir::{ResolvedDir, build_moved_error};
-use crate::sys::fd_path;
+use crate::os::resolved_dir::{ResolvedDir, build_moved_error};
+use crate::os::sys::fd_path;
 use fsrepl_types::report::{Failure, FailureKind};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};

@@ -4,9 +4,9 @@
 use super::attachments::is_replica_mount;
 use super::mountinfo::{self, FUSE_FS_TYPE, Mount, OVERLAY_FS_TYPE};
 use crate::apply::Exclude;
-use crate::block_device::read_backing_file;
 use crate::engine::options::DirectoryOptions;
 use crate::limits::MOUNT_LAYER_DEPTH;
+use crate::os::block_device::read_backing_file;
 use std::path::{Path, PathBuf};
 
 /// The file systems whose content would not survive a reboot either.

@@ -2,8 +2,8 @@
 //! anything mounted over the directory later.
 
 use super::mountinfo::{self, Mount};
-use crate::resolved_dir::ResolvedDir;
-use crate::sys::{
+use crate::os::resolved_dir::ResolvedDir;
+use crate::os::sys::{
     MountAttributes, enter_new_mount_namespace, fd_path, run_in_disposable_thread,
     set_mount_attributes,
 };
@@ -243,7 +243,7 @@ fn access_failure(dir: &Path, error: &io::Error) -> Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sys::run_in_private_mount_namespace;
+    use crate::os::sys::run_in_private_mount_namespace;
     use rustix::mount::{MountFlags, mount};
     use std::fs;
 

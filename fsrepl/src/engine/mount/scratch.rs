@@ -6,8 +6,8 @@
 
 use super::mountinfo::{self, Mount};
 use crate::limits::STALE_MOUNTS;
-use crate::resolved_dir::ResolvedDir;
-use crate::sys::{enter_new_mount_namespace, run_in_disposable_thread};
+use crate::os::resolved_dir::ResolvedDir;
+use crate::os::sys::{enter_new_mount_namespace, run_in_disposable_thread};
 use rustix::fs::{StatVfsMountFlags, XattrFlags, fremovexattr, fsetxattr, fstatvfs, getxattr};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, mount};

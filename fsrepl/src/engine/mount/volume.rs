@@ -3,10 +3,10 @@
 
 use super::guard::ReadOnlyCover;
 use super::{attachments, holders, mountinfo, volume_users};
-use crate::block_device::{format_device_number, read_backing_file};
 use crate::engine::options::DirectoryOptions;
-use crate::resolved_dir::ResolvedDir;
-use crate::sys;
+use crate::os::block_device::{format_device_number, read_backing_file};
+use crate::os::resolved_dir::ResolvedDir;
+use crate::os::sys;
 use fsrepl_types::report::{Failure, FailureKind};
 use rustix::fd::AsFd;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};

@@ -2,9 +2,9 @@
 //! file system, so a hung disk does not block the caller.
 
 use super::mountinfo::{self, Mount};
-use crate::block_device::format_device_of_file;
-use crate::resolved_dir::ResolvedDir;
-use crate::sys;
+use crate::os::block_device::format_device_of_file;
+use crate::os::resolved_dir::ResolvedDir;
+use crate::os::sys;
 use rustix::fs::{AtFlags, StatxFlags, statx};
 use rustix::mount::{FsPickFlags, fsconfig_reconfigure, fsconfig_set_flag, fspick};
 use std::io;

@@ -11,7 +11,7 @@ use crate::apply::ReplicatedDir;
 use crate::engine::helper_command::build_helper_command;
 use crate::id::ObjectId;
 use crate::limits::{WRITEBACK_ERROR_BYTES, WRITEBACK_RESTART_BACKOFF};
-use crate::resolved_dir::{MountedInode, ResolvedDir};
+use crate::os::resolved_dir::{MountedInode, ResolvedDir};
 use crossbeam::channel::{RecvTimeoutError, bounded};
 use fsrepl_types::report::{Failure, FailureKind};
 use parking_lot::Mutex;

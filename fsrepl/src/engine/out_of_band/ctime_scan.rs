@@ -19,9 +19,9 @@ use crate::limits::{
 };
 use crate::objects::trees::{list_names, open_directory};
 use crate::objects::{Kind, Objects, credentials};
+use crate::os::reserve::retry_with_reserve;
+use crate::os::sys::{self, Sys};
 use crate::parallel::map_overlapped;
-use crate::reserve::retry_with_reserve;
-use crate::sys::{self, Sys};
 use crossbeam::channel::{Sender, bounded};
 use parking_lot::Mutex;
 use rustc_hash::FxHashSet;

@@ -6,8 +6,8 @@
 
 use crate::id::Timestamp;
 use crate::objects::trees::list_names;
-use crate::reserve::retry_with_reserve;
-use crate::sys::Sys;
+use crate::os::reserve::retry_with_reserve;
+use crate::os::sys::Sys;
 use rustix::fd::OwnedFd;
 use rustix::fs::{AtFlags, Mode, OFlags, fsync, openat, unlinkat};
 use rustix::io::Errno;

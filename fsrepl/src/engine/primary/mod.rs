@@ -27,13 +27,12 @@ use super::{control, privilege, startup_probe};
 use crate::activity_log::{self, ActivityLog, DirtySet};
 use crate::identity::{IdentityStore, boot_id};
 use crate::objects::image::Provisioning;
-use crate::resolved_dir::ResolvedDir;
+use crate::os::resolved_dir::ResolvedDir;
 use fsrepl_types::identity::{Activity, Cache, Identity, Side};
 use supervise::{FirstContact, PrimaryDirectory, PrimaryShared, flush_directory};
 
 use crate::arbiter::AlwaysConsents;
 use crate::event_flag::EventFlag;
-use crate::fs_limits::{FsLimits, load_peer_limits};
 use crate::fuse::{self, FuseMount};
 use crate::id::{ObjectId, Seq};
 use crate::io::page_cache;
@@ -42,6 +41,7 @@ use crate::limits::{
 };
 use crate::objects::{Kind, Objects};
 use crate::op::kind;
+use crate::os::fs_limits::{FsLimits, load_peer_limits};
 use crate::parallel::map_in_parallel;
 use crate::replica::primary::{DirectoryStream, Mode, Primary};
 use crossbeam::channel::{Sender, bounded};
@@ -204,7 +204,8 @@ fn run_replicated(
     for (directory, tree) in shared.directories.iter().zip(trees) {
         super::rollback::drop_snapshot(None, &directory.meta_dir);
         // A failure need not prevent serving, because the next admission as secondary retries.
-        if let Err(err) = crate::conflict_copy::cancel_pending_moves(&directory.meta_dir) {
+        if let Err(err) = crate::preserve::conflict_copy::cancel_pending_moves(&directory.meta_dir)
+        {
             tracing::warn!(%err, "failed to cancel an unfinished move into a conflict copy");
         }
         registry.register(&options.name, tree.path(), set)?;
@@ -321,7 +322,7 @@ fn open_directory(
         };
         objects.set_volume(&meta_dir, Some(provisioning.into()));
     }
-    crate::snapshot::view::delete_leftovers_in_background(&meta_dir);
+    crate::preserve::snapshot::view::delete_leftovers_in_background(&meta_dir);
     objects
         .init_unlinked_files_dir(&meta_dir)
         .map_err(|err| replication_failure(&directory.path, err))?;

@@ -28,7 +28,6 @@ use crate::engine::stop::StopReason;
 use crate::engine::volume::Volume;
 use crate::event_flag::EventFlag;
 use crate::faults;
-use crate::fs_limits::{FsLimits, record_peer_limits};
 use crate::id::ObjectId;
 use crate::identity::{IdentityStore, boot_id};
 use crate::io::activity::LOCAL_FLUSHES;
@@ -38,6 +37,7 @@ use crate::limits::{
     RETRY_REPORT_DELAY,
 };
 use crate::objects::Objects;
+use crate::os::fs_limits::{FsLimits, record_peer_limits};
 use crate::parallel::map_in_parallel;
 use crate::replica::primary::{DirectoryStream, Lost, Mode, Primary};
 use crate::replica::{Compare, DirectoryHello, DirectoryWelcome, Refusal, Welcome};
@@ -987,7 +987,7 @@ impl Supervisor {
             return None;
         }
         let (sender, in_sync) = bounded(1);
-        let done = Box::new(move |result: crate::sys::Sys<()>| {
+        let done = Box::new(move |result: crate::os::sys::Sys<()>| {
             if result.is_ok() {
                 let _ = sender.try_send(());
             }

@@ -12,12 +12,13 @@ use super::verify_job::{VerifyJob, build_cannot_verify_error};
 use crate::engine::control::api::{
     self, ConflictCopy, Preserve, VerifyPhase as Phase, VerifyRequest,
 };
+use crate::faults;
 use crate::limits::{HANDSHAKE_TIMEOUT, VERIFY_RECHECKS, VERIFY_REPAIR_TIMEOUT};
 use crate::op::{PreserveError, PreserveFailure, Preserved, Selection};
+use crate::preserve::conflict_copy;
 use crate::verify::{
     Differences, PeerError, Side, Verifier, VerifyError, VerifyOptions, VerifyProgress,
 };
-use crate::{conflict_copy, faults};
 use fsrepl_types::identity::Role;
 use fsrepl_types::report::{EngineReason, Failure, FailureKind};
 use std::sync::Arc;

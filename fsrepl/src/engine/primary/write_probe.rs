@@ -7,11 +7,11 @@
 use super::supervise::PrimaryShared;
 use crate::engine::control::api::{HealthResponse, WriteHealth};
 use crate::engine::disk_probe::DiskProbes;
-use crate::free_space::is_file_system_full;
 use crate::io::activity::REQUESTS;
 use crate::limits::{
     DISK_PROBE_WAIT, NO_SPACE_ERROR_LIFETIME, RECENT_FLUSH, SECONDARY_PROBE_POLL_INTERVAL,
 };
+use crate::os::free_space::is_file_system_full;
 use crate::wakeup::align_delay;
 use parking_lot::Mutex;
 use rustix::fs::fstatvfs;

@@ -6,7 +6,7 @@
 //! from an earlier boot is assumed to be crash-consistent.
 
 use crate::identity::{self, boot_id};
-use crate::snapshot::{self, Consistency, SnapshotState, SnapshotStatus, Stage};
+use crate::preserve::snapshot::{self, Consistency, SnapshotState, SnapshotStatus, Stage};
 use fsrepl_types::identity::{Identity, MemberState};
 use fsrepl_types::report::DataState;
 use rustix::fd::OwnedFd;

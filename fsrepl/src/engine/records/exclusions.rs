@@ -45,7 +45,7 @@ pub(crate) fn record_patterns(meta_dir: &OwnedFd, patterns: &[String]) {
         return;
     }
     let write = || -> io::Result<()> {
-        crate::durable::replace_file_at(meta_dir, FILE, &serde_json::to_vec(patterns)?, 0o600)
+        crate::os::durable::replace_file_at(meta_dir, FILE, &serde_json::to_vec(patterns)?, 0o600)
     };
     if let Err(err) = write() {
         tracing::warn!(

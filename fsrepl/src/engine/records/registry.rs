@@ -3,7 +3,7 @@
 
 use crate::engine::options::DirectoryOptions;
 use crate::limits::IDENTITY_FILE;
-use crate::resolved_dir::canonicalize_or_original;
+use crate::os::resolved_dir::canonicalize_or_original;
 use fsrepl_types::identity::Identity;
 use fsrepl_types::report::{Failure, FailureKind};
 use serde::{Deserialize, Serialize};
@@ -231,7 +231,7 @@ impl Registry {
 
     fn write_record_atomically(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
         fs::create_dir_all(&self.records)?;
-        crate::durable::replace_file_with_mode(path, bytes, 0o644)
+        crate::os::durable::replace_file_with_mode(path, bytes, 0o644)
     }
 
     fn build_io_failure(&self, verb: &str, error: &io::Error) -> Failure {

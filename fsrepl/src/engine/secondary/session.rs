@@ -34,11 +34,11 @@ use crate::limits::{
 use crate::objects::Housekeeper;
 use crate::op::{self, Query, QueryRequest, QueryResponse, QueryResult, kind};
 use crate::parallel::map_in_parallel;
+use crate::preserve::snapshot;
 use crate::replica::secondary::{RecordError, Session, SessionDirectory, SessionObserver};
 use crate::replica::{Compare, Hello, Refusal};
 use crate::resync::digest;
 use crate::resync::space::Space;
-use crate::snapshot;
 use crate::verify;
 use fsrepl_net::connection_limiter::{LogRateLimiter, PortSlot};
 use fsrepl_net::transport::{self, Link, ReaderThread, Receiver, TransportStatus};
@@ -734,7 +734,7 @@ impl Secondary {
                         QueryResult::Data(verify::find_next_data_offset(objects, *id, *from))
                     }
                     QueryRequest::Preserve(selection) => {
-                        let copy = crate::conflict_copy::save_selection_as_conflict_copy(
+                        let copy = crate::preserve::conflict_copy::save_selection_as_conflict_copy(
                             objects,
                             &directory.meta_dir,
                             selection,
@@ -954,7 +954,7 @@ fn spawn_mtime_writer(session: Arc<Session>) -> io::Result<JoinHandle<()>> {
             let mut housekeepers: Vec<_> =
                 session.directories().iter().map(new_housekeeper).collect();
             let mut pause = LAZY_MTIME_DELAY;
-            crate::sys::set_timer_slack(LAZY_MTIME_DELAY / 10);
+            crate::os::sys::set_timer_slack(LAZY_MTIME_DELAY / 10);
             while !session.wait_for_end(pause) {
                 let seq = session.last_applied_seq();
                 pause = (housekeepers.iter_mut().zip(session.directories()))

@@ -3,11 +3,11 @@
 //! A commit and an unmount both wait for that data. The kernel's own limit is a share of the memory,
 //! which a slow link needs minutes to transfer. This module is pure.
 
-use crate::block_device::WriteCounters;
 use crate::limits::{
     VOLUME_BACKLOG_INITIAL_BYTES, VOLUME_BACKLOG_MIN_BYTES, VOLUME_BACKLOG_TIME,
     VOLUME_FAST_BACKLOG_TIME, VOLUME_FAST_RATE, VOLUME_SATURATED_LATENCY, WRITE_BEHIND_BYTES,
 };
+use crate::os::block_device::WriteCounters;
 use std::time::Instant;
 
 /// Derives the limit from periodic samples of the device's counters.

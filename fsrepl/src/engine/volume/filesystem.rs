@@ -2,7 +2,7 @@
 
 use super::loop_device::LoopDevice;
 use crate::limits::TOOL_OUTPUT_CHARS;
-use crate::resolved_dir::ResolvedDir;
+use crate::os::resolved_dir::ResolvedDir;
 use fsrepl_types::volume::Filesystem;
 use std::fs::{self, File};
 use std::io;
@@ -176,7 +176,7 @@ pub(super) fn grow(
     match filesystem {
         Filesystem::Ext4 => run_command(build_command("resize2fs")?.arg(device.path())),
         // xfs_growfs would select the lowest mount on the mount point, which is the read-only cover.
-        Filesystem::Xfs => Ok(crate::sys::grow_xfs(root, device.size()?)?),
+        Filesystem::Xfs => Ok(crate::os::sys::grow_xfs(root, device.size()?)?),
     }
 }
 

@@ -3,9 +3,9 @@
 //! Queue settings outlive an attachment, so a volume creates a device of its own instead of taking
 //! a free one, and removes it afterwards.
 
-use crate::block_device::format_device_number;
 use crate::limits::{LOOP_DETACH_POLL_INTERVAL, LOOP_DETACH_TIMEOUT};
-use crate::sys::{self, LoopControl};
+use crate::os::block_device::format_device_number;
+use crate::os::sys::{self, LoopControl};
 use rustix::fd::AsFd;
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 use rustix::io::Errno;

@@ -13,7 +13,7 @@ pub mod helper;
 mod image;
 mod loop_device;
 mod protocol;
-pub(crate) mod view;
+pub mod view;
 
 pub use filesystem::{format as format_filesystem, repair as repair_filesystem};
 pub use image::{ensure_space, has_user_files, list_mount_restrictions};
@@ -26,13 +26,13 @@ use super::mount::{read_metadata_of_volume_source, replication_failure};
 use super::options::{EngineResult, MountOptions};
 use super::records::registry::Registry;
 use super::stop::{StopReason, StopSignal};
-use crate::block_device::{WriteProgress, count_completed_requests};
 use crate::io::activity::{LOCAL_FLUSHES, REQUESTS};
 use crate::limits::{
     LONG_FLUSH_STALL_TIMEOUT, SYNC_TIMEOUT, UNMOUNT_BACKOFF, VOLUME_PROBE_INTERVAL,
     VOLUME_REQUEST_TIMEOUT, VOLUME_STALL_TIMEOUT, VOLUME_WAIT_INTERVAL,
 };
 use crate::objects::image::stat_image;
+use crate::os::block_device::{WriteProgress, count_completed_requests};
 use client::HelperClient;
 use fsrepl_types::report::{EngineEvent, Failure, FailureKind, Reporter};
 use fsrepl_types::volume::{IMAGE_FILE, VolumeOptions, device_path};

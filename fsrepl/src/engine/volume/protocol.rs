@@ -2,7 +2,7 @@
 //! messages need no compatibility between versions.
 
 use crate::engine::control::api::{GrowRequest, VolumeStatus};
-use crate::resolved_dir::{MountedInode, ResolvedDir, build_moved_error};
+use crate::os::resolved_dir::{MountedInode, ResolvedDir, build_moved_error};
 use fsrepl_types::report::{Failure, FailureKind};
 use fsrepl_types::volume::VolumeOptions;
 use serde::{Deserialize, Serialize};

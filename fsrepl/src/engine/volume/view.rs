@@ -4,8 +4,8 @@ use super::loop_device::LoopDevice;
 use super::{filesystem, image};
 use crate::objects::RESTORE_DIR;
 use crate::objects::trees::open_directory;
-use crate::resolved_dir::ResolvedDir;
-use crate::sys::{fd_path, to_cstring};
+use crate::os::resolved_dir::ResolvedDir;
+use crate::os::sys::{fd_path, to_cstring};
 use fsrepl_types::volume::VolumeOptions;
 use rustix::fd::AsFd;
 use rustix::fs::OFlags;
@@ -14,7 +14,7 @@ use std::io;
 use std::path::Path;
 
 /// A volume in the mount namespace of a backup.
-pub(crate) struct VolumeView {
+pub struct VolumeView {
     device: LoopDevice,
     mount_point: Option<ResolvedDir>,
 }

@@ -511,7 +511,7 @@ fn failed_write_keeps_cached_entries() {
 /// available.
 #[test]
 fn full_disk_loses_no_entries() {
-    crate::sys::run_in_private_mount_namespace(|| {
+    crate::os::sys::run_in_private_mount_namespace(|| {
         let fixture = Fixture::new();
         let size = c"size=24m";
         rustix::mount::mount(

@@ -1,7 +1,7 @@
 //! Withholds replies between the loss of the secondary and the arbiter's decision.
 
 use crate::apply::Completion;
-use crate::sys::Sys;
+use crate::os::sys::Sys;
 use rustix::io::Errno;
 
 /// The completions of the suspended operations. Protected by the stream lock.

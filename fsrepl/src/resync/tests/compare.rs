@@ -1,6 +1,6 @@
 //! Compares two trees using only ordinary system calls.
 
-use crate::apply::Exclude;
+use super::Exclude;
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 use std::collections::BTreeMap;
 use std::fs;

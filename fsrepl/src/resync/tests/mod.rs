@@ -12,3 +12,6 @@ mod random;
 mod scenarios;
 mod tmpfile;
 pub(crate) mod workload;
+
+// `compare` imports this from its parent, because the tests of the restore also include that file.
+use crate::apply::Exclude;

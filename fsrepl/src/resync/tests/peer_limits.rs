@@ -6,7 +6,7 @@ use super::workload::{
     write,
 };
 use crate::apply::SetAttrRequest;
-use crate::fs_limits::FsLimits;
+use crate::os::fs_limits::FsLimits;
 use rustix::fs::Timespec;
 use rustix::io::Errno;
 use std::os::unix::fs::MetadataExt;

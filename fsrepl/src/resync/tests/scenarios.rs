@@ -393,7 +393,7 @@ fn mostly_changed_file_needs_few_queries() {
 
 #[test]
 fn file_immutable_only_on_secondary_is_resynced() {
-    use crate::inode_flags;
+    use crate::os::inode_flags;
     let mut pair = create_disconnected_pair(|pair| {
         mkdir(&pair.primary, "dir").unwrap();
         create_file_with_content(&pair.primary, "dir/file", &[1; 10_000]).unwrap();
@@ -407,7 +407,7 @@ fn file_immutable_only_on_secondary_is_resynced() {
         pair.secondary.get_or_set_inode_flags(
             super::workload::ROOT,
             id,
-            crate::sys::SET_FLAGS,
+            crate::os::sys::SET_FLAGS,
             data,
             |result| drop(result.unwrap()),
         );
@@ -422,7 +422,7 @@ fn file_immutable_only_on_secondary_is_resynced() {
 /// still be removed. Otherwise its replacement and everything below it would be missing.
 #[test]
 fn unlink_during_resync_removes_entry_immutable_on_secondary() {
-    use crate::inode_flags;
+    use crate::os::inode_flags;
     let mut pair = create_disconnected_pair(|pair| {
         ["dir", "dir/inner"]
             .iter()
@@ -524,7 +524,7 @@ fn resync_lists_unchanged_directory_if_secondary_lacks_a_file_id() {
 /// over another file. A second rename must not move the secondary's old file in its place.
 #[test]
 fn rename_during_resync_does_not_move_secondarys_outdated_file() {
-    use crate::inode_flags::LOCKING;
+    use crate::os::inode_flags::LOCKING;
     let mut pair = create_disconnected_pair(|pair| {
         create_file_with_content(&pair.primary, "other", b"other").unwrap();
         ["from", "to"]

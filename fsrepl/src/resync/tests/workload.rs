@@ -2,7 +2,7 @@
 
 use crate::apply::{Caller, NewObject, ReplicatedDir, SetAttrRequest};
 use crate::id::ObjectId;
-use crate::sys::Sys;
+use crate::os::sys::Sys;
 use rustix::io::Errno;
 use std::cell::RefCell;
 use std::ffi::OsStr;
@@ -205,7 +205,7 @@ pub fn set_inode_flags(volume: &ReplicatedDir, path: &str, flags: u32) -> Sys<()
     let mut data = vec![0; 8];
     data[..4].copy_from_slice(&flags.to_ne_bytes());
     run_to_completion(|done| {
-        volume.get_or_set_inode_flags(ROOT, id, crate::sys::SET_FLAGS, data, done)
+        volume.get_or_set_inode_flags(ROOT, id, crate::os::sys::SET_FLAGS, data, done)
     })
     .map(drop)
 }

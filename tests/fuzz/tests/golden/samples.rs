@@ -126,11 +126,11 @@ pub const FORMATS: &[(&str, RoundTrip)] = &[
     ),
     (
         "disk-manifest",
-        reencode_json::<fsrepl::conflict_copy::Manifest>,
+        reencode_json::<fsrepl::preserve::conflict_copy::Manifest>,
     ),
     (
         "disk-rollback-header",
-        reencode_compact_msgpack::<fsrepl::snapshot::UndoHeader>,
+        reencode_compact_msgpack::<fsrepl::preserve::snapshot::UndoHeader>,
     ),
     (
         "disk-registry",

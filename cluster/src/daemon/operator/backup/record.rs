@@ -2,7 +2,7 @@
 
 use crate::daemon::mailbox::format_rfc3339;
 use cluster_api::backup::{BackupAttempt, BackupHistory};
-use fsrepl::durable;
+use fsrepl::os::durable;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};

@@ -7,7 +7,7 @@ use crate::module::process::Process;
 use cluster_api::backup::{BackupAttempt, BackupHistory, BackupJob, BackupStatus};
 use cluster_config::{Backup, Module};
 use cluster_core::failover::{Readiness, ReasonCode, State};
-use fsrepl::backup::BackupLock;
+use fsrepl::engine::backup_lock::BackupLock;
 use fsrepl::panics::catch_panic;
 use std::collections::BTreeMap;
 use std::fs::{self, File};

@@ -5,7 +5,7 @@
 //! fail as soon as the engine exits. It reports an error on standard error and exits with 1.
 
 use crate::limits::WRITEBACK_INTERVAL;
-use crate::sys::{self, Handle, Sys};
+use crate::os::sys::{self, Handle, Sys};
 use crate::wakeup::align_delay;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fd::{AsFd, BorrowedFd};

@@ -20,7 +20,7 @@ pub(super) fn run_housekeeping(shared: &PrimaryShared) {
         .collect();
     let (mut last_checkpoint, mut last_seq) = (Instant::now(), 0);
     let mut delay = LAZY_MTIME_DELAY;
-    crate::sys::set_timer_slack(LAZY_MTIME_DELAY / 10);
+    crate::os::sys::set_timer_slack(LAZY_MTIME_DELAY / 10);
     while !shared.is_stopping() {
         let due = shared.checkpoint_due.wait(delay);
         if due {

@@ -54,7 +54,7 @@ fn monitor_session(
     let (started, mut resync_reason) = (Instant::now(), Some(resync_reason));
     let mut keepalive = Keepalive::new(timeout, primary.time_since_start());
     keepalive.align_to_wakeup_grid(primary.time_since_start(), read_host_clock());
-    crate::sys::set_timer_slack(keepalive.timer_slack());
+    crate::os::sys::set_timer_slack(keepalive.timer_slack());
     let mut resync_watchdog = ResyncWatchdog::new(RESYNC_STALL_TIMEOUT, primary.time_since_start());
     let mut send_stalls = [StallDetector::new(timeout), StallDetector::new(timeout)];
     let mut disk_stall = DiskStallDetector::new(timeout);

@@ -4,10 +4,10 @@
 //! same error. The failure is therefore state of its own, separate from the state line.
 
 use super::{PrimaryShared, ResyncStepError};
-use crate::conflict_copy::sanitize_path;
 use crate::engine::control::api::ResyncFailure;
 use crate::engine::out_of_band::CopyRequestError;
 use crate::id::{ObjectId, Seq};
+use crate::preserve::sanitize_path;
 use crate::replica::mode::{Lost, StoreFailure};
 use crate::resync::{Progress, ResyncActivity, ResyncError};
 use fsrepl_types::report::{EngineReason, to_single_line};

@@ -11,10 +11,11 @@ use crate::engine::admission::{
 use crate::engine::options::Listen;
 use crate::engine::records::consistency::renew_flush_record;
 use crate::engine::rollback;
-use crate::fs_limits::record_peer_limits;
 use crate::identity::boot_id;
+use crate::op;
+use crate::os::fs_limits::record_peer_limits;
+use crate::preserve::{conflict_copy, snapshot};
 use crate::replica::{Compare, DirectoryHello, DirectoryWelcome, Hello, Refusal, Welcome};
-use crate::{conflict_copy, op, snapshot};
 use fsrepl_net::wire::Channel;
 use fsrepl_types::identity::{ConflictScope, Identity, MemberState};
 use fsrepl_types::report::{Cause, DataState, EngineReason, State, StateLine};

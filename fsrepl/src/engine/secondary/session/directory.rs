@@ -4,19 +4,19 @@ use super::AdmittedDirectory;
 use super::error::ConflictCopyError;
 use crate::activity_log::{self, ActivityLog, RegionKey};
 use crate::apply::read_directory;
-use crate::conflict_copy;
 use crate::engine::admission::contains_application_data;
 use crate::engine::mount::private::PrivateTree;
 use crate::engine::options::DirectoryOptions;
 use crate::engine::out_of_band::ctime_scan::{self, StartupScan};
 use crate::engine::out_of_band::markers::Marker;
 use crate::engine::{out_of_band, rollback};
-use crate::fs_limits::FsLimits;
 use crate::id::{ObjectId, Timestamp};
 use crate::identity::create_meta_dir;
 use crate::limits::RESYNC_MARKS;
 use crate::objects::Objects;
 use crate::op::QueryResult;
+use crate::os::fs_limits::FsLimits;
+use crate::preserve::conflict_copy;
 use crate::replica::Compare;
 use fsrepl_types::identity::Identity;
 use parking_lot::Mutex;
@@ -93,7 +93,7 @@ impl SecondaryDirectory {
         }
         conflict_copy::remove_unfinished_copies(&meta_dir)?;
         rollback::remove_stale_snapshot(&meta_dir, identity);
-        crate::snapshot::view::delete_leftovers_in_background(&meta_dir);
+        crate::preserve::snapshot::view::delete_leftovers_in_background(&meta_dir);
         Ok(SecondaryDirectory {
             index,
             options: all[index].clone(),

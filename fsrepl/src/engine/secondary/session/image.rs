@@ -3,9 +3,9 @@
 use super::directory::CopyAttempt;
 use super::error::ResyncBlocked;
 use super::{AdmittedDirectory, Secondary, SecondaryDirectory};
-use crate::conflict_copy;
 use crate::limits::SESSION_CLOSE_TIMEOUT;
 use crate::objects::{MODIFIED_OUT_OF_BAND, Objects};
+use crate::preserve::conflict_copy;
 
 impl Secondary {
     /// Activates the conflict copies that save blocks, and reserves the space of a thick volume.

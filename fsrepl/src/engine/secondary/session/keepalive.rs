@@ -34,7 +34,7 @@ fn monitor_session(
     let mut resync_reported = false;
     let start_timers = |timeout| {
         let keepalive = Keepalive::new_responder(timeout, session.elapsed());
-        crate::sys::set_timer_slack(keepalive.timer_slack());
+        crate::os::sys::set_timer_slack(keepalive.timer_slack());
         (keepalive, StallDetector::new(timeout))
     };
     let mut timeout = secondary.options.session_timeout(primary_timeout);

@@ -7,12 +7,12 @@
 use super::error::ResyncBlocked;
 use super::{Secondary, SecondaryDirectory};
 use crate::activity_log::RegionKey;
-use crate::conflict_copy::{self, Budget, Provenance};
 use crate::engine::out_of_band::ctime_scan::{Finding, Scan, Span, is_ctime_in_periods};
 use crate::engine::out_of_band::markers::Marker;
 use crate::engine::out_of_band::whole_object_regions;
 use crate::limits::SESSION_CLOSE_TIMEOUT;
 use crate::objects::{MODIFIED_OUT_OF_BAND, Objects};
+use crate::preserve::conflict_copy::{self, Budget, Provenance};
 use crate::replica::Compare;
 use crate::replica::secondary::{RecordError, Session};
 use fsrepl_types::identity::ConflictScope;

@@ -6,12 +6,12 @@
 use super::error::{ResyncBlocked, SpaceError};
 use super::{AdmittedDirectory, Secondary, SecondaryDirectory};
 use crate::engine::rollback;
-use crate::free_space::is_file_system_full;
 use crate::image_copy::SpaceDemand;
 use crate::limits::{RESYNC_SPACE_MARGIN, RESYNC_SPACE_MAX_AGE};
+use crate::os::free_space::is_file_system_full;
+use crate::preserve::{conflict_copy, snapshot};
 use crate::replica::secondary::{Session, SessionEnd, SessionObserver};
 use crate::resync::space::{ResyncStep, Space, check_fit, measure_capacity, measure_tree};
-use crate::{conflict_copy, snapshot};
 use fsrepl_types::identity::Identity;
 use fsrepl_types::report::DataState;
 use rustix::fd::AsFd;
@@ -160,7 +160,7 @@ impl Secondary {
         for directory in &self.directories {
             let device = fstat(&directory.root).map_err(io::Error::from)?.st_dev;
             // The subvolumes of one Btrfs have different device numbers, but share its space.
-            let file_system = crate::sys::read_btrfs_fsid(directory.root.as_fd())
+            let file_system = crate::os::sys::read_btrfs_fsid(directory.root.as_fd())
                 .map_or(device.into(), u128::from_le_bytes);
             let empty = (directory, Space::default(), Space::default());
             let (_, needed, reusable) = file_systems.entry(file_system).or_insert(empty);

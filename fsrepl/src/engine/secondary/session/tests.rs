@@ -1,7 +1,6 @@
 //! Tests of the state that a secondary records and reports after a failure.
 
 use super::{Secondary, SecondaryDirectory};
-use crate::conflict_copy;
 use crate::engine::mount::private::PrivateTree;
 use crate::engine::options::{DirectoryOptions, Listen, ReceiveOptions, RuntimeDirs, Transport};
 use crate::engine::out_of_band::ctime_scan;
@@ -9,9 +8,10 @@ use crate::engine::records::registry::Registry;
 use crate::id::ObjectId;
 use crate::identity::{IdentityStore, Location, META_DIR, boot_id};
 use crate::op;
+use crate::os::resolved_dir::ResolvedDir;
+use crate::os::sys::run_in_private_mount_namespace;
+use crate::preserve::conflict_copy;
 use crate::replica::{Compare, DirectoryHello, Hello, Welcome};
-use crate::resolved_dir::ResolvedDir;
-use crate::sys::run_in_private_mount_namespace;
 use fsrepl_net::connection_limiter::PortSlots;
 use fsrepl_net::wire::keys::Auth;
 use fsrepl_net::wire::{self, Channel};
@@ -255,7 +255,8 @@ fn page_cache_is_bypassed_after_its_loss_except_in_the_first_session_since_a_reb
     ] {
         let replica = TestReplica::create();
         for directory in replica.directories.iter().filter(|_| is_remounted) {
-            crate::sys::set_write_hint(File::open(&directory.path).unwrap().as_fd(), 0).unwrap();
+            crate::os::sys::set_write_hint(File::open(&directory.path).unwrap().as_fd(), 0)
+                .unwrap();
         }
         let (store, identity) = replica.open_store();
         let identity = Identity {

@@ -5,13 +5,13 @@ use super::error::ResyncBlocked;
 use super::{Secondary, SecondaryDirectory};
 use crate::activity_log::{Aspect, RegionKey};
 use crate::apply::Exclude;
-use crate::conflict_copy::{self, LOST_FOUND};
 use crate::engine::records::exclusions;
 use crate::id::{ObjectId, Timestamp};
+use crate::preserve::conflict_copy::{self, LOST_FOUND};
 
 use crate::objects::trees::{list_names, open_directory};
+use crate::os::sys::Sys;
 use crate::replica::secondary::{Session, SessionDirectory};
-use crate::sys::Sys;
 use rustix::fs::{AtFlags, Stat, statat};
 use std::ffi::OsStr;
 use std::io;

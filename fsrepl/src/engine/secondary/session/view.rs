@@ -8,13 +8,13 @@ use crate::engine::backup_lock::BackupLock;
 use crate::engine::control::api::{FreezeResponse, SCHEMA};
 use crate::engine::control::responses::format_rfc3339;
 use crate::engine::options::DirectoryOptions;
-use crate::free_space::count_free_bytes;
 use crate::limits::{
     VIEW_CHECK_INTERVAL, VIEW_MAX_RESERVE, VIEW_RESERVE_DIVISOR, VIEW_START_TIMEOUT,
 };
 use crate::objects::{Objects, SnapshotWriter, times_now};
+use crate::os::free_space::count_free_bytes;
+use crate::preserve::snapshot::{self, Snapshot};
 use crate::replica::secondary::Session;
-use crate::snapshot::{self, Snapshot};
 use fsrepl_types::report::{Failure, FailureKind, format_bytes};
 use rustix::fs::{fstat, fstatvfs};
 use std::io;

@@ -1,0 +1,12 @@
+//! Access to the operating system: system calls, durable files, free space and devices. Nothing here
+//! depends on replication.
+
+pub(crate) mod block_device;
+pub mod durable;
+pub mod free_space;
+pub mod fs_limits;
+pub mod inode_flags;
+pub(crate) mod probe_file;
+pub(crate) mod reserve;
+pub mod resolved_dir;
+pub mod sys;

@@ -1,0 +1,164 @@
+//! Applies the primary's attributes to an object during a resync.
+
+use super::live::release_gap;
+use super::{ResyncTarget, decode_body};
+use crate::apply::remote::{ApplyError, Incoming, InvalidOperation, with_context};
+use crate::apply::{update_owner_and_mode, update_xattrs};
+use crate::id::ObjectId;
+use crate::objects::{Kind, Objects, mtime, set_mtime};
+use crate::op::SyncMeta;
+use crate::os::inode_flags;
+use rustix::fd::AsFd;
+use rustix::fs::AtFlags;
+
+impl ResyncTarget {
+    /// Handles SYNC_META: sets the attributes and extended attributes to the primary's values.
+    pub fn apply_attributes(&self, objects: &Objects, op: &Incoming<'_>) -> Result<(), ApplyError> {
+        let meta: SyncMeta = decode_body(op.body)?;
+        if meta.xattrs.iter().any(|(name, _)| name.contains(&0)) {
+            return Err(InvalidOperation::XattrName.into());
+        }
+        let _guard = objects.locks.lock_one(op.object);
+        self.clear_immutable_and_append_flags(objects, op.object)?;
+        let object = with_context(
+            "opening a file or directory",
+            objects.get_or_open(op.object),
+        )?;
+        with_context(
+            "updating the pre-resync snapshot",
+            objects.snapshot_before_attribute_change(&*object),
+        )?;
+        let mut stat = with_context(
+            "reading file attributes",
+            rustix::fs::statat(&*object, c"", AtFlags::EMPTY_PATH),
+        )?;
+        // Truncating changes the modification time, which must then be set again.
+        let mut was_truncated = false;
+        // The primary may have released the blocks beyond the end, and used the space otherwise.
+        if let Some(size) = meta.size
+            && (size != stat.st_size as u64 || objects.has_blocks_beyond_end(object.as_fd(), &stat))
+        {
+            let fd = with_context("truncate", object.writable_fd())?;
+            with_context(
+                "updating the pre-resync snapshot",
+                objects.snapshot_before_resize(&*object, stat.st_size as u64, size),
+            )?;
+            with_context(
+                "truncate",
+                crate::faults::inject_disk_fault_at("apply-truncate"),
+            )?;
+            with_context("truncate", release_gap(objects, &object, size))?;
+            if size > stat.st_size as u64 && objects.has_blocks_beyond_end(fd, &stat) {
+                // Enlarging a file releases nothing.
+                with_context("truncate", objects.truncate(fd, stat.st_size as u64))?;
+            }
+            with_context("truncate", objects.truncate(fd, size))?;
+            was_truncated = true;
+        }
+        let owner_changed = with_context(
+            "setting the owner and mode",
+            update_owner_and_mode(object.as_fd(), &stat, meta.uid, meta.gid, meta.mode),
+        )?;
+        let xattrs_changed = with_context(
+            "setting an extended attribute",
+            update_xattrs(object.as_fd(), &meta.xattrs),
+        )?;
+        if xattrs_changed || owner_changed {
+            // Setting an ACL changes the mode, and changing the owner may clear a set-ID bit, so
+            // the primary's mode is applied last.
+            stat = with_context(
+                "reading file attributes",
+                rustix::fs::statat(&*object, c"", AtFlags::EMPTY_PATH),
+            )?;
+            with_context(
+                "setting the owner and mode",
+                update_owner_and_mode(object.as_fd(), &stat, meta.uid, meta.gid, meta.mode),
+            )?;
+        }
+        // Write the modification time immediately instead of lazily: most resynchronised objects
+        // are not modified again soon.
+        objects.times.take_pending_mtime(op.object);
+        if was_truncated || mtime(&stat) != op.mtime {
+            with_context("utimens", set_mtime(object.as_fd(), op.mtime))?;
+            // The kernel silently clamps a time that the file system cannot store, which would
+            // leave the replicas different. Every file system stores 32-bit times.
+            if i32::try_from(op.mtime.sec).is_err() {
+                let stored = rustix::fs::statat(&*object, c"", AtFlags::EMPTY_PATH);
+                if with_context("reading file attributes", stored)?.st_mtime != op.mtime.sec {
+                    return Err(ApplyError::System {
+                        operation: "setting the modification time",
+                        err: rustix::io::Errno::OVERFLOW,
+                    });
+                }
+            }
+        }
+        if let Some(expected) = meta
+            .flags
+            .filter(|_| matches!(object.kind, Kind::File | Kind::Directory))
+            && inode_flags::set_flags(&object, expected)
+        {
+            objects.close_cached_descriptor(op.object);
+        }
+        self.cleared_flags.lock().remove(&op.object.0);
+        if object.kind != Kind::Directory {
+            self.pending.lock().mark_resolved(op.object);
+        }
+        Ok(())
+    }
+
+    /// Clears the immutable and append-only flags, which would block the resync. The flags are
+    /// restored with the object's attributes.
+    pub(super) fn clear_immutable_and_append_flags(
+        &self,
+        objects: &Objects,
+        id: ObjectId,
+    ) -> Result<(), ApplyError> {
+        let kind = objects.table.with_entry(id, |entry| entry.kind);
+        if !matches!(kind, Some(Kind::File | Kind::Directory)) {
+            return Ok(());
+        }
+        let object = with_context("opening a file or directory", objects.get_or_open(id))?;
+        let current = inode_flags::get_flags(&object).unwrap_or(0);
+        if current & inode_flags::LOCKING == 0 {
+            return Ok(());
+        }
+        with_context(
+            "updating the pre-resync snapshot",
+            objects.snapshot_before_attribute_change(&*object),
+        )?;
+        // Durably mark the object as dirty first, so that its attributes are resent after an
+        // interruption.
+        self.mark_dirty(std::iter::once((id, Kind::Special)))?;
+        if inode_flags::set_flags(&object, current & !inode_flags::LOCKING) {
+            objects.close_cached_descriptor(id);
+            self.cleared_flags.lock().entry(id.0).or_insert(current);
+        }
+        Ok(())
+    }
+
+    /// At the end of the resync, restores the immutable and append-only flags that are still
+    /// temporarily cleared. The saved flags are correct: if they differed from the primary's, the
+    /// resync would have sent new attributes and removed the object from `cleared_flags`.
+    pub(super) fn restore_immutable_and_append_flags(
+        &self,
+        objects: &Objects,
+    ) -> Result<(), ApplyError> {
+        for (id, current) in std::mem::take(&mut *self.cleared_flags.lock()) {
+            let id = ObjectId(id);
+            let _guard = objects.locks.lock_one(id);
+            let Ok(object) = objects.get_or_open(id) else {
+                continue;
+            };
+            // Write the pending modification time first, because the immutable and append-only
+            // flags prevent setting it.
+            with_context(
+                "setting the modification time",
+                objects.write_mtime_locked(id),
+            )?;
+            if inode_flags::set_flags(&object, current) {
+                objects.close_cached_descriptor(id);
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,304 @@
+//! Runs a backup command against a frozen view of a secondary (ADR 99).
+//!
+//! Three processes take part:
+//!
+//! ```text
+//! engine    saves old data before it applies each operation      fsrepl::preserve::snapshot::view
+//! backup    serves the view through FUSE; calls run_backup       filesystem
+//! helper    mounts the view in a new namespace, runs the command helper
+//! ```
+//!
+//! The engine never waits for the other two, so neither can delay replication or a failover.
+
+mod channel;
+mod filesystem;
+pub mod helper;
+mod scratch;
+
+use channel::{Channel, Instruction, Report};
+use filesystem::{ErrorHandler, ViewFilesystem};
+use fsrepl::apply::Exclude;
+use fsrepl::engine::backup_lock::BackupLock;
+use fsrepl::engine::control::api::{FreezeResponse, Request};
+use fsrepl::engine::control::call_engine;
+use fsrepl::engine::mount::private::DetachedView;
+use fsrepl::engine::options::{DirectoryOptions, RuntimeDirs};
+use fsrepl::event_flag::EventFlag;
+use fsrepl::limits::{BACKUP_STOP_TIMEOUT, VIEW_CHECK_INTERVAL, VIEW_START_TIMEOUT};
+use fsrepl::preserve::snapshot::frozen::{FrozenTree, ViewError};
+use fsrepl_types::report::{Failure, FailureKind};
+use fsrepl_types::volume::device_path;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fd::AsFd;
+use rustix::io::Errno;
+use scratch::Scratch;
+use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
+use std::ffi::OsString;
+use std::io;
+use std::os::unix::process::CommandExt;
+use std::process::{Child, Command};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+/// The reason code of a backup whose view ended before the command did.
+pub const VIEW_LOST: &str = "backup_view_lost";
+
+/// The settings of one backup.
+#[derive(Clone, Debug)]
+pub struct BackupOptions {
+    /// The name of the replica, whose secondary engine must run on this node.
+    pub name: String,
+    pub dirs: RuntimeDirs,
+    /// The program and its arguments.
+    pub command: Vec<OsString>,
+    /// The space that the view may use on each file system. The default is half of the free space.
+    pub max_bytes: Option<u64>,
+    /// The time after which the command is terminated.
+    pub timeout: Option<Duration>,
+}
+
+/// The reason why the command was terminated.
+enum Abort {
+    View(ViewError),
+    Signal,
+    Timeout(Duration),
+}
+
+/// The connection to the helper, which the FUSE threads share with the main thread.
+struct HelperLink {
+    channel: Channel,
+    abort: OnceLock<Abort>,
+    /// Set once the helper has exited.
+    exited: EventFlag,
+}
+
+impl HelperLink {
+    fn terminate_command(&self, reason: Abort) {
+        let _ = self.abort.set(reason);
+        self.channel.stop_sending();
+    }
+}
+
+/// Runs the command against a frozen view of the local secondary. The command inherits the standard
+/// streams. This installs signal handlers, so call it only once in a process.
+///
+/// Returns the command's exit status, or 128 plus the number of the signal that ended it.
+///
+/// # Errors
+/// Returns `Refused` if this node is not an in-sync secondary. Fails with the code [`VIEW_LOST`] if
+/// the view ends early, whatever the command's exit status.
+pub fn run_backup(options: &BackupOptions, _lock: &BackupLock) -> Result<u8, Failure> {
+    let operation = format!("cannot back up {}", options.name);
+    let io_failure = |err: io::Error| Failure::from_io(&operation, &err, "");
+    let signals = Signals::install().map_err(io_failure)?;
+    let request = Request::Freeze {
+        max_bytes: options.max_bytes,
+    };
+    let view: FreezeResponse = call_engine(
+        &options.dirs.run,
+        &options.name,
+        &request,
+        VIEW_START_TIMEOUT * 2,
+    )
+    .map_err(|failure| Failure {
+        operation: operation.clone(),
+        reason: match failure.kind {
+            FailureKind::Unreachable => "its replication engine is not running on this node".into(),
+            _ => failure.reason.clone(),
+        },
+        ..failure
+    })?;
+
+    let (channel, helper_channel) = Channel::create_pair().map_err(io_failure)?;
+    let mut helper = spawn_helper(options, &view, helper_channel).map_err(io_failure)?;
+    let link = Arc::new(HelperLink {
+        channel,
+        abort: OnceLock::new(),
+        exited: EventFlag::default(),
+    });
+    let report = provide_view(options, &view, &link)
+        .and_then(|trees| wait_for_report(&link, &trees, &signals, options.timeout));
+    link.channel.stop_sending();
+    let _ = helper.wait();
+    link.exited.set();
+
+    if let Some(abort) = link.abort.get() {
+        return Err(describe_abort(&options.name, abort));
+    }
+    match report.map_err(io_failure)? {
+        Report::Exited(exit_code) => Ok(exit_code),
+        Report::Failed { reason, hint } => {
+            Err(Failure::new(FailureKind::Failed, operation, reason, hint))
+        }
+    }
+}
+
+fn describe_abort(name: &str, abort: &Abort) -> Failure {
+    let operation = format!("the backup of {name} is incomplete");
+    let fail = |kind, reason: String, hint| Failure::new(kind, operation, reason, hint);
+    match abort {
+        Abort::View(err) => fail(
+            FailureKind::Failed,
+            format!("its view was lost, because {err}"),
+            "discard what the command has written, and run the backup again",
+        )
+        .with_code(VIEW_LOST),
+        Abort::Signal => fail(FailureKind::Failed, "it was interrupted".into(), ""),
+        Abort::Timeout(timeout) => fail(
+            FailureKind::TimedOut,
+            format!(
+                "the command did not finish within {}",
+                humantime::format_duration(*timeout)
+            ),
+            "check the backup's destination, or raise the timeout",
+        ),
+    }
+}
+
+/// The signals that this process has received. It must outlive the command, which reads the view.
+#[derive(Default)]
+struct Signals {
+    is_terminated: Arc<AtomicBool>,
+    /// Set by a signal from the terminal, which the command has received too.
+    is_interrupted: Arc<AtomicBool>,
+}
+
+impl Signals {
+    fn install() -> io::Result<Signals> {
+        let signals = Signals::default();
+        for signal in [SIGTERM, SIGHUP] {
+            signal_hook::flag::register(signal, signals.is_terminated.clone())?;
+        }
+        for signal in [SIGINT, SIGQUIT] {
+            signal_hook::flag::register(signal, signals.is_interrupted.clone())?;
+        }
+        Ok(signals)
+    }
+}
+
+/// Starts the helper. It stays in this process group, so that the command can use the terminal.
+fn spawn_helper(
+    options: &BackupOptions,
+    view: &FreezeResponse,
+    channel: Channel,
+) -> io::Result<Child> {
+    let paths: Vec<_> = (view.directories.iter())
+        .map(|directory| {
+            directory
+                .volume_mount_point()
+                .unwrap_or(&directory.path)
+                .as_os_str()
+        })
+        .collect();
+    let mut command = Command::new("/proc/self/exe");
+    command
+        .arg0("understudy")
+        .arg(helper::COMMAND)
+        .args(&options.command);
+    command
+        .env("UNDERSTUDY_MODULE", &options.name)
+        .env("UNDERSTUDY_BACKUP_TIME", &view.time)
+        .env("UNDERSTUDY_BACKUP_PATHS", paths.join("\n".as_ref()));
+    command.stdin(channel.0).spawn()
+}
+
+/// Serves every directory, passes the mounts to the helper, and lets it start the command.
+fn provide_view(
+    options: &BackupOptions,
+    view: &FreezeResponse,
+    link: &Arc<HelperLink>,
+) -> io::Result<Vec<Arc<FrozenTree>>> {
+    // The command may open as many files as its own limit allows, and each needs a descriptor here.
+    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile);
+    let raised = rustix::process::Rlimit {
+        current: limit.maximum,
+        ..limit
+    };
+    let _ = rustix::process::setrlimit(rustix::process::Resource::Nofile, raised);
+    let handler_link = link.clone();
+    let on_error: ErrorHandler = Arc::new(move |err| {
+        // Many tools skip a file that they cannot read, and record the backup anyway. Delay the
+        // error until the signal has ended the command.
+        handler_link.terminate_command(Abort::View(err));
+        handler_link.exited.wait(VIEW_CHECK_INTERVAL * 5);
+    });
+    let provide = |directory: &DirectoryOptions| -> io::Result<_> {
+        let backing = DetachedView::open(&directory.path)?;
+        let tree = Arc::new(FrozenTree::open(backing.open_root()?, view.id)?);
+        let serve = |scratch| {
+            let exclude = Exclude::new(&directory.exclude).map_err(io::Error::other)?;
+            ViewFilesystem::new(tree.clone(), exclude, scratch, on_error.clone()).serve()
+        };
+        let path = directory.path.clone();
+        link.channel
+            .send(&Instruction::Directory { path }, Some(serve(None)?.as_fd()))?;
+        if let Some(volume) = &directory.volume {
+            let mount = serve(Some(Scratch::create(&options.dirs.state)?))?;
+            let node = device_path(&options.name, &directory.name);
+            link.channel.send(
+                &Instruction::Volume {
+                    node,
+                    options: volume.clone(),
+                },
+                Some(mount.as_fd()),
+            )?;
+        }
+        Ok(tree)
+    };
+    let provided = (view
+        .directories
+        .iter()
+        .map(provide)
+        .collect::<io::Result<Vec<_>>>())
+    .and_then(|trees| {
+        link.channel
+            .send(&Instruction::Run, Some(io::stdin().as_fd()))
+            .map(|()| trees)
+    });
+    match provided {
+        // The helper has failed, and its report says why.
+        Err(err)
+            if matches!(
+                err.kind(),
+                io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset
+            ) =>
+        {
+            Ok(Vec::new())
+        }
+        other => other,
+    }
+}
+
+/// Waits for the helper's report, and terminates the command when it must not continue.
+fn wait_for_report(
+    link: &HelperLink,
+    trees: &[Arc<FrozenTree>],
+    signals: &Signals,
+    timeout: Option<Duration>,
+) -> io::Result<Report> {
+    let interval = Timespec::try_from(VIEW_CHECK_INTERVAL).map_err(io::Error::other)?;
+    let (began, mut interrupted_at) = (Instant::now(), None);
+    while let Ok(0) | Err(Errno::INTR) = poll(
+        &mut [PollFd::new(&link.channel.0, PollFlags::IN)],
+        Some(&interval),
+    ) {
+        if signals.is_interrupted.load(SeqCst) {
+            interrupted_at.get_or_insert_with(Instant::now);
+        }
+        if let Err(err) = trees.iter().try_for_each(|tree| tree.ensure_valid()) {
+            link.terminate_command(Abort::View(err));
+        } else if signals.is_terminated.load(SeqCst)
+            || interrupted_at.is_some_and(|at| at.elapsed() > BACKUP_STOP_TIMEOUT)
+        {
+            link.terminate_command(Abort::Signal);
+        } else if let Some(timeout) = timeout.filter(|timeout| began.elapsed() > *timeout) {
+            link.terminate_command(Abort::Timeout(timeout));
+        }
+    }
+    // If the helper exits with unread instructions, one receive fails before its report arrives.
+    let received = link.channel.receive().or_else(|_| link.channel.receive())?;
+    let (report, _) = received.ok_or_else(|| io::Error::other("the helper process was killed"))?;
+    Ok(report)
+}
