@@ -12,9 +12,9 @@ RESULTS=$RUNNER_LOGS/results.tsv
 QUEUE=$RUNNER_LOGS/queue.tsv
 
 # Appends one result. It is a single short write, so concurrent results do not interleave.
-# Arguments: passed|failed|skipped, test name, duration in seconds, [reason], [log file]
+# Arguments: passed|failed|skipped, test name, duration in seconds, [reason], [log file], [CPU seconds]
 record() {
-    printf '%s\t%s\t%s\t%s\t%s\n' "$1" "$2" "$3" "${4:-}" "${5:-}" >> "$RESULTS"
+    printf '%s\t%s\t%s\t%s\t%s\t%s\n' "$1" "$2" "$3" "${4:-}" "${5:-}" "${6:-}" >> "$RESULTS"
 }
 
 # Copies the test names that match a filter from standard input to standard output.

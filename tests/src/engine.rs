@@ -554,18 +554,22 @@ fn describe_threads(pid: i32) -> String {
 pub fn poll_until_some<T>(timeout: Duration, mut poll: impl FnMut() -> Option<T>) -> Option<T> {
     let deadline = Instant::now() + timeout;
     loop {
+        let polled_at = Instant::now();
         if let Some(value) = poll() {
             return Some(value);
         }
         if Instant::now() >= deadline {
             return None;
         }
-        pause_between_polls(Duration::from_millis(5));
+        // A poll that starts a process would otherwise keep a core busy for the whole wait.
+        let pause = 3 * polled_at.elapsed();
+        pause_between_polls(pause.clamp(Duration::from_millis(5), Duration::from_millis(125)));
     }
 }
 
 /// Sleeps for `interval`, or longer in a guest, where frequent polls would use most of the CPU time.
 pub fn pause_between_polls(interval: Duration) {
     let is_guest = std::env::var_os("UNDERSTUDY_IN_GUEST").is_some();
-    std::thread::sleep(if is_guest { interval * 25 } else { interval });
+    let longer = (interval * 25).min(Duration::from_secs(1));
+    std::thread::sleep(if is_guest { longer } else { interval });
 }
