@@ -1,5 +1,6 @@
 //! Adds a `[[volume]]` table to a `module.toml`, preserving the rest of the file.
 
+use super::access::MODULE_FILE_MODE;
 use super::edit::EditError;
 use super::load::{self, MODULE_FILE, MODULES_DIR};
 use super::topology::{TopologyEdit, compute_text_digest};
@@ -93,8 +94,8 @@ impl VolumeAddition {
     /// Atomically writes the file, which keeps its mode.
     pub fn write(&self) -> io::Result<()> {
         fs::create_dir_all(&self.module.dir)?;
-        let mode = fs::metadata(&self.file).map_or(0o644, |found| found.mode() & 0o7777);
-        fsrepl::os::durable::replace_file_with_mode(&self.file, self.text.as_bytes(), mode)
+        let mode = fs::metadata(&self.file).map_or(MODULE_FILE_MODE, |found| found.mode() & 0o7777);
+        fsrepl::durable::replace_file_with_mode(&self.file, self.text.as_bytes(), mode)
     }
 }
 

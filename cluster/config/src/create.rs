@@ -1,7 +1,8 @@
 //! Creates the directory of a new module, for the command line and the console, and detects default
 //! values for its template.
 
-use crate::access::{LocalAccess, create_private_dir};
+use crate::access::{LocalAccess, MODULE_FILE_MODE, create_private_dir};
+use crate::load::MODULE_FILE;
 use crate::templates::{Key, RenderedFile, Template, Values};
 use fsrepl::engine::options::EngineResult;
 use fsrepl_types::report::{Failure, FailureKind, hint_for_io_error};
@@ -185,14 +186,18 @@ pub fn write_module(dir_path: &Path, files: &[RenderedFile]) -> EngineResult {
 
 fn write_files(dir_path: &Path, files: &[RenderedFile]) -> io::Result<()> {
     create_private_dir(dir_path)?;
-    // A directory is open only to those who may read a file in it.
+    // A directory is open only to those who may read the source of a file in it. A private
+    // `module.toml` does not close it, because it is the working directory of the application.
     let mut directories = BTreeMap::new();
     for file in files {
-        let (path, access) = (dir_path.join(&file.path), file.effective_access());
+        let (path, mut access) = (dir_path.join(&file.path), file.effective_access());
         fs::create_dir_all(path.parent().unwrap_or(dir_path))?;
         fs::write(&path, &file.bytes)?;
-        access.apply(&File::open(&path)?)?;
         let readers = access.mode & 0o044;
+        if file.path == MODULE_FILE && readers & 0o004 != 0 {
+            access.mode = MODULE_FILE_MODE;
+        }
+        access.apply(&File::open(&path)?)?;
         for parent in Path::new(&file.path).ancestors().skip(1) {
             let directory = (directories.entry(parent)).or_insert(LocalAccess::from_mode(0o700));
             directory.mode |= readers | readers >> 2;
@@ -233,7 +238,10 @@ mod tests {
                 .mode()
                 & 0o777
         };
-        assert_eq!((mode("module.toml"), mode("start")), (0o644, 0o755));
+        assert_eq!(
+            ["module.toml", "start", ""].map(mode),
+            [0o600, 0o755, 0o755]
+        );
         let failure =
             write_module(&dir_path, &[file("module.toml", false)]).expect_err("it exists");
         assert!(

@@ -4,6 +4,7 @@
 //! They are made to a copy of the files, which is then applied like any other configuration. Each
 //! preserves comments, and changes nothing if it has been made already.
 
+use crate::access::MODULE_FILE_MODE;
 use crate::load::{CLUSTER_FILE, MODULE_FILE, MODULES_DIR};
 use crate::push::FileImage;
 use crate::secrets::has_new_secret;
@@ -174,11 +175,7 @@ fn add_module(files: &mut Vec<FileImage>, module: &str, text: &str) -> Result<()
     }
     files.push(FileImage {
         path,
-        mode: if has_new_secret("", text) {
-            0o600
-        } else {
-            0o644
-        },
+        mode: MODULE_FILE_MODE,
         bytes: text.into(),
         ..FileImage::default()
     });

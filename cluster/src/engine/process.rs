@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::{self, Write};
 
+use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -469,7 +470,10 @@ fn to_pid(raw_pid: u32) -> Option<Pid> {
 /// stdin. If the file cannot be written, a memfd is passed as stdin instead, so that failover works
 /// with a full run directory.
 fn write_spec(file: &Path, text: &[u8]) -> io::Result<(PathBuf, Stdio)> {
-    let Err(err) = fs::write(file, text) else {
+    // The arguments of the fence agent may contain a password.
+    let mut options = File::options();
+    options.write(true).create(true).truncate(true).mode(0o600);
+    let Err(err) = options.open(file).and_then(|mut file| file.write_all(text)) else {
         return Ok((file.to_owned(), Stdio::null()));
     };
     tracing::warn!(

@@ -3,6 +3,7 @@
 
 use crate::console::{call_api_as_admin, create_user, run_curl, wait_for_user};
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
+use serde_json::json;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -159,5 +160,46 @@ fn unsafe_script_is_reported_and_a_copy_into_a_mount_point_corrects_it() {
         assert!(second.join(".env").exists() && !second.join("tls.pem").exists());
         assert!(configs[1].join(".previous/cluster.toml").exists());
         assert!(!b.try_run_cli(["config", "check"]).1.contains("well"));
+    });
+}
+
+/// Regression test: every user could read the `module.toml` of a new module, and the arguments of the
+/// fence agent in the settings file of an engine.
+#[test]
+fn passwords_are_in_no_file_that_other_users_can_read() {
+    run_scenario("c-private-files", SCENARIO_TIMEOUT, |lab| {
+        let mut site = Site::create_without_starting(lab, Setup::default());
+        for node in &site.nodes {
+            let file = node.config_file("cluster.toml");
+            append(
+                &file,
+                "\n[fence]\ncommand = [\"/bin/true\", \"zqsecret\"]\n",
+            );
+            set_mode(&file, 0o600);
+        }
+        site.perform_first_start();
+        let [a, b] = &site.nodes;
+        let command = "ls . && PASSWORD=zqsecret exec sleep 3600";
+        let values = json!({ "node": "b", "user": "nobody", "command": command });
+        let new = json!({ "name": "web", "template": "service", "values": values });
+        let response = call_api_as_admin(&site, 0, "modules", &["-d", &new.to_string()]);
+        assert!(b.config_file("modules/web").exists(), "{response}");
+        let setting = format!("command={command}");
+        a.run_cli([
+            "module", "create", "cli", "--from", "service", "--set", &setting,
+        ]);
+
+        b.run_cli(["start", "web"]);
+        let find_application = || {
+            let found = b.host.try_run(["pgrep", "-u", "nobody", "-x", "sleep"]);
+            found.status.success().then_some(())
+        };
+        poll_until_some(WORK_TIMEOUT, find_application).expect("the application runs as nobody");
+        let search = "cd \"$0\" && find config* state run ! -perm -o=r -prune -o -type f \
+            -exec grep -l zqsecret {} ';'; test -d run";
+        for node in [a, b] {
+            let dir = node.host.dir.display().to_string();
+            assert_eq!(node.host.run(["sh", "-c", search, &dir]), "");
+        }
     });
 }

@@ -135,7 +135,7 @@ pub struct RenderedFile {
 }
 
 impl RenderedFile {
-    /// Returns the access that the file is created with: at most mode 0755 or 0644.
+    /// Returns the widest access that the file may get: at most mode 0755 or 0644.
     pub fn effective_access(&self) -> LocalAccess {
         let mut access = self.access.unwrap_or(LocalAccess::from_mode(0o644));
         if !self.executable {
