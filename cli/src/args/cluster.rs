@@ -353,7 +353,8 @@ pub enum NodeCommand {
     /// Let a new server take over a node's name; it gets a full copy, and the old server is refused
     /// if it returns
     Replace(NodeReplaceArgs),
-    /// Remove a node that has no modules from the cluster; its server is refused from then on
+    /// Remove a node that has no modules from the cluster, and replace the cluster key and the
+    /// console's certificate authority
     Remove(NodeRemoveArgs),
 }
 

@@ -6,6 +6,8 @@ use crate::args::{ApplyOptions, Global, ModuleMoveArgs, ModuleRemoveArgs, NodeRe
 use crate::{node, output};
 use cluster_api::Request;
 use cluster_api::apply::{Purpose, Source};
+use cluster_api::health::ConditionCode;
+use cluster_api::keys::KeyRotation;
 use cluster_api::step::{ModuleReport, NodeReport, NodeStep, StepRequest};
 use cluster_config::ModuleKind;
 use cluster_config::topology::TopologyEdit;
@@ -13,7 +15,7 @@ use cluster_core::failover::State;
 use cluster_ops::apply::plan::{Plan, Step};
 use cluster_ops::wait::{Progress, Wait};
 use fsrepl::engine::options::EngineResult;
-use fsrepl_types::report::Failure;
+use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::json;
 use std::time::Instant;
 
@@ -21,12 +23,55 @@ pub fn remove_node(args: &NodeRemoveArgs, global: &Global) -> EngineResult {
     let node = args.node.clone();
     let source = Source::Edited(TopologyEdit::RemoveNode { node });
     let plan = apply_config(source, Purpose::Change, &args.options, global)?.plan;
-    let text = format!(
-        "{} is removed. Disable the daemon on its server. That server still has the cluster key, so \
-         run `understudy key rotate`",
-        args.node
-    );
+    let text = format!("{} is removed. Disable the daemon on its server", args.node);
     print_next_step(&text, &plan, &args.options, global);
+    match plan.has_changes() {
+        true => revoke_keys(args, global),
+        false => Ok(()),
+    }
+}
+
+/// Replaces the keys that a removed node has. If the state of the cluster forbids that, the removal
+/// still counts as a success, and the status warns.
+fn revoke_keys(args: &NodeRemoveArgs, global: &Global) -> EngineResult {
+    const KEYS: &str = "the cluster key and the console's certificate authority";
+    if args.options.dry_run {
+        if !global.json {
+            output::print_line(&format!("{KEYS} would be replaced afterwards"));
+        }
+        return Ok(());
+    }
+    let request = Request::KeyRotate { dry_run: false };
+    let problem = format!("{} is removed, but its keys may still be valid", args.node);
+    let hint = "run `understudy key rotate` when all nodes are reachable and in sync";
+    let (event, text) = match node::call_daemon(global, &request, args.options.timeout) {
+        Ok(KeyRotation { fingerprint, .. }) => (
+            json!({ "event": "keys_rotated", "fingerprint": fingerprint }),
+            format!(
+                "replaced {KEYS}. Update any backup of the keys, and replace the authority in \
+                 browsers that have imported it. If the cluster has a witness, also run \
+                 `understudy key rotate --witness`"
+            ),
+        ),
+        Err(failure)
+            if matches!(
+                failure.kind,
+                FailureKind::Refused | FailureKind::Unreachable
+            ) =>
+        {
+            let reason = failure.without_hint();
+            let code = ConditionCode::KeyRotationDue.to_string();
+            (
+                json!({ "event": "keys_not_rotated", "reason": reason, "reason_code": code }),
+                format!("warning: {problem}: {reason}; {hint}"),
+            )
+        }
+        Err(failure) => return Err(failure.wrap(problem, hint)),
+    };
+    match global.json {
+        true => output::print_json(&event),
+        false => output::print_line(&text),
+    }
     Ok(())
 }
 

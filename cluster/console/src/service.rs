@@ -5,7 +5,7 @@ use crate::shared::SharedState;
 use crate::state::{Console, ConsoleAccess};
 use crate::{build_openapi_description, limits, routes};
 use cluster::daemon::console::{ConsoleHooks, ConsoleService, DaemonHandle};
-use cluster_api::{ConsoleLink, SCHEMA};
+use cluster_api::{ConsoleLink, Request, SCHEMA};
 use fsrepl_types::report::{Failure, FailureKind};
 use parking_lot::{Condvar, Mutex};
 use std::net::SocketAddr;
@@ -47,6 +47,7 @@ impl ConsoleHooks for WebConsole {
         if let Err(err) = self.access.shared.users.reload(config) {
             tracing::error!(%err, "failed to load the console's users: keeping the current ones");
         }
+        self.access.shared.authority.load(config);
         self.access.shared.request_push();
     }
 
@@ -69,6 +70,18 @@ impl ConsoleHooks for WebConsole {
         let merged = self.access.shared.merge(config, &received);
         self.access.certificates_outdated.notify_one();
         merged
+    }
+
+    fn renew_authority(&self, config: &Path, removed_nodes: usize) -> Result<Request, Failure> {
+        let shared = &self.access.shared;
+        let stored = shared.authority.renew(config, removed_nodes);
+        shared.request_push();
+        self.access.certificates_outdated.notify_one();
+        stored.map(|()| shared.build_update())
+    }
+
+    fn count_revoked_nodes(&self) -> usize {
+        self.access.shared.authority.count_revoked_nodes()
     }
 
     fn handle_peer_reachable(&self) {

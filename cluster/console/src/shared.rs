@@ -72,17 +72,22 @@ impl SharedStore {
         self.authority.flush(config)
     }
 
-    /// Sends the state to the other nodes. Returns the names of those that could not be updated,
-    /// which are retried later.
-    pub fn send_to_peers(&self, daemon: &DaemonHandle) -> Vec<String> {
-        // Clear the flag first, so that a concurrent change sets it again.
-        self.needs_push.store(false, SeqCst);
+    /// Returns the request that gives the state to another node.
+    pub fn build_update(&self) -> Request {
         let state = SharedState {
             users: Users::clone(&self.users.current()),
             authority: self.authority.current(),
         };
         let text = serde_json::json!(state).to_string();
-        let missing = daemon.send_to_peers(&Request::Users { text });
+        Request::Users { text }
+    }
+
+    /// Sends the state to the other nodes. Returns the names of those that could not be updated,
+    /// which are retried later.
+    pub fn send_to_peers(&self, daemon: &DaemonHandle) -> Vec<String> {
+        // Clear the flag first, so that a concurrent change sets it again.
+        self.needs_push.store(false, SeqCst);
+        let missing = daemon.send_to_peers(&self.build_update());
         self.needs_push.fetch_or(!missing.is_empty(), SeqCst);
         missing
     }

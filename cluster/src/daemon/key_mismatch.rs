@@ -1,9 +1,11 @@
-//! Reports nodes and witnesses that respond, but do not have the same key as this node.
+//! Reports nodes and witnesses that respond, but do not have the same key as this node, and removed
+//! nodes that still have it.
 
 use super::node::Node;
 use cluster_api::health::{Condition, ConditionCode};
 
-/// Returns a condition for each node, and for a witness, with a different key.
+/// Returns a condition for each node, and for a witness, with a different key, and one if the keys
+/// have not been replaced since a node was removed.
 pub fn list_conditions(node: &Node) -> Vec<Condition> {
     let (local, mut conditions) = (node.name(), Vec::new());
     let mut report = |other: &str, text: String, next_step: String| {
@@ -35,6 +37,15 @@ pub fn list_conditions(node: &Node) -> Vec<Condition> {
         let next_step = "Install the same key file on all nodes and in the witness's key directory, \
                          and run `understudy reload` on the nodes.";
         report("the witness", text, next_step.into());
+    }
+    if node.console.count_revoked_nodes() < node.config.cluster.removed_nodes.len() {
+        let text = format!("A removed node may still have keys that {local} uses.");
+        conditions.push(Condition::new(
+            ConditionCode::KeyRotationDue,
+            "",
+            local,
+            text,
+        ));
     }
     conditions
 }

@@ -216,6 +216,7 @@ pub fn run(
         sender,
     )
     .map_err(build_listen_failure)?;
+    heartbeat_service.load_removal_notices(&node.config.cluster, &options.state);
     let _ = node.peers.heartbeats.set(heartbeat_service);
     packet_loss::withdraw_rankings(&node.config);
     registry::start_all_modules(&node);

@@ -186,6 +186,11 @@ conditions! {
         "The configuration files or keys of a node have errors. A daemon that starts with an \
          invalid `[http]`, `[console]` or `[notify]` skips that part.",
         "Run `understudy config check` on {node}.";
+    KeyRotationDue: Advisory, Delayed,
+        "a removed node still has valid keys",
+        "The cluster key and the key of the console's authority have not both been replaced since \
+         a [node was removed](moving.md#removing-a-node).",
+        "Run `understudy key rotate` when all nodes are reachable and in sync.";
     UpgradeIncomplete: Advisory, Delayed,
         "an upgrade is incomplete",
         "The nodes have different versions, or a daemon or engine is not running the installed \

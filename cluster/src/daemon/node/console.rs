@@ -1,6 +1,6 @@
 //! The events and requests that the daemon passes to the web console.
 
-use cluster_api::ConsoleLink;
+use cluster_api::{ConsoleLink, Request};
 use fsrepl_types::report::Failure;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -8,18 +8,28 @@ use std::path::Path;
 /// The daemon's calls to the web console. They come from any thread, also before the console has
 /// started and when it is disabled.
 pub trait ConsoleHooks: Send + Sync {
-    /// Loads the users from the configuration directory, at startup and on each reload.
+    /// Loads the users and the authority's key, at startup and on each reload.
     fn load_users(&self, config: &Path);
 
     /// Waits a limited time until the console has tried to listen and to issue its certificates.
     /// The daemon accepts requests before that.
     fn wait_until_started(&self);
 
-    /// Merges the state that another node has sent in a [`cluster_api::Request::Users`].
+    /// Merges the state that another node has sent in a [`Request::Users`].
     ///
     /// # Errors
     /// Fails if `text` is invalid or the users cannot be stored.
     fn merge_users(&self, config: &Path, text: &str) -> Result<(), Failure>;
+
+    /// Replaces the authority's key if one of the `removed_nodes` nodes may have it. Returns the
+    /// request that gives it to another node. Call this only after a rotation of the cluster key.
+    ///
+    /// # Errors
+    /// Fails if the key cannot be generated or stored.
+    fn renew_authority(&self, config: &Path, removed_nodes: usize) -> Result<Request, Failure>;
+
+    /// Returns the number of removed nodes at the last renewal of the authority. Must not block.
+    fn count_revoked_nodes(&self) -> usize;
 
     /// Reports that another node has become reachable. Must not block.
     fn handle_peer_reachable(&self);

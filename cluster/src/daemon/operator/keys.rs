@@ -1,6 +1,6 @@
 //! Changes the keys of this node's daemon and engines, at a reload or during a key rotation.
 
-use super::{build_refusal_failure, coordinator};
+use super::{build_refusal_failure, call_node, coordinator};
 use crate::arbiter::QuorumClient;
 use crate::daemon::node::Node;
 use crate::daemon::pending_changes::{CLUSTER_KEY, WITNESS_KEY, query_engine, reload_engine};
@@ -17,6 +17,7 @@ use cluster_api::keys::{
 use cluster_api::operation::OperationKind;
 use cluster_config::Quorum;
 use cluster_ops::key_rotation;
+use fsrepl::engine::control::api::Confirmed;
 use fsrepl::engine::control::list_running_engines;
 use fsrepl_net::wire::KeyRing;
 use fsrepl_types::report::{Failure, FailureKind};
@@ -44,12 +45,35 @@ pub fn rotate_key(
         OperationKind::KeyRotation,
         kind.operation(),
         key_rotation::RESYNC_TIMEOUT,
-        |operation| key_rotation::rotate(operation, kind, is_dry_run),
+        |operation| {
+            let rotation = key_rotation::rotate(operation, kind, is_dry_run)?;
+            if kind == KeyKind::Cluster && !is_dry_run {
+                renew_console_authority(node).map_err(|failure| {
+                    let hint = "remove the cause, and run `understudy key rotate` again";
+                    failure.wrap("cannot replace the key of the console's authority", hint)
+                })?;
+            }
+            Ok(rotation)
+        },
     )?;
     if let Some(fingerprint) = &rotation.fingerprint {
         tracing::info!(fingerprint, "rotated the {kind} key");
     }
     Ok(rotation)
+}
+
+/// Gives all nodes an authority whose key no removed node has. This is the last step of a rotation,
+/// because the old cluster key would give access to the new key, and because it ends the warning.
+fn renew_console_authority(node: &Node) -> Result<(), Failure> {
+    let removed_nodes = node.config.cluster.removed_nodes.len();
+    if removed_nodes == 0 {
+        return Ok(());
+    }
+    let update = node
+        .console
+        .renew_authority(&node.config.dir, removed_nodes)?;
+    let mut peers = node.peers.clients.keys();
+    peers.try_for_each(|&peer| call_node::<Confirmed>(node, peer, &update).map(drop))
 }
 
 /// Returns the key file and the daemon's keys.

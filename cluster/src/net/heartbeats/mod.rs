@@ -5,6 +5,7 @@
 //! same reachability information.
 
 mod farm;
+mod removal;
 #[cfg(test)]
 mod tests;
 
@@ -24,14 +25,15 @@ use fsrepl_net::connection_limiter::LogRateLimiter;
 use fsrepl_net::wire::KeyRing;
 use fsrepl_net::wire::datagram::{DatagramError, DatagramOpener, DatagramSealer};
 use parking_lot::{Mutex, RwLock};
+use removal::RemovalNotices;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, Write};
 use std::net::{SocketAddr, UdpSocket};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use uuid::Uuid;
@@ -122,6 +124,7 @@ struct HeartbeatShared {
     farm_seq: AtomicU64,
     stopping: AtomicBool,
     views: Mutex<BTreeMap<NodeId, PeerView>>,
+    removal_notices: OnceLock<RemovalNotices>,
 }
 
 /// Identifies this run of the daemon in its heartbeats.
@@ -159,6 +162,7 @@ impl HeartbeatService {
             farm_seq,
             stopping,
             views,
+            removal_notices: OnceLock::new(),
         });
         let (wake, woken) = UnixStream::pair()?;
         let runner = HeartbeatThread::new(
@@ -176,6 +180,15 @@ impl HeartbeatService {
             wake,
             thread: Some(thread),
         })
+    }
+
+    /// Prepares the notices for removed servers that have an earlier key, and keeps them in the
+    /// directory `state`. Call this at startup, before the key can be rotated.
+    pub fn load_removal_notices(&self, cluster: &Cluster, state: &Path) {
+        let links = &self.shared.links;
+        let sealer = links.sealer.read().clone();
+        let notices = RemovalNotices::load_or_create(state, cluster, links.me, &sealer);
+        let _ = self.shared.removal_notices.set(notices);
     }
 
     /// Returns the number that identifies this run of the daemon. It increases with every start.
@@ -336,6 +349,24 @@ impl HeartbeatSockets {
 
     fn route(&self, node: NodeId, network: usize) -> Option<HeartbeatRoute> {
         self.routes.get(&node)?.get(network).copied().flatten()
+    }
+
+    fn find_nodes_at(&self, address: SocketAddr) -> impl Iterator<Item = NodeId> {
+        self.routes.iter().filter_map(move |(&node, routes)| {
+            let mut routes = routes.iter().flatten();
+            routes
+                .any(|route| route.to.ip() == address.ip())
+                .then_some(node)
+        })
+    }
+
+    fn send_removal_notices(&self, notices: &RemovalNotices, to: NodeId) {
+        for (network, datagram) in notices.get(to).iter().enumerate() {
+            if let Some(route) = self.route(to, network) {
+                // The server's next heartbeat causes another attempt.
+                let _ = self.sockets[route.socket].send_to(datagram, route.to);
+            }
+        }
     }
 
     /// Sends one datagram without blocking. One that cannot be sent is dropped, like any lost
@@ -581,6 +612,10 @@ impl HeartbeatThread {
                         let outcome = self.handle_datagram(socket, &mut buffer[..length]);
                         if matches!(outcome, Err(DatagramError::UnknownKey)) {
                             self.record_unknown_key(from);
+                            // The warning would advise installing the new key there.
+                            if self.is_removed_address(from) {
+                                continue;
+                            }
                         }
                         if let Err(err) = outcome
                             && let Some(suppressed) = self.invalid_log.try_acquire_permit()
@@ -601,13 +636,17 @@ impl HeartbeatThread {
 
     fn record_unknown_key(&mut self, from: SocketAddr) {
         let now = self.now();
-        for (node, routes) in &self.shared.links.routes {
-            if (routes.iter().flatten()).any(|route| route.to.ip() == from.ip())
-                && let Some(other) = self.peers.get_mut(node)
-            {
+        for node in self.shared.links.find_nodes_at(from) {
+            if let Some(other) = self.peers.get_mut(&node) {
                 other.unknown_key_at = Some(now);
             }
         }
+    }
+
+    /// Returns true if `address` belongs to a removed node, and has not been used again.
+    fn is_removed_address(&self, address: SocketAddr) -> bool {
+        let mut nodes = self.shared.links.find_nodes_at(address).peekable();
+        nodes.peek().is_some() && nodes.all(|node| self.servers.is_removed(node))
     }
 
     fn handle_datagram(&mut self, socket: usize, datagram: &mut [u8]) -> Result<(), DatagramError> {
@@ -765,6 +804,13 @@ impl HeartbeatThread {
         let state_version = self.shared.state_version.load(Ordering::Relaxed);
         let links = &self.shared.links;
         for (&node, other) in &mut self.peers {
+            if self.servers.is_removed(node)
+                && other.unknown_key_at.take().is_some()
+                && let Some(notices) = self.shared.removal_notices.get()
+            {
+                links.send_removal_notices(notices, node);
+                continue;
+            }
             if self.servers.is_removed(node) && !self.servers.has_old_server_reappeared(node) {
                 continue;
             }

@@ -38,6 +38,70 @@ fn join_new_node(site: &Site, inviter: &Node, name: &'static str, host: u8) -> N
     node
 }
 
+/// Returns the cluster key and the key of the console's authority.
+fn read_keys(node: &Node) -> [String; 2] {
+    ["cluster.key", "console-authority.key"]
+        .map(|name| fs::read_to_string(node.config_file(name)).expect("read a key"))
+}
+
+fn assert_keys_replaced(remaining: [&Node; 2], removed: &Node) {
+    let [keys, other] = remaining.map(read_keys);
+    assert_eq!(keys, other);
+    for (new, old) in keys.iter().zip(read_keys(removed)) {
+        let secret = old.lines().rfind(|line| line.len() >= 64).expect("a key");
+        assert!(!new.contains(secret), "{} has a valid key", removed.name);
+    }
+}
+
+fn wait_for_rotation_warning(node: &Node, is_expected: bool) {
+    let matches = || {
+        let status = node.run_cli(["status", "--json"]);
+        (status.contains("key_rotation_due") == is_expected).then_some(())
+    };
+    poll_until_some(REACTION_TIMEOUT, matches).expect("the warning begins or ends");
+}
+
+/// Regression test: nothing reported the keys of a removed node, and a rotation kept the authority.
+#[test]
+fn status_warns_until_the_keys_of_a_removed_node_are_replaced() {
+    run_scenario("c-remove-keys", SCENARIO_TIMEOUT, |lab| {
+        let mut bench = start_with_local_keys(lab, "c-remove-keys", with_witness());
+        let site = &bench.site;
+        let [a, b] = &site.nodes;
+        let c = join_new_node(site, a, "c", 3);
+        a.run_cli(["config", "apply", "--yes"]);
+        b.run_cli(["stop", "ledger", "--node", "b"]);
+        let output = a.run_cli(["node", "remove", "c"]);
+        assert!(output.contains("may still be valid"), "{output}");
+        assert_eq!(read_keys(a), read_keys(&c));
+        b.run_cli(["start", "ledger", "--node", "b"]);
+        site.wait_in_sync_with_primary(0);
+        wait_for_rotation_warning(b, true);
+
+        let url = format!("https://{}:7482/authority.pem", site.host_address(1));
+        let authority = lab.dir.join("authority.pem").display().to_string();
+        site.hub.run(["curl", "-fskm20", "-o", &authority, &url]);
+        let connect = || {
+            site.hub
+                .try_run(["curl", "-fsm20", "--cacert", &authority, &url])
+                .status
+        };
+        assert!(connect().success());
+        b.run_cli(["key", "rotate"]);
+        assert_keys_replaced([a, b], &c);
+        // This is curl's exit code for a certificate that it cannot verify.
+        let is_rejected = || (connect().code() == Some(60)).then_some(());
+        poll_until_some(REACTION_TIMEOUT, is_rejected).expect("the console has a new authority");
+
+        let [_, renewed] = read_keys(a);
+        a.run_cli(["key", "rotate"]);
+        assert_eq!(read_keys(a)[1], renewed);
+        bench.site.nodes.iter_mut().for_each(Node::stop_daemon);
+        bench.site.nodes[0].start_daemon();
+        wait_for_rotation_warning(&bench.site.nodes[0], false);
+    });
+}
+
 #[test]
 fn cluster_moves_to_two_new_servers_with_eight_commands() {
     run_scenario("c-move-pair", SCENARIO_TIMEOUT, |lab| {
@@ -76,6 +140,7 @@ fn cluster_moves_to_two_new_servers_with_eight_commands() {
         bench.run_task("remove a node", &c, "understudy node remove node1");
         bench.run_task("remove a node", &c, "understudy node remove node2");
         assert_status_ok(&c);
+        assert_keys_replaced([&c, &d], b);
 
         // Regression tests: a refused release made the copy writable, `conflicts` could not list its
         // conflict copies, and the status did not mention the removal.
@@ -105,7 +170,7 @@ fn cluster_moves_to_two_new_servers_with_eight_commands() {
             bench.run_task("release the old copy", old, "understudy release db");
             fs::write(old.mounted_dir().join("local"), "").expect("a released copy is writable");
         }
-        bench.run_task("change the key", &c, "understudy key rotate");
+        bench.run_task("change the key", &c, "understudy key rotate --witness");
 
         bench.site.nodes = [c, d];
         bench.site.nodes[1].run_cli(["stop", "ledger", "--node", "d"]);
@@ -160,7 +225,10 @@ fn dead_node_is_removed_and_refused_when_it_returns() {
         }
         bench.run_task("remove a dead node", a, "understudy node remove node2");
         assert_status_ok(a);
+        assert_keys_replaced([a, &c], &bench.site.nodes[1]);
 
+        // The old server knows only `a`, whose new daemon has never had the old key.
+        a.reexecute_daemon();
         bench.site.power_on(1);
         bench.site.nodes[1].wait_for_status("the refusal", REACTION_TIMEOUT, |status| {
             status["reason"]
