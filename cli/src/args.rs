@@ -179,6 +179,9 @@ pub enum Command {
     /// Report a run of the package manager to the daemon (called by dpkg)
     #[command(hide = true)]
     PackageHook(PackageHookArgs),
+    /// Keep the ports of understudy.socket from other users (started by systemd)
+    #[command(hide = true)]
+    HoldPorts,
     /// Run a witness, which prevents split brain, on a third host
     Witness(WitnessArgs),
     /// Create a new cluster configuration on this node

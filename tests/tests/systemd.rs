@@ -16,6 +16,8 @@ mod catalogue;
 mod coming_from;
 #[path = "systemd/console_unit.rs"]
 mod console_unit;
+#[path = "systemd/ports.rs"]
+mod ports;
 #[path = "systemd/protect.rs"]
 mod protect;
 #[path = "systemd/stale_redis.rs"]
@@ -88,6 +90,13 @@ fn catalogue_of_applications_is_protected_with_one_command_each() {
             timeout,
             catalogue::run_scenario,
         );
+    }
+}
+
+#[test]
+fn local_user_cannot_take_the_ports_of_a_stopped_daemon() {
+    if SLOW.should_run() {
+        run_with_image("systemd-ports", "base", ports::run_scenario);
     }
 }
 
@@ -323,7 +332,9 @@ fn run_quick_start(lab: &Arc<Lab>, image: &Path) {
     last.run_shell_command("understudy stop pg");
     // The node that joined holds a conflict copy of its original, empty database.
     last.run_shell_command("systemctl stop understudy; understudy release --accept conflicts");
+    ports::assert_reserved(last, 7400, true);
     last.run_shell_command("apt remove -y understudy");
+    ports::assert_reserved(last, 7400, false);
     last.run_shell_command("systemctl enable --now postgresql");
     let ready = || {
         last.try_run_shell_command("pg_isready")

@@ -13,9 +13,12 @@ use fsrepl::engine::options::{
     DirectoryOptions, EngineResult, Listen, MountOptions, ReceiveOptions,
 };
 use fsrepl_types::report::{EngineEvent, Failure, FailureKind};
+use listenfd::ListenFd;
+use rustix::net::sockopt;
 use serde_json::json;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
+use std::io;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
@@ -84,6 +87,28 @@ pub fn run_engine(args: &EngineArgs, global: &Global) -> EngineResult {
         global.runtime_dirs(),
         output::create_event_reporter(true),
     )
+}
+
+/// Completes the reservation that `understudy.socket` makes (ADR 132). It reads no data.
+pub fn hold_ports() -> EngineResult {
+    let hold = || -> io::Result<()> {
+        let mut sockets = ListenFd::from_env();
+        let (tcp, udp) = (sockets.take_tcp_listener(0)?, sockets.take_udp_socket(1)?);
+        let (tcp, udp) = tcp
+            .zip(udp)
+            .ok_or_else(|| io::Error::other("a socket is missing"))?;
+        // systemd always sets this option, which lets every user bind the same UDP port.
+        sockopt::set_socket_reuseaddr(&udp, false)?;
+        tcp.set_nonblocking(false)?;
+        cluster::notify_systemd_ready()?;
+        // These connections have reached no daemon. Closing them spares the other nodes a timeout.
+        tcp.incoming()
+            .try_for_each(|connection| connection.map(drop))
+    };
+    hold().map_err(|err| {
+        let hint = "give understudy.socket one `ListenStream`, followed by one `ListenDatagram`";
+        Failure::from_io("cannot reserve the daemon's ports", &err, hint)
+    })
 }
 
 pub fn run_daemon(args: &DaemonArgs, global: &Global) -> EngineResult {

@@ -1,7 +1,8 @@
 //! Checks this machine for problems that would otherwise appear only when a module starts here, or
 //! during a failover.
 
-use super::system::{self, Interface, PortUsage};
+use super::ports::{PortUsage, Protocol, probe_port_usage};
+use super::system::{self, Interface};
 pub use super::system::{find_executable_problem, is_own_address_in_network};
 use super::{Cluster, Launch, Module, NodeConfig, Quorum};
 use crate::module::{ReplicateConfig, default_volume_directory};
@@ -301,23 +302,31 @@ fn check_node_addresses(cluster: &Cluster, node: &NodeConfig, findings: &mut Con
         }
         let ports = cluster.ports;
         let mut required_ports = vec![
-            (false, ports.control, "control"),
-            (false, ports.http, "http"),
+            (Protocol::Tcp, ports.control, "control"),
+            (Protocol::Tcp, ports.http, "http"),
         ];
-        required_ports.extend((ports.console != 0).then_some((false, ports.console, "console")));
-        required_ports.extend((ports.health != 0).then_some((false, ports.health, "health")));
+        required_ports.extend((ports.console != 0).then_some((
+            Protocol::Tcp,
+            ports.console,
+            "console",
+        )));
+        required_ports.extend((ports.health != 0).then_some((
+            Protocol::Tcp,
+            ports.health,
+            "health",
+        )));
         if network.heartbeat {
-            required_ports.push((true, ports.heartbeat, "heartbeat"));
+            required_ports.push((Protocol::Udp, ports.heartbeat, "heartbeat"));
         }
         required_ports.extend(
             cluster
                 .http
                 .tls
                 .as_ref()
-                .map(|tls| (false, tls.port, "http.tls_port")),
+                .map(|tls| (Protocol::Tcp, tls.port, "http.tls_port")),
         );
-        for (udp, port, key) in required_ports {
-            check_port_available((network.bind, port), udp, key, findings);
+        for (protocol, port, key) in required_ports {
+            check_port_available((network.bind, port), protocol, key, findings);
         }
     }
 }
@@ -325,17 +334,20 @@ fn check_node_addresses(cluster: &Cluster, node: &NodeConfig, findings: &mut Con
 /// Checks that a port is free or is held by an understudy daemon.
 fn check_port_available(
     at: (IpAddr, u16),
-    udp: bool,
+    protocol: Protocol,
     key: &str,
     findings: &mut ConfigFindings<'_>,
 ) {
-    let PortUsage::InUse(holder) = system::probe_port_usage(at.into(), udp) else {
+    let PortUsage::InUse(holder) = probe_port_usage(at.into(), protocol) else {
         return;
     };
-    let protocol = if udp { "UDP" } else { "TCP" };
-    let holder = match holder.as_deref() {
-        Some("understudy") => return,
-        Some(name) => format!("held by {name}"),
+    let protocol = match protocol {
+        Protocol::Tcp => "TCP",
+        Protocol::Udp => "UDP",
+    };
+    let holder = match holder {
+        Some(holder) if holder.name == "understudy" => return,
+        Some(holder) => format!("held by {holder}"),
         None => "held by another process".into(),
     };
     findings.add_error(

@@ -23,6 +23,7 @@ pub mod limits;
 pub mod load;
 mod module;
 mod parse;
+pub mod ports;
 pub mod push;
 mod read;
 pub mod reload;

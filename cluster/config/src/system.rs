@@ -1,22 +1,15 @@
-//! Inspects the parts of this host on which a configuration depends: addresses, ports, interfaces,
+//! Inspects the parts of this host on which a configuration depends: addresses, interfaces,
 //! file systems and accounts. The kernel's tables are interpreted by pure functions of their text.
 
 use fsrepl::engine::mount::mountinfo;
-use procfs::net::{InterfaceDeviceStatus, TcpNetEntries, TcpState, UdpNetEntries};
-use procfs::process::{FDTarget, Process, all_processes};
-use procfs::{FromRead, FromReadSI, current_system_info};
+use procfs::FromRead;
+use procfs::net::InterfaceDeviceStatus;
 use rustix::process::{Gid, Uid};
 use std::fs;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::Duration;
-
-/// The number of attempts to bind a port that is in use but has no visible owner.
-const BIND_ATTEMPTS: u32 = 5;
-/// The pause between attempts to bind a port that is in use.
-const BIND_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Returns true if this host has the address.
 pub(super) fn is_local_address(address: IpAddr) -> bool {
@@ -41,82 +34,6 @@ pub fn is_own_address_in_network(address: IpAddr) -> bool {
             networks.retain(|one| one.prefix < 128 && one.contains(address));
             !networks.is_empty() && networks.iter().all(|one| one.network == address)
         }
-    }
-}
-
-/// Whether a port is in use.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum PortUsage {
-    /// The port can be bound, or binding failed for a reason other than being in use.
-    Free,
-    /// The port is in use. Holds the name of the process, if it is visible.
-    InUse(Option<String>),
-}
-
-pub(super) fn probe_port_usage(address: SocketAddr, udp: bool) -> PortUsage {
-    let bind = || {
-        if udp {
-            UdpSocket::bind(address).map(drop)
-        } else {
-            TcpListener::bind(address).map(drop)
-        }
-    };
-    for _ in 0..BIND_ATTEMPTS {
-        match bind() {
-            Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {}
-            _ => return PortUsage::Free,
-        }
-        if let Some(name) = find_port_owner(address, udp) {
-            return PortUsage::InUse(Some(name));
-        }
-        // No owner is visible. A child process between `fork` and `exec` may briefly hold a socket
-        // that its parent has closed.
-        std::thread::sleep(BIND_RETRY_DELAY);
-    }
-    PortUsage::InUse(None)
-}
-
-/// Returns the name of the process that has a socket on this port.
-fn find_port_owner(address: SocketAddr, udp: bool) -> Option<String> {
-    let tables = if udp {
-        ["udp", "udp6"]
-    } else {
-        ["tcp", "tcp6"]
-    };
-    let sockets: Vec<u64> = tables
-        .iter()
-        .filter_map(|table| fs::read_to_string(format!("/proc/thread-self/net/{table}")).ok())
-        .flat_map(|table| parse_sockets(&table, address.port(), udp))
-        .collect();
-    let has_socket = |process: &Process| {
-        let mut descriptors = process.fd().into_iter().flatten().flatten();
-        descriptors
-            .any(|fd| matches!(fd.target, FDTarget::Socket(inode) if sockets.contains(&inode)))
-    };
-    let owner = all_processes().ok()?.flatten().find(has_socket)?;
-    Some(owner.stat().ok()?.comm)
-}
-
-/// Returns the inode numbers of the sockets bound to `port` (for TCP, only listening ones) in a
-/// table such as `/proc/net/tcp`.
-fn parse_sockets(table: &str, port: u16, udp: bool) -> Vec<u64> {
-    let (table, system) = (table.as_bytes(), current_system_info());
-    if udp {
-        UdpNetEntries::from_read(table, system)
-            .into_iter()
-            .flat_map(|entries| entries.0)
-            .filter(|socket| socket.local_address.port() == port)
-            .map(|socket| socket.inode)
-            .collect()
-    } else {
-        TcpNetEntries::from_read(table, system)
-            .into_iter()
-            .flat_map(|entries| entries.0)
-            .filter(|socket| {
-                socket.local_address.port() == port && socket.state == TcpState::Listen
-            })
-            .map(|socket| socket.inode)
-            .collect()
     }
 }
 
@@ -343,26 +260,6 @@ mod tests {
             );
         }
         assert_eq!((v4[0].name.as_str(), v6[0].name.as_str()), ("eth0", "eth1"));
-    }
-
-    #[test]
-    fn finds_listening_sockets_by_port() {
-        let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when \
-             retrnsmt   uid  timeout inode\n   0: 0100007F:1CE8 00000000:0000 0A \
-             00000000:00000000 00:00000000 00000000     0        0 4242 1 0000 100\n   1: \
-             0100007F:1CE8 0100007F:D431 01 00000000:00000000 00:00000000 00000000     0        \
-             0 4243 1 0000 20\n";
-        assert_eq!(parse_sockets(table, 7400, false), [4242]);
-        assert_eq!(parse_sockets(table, 7401, false), Vec::<u64>::new());
-    }
-
-    #[test]
-    fn finds_the_owner_of_a_port() {
-        let tcp = TcpListener::bind("127.0.0.1:0").unwrap();
-        let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
-        // The name is not compared, because a child of another test may briefly share the sockets.
-        assert!(find_port_owner(tcp.local_addr().unwrap(), false).is_some());
-        assert!(find_port_owner(udp.local_addr().unwrap(), true).is_some());
     }
 
     #[test]

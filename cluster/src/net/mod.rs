@@ -32,12 +32,12 @@ pub use server::{
     Acceptor, Caller, ConnectionSlot, Handler, NewConnection, ReplicationHandler, Server,
 };
 
-use cluster_config::Cluster;
+use cluster_config::{Cluster, ports};
 use cluster_core::NodeId;
 use parking_lot::RwLock;
 use rustix::net::sockopt;
 use serde::{Deserialize, Serialize};
-use socket2::{Domain, Protocol, SockAddr, Socket, Type};
+use socket2::{Domain, Protocol, Socket, Type};
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -247,13 +247,13 @@ fn bind_socket(
     if address.is_ipv6() {
         socket.set_only_v6(true)?;
     }
-    match socket.bind(&SockAddr::from(address)) {
+    match ports::bind(&socket, address) {
         Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {
             match address {
                 SocketAddr::V4(_) => sockopt::set_ip_freebind(&socket, true)?,
                 SocketAddr::V6(_) => sockopt::set_ipv6_freebind(&socket, true)?,
             }
-            socket.bind(&SockAddr::from(address))?;
+            ports::bind(&socket, address)?;
             on_absent(address);
         }
         other => other?,

@@ -7,6 +7,7 @@
 use super::message::{Preface, PrefaceError};
 use super::secure::{MessageKind, SecureConnection, SecureError};
 use super::{NodeIdentity, Serials, SharedKeys, limits};
+use cluster_config::ports::{Protocol, explain_bind_error};
 use cluster_core::NodeId;
 use fsrepl_net::connection_limiter::{self, LogRateLimiter, PortSlots};
 use fsrepl_net::wire::{Channel, HandshakeError};
@@ -353,7 +354,8 @@ impl Acceptor {
         for (at, bind) in binds.iter().enumerate() {
             if !binds[..at].contains(bind) {
                 let with_context = |error: io::Error| {
-                    io::Error::new(error.kind(), format!("cannot listen on {bind}: {error}"))
+                    let cause = explain_bind_error(&error, *bind, Protocol::Tcp);
+                    io::Error::new(error.kind(), format!("cannot listen on {bind}: {cause}"))
                 };
                 listeners.push(super::listen(*bind).map_err(with_context)?);
             }

@@ -203,3 +203,29 @@ fn passwords_are_in_no_file_that_other_users_can_read() {
         }
     });
 }
+
+/// Regression test: the error did not say which process kept the daemon from starting.
+#[test]
+fn daemon_names_the_holder_of_its_port() {
+    run_scenario("c-port-holder", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::create_without_starting(lab, Setup::default());
+        for (node, kind) in site.nodes.iter().zip(["TCP4-LISTEN", "UDP4-RECV"]) {
+            // The daemon must not share the port, even though the holder offers that.
+            let script = format!(
+                "setpriv --reuid=65534 socat -u {kind}:7400,reuseaddr,reuseport /dev/null \
+                 > /dev/null 2>&1 & echo $!"
+            );
+            let pid = node.host.run(["sh", "-c", &script]);
+            let is_bound = || {
+                node.host
+                    .run(["ss", "-ltun"])
+                    .contains(":7400 ")
+                    .then_some(())
+            };
+            poll_until_some(WORK_TIMEOUT, is_bound).expect("the port is taken");
+            let (code, output) = node.try_run_cli(["daemon"]);
+            let holder = format!("held by socat (PID {}, UID 65534)", pid.trim());
+            assert!(code == Some(1) && output.contains(&holder), "{output}");
+        }
+    });
+}

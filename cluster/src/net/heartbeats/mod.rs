@@ -11,6 +11,7 @@ mod tests;
 
 use super::{Serials, SharedKeys, limits};
 use cluster_config::Cluster;
+use cluster_config::ports::{Protocol, explain_bind_error};
 use cluster_core::heartbeat::{
     Heartbeat, LinkState, NetworkRanking, PacketLoss, PeerChange, PeerMonitor, Presence, Profile,
     Stall,
@@ -311,9 +312,10 @@ impl HeartbeatSockets {
             let at = binds.iter().position(|known| *known == bind);
             let at = if network.heartbeat && at.is_none() {
                 let with_context = |error: io::Error| {
+                    let cause = explain_bind_error(&error, bind, Protocol::Udp);
                     io::Error::new(
                         error.kind(),
-                        format!("cannot use {bind} for heartbeats: {error}"),
+                        format!("cannot use {bind} for heartbeats: {cause}"),
                     )
                 };
                 sockets.push(super::bind_udp(bind).map_err(with_context)?);

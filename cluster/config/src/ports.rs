@@ -1,0 +1,197 @@
+//! Binds ports that `understudy.socket` may have reserved, and finds out who holds a port.
+//!
+//! The reservation is a socket of root on the wildcard address, with `SO_REUSEPORT`. The kernel lets
+//! only root bind the port again, and prefers a socket with a specific address (ADR 132).
+
+use procfs::net::{TcpNetEntries, TcpState, UdpNetEntries};
+use procfs::process::{FDTarget, Process, all_processes};
+use procfs::{FromReadSI, current_system_info};
+use rustix::fd::AsFd;
+use rustix::io::Errno;
+use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with, sockopt};
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+use std::{fmt, fs, io};
+
+/// The number of attempts to bind a port that is in use but has no visible holder.
+const BIND_ATTEMPTS: u32 = 5;
+/// The pause between attempts to bind a port that is in use.
+const BIND_RETRY_DELAY: Duration = Duration::from_millis(50);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Protocol {
+    Tcp,
+    Udp,
+}
+
+/// Binds `socket` to `address`, also if the port is reserved for this user.
+///
+/// # Errors
+/// Those of `bind(2)`.
+pub fn bind(socket: impl AsFd, address: SocketAddr) -> io::Result<()> {
+    let result = rustix::net::bind(&socket, &address);
+    if result != Err(Errno::ADDRINUSE) {
+        return Ok(result?);
+    }
+    let protocol = match sockopt::socket_type(&socket)? {
+        SocketType::DGRAM => Protocol::Udp,
+        _ => Protocol::Tcp,
+    };
+    // A second daemon must fail instead of receiving a share of the traffic.
+    let others = list_sockets(address.port(), protocol);
+    if others.iter().any(|other| other.ip == address.ip()) {
+        return Ok(result?);
+    }
+    sockopt::set_socket_reuseport(&socket, true)?;
+    Ok(rustix::net::bind(&socket, &address)?)
+}
+
+/// Describes the error of a failed [`bind`]. If the port is in use, this searches all processes for
+/// its holder.
+pub fn explain_bind_error(err: &io::Error, address: SocketAddr, protocol: Protocol) -> String {
+    let is_in_use = err.kind() == io::ErrorKind::AddrInUse;
+    match is_in_use.then(|| find_holder(address, protocol)).flatten() {
+        Some(holder) => format!("{err}; the port is held by {holder}"),
+        None => err.to_string(),
+    }
+}
+
+/// A process that has a socket on a port.
+#[derive(Debug)]
+pub(crate) struct PortHolder {
+    pub(crate) name: String,
+    pid: i32,
+    uid: u32,
+}
+
+impl fmt::Display for PortHolder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // A process chooses its own name.
+        let name = self.name.escape_debug();
+        write!(f, "{name} (PID {}, UID {})", self.pid, self.uid)
+    }
+}
+
+/// Whether a port is in use.
+#[derive(Debug)]
+pub(crate) enum PortUsage {
+    /// The port can be bound, or binding failed for a reason other than being in use.
+    Free,
+    /// The port is in use. Holds the process, if it is visible.
+    InUse(Option<PortHolder>),
+}
+
+pub(crate) fn probe_port_usage(address: SocketAddr, protocol: Protocol) -> PortUsage {
+    let family = match address {
+        SocketAddr::V4(_) => AddressFamily::INET,
+        SocketAddr::V6(_) => AddressFamily::INET6,
+    };
+    let kind = match protocol {
+        Protocol::Tcp => SocketType::STREAM,
+        Protocol::Udp => SocketType::DGRAM,
+    };
+    let attempt = || {
+        let socket = socket_with(family, kind, SocketFlags::CLOEXEC, None)?;
+        sockopt::set_socket_reuseaddr(&socket, protocol == Protocol::Tcp)?;
+        bind(socket, address)
+    };
+    for _ in 0..BIND_ATTEMPTS {
+        match attempt() {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
+            _ => return PortUsage::Free,
+        }
+        if let Some(holder) = find_holder(address, protocol) {
+            return PortUsage::InUse(Some(holder));
+        }
+        // No holder is visible. A child process between `fork` and `exec` may briefly hold a socket
+        // that its parent has closed.
+        std::thread::sleep(BIND_RETRY_DELAY);
+    }
+    PortUsage::InUse(None)
+}
+
+fn find_holder(address: SocketAddr, protocol: Protocol) -> Option<PortHolder> {
+    let sockets = list_sockets(address.port(), protocol);
+    let exact = sockets.iter().find(|socket| socket.ip == address.ip());
+    let socket = exact.or_else(|| {
+        let overlaps = |ip: IpAddr| ip.is_unspecified() || address.ip().is_unspecified();
+        sockets.iter().find(|socket| overlaps(socket.ip))
+    })?;
+    let has_socket = |process: &Process| {
+        let mut descriptors = process.fd().into_iter().flatten().flatten();
+        descriptors.any(|fd| matches!(fd.target, FDTarget::Socket(inode) if inode == socket.inode))
+    };
+    let process = all_processes().ok()?.flatten().find(has_socket)?;
+    Some(PortHolder {
+        name: process.stat().ok()?.comm,
+        pid: process.pid,
+        uid: socket.uid,
+    })
+}
+
+struct BoundSocket {
+    ip: IpAddr,
+    uid: u32,
+    inode: u64,
+}
+
+/// Returns the sockets on `port`; for TCP, only the listening ones.
+fn list_sockets(port: u16, protocol: Protocol) -> Vec<BoundSocket> {
+    let tables = match protocol {
+        Protocol::Tcp => ["tcp", "tcp6"],
+        Protocol::Udp => ["udp", "udp6"],
+    };
+    tables
+        .iter()
+        .filter_map(|table| fs::read_to_string(format!("/proc/thread-self/net/{table}")).ok())
+        .flat_map(|table| parse_sockets(&table, port, protocol))
+        .collect()
+}
+
+fn parse_sockets(table: &str, port: u16, protocol: Protocol) -> Vec<BoundSocket> {
+    let (table, system) = (table.as_bytes(), current_system_info());
+    let select = |address: SocketAddr, uid, inode| {
+        let ip = address.ip().to_canonical();
+        (address.port() == port).then_some(BoundSocket { ip, uid, inode })
+    };
+    match protocol {
+        Protocol::Udp => UdpNetEntries::from_read(table, system)
+            .into_iter()
+            .flat_map(|entries| entries.0)
+            .filter_map(|socket| select(socket.local_address, socket.uid, socket.inode))
+            .collect(),
+        Protocol::Tcp => TcpNetEntries::from_read(table, system)
+            .into_iter()
+            .flat_map(|entries| entries.0)
+            .filter(|socket| socket.state == TcpState::Listen)
+            .filter_map(|socket| select(socket.local_address, socket.uid, socket.inode))
+            .collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::net::{TcpListener, UdpSocket};
+
+    #[test]
+    fn finds_listening_sockets_by_port() {
+        let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when \
+             retrnsmt   uid  timeout inode\n   0: 0100007F:1CE8 00000000:0000 0A \
+             00000000:00000000 00:00000000 00000000     0        0 4242 1 0000 100\n   1: \
+             0100007F:1CE8 0100007F:D431 01 00000000:00000000 00:00000000 00000000     0        \
+             0 4243 1 0000 20\n";
+        let sockets = parse_sockets(table, 7400, Protocol::Tcp);
+        assert!(matches!(sockets[..], [BoundSocket { inode: 4242, .. }]));
+        assert!(parse_sockets(table, 7401, Protocol::Tcp).is_empty());
+    }
+
+    #[test]
+    fn finds_the_holder_of_a_port() {
+        let tcp = TcpListener::bind("127.0.0.1:0").unwrap();
+        let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
+        // The name is not compared, because a child of another test may briefly share the sockets.
+        assert!(find_holder(tcp.local_addr().unwrap(), Protocol::Tcp).is_some());
+        assert!(find_holder(udp.local_addr().unwrap(), Protocol::Udp).is_some());
+    }
+}
