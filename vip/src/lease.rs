@@ -3,54 +3,25 @@
 //! The kernel has no request that only updates an address: `NLM_F_REPLACE` creates a missing one.
 //! A renewal therefore compares the creation time before and after, and removes an address that it
 //! has created by accident.
-//!
-//! Every engine lists all addresses of the node for each renewal. The messages are therefore
-//! decoded here, because a full decoding with `rtnetlink` would be too costly with many modules.
 
-use crate::address::Address;
-pub use crate::address::LIFETIME_SECS;
-use crate::interface::{AddressError, Netlink};
-use crate::reset::{RESET_TIMEOUT, reset_connections};
-use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
-use rtnetlink::packet_route::RouteNetlinkMessage;
-use rtnetlink::packet_route::address::AddressAttribute;
-use rustix::io::{Errno, retry_on_intr};
-use rustix::net::netlink::SocketAddrNetlink;
-use rustix::net::sockopt::{Timeout, set_socket_timeout};
-use rustix::net::{
-    AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, sendto, socket_with,
-};
+pub use crate::host::address::LIFETIME_SECS;
+use crate::host::address::{AddOptions, delete_address, put_virtual_address};
+use crate::host::netlink::{Netlink, find_attribute, ignore_errno};
+use crate::host::tcp::{RESET_TIMEOUT, reset_connections};
+use crate::host::{Address, Snapshot};
+use rtnetlink::packet_core::{Parseable, parse_ip};
+use rtnetlink::packet_route::RouteNetlinkMessage::GetAddress;
+use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage, AddressMessageBuffer};
+use rustix::io::Errno;
 use std::net::IpAddr;
-use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// The interval at which the holder of a lease must call [`Renewer::renew`].
 pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The maximum size of a datagram in a netlink dump, in bytes.
-const BUFFER_SIZE: usize = 32 << 10;
-const HEADER_LEN: usize = 16;
-/// The size of `struct ifaddrmsg`.
-const ADDRESS_HEADER_LEN: usize = 8;
-const NLMSG_ERROR: u16 = 2;
-const NLMSG_DONE: u16 = 3;
-const RTM_NEWADDR: u16 = 20;
-const RTM_DELADDR: u16 = 21;
-const RTM_GETADDR: u16 = 22;
-const NLM_F_REQUEST: u16 = 1;
-const NLM_F_ACK: u16 = 4;
-const NLM_F_REPLACE: u16 = 0x100;
-const NLM_F_DUMP: u16 = 0x300;
+/// From `linux/if_addr.h`.
 const IFA_ADDRESS: u16 = 1;
-const IFA_LOCAL: u16 = 2;
-const IFA_CACHEINFO: u16 = 6;
-const IFA_FLAGS: u16 = 8;
-const IFA_F_NODAD: u32 = 2;
-const IFA_F_NOPREFIXROUTE: u32 = 0x200;
-const INET: u8 = 2;
-const INET6: u8 = 10;
 
 /// Describes the process that renews a module's addresses while the manager is not running.
 #[derive(Clone)]
@@ -77,7 +48,7 @@ struct LeasedAddress {
 #[derive(Default)]
 pub struct Renewer {
     /// Kept open, so that a renewal also works in a process that has run out of descriptors.
-    socket: Option<OwnedFd>,
+    socket: Option<Netlink>,
 }
 
 impl Renewer {
@@ -87,43 +58,25 @@ impl Renewer {
         if ips.is_empty() {
             return Ok(());
         }
-        // After an error, the socket may hold part of a response, so it is not reused.
-        let socket = self.socket.take().map_or_else(open_socket, Ok)?;
-        let mut due = list_leased_addresses(&socket, ips)?;
+        let socket = self.socket.take().map_or_else(Netlink::open, Ok)?;
+        let socket = self.socket.insert(socket);
+        let mut due = list_leased_addresses(socket, ips)?;
         // An address with its full lifetime may be too new to be identified by its creation time.
         let due_range = 1..=threshold_secs.min(LIFETIME_SECS - 1);
         due.retain(|address| due_range.contains(&address.remaining_secs));
-        renew_listed_addresses(&socket, &due)?;
-        self.socket = Some(socket);
-        Ok(())
+        renew_listed_addresses(socket, &due)
     }
 }
 
 /// Removes those of `ips` that are leased, and returns them. The TCP connections of the addresses
-/// in `reset` are reset first. Must not be called inside a tokio runtime.
-pub fn remove_leased_addresses(
-    ips: &[IpAddr],
-    reset: &[IpAddr],
-) -> Result<Vec<Address>, AddressError> {
-    let leased = open_socket()
-        .and_then(|socket| list_leased_addresses(&socket, ips))
-        .map_err(std::io::Error::from)?;
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
-    runtime.block_on(remove_listed_addresses(leased, reset))
-}
-
-async fn remove_listed_addresses(
-    leased: Vec<LeasedAddress>,
-    reset: &[IpAddr],
-) -> Result<Vec<Address>, AddressError> {
+/// in `reset` are reset first.
+pub fn remove_leased_addresses(ips: &[IpAddr], reset: &[IpAddr]) -> Result<Vec<Address>, Errno> {
     let netlink = Netlink::open()?;
-    let snapshot = netlink.read_network_snapshot().await?;
+    let leased = list_leased_addresses(&netlink, ips)?;
+    let snapshot = Snapshot::read_from(&netlink)?;
     let mut removed = Vec::new();
     for found in leased {
-        let mut interfaces = snapshot.interfaces.iter();
-        let Some(interface) = interfaces.find(|interface| interface.index == found.index) else {
+        let Some(interface) = snapshot.interface_by_index(found.index) else {
             continue;
         };
         if reset.contains(&found.ip)
@@ -136,33 +89,25 @@ async fn remove_listed_addresses(
             prefix: found.prefix,
             interface: interface.name.clone(),
         };
-        address.remove_from_interface(&netlink, found.index).await?;
+        address.remove_from_interface(&netlink, found.index)?;
         removed.push(address);
     }
     Ok(removed)
 }
 
-/// Returns true if a notification only reports the renewal of a leased address.
-pub(crate) fn is_renewal(message: &NetlinkMessage<RouteNetlinkMessage>) -> bool {
-    let NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewAddress(address)) = &message.payload
-    else {
-        return false;
-    };
-    address.attributes.iter().any(|attribute| {
-        matches!(attribute, AddressAttribute::CacheInfo(info)
-            if info.ifa_valid <= LIFETIME_SECS && info.tstamp != info.cstamp)
-    })
-}
-
 /// Renews the addresses of an earlier listing, and removes those that had disappeared since.
-fn renew_listed_addresses(socket: &OwnedFd, listed: &[LeasedAddress]) -> Result<(), Errno> {
+fn renew_listed_addresses(socket: &Netlink, listed: &[LeasedAddress]) -> Result<(), Errno> {
     if listed.is_empty() {
         return Ok(());
     }
     let mut outcome = Ok(());
-    for address in listed {
-        let (flags, body) = (NLM_F_ACK | NLM_F_REPLACE, encode_address(address));
-        outcome = outcome.and(call_kernel(socket, RTM_NEWADDR, flags, &body, |_| ()));
+    let options = AddOptions {
+        is_leased: true,
+        ..AddOptions::default()
+    };
+    for old in listed {
+        let renewed = put_virtual_address(socket, old.ip, old.prefix, old.index, options);
+        outcome = outcome.and(renewed);
     }
     let ips: Vec<IpAddr> = listed.iter().map(|address| address.ip).collect();
     for current in list_leased_addresses(socket, &ips)? {
@@ -171,141 +116,42 @@ fn renew_listed_addresses(socket: &OwnedFd, listed: &[LeasedAddress]) -> Result<
                 && old.created != current.created
         });
         if is_recreated {
-            let body = encode_address(&current);
-            match call_kernel(socket, RTM_DELADDR, NLM_F_ACK, &body, |_| ()) {
-                Err(Errno::ADDRNOTAVAIL) => {}
-                removed => outcome = outcome.and(removed),
-            }
+            let removed = delete_address(socket, current.ip, current.prefix, current.index);
+            outcome = outcome.and(ignore_errno(Errno::ADDRNOTAVAIL, removed));
         }
     }
     outcome
 }
 
-fn list_leased_addresses(socket: &OwnedFd, ips: &[IpAddr]) -> Result<Vec<LeasedAddress>, Errno> {
-    let mut found = Vec::new();
-    let all_families = [0; ADDRESS_HEADER_LEN];
-    call_kernel(socket, RTM_GETADDR, NLM_F_DUMP, &all_families, |body| {
-        found.extend(decode_address(body, ips))
-    })?;
-    Ok(found)
-}
-
-fn open_socket() -> Result<OwnedFd, Errno> {
-    // The default protocol is NETLINK_ROUTE.
-    let socket = socket_with(
-        AddressFamily::NETLINK,
-        SocketType::RAW,
-        SocketFlags::CLOEXEC,
-        None,
-    )?;
-    set_socket_timeout(&socket, Timeout::Recv, Some(RESPONSE_TIMEOUT))?;
-    Ok(socket)
-}
-
-/// Sends one request, and passes the body of each address in the response to `on_address`.
-fn call_kernel(
-    socket: &OwnedFd,
-    kind: u16,
-    flags: u16,
-    body: &[u8],
-    mut on_address: impl FnMut(&[u8]),
-) -> Result<(), Errno> {
-    let mut request = Vec::new();
-    request.extend(((HEADER_LEN + body.len()) as u32).to_ne_bytes());
-    request.extend(kind.to_ne_bytes());
-    request.extend((NLM_F_REQUEST | flags).to_ne_bytes());
-    request.resize(HEADER_LEN, 0);
-    request.extend_from_slice(body);
-    let kernel = SocketAddrNetlink::new(0, 0);
-    sendto(socket, &request, SendFlags::empty(), &kernel)?;
-    let mut buffer = vec![0_u8; BUFFER_SIZE];
-    loop {
-        let (_, length) = retry_on_intr(|| recv(socket, &mut buffer[..], RecvFlags::empty()))?;
-        let mut rest = &buffer[..length.min(BUFFER_SIZE)];
-        while let (Some(size), Some(kind)) = (read_u32(rest, 0), read_u16(rest, 4)) {
-            let size = size as usize;
-            let body = rest.get(HEADER_LEN..size).ok_or(Errno::BADMSG)?;
-            match kind {
-                RTM_NEWADDR => on_address(body),
-                NLMSG_DONE | NLMSG_ERROR => {
-                    return match read_u32(body, 0).unwrap_or(0) as i32 {
-                        code @ -4095..=-1 => Err(Errno::from_raw_os_error(-code)),
-                        _ => Ok(()),
-                    };
-                }
-                _ => {}
-            }
-            rest = rest.get(size.next_multiple_of(4)..).unwrap_or_default();
-        }
-    }
-}
-
-/// Decodes an `RTM_NEWADDR` message. Returns `None` unless it describes one of `ips` with at most
-/// the lifetime of a lease.
-fn decode_address(body: &[u8], ips: &[IpAddr]) -> Option<LeasedAddress> {
-    let (mut ip, mut cache_info) = (None, None);
-    let mut rest = body.get(ADDRESS_HEADER_LEN..)?;
-    while let (Some(size), Some(kind)) = (read_u16(rest, 0), read_u16(rest, 2)) {
-        let size = usize::from(size);
-        let value = rest.get(4..size)?;
-        match kind {
-            IFA_ADDRESS => {
-                let found = match <[u8; 4]>::try_from(value) {
-                    Ok(octets) => IpAddr::from(octets),
-                    Err(_) => IpAddr::from(<[u8; 16]>::try_from(value).ok()?),
-                };
-                if !ips.contains(&found) {
-                    return None;
-                }
-                ip = Some(found);
-            }
-            IFA_CACHEINFO => cache_info = Some(value),
-            _ => {}
-        }
-        rest = rest.get(size.next_multiple_of(4)..).unwrap_or_default();
-    }
-    Some(LeasedAddress {
-        ip: ip?,
-        prefix: body[1],
-        index: read_u32(body, 4)?,
-        remaining_secs: read_u32(cache_info?, 4).filter(|secs| *secs <= LIFETIME_SECS)?,
-        created: read_u32(cache_info?, 8)?,
+fn list_leased_addresses(socket: &Netlink, ips: &[IpAddr]) -> Result<Vec<LeasedAddress>, Errno> {
+    socket.dump(GetAddress(AddressMessage::default()), |payload| {
+        parse_lease(payload, ips)
     })
 }
 
-/// Encodes an address with a full lifetime, and with the flags that it was added with.
-fn encode_address(address: &LeasedAddress) -> Vec<u8> {
-    let (family, octets, flags) = match address.ip {
-        IpAddr::V4(ip) => (INET, ip.octets().to_vec(), 0),
-        IpAddr::V6(ip) => (
-            INET6,
-            ip.octets().to_vec(),
-            IFA_F_NODAD | IFA_F_NOPREFIXROUTE,
-        ),
-    };
-    // The preferred lifetime of zero keeps the address deprecated.
-    let cache_info = [0, LIFETIME_SECS, 0, 0].map(u32::to_ne_bytes);
-    let mut body = vec![family, address.prefix, 0, 0];
-    body.extend(address.index.to_ne_bytes());
-    for (kind, value) in [
-        (IFA_ADDRESS, octets.clone()),
-        (IFA_LOCAL, octets),
-        (IFA_CACHEINFO, cache_info.concat()),
-        (IFA_FLAGS, u32::to_ne_bytes(flags).to_vec()),
-    ] {
-        body.extend((4 + value.len() as u16).to_ne_bytes());
-        body.extend(kind.to_ne_bytes());
-        body.extend(value);
-    }
-    body
-}
-
-fn read_u16(bytes: &[u8], at: usize) -> Option<u16> {
-    Some(u16::from_ne_bytes(bytes.get(at..at + 2)?.try_into().ok()?))
-}
-
-fn read_u32(bytes: &[u8], at: usize) -> Option<u32> {
-    Some(u32::from_ne_bytes(bytes.get(at..at + 4)?.try_into().ok()?))
+/// Returns `None` unless `payload` describes one of `ips` with at most the lifetime of a lease.
+fn parse_lease(payload: &[u8], ips: &[IpAddr]) -> Option<LeasedAddress> {
+    // Every engine lists all addresses of the node for each renewal, so decoding them all would be
+    // too costly with many modules.
+    let attributes = payload.get(size_of::<AddressMessageBuffer>()..)?;
+    let ip = parse_ip(find_attribute(attributes, IFA_ADDRESS)?)
+        .ok()
+        .filter(|ip| ips.contains(ip))?;
+    let message = AddressMessage::parse(payload).ok()?;
+    let lifetime = message
+        .attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            AddressAttribute::CacheInfo(info) if info.ifa_valid <= LIFETIME_SECS => Some(info),
+            _ => None,
+        })?;
+    Some(LeasedAddress {
+        ip,
+        prefix: message.header.prefix_len,
+        index: message.header.index,
+        remaining_secs: lifetime.ifa_valid,
+        created: lifetime.cstamp,
+    })
 }
 
 #[cfg(test)]
@@ -346,7 +192,7 @@ mod tests {
         run_ip("link add v0 type veth peer name v1");
         run_ip("link set v0 up");
         run_ip("link set v1 up");
-        let (socket, mut renewer) = (open_socket().unwrap(), Renewer::default());
+        let (socket, mut renewer) = (Netlink::open().unwrap(), Renewer::default());
         for (ip, prefix) in [("10.0.0.100", 24), ("fd00::64", 64)] {
             let (ips, address) = (
                 [ip.parse::<IpAddr>().unwrap()],

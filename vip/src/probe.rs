@@ -1,185 +1,20 @@
-//! Measures whether an interface reaches its network: reads link state, finds neighbours, and
-//! probes them with ARP and neighbour discovery. The caller schedules the probes and evaluates the
-//! responses.
+//! Measures whether an interface reaches its network, by probing neighbours with ARP and neighbour
+//! discovery. The caller schedules the probes and evaluates the responses.
 
 pub use pnet_base::MacAddr;
 
 use crate::announce::announcer::{Kind, PacketSocket};
 use crate::announce::conflict::parse_address_claim;
 use crate::announce::{build_arp_frame, build_neighbor_solicitation};
-use crate::interface::{AddressError, Interface, Netlink, Snapshot};
-use futures_util::{StreamExt, TryStreamExt};
+use crate::host::Interface;
 use pnet_packet::arp::ArpOperations;
-use rtnetlink::RouteMessageBuilder;
-use rtnetlink::packet_route::neighbour::{
-    NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState,
-};
-use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage};
-use rustix::io::Errno;
-use rustix::net::netlink::SocketAddrNetlink;
-use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::os::fd::OwnedFd;
-use std::time::Duration;
+use std::net::{IpAddr, Ipv4Addr};
 
-/// The time limit of one query to the kernel.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
-/// The maximum number of entries read from a neighbour or routing table.
-const MAX_TABLE_ENTRIES: usize = 1024;
 /// The maximum number of messages read from a socket in one call.
 const MAX_BATCH_LEN: usize = 512;
 /// The number of queued frames at which a default socket buffer may have overflowed.
 const OVERFLOW_BATCH_LEN: usize = 64;
-/// The rtnetlink multicast group of link notifications.
-const RTMGRP_LINK: u32 = 1;
-/// The multicast groups of IPv4 routes, IPv4 policy rules, IPv6 routes and IPv6 policy rules.
-const ROUTE_GROUPS: u32 = 0x40 | 0x80 | 0x400 | 0x4_0000;
-
-/// A host that the kernel knows on one of this node's links.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct KnownHost {
-    /// The index of the interface.
-    pub index: u32,
-    pub ip: IpAddr,
-    /// True for the next hop of a route, false for an entry of the neighbour table.
-    pub is_gateway: bool,
-}
-
-/// Blocking access to the kernel's network state. It must not be used inside a tokio runtime.
-pub struct NetworkReader {
-    runtime: tokio::runtime::Runtime,
-    link_events: OwnedFd,
-    route_events: OwnedFd,
-}
-
-impl NetworkReader {
-    /// Subscribes to link and route notifications.
-    pub fn open() -> io::Result<NetworkReader> {
-        let link_events = rustix::net::socket_with(
-            AddressFamily::NETLINK,
-            SocketType::RAW,
-            SocketFlags::CLOEXEC | SocketFlags::NONBLOCK,
-            None,
-        )?;
-        rustix::net::bind(&link_events, &SocketAddrNetlink::new(0, RTMGRP_LINK))?;
-        let route_events = crate::query::open_socket(None)?;
-        if let Err(err) = crate::route::ignore_dynamic_routes(&route_events) {
-            tracing::debug!(%err, "failed to filter route notifications");
-        }
-        rustix::net::bind(&route_events, &SocketAddrNetlink::new(0, ROUTE_GROUPS))?;
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()?;
-        Ok(NetworkReader {
-            runtime,
-            link_events,
-            route_events,
-        })
-    }
-
-    /// Returns true if a link may have changed since the last call. This is much cheaper than
-    /// reading a snapshot.
-    pub fn take_link_change(&self) -> bool {
-        Self::take_notifications(&self.link_events)
-    }
-
-    /// Returns true if a static or default route, or a policy rule, may have changed since the last
-    /// call. This includes every added or removed address, because each has a local route.
-    pub fn take_route_change(&self) -> bool {
-        Self::take_notifications(&self.route_events)
-    }
-
-    fn take_notifications(socket: &OwnedFd) -> bool {
-        let mut buffer = [0_u8; 64];
-        for count in 0..MAX_BATCH_LEN {
-            // Any other error, such as an overflow, may hide a change.
-            let received = rustix::net::recv(socket, &mut buffer[..], RecvFlags::empty());
-            if matches!(received, Err(Errno::AGAIN)) {
-                return count > 0;
-            }
-        }
-        true
-    }
-
-    /// Reads all interfaces and their addresses.
-    pub fn read_snapshot(&self) -> io::Result<Snapshot> {
-        self.run_query(crate::interface::read_network_snapshot())
-    }
-
-    /// Reads the gateways and the resolved entries of the neighbour tables.
-    pub fn read_known_hosts(&self) -> io::Result<Vec<KnownHost>> {
-        self.run_query(query_known_hosts())
-    }
-
-    fn run_query<T>(&self, query: impl Future<Output = Result<T, AddressError>>) -> io::Result<T> {
-        let bounded = async { tokio::time::timeout(QUERY_TIMEOUT, query).await };
-        match self.runtime.block_on(bounded) {
-            Ok(result) => result.map_err(|err| io::Error::other(err.to_string())),
-            Err(_) => Err(io::ErrorKind::TimedOut.into()),
-        }
-    }
-}
-
-/// Uses one socket per table, because a socket with an unfinished dump refuses the next one.
-async fn query_known_hosts() -> Result<Vec<KnownHost>, AddressError> {
-    let mut hosts = Vec::new();
-    for request in [
-        RouteMessageBuilder::<Ipv4Addr>::new().build(),
-        RouteMessageBuilder::<Ipv6Addr>::new().build(),
-    ] {
-        let netlink = Netlink::open()?;
-        let routes = netlink.handle.route().get(request).execute();
-        let mut routes = std::pin::pin!(routes.take(MAX_TABLE_ENTRIES));
-        while let Some(route) = routes.try_next().await? {
-            hosts.extend(parse_gateway(&route));
-        }
-    }
-    let netlink = Netlink::open()?;
-    let entries = netlink.handle.neighbours().get().execute();
-    let mut entries = std::pin::pin!(entries.take(MAX_TABLE_ENTRIES));
-    while let Some(entry) = entries.try_next().await? {
-        hosts.extend(parse_neighbor(&entry));
-    }
-    Ok(hosts)
-}
-
-fn parse_gateway(route: &RouteMessage) -> Option<KnownHost> {
-    let (mut index, mut ip) = (None, None);
-    for attribute in &route.attributes {
-        match attribute {
-            RouteAttribute::Oif(value) => index = Some(*value),
-            RouteAttribute::Gateway(RouteAddress::Inet(value)) => ip = Some(IpAddr::V4(*value)),
-            RouteAttribute::Gateway(RouteAddress::Inet6(value)) => ip = Some(IpAddr::V6(*value)),
-            _ => {}
-        }
-    }
-    Some(KnownHost {
-        index: index?,
-        ip: ip?,
-        is_gateway: true,
-    })
-}
-
-fn parse_neighbor(entry: &NeighbourMessage) -> Option<KnownHost> {
-    let is_resolved = matches!(
-        entry.header.state,
-        NeighbourState::Reachable | NeighbourState::Stale | NeighbourState::Delay
-    );
-    let ip = entry
-        .attributes
-        .iter()
-        .find_map(|attribute| match attribute {
-            NeighbourAttribute::Destination(NeighbourAddress::Inet(ip)) => Some(IpAddr::V4(*ip)),
-            NeighbourAttribute::Destination(NeighbourAddress::Inet6(ip)) => Some(IpAddr::V6(*ip)),
-            _ => None,
-        })?;
-    is_resolved.then_some(KnownHost {
-        index: entry.header.ifindex,
-        ip,
-        is_gateway: false,
-    })
-}
 
 /// How a probe is addressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

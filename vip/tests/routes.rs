@@ -7,10 +7,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 use support::{Host, Net, parse_desired_address, run_test_in_network_namespace, wait_until};
+use vip::host::Watcher;
+use vip::host::route::{Route, look_up_client_routes};
 use vip::lease::{Lease, remove_leased_addresses};
 use vip::manager::DesiredAddress;
-use vip::probe::NetworkReader;
-use vip::route::{Route, look_up_client_routes};
 
 const V4: &str = "10.0.0.100";
 const V6: &str = "fd00::64";
@@ -216,7 +216,7 @@ fn lookups_and_notifications_follow_route_changes() {
         let started = node.start_manager();
         let manager = &started.manager;
         manager.acquire_addresses("pg", &build_addresses()).unwrap();
-        let reader = node.run_in_namespace(|| NetworkReader::open().unwrap());
+        let mut watcher = node.run_in_namespace(Watcher::open);
         for (ip, prefix, subnet, default) in [
             (V4, 24, "10.0.0.0/24", "0.0.0.0/0"),
             (V6, 64, "fd00::/64", "::/0"),
@@ -228,9 +228,9 @@ fn lookups_and_notifications_follow_route_changes() {
             let gateway = look_up().remote;
             assert!(matches!(gateway, Route::Gateway { .. }), "{gateway:?}");
 
-            reader.take_route_change();
+            watcher.take_changes();
             node.run_ip(&format!("route del {subnet}"));
-            assert!(reader.take_route_change());
+            assert!(watcher.take_changes().routes);
             assert_eq!(look_up().subnet, Some(gateway));
             node.run_ip(&format!("route replace blackhole {default}"));
             assert_eq!(look_up().remote, Route::Missing);
@@ -238,10 +238,25 @@ fn lookups_and_notifications_follow_route_changes() {
 
         // The kernel may add a link-local route at any time, so one quiet attempt suffices.
         wait_until("a dynamic route causes no notification", || {
-            reader.take_route_change();
+            watcher.take_changes();
             node.run_ip("route add 172.20.0.0/16 dev eth0 proto 186\nroute del 172.20.0.0/16");
-            !reader.take_route_change()
+            !watcher.take_changes().routes
         });
+    });
+}
+
+#[test]
+fn lost_notification_is_reported_as_a_change() {
+    run_test_in_network_namespace("lost_notification_is_reported_as_a_change", || {
+        let net = Net::new(1);
+        let node = &net.nodes[0];
+        let mut watcher = node.run_in_namespace(Watcher::open);
+        let flood = "route add 172.20.0.0/16 dev eth0\nroute del 172.20.0.0/16\n".repeat(2500);
+        node.run_ip(&format!("{flood}link set eth0 mtu 1400"));
+        assert!(watcher.take_changes().links);
+        wait_until("the watcher is quiet", || !watcher.take_changes().links);
+        node.run_ip("link set eth0 mtu 1500");
+        assert!(watcher.take_changes().links);
     });
 }
 

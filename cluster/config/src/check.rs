@@ -2,7 +2,7 @@
 //! during a failover.
 
 use super::ports::{PortUsage, Protocol, probe_port_usage};
-use super::system::{self, Interface};
+use super::system;
 pub use super::system::{find_executable_problem, is_own_address_in_network};
 use super::{Cluster, Launch, Module, NodeConfig, Quorum};
 use crate::module::{ReplicateConfig, default_volume_directory};
@@ -19,6 +19,7 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use vip::host::{FindError, Snapshot, is_in_network};
 
 /// The severity of a configuration check's result.
 #[derive(
@@ -104,10 +105,9 @@ pub fn find_local_nodes(cluster: &Cluster) -> Vec<&NodeConfig> {
 
 /// Returns the prefix length of the local network that contains `address`, if there is one.
 pub fn find_local_prefix_length(address: IpAddr) -> Option<u8> {
-    system::list_interfaces()
+    system::list_addresses_in_network(address)
         .iter()
-        .filter(|interface| interface.contains(address))
-        .map(|interface| interface.prefix)
+        .map(|own| own.prefix)
         .max()
 }
 
@@ -151,7 +151,7 @@ pub fn check_module(module: &Module) -> Vec<ConfigFinding> {
         all: &mut all,
     };
     check_directories(module, &mut findings);
-    check_virtual_ips(module, &system::list_interfaces(), &mut findings);
+    check_virtual_ips(module, &mut findings);
     check_application(module, &mut findings);
     if let Some(program) = (module.backup.as_ref()).and_then(|backup| backup.command.first())
         && let Some(reason) = system::find_executable_problem(Path::new(program))
@@ -559,7 +559,25 @@ fn probe_file_handle_support(directory: &Path) -> std::io::Result<()> {
         .map_err(std::io::Error::from)
 }
 
-fn check_virtual_ips(module: &Module, interfaces: &[Interface], findings: &mut ConfigFindings<'_>) {
+fn check_virtual_ips(module: &Module, findings: &mut ConfigFindings<'_>) {
+    if module.virtual_ips.is_empty() {
+        return;
+    }
+    let snapshot = match Snapshot::read() {
+        Ok(snapshot) => snapshot,
+        Err(err) => {
+            return findings.add_error(
+                format!("failed to list this node's interfaces: {err}"),
+                "check that `ip address` works for this user",
+            );
+        }
+    };
+    let has_own_subnet = |name: &str, ip: IpAddr| {
+        let index = snapshot.interface_by_name(name).map(|found| found.index);
+        snapshot.addresses.iter().any(|own| {
+            Some(own.index) == index && !own.deprecated && is_in_network(ip, own.ip, own.prefix)
+        })
+    };
     for ip in &module.virtual_ips {
         if module.kind == crate::ModuleKind::Service {
             findings.add(
@@ -576,7 +594,7 @@ fn check_virtual_ips(module: &Module, interfaces: &[Interface], findings: &mut C
             continue;
         }
         match &ip.interface {
-            Some(name) if !system::has_interface(name) => {
+            Some(name) if snapshot.interface_by_name(name).is_none() => {
                 findings.add_error(
                     format!(
                         "the interface {name} of the virtual IP {} does not exist on this node",
@@ -590,9 +608,7 @@ fn check_virtual_ips(module: &Module, interfaces: &[Interface], findings: &mut C
             Some(name)
                 if module.kind != crate::ModuleKind::Service
                     && is_own_address_in_network(ip.address)
-                    && (interfaces.iter()).any(|one| {
-                        one.name == *name && !one.is_virtual && one.contains(ip.address)
-                    }) =>
+                    && has_own_subnet(name, ip.address) =>
             {
                 findings.add(
                     Severity::Warning,
@@ -617,7 +633,7 @@ fn check_virtual_ips(module: &Module, interfaces: &[Interface], findings: &mut C
                     "choose an unused address, or first give the node another address there",
                 );
             }
-            None => check_subnet_matches_one_interface(ip.address, ip.prefix, interfaces, findings),
+            None => check_subnet_matches_one_interface(ip.address, ip.prefix, &snapshot, findings),
         }
     }
 }
@@ -634,25 +650,22 @@ fn check_executable(script: &Path, findings: &mut ConfigFindings<'_>) {
 fn check_subnet_matches_one_interface(
     address: IpAddr,
     prefix: u8,
-    interfaces: &[Interface],
+    snapshot: &Snapshot,
     findings: &mut ConfigFindings<'_>,
 ) {
-    let mut names: Vec<&str> = interfaces
-        .iter()
-        .filter(|interface| interface.contains(address))
-        .map(|interface| interface.name.as_str())
-        .collect();
-    names.sort_unstable();
-    names.dedup();
-    match names.as_slice() {
-        [] => findings.add_error(
+    match snapshot.select_interface(address, None, &[]) {
+        Ok(_) => {}
+        Err(FindError::Down(name) | FindError::NamedDown(name)) => findings.add_error(
+            format!("the interface {name} of the virtual IP {address} is down"),
+            format!("ip link set {name} up"),
+        ),
+        Err(FindError::NoMatch | FindError::Unknown { .. }) => findings.add_error(
             format!(
                 "no interface of this node is in the network of the address {address}/{prefix}"
             ),
             "correct `address` or set `interface` in [[virtual_ip]] of module.toml",
         ),
-        [_] => {}
-        several => findings.add(
+        Err(FindError::Ambiguous(several)) => findings.add(
             Severity::Warning,
             format!(
                 "several interfaces are in the network of the address {address}/{prefix}: {}",

@@ -2,14 +2,13 @@
 //! file systems and accounts. The kernel's tables are interpreted by pure functions of their text.
 
 use fsrepl::engine::mount::mountinfo;
-use procfs::FromRead;
-use procfs::net::InterfaceDeviceStatus;
 use rustix::process::{Gid, Uid};
 use std::fs;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
+use vip::host::{AssignedAddress, Snapshot, is_in_network};
 
 /// Returns true if this host has the address.
 pub(super) fn is_local_address(address: IpAddr) -> bool {
@@ -30,107 +29,18 @@ pub fn is_own_address_in_network(address: IpAddr) -> bool {
         }),
         // IPv6 has no primary address.
         IpAddr::V6(_) => {
-            let mut networks = list_interfaces();
-            networks.retain(|one| one.prefix < 128 && one.contains(address));
-            !networks.is_empty() && networks.iter().all(|one| one.network == address)
+            let found = list_addresses_in_network(address);
+            !found.is_empty() && found.iter().all(|own| own.ip == address)
         }
     }
 }
 
-/// An interface and one network to which it is attached.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Interface {
-    pub(super) name: String,
-    network: IpAddr,
-    pub(super) prefix: u8,
-    /// True if the network is attached only by a virtual IP that the daemon has added.
-    pub(super) is_virtual: bool,
-}
-
-impl Interface {
-    /// Returns true if `address` is in this network.
-    pub(super) fn contains(&self, address: IpAddr) -> bool {
-        match (self.network, address) {
-            (IpAddr::V4(network), IpAddr::V4(other)) => {
-                let mask = u32::MAX
-                    .checked_shl(32 - u32::from(self.prefix.min(32)))
-                    .unwrap_or(0);
-                network.to_bits() & mask == other.to_bits() & mask
-            }
-            (IpAddr::V6(network), IpAddr::V6(other)) => {
-                let mask = u128::MAX
-                    .checked_shl(128 - u32::from(self.prefix.min(128)))
-                    .unwrap_or(0);
-                network.to_bits() & mask == other.to_bits() & mask
-            }
-            _ => false,
-        }
-    }
-}
-
-/// Returns the networks to which this host's interfaces are attached.
-pub(super) fn list_interfaces() -> Vec<Interface> {
-    let read = |file| fs::read_to_string(file).unwrap_or_default();
-    let mut interfaces_found = parse_ipv4_routes(&read("/proc/thread-self/net/route"));
-    interfaces_found.extend(parse_ipv6_addresses(&read(
-        "/proc/thread-self/net/if_inet6",
-    )));
-    interfaces_found
-}
-
-/// Parses the routes without a gateway from `/proc/net/route`. The columns are Iface, Destination,
-/// Gateway, Flags, RefCnt, Use, Metric and Mask; addresses are printed in memory byte order.
-///
-/// `procfs` is not used here, because it rejects the whole table if it cannot parse one route.
-fn parse_ipv4_routes(routes: &str) -> Vec<Interface> {
-    let number = |field: Option<&&str>| u32::from_str_radix(field?, 16).ok().map(u32::from_be);
-    let route = |line: &str| {
-        let fields: Vec<&str> = line.split_whitespace().collect();
-        let (destination, gateway, mask) = (
-            number(fields.get(1))?,
-            number(fields.get(2))?,
-            number(fields.get(7))?,
-        );
-        let network = IpAddr::V4(Ipv4Addr::from_bits(destination));
-        (gateway == 0 && mask != 0).then(|| Interface {
-            name: fields[0].into(),
-            network,
-            prefix: mask.leading_ones() as u8,
-            is_virtual: (fields[6].parse())
-                .is_ok_and(|metric: u32| metric >= vip::SUBNET_ROUTE_METRIC),
-        })
-    };
-    routes.lines().skip(1).filter_map(route).collect()
-}
-
-/// Parses `/proc/net/if_inet6`. The columns are address (32 hexadecimal digits), index, prefix,
-/// scope, flags and name. Link-local networks are skipped, because every interface has one.
-fn parse_ipv6_addresses(addresses: &str) -> Vec<Interface> {
-    let address = |line: &str| {
-        let fields: Vec<&str> = line.split_whitespace().collect();
-        let address = Ipv6Addr::from_bits(u128::from_str_radix(fields.first()?, 16).ok()?);
-        let prefix = u8::from_str_radix(fields.get(2)?, 16)
-            .ok()
-            .filter(|prefix| *prefix <= 128)?;
-        let is_relevant = !address.is_unicast_link_local() && !address.is_loopback();
-        is_relevant.then(|| {
-            Some(Interface {
-                name: (*fields.get(5)?).into(),
-                network: IpAddr::V6(address),
-                prefix,
-                // Every virtual IP is deprecated.
-                is_virtual: u32::from_str_radix(fields.get(4)?, 16).ok()? & libc::IFA_F_DEPRECATED
-                    != 0,
-            })
-        })?
-    };
-    addresses.lines().filter_map(address).collect()
-}
-
-/// Returns true if this network namespace has an interface with this name.
-pub(super) fn has_interface(name: &str) -> bool {
-    InterfaceDeviceStatus::from_file("/proc/thread-self/net/dev")
-        .is_ok_and(|devices| devices.0.contains_key(name))
+/// Returns this host's addresses whose network contains `address`. The list is empty if they cannot
+/// be read.
+pub(super) fn list_addresses_in_network(address: IpAddr) -> Vec<AssignedAddress> {
+    let mut found = Snapshot::read().unwrap_or_default().addresses;
+    found.retain(|own| !own.ip.is_loopback() && is_in_network(address, own.ip, own.prefix));
+    found
 }
 
 /// Returns the type, including any subtype, of the file system that holds `path`. The topmost mount
@@ -234,38 +144,6 @@ pub(super) fn parse_accounts(text: &str) -> impl Iterator<Item = (String, u32)> 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn parses_interface_networks() {
-        let routes = "Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n\
-                      eth0\t00000000\t0100000A\t0003\t0\t0\t0\t00000000\t0\t0\t0\n\
-                      eth0\t0000000A\t00000000\t0001\t0\t0\t0\t00FFFFFF\t0\t0\t0\n\
-                      bad line\n";
-        let addresses = "00000000000000000000000000000001 01 80 10 80       lo\n\
-                         fd000000000000000000000000000005 02 40 00 80     eth1\n\
-                         fe800000000000000000000000000005 02 40 20 80     eth1\n";
-        let (v4, v6) = (parse_ipv4_routes(routes), parse_ipv6_addresses(addresses));
-        assert_eq!((v4.len(), v6.len()), (1, 1));
-        for (interface, address, expected) in [
-            (&v4[0], "10.0.0.100", true),
-            (&v4[0], "10.0.1.100", false),
-            (&v4[0], "fd00::1", false),
-            (&v6[0], "fd00::64", true),
-            (&v6[0], "fd00:1::64", false),
-        ] {
-            assert_eq!(
-                interface.contains(address.parse().unwrap()),
-                expected,
-                "{address}"
-            );
-        }
-        assert_eq!((v4[0].name.as_str(), v6[0].name.as_str()), ("eth0", "eth1"));
-    }
-
-    #[test]
-    fn finds_interfaces_by_name() {
-        assert!(has_interface("lo") && !has_interface("l"));
-    }
 
     #[test]
     fn resolves_user_and_group_names() {

@@ -212,9 +212,8 @@ fn select_virtual_ips(modules: &[Arc<Module>], node: &NodeConfig) -> impl Iterat
     (local.flat_map(|module| &module.virtual_ips))
         .filter(|one| {
             one.script.is_none()
-                && (node.networks.iter()).any(|network| {
-                    vip::interface::is_in_network(one.address, network.bind, one.prefix)
-                })
+                && (node.networks.iter())
+                    .any(|network| vip::host::is_in_network(one.address, network.bind, one.prefix))
         })
         .map(|one| one.address)
 }

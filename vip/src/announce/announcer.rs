@@ -6,7 +6,7 @@
 use super::conflict::{Claim, parse_address_claim};
 use super::holders::{HolderTable, PROBE_INTERVAL};
 use super::{build_announcement_frames, build_probe_frame};
-use crate::interface::Interface;
+use crate::host::Interface;
 use pnet_base::MacAddr;
 use pnet_datalink::{Channel, ChannelType, Config, NetworkInterface};
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
@@ -470,7 +470,12 @@ impl PacketSocket {
         if kind == Kind::Neighbor {
             socket2::SockRef::from(&fd).attach_filter(&build_neighbor_discovery_filter())?;
         }
-        bind_packet_socket(&fd, interface, kind)?;
+        let protocol = match kind {
+            Kind::Arp => 0x0806,
+            Kind::Neighbor => 0x86dd,
+            Kind::FarmProbe => FARM_PROBE_RESPONSE_TYPE,
+        };
+        bind_packet_socket(&fd, interface, protocol)?;
         Ok(PacketSocket { fd })
     }
 
@@ -498,13 +503,12 @@ impl AsFd for PacketSocket {
 
 /// Binds the socket to the interface and protocol. `pnet_datalink` binds a duplicate of the
 /// descriptor and closes it, but the binding belongs to the socket and remains.
-fn bind_packet_socket(fd: &OwnedFd, interface: &Interface, kind: Kind) -> io::Result<()> {
+pub(crate) fn bind_packet_socket(
+    fd: &OwnedFd,
+    interface: &Interface,
+    protocol: u16,
+) -> io::Result<()> {
     let duplicate = fd.try_clone()?;
-    let protocol = match kind {
-        Kind::Arp => 0x0806,
-        Kind::Neighbor => 0x86dd,
-        Kind::FarmProbe => FARM_PROBE_RESPONSE_TYPE,
-    };
     let target = NetworkInterface {
         name: interface.name.clone(),
         description: String::new(),

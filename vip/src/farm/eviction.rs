@@ -6,7 +6,7 @@
 use super::plan::Plan;
 use super::rules::LocalAddress;
 use super::settings::Protocol;
-use crate::reset::reset_connections_on_ports;
+use crate::host::tcp::reset_connections_on_ports;
 use std::net::IpAddr;
 use std::time::Duration;
 use tracing::warn;

@@ -4,12 +4,12 @@
 //! sends no heartbeats meanwhile would be considered lost. The same thread automatically restores
 //! rules and addresses that other programs have changed.
 
+use super::addresses::{self, HostError};
+use super::events::{HostEvent, forward_host_events};
 use super::flush_guard::FlushGuard;
 use super::heartbeat::HeartbeatError;
-use super::host::{self, HostError, HostEvent};
 use super::host_probe;
 use super::limits;
-use super::link::read_mtu;
 use super::local_flows::build_pin_scripts;
 use super::placement::Placement;
 use super::plan::Plan;
@@ -17,6 +17,7 @@ use super::rules::{self, LocalAddress, Ruleset};
 use super::settings::{Settings, SettingsError};
 use super::share::{Member, Members};
 use super::traffic::build_counter_rules;
+use crate::host::Snapshot;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, Write as _};
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -411,7 +412,7 @@ impl Loader {
         let on_event = move |event| job_sender.send(Job::HostChanged(event)).is_ok();
         std::thread::Builder::new()
             .name("farm-watch".into())
-            .spawn(move || host::watch_host_changes(&table, on_event))?;
+            .spawn(move || forward_host_events(&table, on_event))?;
         let name = "farm-filter".to_owned();
         let thread = std::thread::Builder::new()
             .name(name)
@@ -493,7 +494,6 @@ fn run_worker(
     };
     worker.tracked_runs = std::mem::take(&mut worker.filter.adopted_runs);
     worker.install_flush_guard();
-    worker.report_mtus(outbox);
     loop {
         let job = match worker.repair_error {
             // Count from the last attempt, or the lease renewals would postpone the next one.
@@ -516,20 +516,7 @@ fn run_worker(
                 }
                 repaired
             }
-            Ok(Job::HostChanged(event)) => {
-                if let Some(placement) = worker.follow_interfaces(&event)
-                    && outbox.send(JobResult::PlacementChanged(placement)).is_err()
-                {
-                    break;
-                }
-                if matches!(event, HostEvent::AddressesChanged | HostEvent::Tick) {
-                    worker.report_mtus(outbox);
-                }
-                if event == HostEvent::Tick {
-                    worker.filter.retry_missing_counters();
-                }
-                worker.handle_host_event(&event)
-            }
+            Ok(Job::HostChanged(event)) => worker.handle_host_event(&event, outbox),
             Err(RecvTimeoutError::Timeout) => worker.restore_rules_and_addresses(),
             Ok(Job::Stop) | Err(RecvTimeoutError::Disconnected) => break,
         };
@@ -582,9 +569,11 @@ impl FilterWorker<'_> {
         }
     }
 
-    /// Reads the MTUs of the interfaces, and reports them if they have changed.
-    fn report_mtus(&mut self, outbox: &Sender<JobResult>) {
-        let mtus: Vec<Option<u32>> = self.locals.iter().map(read_mtu).collect();
+    /// Reports the MTUs of the interfaces if they have changed.
+    fn report_mtus(&mut self, snapshot: &Snapshot, outbox: &Sender<JobResult>) {
+        let find_mtu =
+            |local: &LocalAddress| Some(snapshot.interface_by_index(local.interface_index?)?.mtu);
+        let mtus: Vec<Option<u32>> = self.locals.iter().map(find_mtu).collect();
         if mtus != self.mtus {
             self.mtus.clone_from(&mtus);
             // A send error means that the farm has stopped.
@@ -643,37 +632,38 @@ impl FilterWorker<'_> {
         JobResult::Loaded(plan, loaded)
     }
 
-    /// Resolves the virtual addresses again if `event` may affect them. Returns the result if it
-    /// has changed.
-    fn follow_interfaces(&mut self, event: &HostEvent) -> Option<Placement> {
-        let is_relevant = matches!(event, HostEvent::AddressesChanged | HostEvent::Tick)
-            || (*event == HostEvent::AddressAdded && self.interface_fault.is_some());
-        if !is_relevant {
-            return None;
+    /// Resolves the virtual addresses again, adapts them to the host, and reports what has changed.
+    /// Returns false if an address is missing or the host cannot be read.
+    fn follow_interfaces(&mut self, outbox: &Sender<JobResult>) -> bool {
+        let Ok(snapshot) = Snapshot::read() else {
+            return false;
+        };
+        let placement = Placement::resolve(&self.settings.addresses, &self.locals, &snapshot);
+        if placement.locals != self.locals || placement.fault != self.interface_fault {
+            self.locals.clone_from(&placement.locals);
+            self.interface_fault.clone_from(&placement.fault);
+            // A send error means that the farm has stopped.
+            let _ = outbox.send(JobResult::PlacementChanged(placement));
         }
-        let interfaces = host::list_interfaces();
-        // Every host has a loopback interface, so an empty list means that the query has failed.
-        if interfaces.is_empty() {
-            return None;
+        self.report_mtus(&snapshot, outbox);
+        for local in &self.locals {
+            // The next event causes another attempt.
+            if let Err(err) = addresses::adapt_to_own_addresses(local, &snapshot) {
+                let ip = local.ip;
+                tracing::warn!("failed to adapt {ip} to this node's own addresses: {err}");
+            }
         }
-        let placement = Placement::resolve(&self.settings.addresses, &self.locals, &interfaces);
-        if placement.locals == self.locals && placement.fault == self.interface_fault {
-            return None;
-        }
-        self.locals.clone_from(&placement.locals);
-        self.interface_fault.clone_from(&placement.fault);
-        if *event == HostEvent::AddressAdded {
-            // A restored host address follows the virtual ones.
-            host::yield_to_own_addresses(&self.locals);
-        }
-        Some(placement)
+        self.locals
+            .iter()
+            .all(|local| addresses::is_assigned(local, &snapshot))
     }
 
     /// Returns true if an interface has changed since [`FilterWorker::follow_interfaces`] last ran.
     fn are_locals_outdated(&self) -> bool {
-        let interfaces = host::list_interfaces();
-        let placement = Placement::resolve(&self.settings.addresses, &self.locals, &interfaces);
-        !interfaces.is_empty() && placement.locals != self.locals
+        Snapshot::read().is_ok_and(|snapshot| {
+            let placement = Placement::resolve(&self.settings.addresses, &self.locals, &snapshot);
+            placement.locals != self.locals
+        })
     }
 
     /// Returns the script that detaches the rules from interfaces that are no longer used.
@@ -686,10 +676,21 @@ impl FilterWorker<'_> {
             .collect()
     }
 
-    fn handle_host_event(&mut self, event: &HostEvent) -> Option<JobResult> {
-        if matches!(event, HostEvent::AddressesChanged | HostEvent::Tick) {
-            host::yield_to_own_addresses(&self.locals);
-        }
+    fn handle_host_event(
+        &mut self,
+        event: &HostEvent,
+        outbox: &Sender<JobResult>,
+    ) -> Option<JobResult> {
+        let is_intact = match event {
+            HostEvent::RulesChanged(pids) => pids
+                .iter()
+                .all(|process| self.filter.was_nft_process_started_by_this_filter(*process)),
+            HostEvent::NetworkChanged => self.follow_interfaces(outbox),
+            HostEvent::Tick => {
+                self.filter.retry_missing_counters();
+                self.follow_interfaces(outbox) && self.are_nft_rules_loaded()
+            }
+        };
         if self.locals != self.applied_locals
             && self.repair_error.as_deref().is_none_or(str::is_empty)
         {
@@ -698,16 +699,6 @@ impl FilterWorker<'_> {
                 .restore_rules_and_addresses()
                 .filter(|result| !matches!(result, JobResult::Repaired(Ok(()))));
         }
-        let is_intact = match event {
-            HostEvent::AddressAdded => true,
-            HostEvent::RulesChanged(pids) => pids
-                .iter()
-                .all(|process| self.filter.was_nft_process_started_by_this_filter(*process)),
-            HostEvent::AddressesChanged => self.locals.iter().all(host::is_assigned),
-            HostEvent::Tick => {
-                self.locals.iter().all(host::is_assigned) && self.are_nft_rules_loaded()
-            }
-        };
         let repaired_recently = self
             .last_repair
             .is_some_and(|repaired| repaired.elapsed() < limits::RETRY_DELAY);
@@ -741,7 +732,10 @@ impl FilterWorker<'_> {
     fn restore_rules_and_addresses(&mut self) -> Option<JobResult> {
         self.last_repair = Some(Instant::now());
         // An address on another interface has no filter, whether or not the rules can be loaded.
-        let strays_removed = self.locals.iter().try_for_each(host::remove_stray_address);
+        let strays_removed = self
+            .locals
+            .iter()
+            .try_for_each(addresses::remove_stray_address);
         let none = BTreeSet::new();
         let mut same = match &self.plan {
             Some(plan) => {
@@ -759,12 +753,7 @@ impl FilterWorker<'_> {
             self.applied_locals.clone_from(&self.locals);
         }
         let repaired = repaired.and_then(|()| strays_removed.map_err(FarmError::from));
-        let mut missing = self.locals.iter().filter(|local| !host::is_assigned(local));
-        let repaired = repaired.and_then(|()| {
-            missing
-                .try_for_each(host::add_address)
-                .map_err(FarmError::from)
-        });
+        let repaired = repaired.and_then(|()| Ok(addresses::add_missing_addresses(&self.locals)?));
         if repaired.is_ok() {
             self.restore_local_pins();
             // The guard's chain is lost if its interface was deleted and recreated.

@@ -4,12 +4,12 @@
 //! the frame to the sender. Unlike a response to ARP or ping, this shows that the host has not
 //! rebooted and that the farm has not been stopped on it.
 
+use super::addresses::open_packet_socket;
 use super::heartbeat::Mac;
 use super::limits;
 use super::membership::ProbeTarget;
 use super::rules::{self, LocalAddress, Ruleset};
 use crate::announce::announcer::{FARM_PROBE_RESPONSE_TYPE, Kind, PacketSocket};
-use crate::interface::Interface;
 use std::io;
 use std::time::Duration;
 
@@ -63,7 +63,7 @@ impl HostProber {
         self.next_probe = now + limits::HEARTBEAT_INTERVAL / 2;
         let socket = match self.socket.take() {
             Some(socket) => socket,
-            None => open_socket(&local.interface)?,
+            None => open_packet_socket(local, Kind::FarmProbe)?,
         };
         for target in targets {
             socket.send(&build_probe(local.mac, *target))?;
@@ -87,22 +87,6 @@ impl HostProber {
         }
         runs
     }
-}
-
-fn open_socket(name: &str) -> io::Result<PacketSocket> {
-    let found = pnet_datalink::interfaces()
-        .into_iter()
-        .find(|interface| interface.name == name)
-        .ok_or(io::ErrorKind::NotFound)?;
-    let interface = Interface {
-        name: found.name,
-        index: found.index,
-        mac: found.mac,
-        up: true,
-        carrier: true,
-        loopback: false,
-    };
-    PacketSocket::open(&interface, Kind::FarmProbe)
 }
 
 fn build_probe(source: Mac, target: ProbeTarget) -> Vec<u8> {

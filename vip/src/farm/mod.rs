@@ -11,22 +11,22 @@
 //! - [`parameters`] holds the settings that can change while the farm runs.
 //! - [`roster`] assigns local numbers to the servers.
 //! - [`reachability`] selects the servers that can reach the clients.
-//! - `placement` follows changes of the host's interfaces.
+//! - `placement` resolves the addresses to interfaces, and follows changes of the host.
 //! - [`rules`] generates the nftables ruleset.
 //! - [`heartbeat`] defines the messages between servers.
 //!
-//! [`filter`] runs `nft`, and `host` manages and monitors addresses and sends announcements.
-//! `traffic` detects unanswered clients. [`Farm`] combines them all.
+//! [`filter`] runs `nft`, `addresses` adds and announces the addresses, and `events` reports changes
+//! of the host. `traffic` detects unanswered clients. [`Farm`] combines them all.
 
+mod addresses;
 mod change_log;
+mod events;
 mod eviction;
 pub mod filter;
 mod flush_guard;
 pub mod heartbeat;
-mod host;
 mod host_probe;
 pub mod limits;
-mod link;
 mod local_flows;
 pub mod membership;
 pub mod parameters;

@@ -5,18 +5,19 @@
 //! A host does not receive its own replies. The ARP owner therefore expects no reply, and every
 //! other member expects one.
 
-use super::host;
+use super::placement::resolve_local_address;
 use super::settings::VirtualAddress;
+use crate::announce::announcer::bind_packet_socket;
 use crate::announce::build_probe_frame;
 use crate::announce::conflict::parse_address_claim;
+use crate::host::{Interface, Snapshot};
 use pnet_base::MacAddr;
-use pnet_datalink::{Config, NetworkInterface};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType};
 use socket2::{SockFilter, SockRef};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
-use std::os::fd::{IntoRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
@@ -200,18 +201,17 @@ fn probe_addresses(addresses: &[VirtualAddress]) -> Vec<ProbeResult> {
 
 /// Returns the socket that receives the replies, and the MAC address of its interface.
 fn send_probe(address: &VirtualAddress, ips: &[IpAddr]) -> io::Result<(OwnedFd, MacAddr)> {
-    let local = host::resolve_local_address(address, ips)
-        .map_err(|err| io::Error::other(err.to_string()))?;
-    let interface = pnet_datalink::interfaces()
-        .into_iter()
-        .find(|interface| interface.name == local.interface)
+    let snapshot = Snapshot::read()?;
+    let local = resolve_local_address(address, &snapshot, ips).map_err(io::Error::other)?;
+    let interface = snapshot
+        .interface_by_name(&local.interface)
         .ok_or(io::ErrorKind::NotFound)?;
     let source = match local.node_ip {
         IpAddr::V4(_) => None,
         IpAddr::V6(source) => Some(source),
     };
     let mac = MacAddr::from(local.mac);
-    let socket = open_tap(&interface)?;
+    let socket = open_tap(interface)?;
     let frame = build_probe_frame(address.ip, mac, source);
     rustix::net::send(&socket, &frame, SendFlags::empty())?;
     Ok((socket, mac))
@@ -219,7 +219,8 @@ fn send_probe(address: &VirtualAddress, ips: &[IpAddr]) -> io::Result<(OwnedFd, 
 
 /// Opens a packet socket for all protocols. Only such a socket receives the replies before the
 /// farm's rules drop them. It slows down all traffic slightly, so it is not kept open.
-fn open_tap(interface: &NetworkInterface) -> io::Result<OwnedFd> {
+fn open_tap(interface: &Interface) -> io::Result<OwnedFd> {
+    const ETH_P_ALL: u16 = 3;
     // Without a protocol, the socket receives nothing until it is filtered and bound.
     let socket = rustix::net::socket_with(
         AddressFamily::PACKET,
@@ -228,13 +229,7 @@ fn open_tap(interface: &NetworkInterface) -> io::Result<OwnedFd> {
         None,
     )?;
     SockRef::from(&socket).attach_filter(&build_reply_filter())?;
-    // This binds and closes a duplicate of the descriptor. The binding belongs to the socket.
-    let config = Config {
-        promiscuous: false,
-        socket_fd: Some(socket.try_clone()?.into_raw_fd()),
-        ..Config::default()
-    };
-    pnet_datalink::channel(interface, config)?;
+    bind_packet_socket(&socket, interface, ETH_P_ALL)?;
     Ok(socket)
 }
 

@@ -44,6 +44,12 @@ pub struct LocalAddress {
     /// The node's own address of the same family on that interface. It is the source of the node's
     /// ARP requests and neighbour solicitations.
     pub node_ip: IpAddr,
+    /// The prefix length of the clients' subnet. It is 0 in a record that an older version wrote.
+    #[serde(default)]
+    pub prefix: u8,
+    /// True if the farm adds the route to that subnet, because the node has no address in it.
+    #[serde(skip)]
+    pub needs_subnet_route: bool,
 }
 
 /// A ruleset and the names of its chains. The next ruleset must delete the chains that it no longer
@@ -293,6 +299,16 @@ impl<'a> RulesetBuilder<'a> {
                 .filter(|local| Family::from_ip(local.ip) == family)
             {
                 let (interface, ip, node_ip) = (&local.interface, local.ip, local.node_ip);
+                if family == Family::V4 && local.needs_subnet_route {
+                    // A client may ignore a sender to which it has no route, as Linux does with
+                    // `rp_filter`. Every host responds to a request without a sender (RFC 5227).
+                    let _ = writeln!(
+                        lines,
+                        "    oifname \"{interface}\" arp operation request arp daddr ip {ip}/{} \
+                         arp saddr ip {{ {ip}, {node_ip} }} arp saddr ip set 0.0.0.0",
+                        local.prefix
+                    );
+                }
                 let _ = match family {
                     Family::V4 => {
                         // Unlike IPv6, IPv4 uses the address as a source on every interface.

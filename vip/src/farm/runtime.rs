@@ -3,13 +3,12 @@
 
 pub(super) mod adoption;
 
+use super::addresses::{self, FarmSchedule};
 use super::change_log::ChangeLog;
 use super::eviction::reset_connections_if_evicted;
 use super::filter::Filter;
 use super::filter::{FarmError, JobResult, Loader};
 use super::heartbeat::{HeartbeatError, Mac};
-use super::host;
-use super::host::FarmSchedule;
 use super::host_probe::HostProber;
 use super::limits;
 use super::membership::{Action, Membership, View};
@@ -162,16 +161,7 @@ impl Farm {
         let settings = settings.validate()?;
         let local_member = (settings.find_member_by_name(node))
             .ok_or_else(|| build_unknown_server_error(&settings, node))?;
-        let virtual_ips: Vec<IpAddr> = settings
-            .addresses
-            .iter()
-            .map(|address| address.ip)
-            .collect();
-        let locals = settings
-            .addresses
-            .iter()
-            .map(|address| host::resolve_local_address(address, &virtual_ips))
-            .collect::<Result<Vec<_>, _>>()?;
+        let locals = addresses::resolve(&settings.addresses)?;
         let macs: Vec<Mac> = locals.iter().map(|local| local.mac).collect();
         let mut farm = Farm {
             loader: None,
@@ -224,7 +214,7 @@ impl Farm {
         let mut filter = Filter::new(&self.settings.nft, &self.settings.module);
         filter.load_ruleset(rules::build_drop_all_ruleset(&self.settings, &self.locals))?;
         for local in &self.locals {
-            host::add_address(local)?;
+            addresses::add_address(local)?;
         }
         filter.set_run(self.membership.run_id(), BTreeMap::new());
         self.start_loader(filter)
@@ -250,7 +240,7 @@ impl Farm {
         let filter = self.loader.take().and_then(Loader::stop);
         let mut filter =
             filter.unwrap_or_else(|| Filter::new(&self.settings.nft, &self.settings.module));
-        let removals: Vec<_> = self.locals.iter().map(host::remove_address).collect();
+        let removals: Vec<_> = self.locals.iter().map(addresses::remove_address).collect();
         filter.remove_tables()?;
         Ok(removals.into_iter().collect::<Result<(), _>>()?)
     }
@@ -472,7 +462,7 @@ impl Farm {
     fn announce_addresses(&mut self) {
         self.announce_error = None;
         for local in &self.locals {
-            if let Err(err) = host::announce_address(local) {
+            if let Err(err) = addresses::announce_address(local) {
                 warn!(module = self.settings.module, "{err}");
                 self.announce_error = Some(err.to_string());
             }

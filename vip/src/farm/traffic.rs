@@ -14,12 +14,11 @@ use super::limits;
 use super::rules::{self, LocalAddress};
 use super::settings::Rule;
 use super::share::{Member, Members};
-use crate::query::{NLM_F_DUMP, append_attribute, find_attribute, open_socket, run_query};
+use crate::host::netlink::Netlink;
+use crate::host::nftables;
 use counters::{RequestClass, RequestKind, Stage, list_request_classes};
 use rustix::io::Errno;
-use rustix::net::netlink::NETFILTER;
 use std::collections::{BTreeMap, BTreeSet};
-use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -32,15 +31,6 @@ const EVIDENCE_LIFETIME: Duration = Duration::from_secs(30);
 /// The time without a refusal after which an admitted datagram counts as accepted. The kernel
 /// reports a missing container only once per attempt to resolve its address, which takes 3 s.
 const REFUSAL_GAP: Duration = Duration::from_secs(5);
-
-// Constants from `linux/netfilter/nf_tables.h`. The high byte of a message type is the subsystem.
-const NFT_MSG_GETOBJ: u16 = (10 << 8) | 19;
-const NFT_MSG_GETFLOWTABLE: u16 = (10 << 8) | 23;
-const NFTA_OBJ_TABLE: u16 = 1;
-const NFTA_OBJ_NAME: u16 = 2;
-const NFTA_OBJ_DATA: u16 = 4;
-const NFTA_COUNTER_PACKETS: u16 = 2;
-const NFGENMSG_LEN: usize = 4;
 
 /// The result of one query of the kernel.
 #[derive(Debug, Default)]
@@ -100,7 +90,7 @@ pub(super) struct TrafficContext<'a> {
 #[derive(Debug, Default)]
 pub(super) struct TrafficMonitor {
     /// It stays open, because closing it waits for a running nftables transaction.
-    socket: Option<OwnedFd>,
+    socket: Option<Netlink>,
     next_sample: Duration,
     previous: Sample,
     /// The current silences, by the description of the fault that each indicates.
@@ -214,23 +204,18 @@ impl TrafficMonitor {
 
     /// Reads the counters through netlink, because `nft` would also read all pinned connections.
     fn read_counters(&mut self, module: &str) -> Result<Sample, Errno> {
-        let socket = match self.socket.take() {
-            Some(socket) => socket,
-            None => open_socket(Some(NETFILTER))?,
-        };
-        let mut sample = Sample::default();
-        // The unspecified family selects the tables of all families.
-        let mut body = vec![0_u8; NFGENMSG_LEN];
-        run_query(&socket, NFT_MSG_GETFLOWTABLE, NLM_F_DUMP, &body, |_| {
-            sample.has_flowtable = true;
-        })?;
-        let table = format!("{}\0", rules::table_name(module));
-        append_attribute(&mut body, NFTA_OBJ_TABLE, table.as_bytes());
-        run_query(&socket, NFT_MSG_GETOBJ, NLM_F_DUMP, &body, |response| {
-            sample.counts.extend(parse_counter(response));
-        })?;
-        self.socket = Some(socket);
-        Ok(sample)
+        let socket = self
+            .socket
+            .take()
+            .map_or_else(Netlink::open_netfilter, Ok)?;
+        let socket = self.socket.insert(socket);
+        Ok(Sample {
+            has_flowtable: nftables::has_flowtable(socket)?,
+            counts: BTreeMap::from_iter(nftables::read_counters(
+                socket,
+                &rules::table_name(module),
+            )?),
+        })
     }
 }
 
@@ -297,15 +282,6 @@ fn describe_fault(class: &RequestClass, loss: Loss) -> String {
              listens on that address"
         ),
     }
-}
-
-fn parse_counter(response: &[u8]) -> Option<(String, u64)> {
-    let attributes = response.get(NFGENMSG_LEN..)?;
-    let name = find_attribute(attributes, NFTA_OBJ_NAME)?.strip_suffix(&[0])?;
-    let data = find_attribute(attributes, NFTA_OBJ_DATA)?;
-    let packets = find_attribute(data, NFTA_COUNTER_PACKETS)?.first_chunk::<8>()?;
-    let name = String::from_utf8_lossy(name).into_owned();
-    Some((name, u64::from_be_bytes(*packets)))
 }
 
 #[cfg(test)]

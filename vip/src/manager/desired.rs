@@ -6,7 +6,7 @@
 //! it is removed, so it always includes every address that the daemon has added.
 
 use super::VipError;
-use crate::address::Address;
+use crate::host::Address;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::fs;

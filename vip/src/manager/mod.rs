@@ -9,26 +9,27 @@ mod desired;
 
 mod worker;
 
-pub use crate::reset::ResetError;
+pub use crate::host::tcp::ResetError;
 #[doc(hidden)] // Public only for the fuzz targets.
 pub use desired::read_held_addresses_file;
 pub use desired::{
     AddressStatus, DesiredAddress, InvalidAddressReason, LossPolicy, LossReason, RecordError,
 };
 
-use crate::AddressError;
-use crate::address::Address;
-use crate::interface::{FindError, Netlink};
+use crate::host::netlink::Netlink;
+use crate::host::{Address, FindError, Snapshot};
 use crate::lease::Lease;
 use pnet_base::MacAddr;
+use rustix::event::{EventfdFlags, eventfd};
+use rustix::io::Errno;
 use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
+use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
-use tokio::sync::mpsc as commands;
 use worker::{Command, Observations, Worker};
 
 /// How long a takeover waits for a reply when it probes whether another host has the addresses.
@@ -86,8 +87,8 @@ pub enum RestoreError {
     )]
     Announce(#[source] io::Error),
     /// The address could not be added to its interface.
-    #[error(transparent)]
-    Add(#[from] AddressError),
+    #[error("the kernel rejected the address or its route: {0}")]
+    Add(#[from] Errno),
 }
 
 /// An error from the address manager.
@@ -143,11 +144,11 @@ pub enum VipError {
         interface: String,
         /// The error from the kernel.
         #[source]
-        err: Box<AddressError>,
+        err: Errno,
     },
     /// The interfaces could not be listed.
     #[error("failed to list this node's interfaces: {0}")]
-    ListInterfaces(#[source] AddressError),
+    ListInterfaces(#[source] Errno),
     /// The file that records the held addresses could not be read.
     #[error(
         "failed to read {path}, which lists this node's virtual addresses: {err}; if the file is \
@@ -170,7 +171,7 @@ pub enum VipError {
         #[source]
         err: io::Error,
     },
-    /// A thread or its runtime could not be started.
+    /// A thread could not be started.
     #[error("failed to start the thread that manages the virtual addresses: {0}")]
     StartThread(#[source] io::Error),
     /// The worker thread has exited.
@@ -192,7 +193,9 @@ fn packet_socket_hint(err: &io::Error) -> &'static str {
 /// Dropping it leaves the addresses in place, but no longer announces or monitors them. Call
 /// [`Manager::release_addresses`] first, or [`Manager::clean_stale_addresses`] in the next daemon.
 pub struct Manager {
-    commands: commands::UnboundedSender<Command>,
+    commands: mpsc::Sender<Command>,
+    /// The eventfd that makes the worker read `commands`.
+    wakeup: Arc<OwnedFd>,
     worker: Option<JoinHandle<()>>,
     observations: Arc<Observations>,
 }
@@ -210,42 +213,26 @@ impl Manager {
         report: impl Fn(Event) + Send + 'static,
     ) -> Result<Manager, VipError> {
         let (events, event_receiver) = mpsc::sync_channel(EVENT_QUEUE_CAPACITY);
-        let (commands, command_receiver) = commands::unbounded_channel();
-        let (started, start) = mpsc::channel();
-        let record = record.to_owned();
+        let (commands, command_receiver) = mpsc::channel();
+        let wakeup = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)
+            .map(Arc::new)
+            .map_err(|err| VipError::StartThread(err.into()))?;
         let observations = Arc::new(Observations::default());
-        let worker_observations = observations.clone();
+        let worker = Worker::new(record.to_owned(), events, observations.clone())?;
         // The event thread exits when the last event sender is dropped. The worker and its address
         // announcers hold the senders.
         std::thread::Builder::new()
             .name("vip-report".into())
             .spawn(move || event_receiver.into_iter().for_each(report))
             .map_err(VipError::StartThread)?;
-        let work = move || {
-            let runtime = match tokio::runtime::Builder::new_current_thread()
-                .enable_all()
-                .build()
-            {
-                Ok(runtime) => runtime,
-                Err(err) => return drop(started.send(Err(VipError::StartThread(err)))),
-            };
-            runtime.block_on(async {
-                match Worker::new(record, events, worker_observations) {
-                    Ok(worker) => {
-                        drop(started.send(Ok(())));
-                        worker.run(command_receiver).await;
-                    }
-                    Err(err) => drop(started.send(Err(err))),
-                }
-            });
-        };
+        let worker_wakeup = wakeup.clone();
         let worker = std::thread::Builder::new()
             .name("vip".into())
-            .spawn(work)
+            .spawn(move || worker.run(&command_receiver, &worker_wakeup))
             .map_err(VipError::StartThread)?;
-        start.recv().map_err(|_| VipError::WorkerExited)??;
         Ok(Manager {
             commands,
+            wakeup,
             worker: Some(worker),
             observations,
         })
@@ -351,21 +338,12 @@ impl Manager {
         record: &Path,
         modules: &BTreeSet<String>,
     ) -> Result<Vec<Address>, VipError> {
-        // Use a separate thread, because the caller may already be inside a runtime.
-        std::thread::scope(|scope| {
-            let work = || {
-                let runtime = tokio::runtime::Builder::new_current_thread()
-                    .enable_all()
-                    .build();
-                runtime
-                    .map_err(VipError::StartThread)?
-                    .block_on(remove_stale_addresses(record, modules))
-            };
-            scope
-                .spawn(work)
-                .join()
-                .unwrap_or(Err(VipError::WorkerExited))
-        })
+        remove_stale_addresses(record, modules)
+    }
+
+    fn wake_worker(&self) {
+        // This fails only if the counter is full, and the worker then wakes anyway.
+        let _ = rustix::io::write(&self.wakeup, &1_u64.to_ne_bytes());
     }
 
     fn call_worker<T>(
@@ -376,14 +354,16 @@ impl Manager {
         self.commands
             .send(command(reply))
             .map_err(|_| VipError::WorkerExited)?;
+        self.wake_worker();
         response.recv().map_err(|_| VipError::WorkerExited)
     }
 }
 
 impl Drop for Manager {
     fn drop(&mut self) {
-        let (closed, _) = commands::unbounded_channel();
+        let (closed, _) = mpsc::channel();
         self.commands = closed;
+        self.wake_worker();
         if let Some(worker) = self.worker.take() {
             // A panic in the worker has already been printed to stderr.
             let _ = worker.join();
@@ -391,7 +371,7 @@ impl Drop for Manager {
     }
 }
 
-async fn remove_stale_addresses(
+fn remove_stale_addresses(
     path: &Path,
     running_modules: &BTreeSet<String>,
 ) -> Result<Vec<Address>, VipError> {
@@ -399,10 +379,7 @@ async fn remove_stale_addresses(
     let (mut removed, mut retained, mut failure) = (Vec::new(), Vec::new(), None);
     if !recorded.is_empty() {
         let netlink = Netlink::open().map_err(VipError::ListInterfaces)?;
-        let snapshot = netlink
-            .read_network_snapshot()
-            .await
-            .map_err(VipError::ListInterfaces)?;
+        let snapshot = Snapshot::read_from(&netlink).map_err(VipError::ListInterfaces)?;
         for entry in recorded {
             if running_modules.contains(&entry.module) {
                 retained.push(entry);
@@ -411,7 +388,6 @@ async fn remove_stale_addresses(
             match entry
                 .to_address()
                 .remove_from_all_interfaces(&netlink, &snapshot)
-                .await
             {
                 Ok(true) => removed.push(entry.to_address()),
                 Ok(false) => {}
@@ -420,7 +396,7 @@ async fn remove_stale_addresses(
                         operation: "remove",
                         ip: entry.ip,
                         interface: entry.interface.clone(),
-                        err: Box::new(err),
+                        err,
                     });
                     retained.push(entry);
                 }
@@ -438,7 +414,6 @@ async fn remove_stale_addresses(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use rustix::io::Errno;
 
     /// Regression test: every failure to open the packet socket was attributed to a missing
     /// capability.

@@ -5,27 +5,22 @@ use super::desired::{
     self, AddressStatus, DesiredAddress, LossPolicy, LossReason, RecordedAddress,
 };
 use super::{Event, PROBE_TIMEOUT, RestoreError, VipError};
-use crate::address::{AddOptions, Address};
 use crate::announce::holders::HolderTable;
 use crate::announce::{AddressConflict, Announcer};
-use crate::interface::{AddressError, Interface, Netlink, Snapshot};
-use crate::lease::{Lease, Renewer, is_renewal};
-use crate::reset;
-use crate::route::ignore_dynamic_routes;
-use crate::subnet::{
-    is_foreign_subnet, is_unrelated_route_change, precedes_own_addresses, set_substitute_route,
-};
-use futures_util::StreamExt;
-use rtnetlink::MulticastGroup;
-use rtnetlink::sys::AsyncSocket;
+use crate::host::address::AddOptions;
+use crate::host::netlink::Netlink;
+use crate::host::subnet::{is_foreign_subnet, precedes_own_addresses, set_substitute_route};
+use crate::host::{Address, Interface, Snapshot, Watcher, tcp};
+use crate::lease::{Lease, Renewer};
+use rustix::io::Errno;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
-use std::sync::mpsc::{Sender, SyncSender};
+use std::sync::mpsc::{Receiver, Sender, SyncSender, TryRecvError};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
-use tokio::sync::mpsc::UnboundedReceiver;
 
 /// The interval of checks without a netlink notification, in case one was lost.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -157,38 +152,32 @@ impl HeldAddress {
         }
     }
 
-    async fn add(
-        &self,
-        netlink: &Netlink,
-        index: u32,
-        snapshot: &Snapshot,
-    ) -> Result<(), AddressError> {
+    fn add(&self, netlink: &Netlink, index: u32, snapshot: &Snapshot) -> Result<(), Errno> {
         self.address
             .add_to_interface(netlink, index, snapshot, self.add_options())
-            .await
     }
 
     /// Adds or removes the route without which the node cannot reply to the clients.
-    async fn set_substitute_route(
+    fn set_substitute_route(
         &mut self,
         netlink: &Netlink,
         index: u32,
         is_needed: bool,
-    ) -> Result<(), AddressError> {
+    ) -> Result<(), Errno> {
         if is_needed || self.has_substitute_route {
             let (ip, prefix) = (self.address.ip, self.address.prefix);
-            set_substitute_route(netlink, ip, prefix, index, is_needed).await?;
+            set_substitute_route(netlink, ip, prefix, is_needed.then_some(index))?;
             self.has_substitute_route = is_needed;
         }
         Ok(())
     }
 
     /// Gives precedence to own addresses that were added after this one.
-    async fn yield_to_own_addresses(
+    fn yield_to_own_addresses(
         &mut self,
         netlink: &Netlink,
         snapshot: &Snapshot,
-    ) -> Result<(), AddressError> {
+    ) -> Result<(), Errno> {
         let (ip, prefix) = (self.address.ip, self.address.prefix);
         let Some(index) = snapshot
             .interface_by_name(&self.address.interface)
@@ -198,26 +187,23 @@ impl HeldAddress {
             return Ok(());
         };
         if !is_foreign_subnet(ip, prefix, index, snapshot, &[]) {
-            self.set_substitute_route(netlink, index, false).await?;
+            self.set_substitute_route(netlink, index, false)?;
         } else if self.has_substitute_route {
             // Another program may have removed it.
-            self.set_substitute_route(netlink, index, true).await?;
+            self.set_substitute_route(netlink, index, true)?;
         }
         if self.needs_subnet_route {
             // A route that is still needed is added again, because the kernel removes it when the
             // interface goes down, however briefly.
             let is_needed = is_foreign_subnet(ip, prefix, index, snapshot, &[]);
-            self.address
-                .set_subnet_route(netlink, index, is_needed)
-                .await?;
+            self.address.set_subnet_route(netlink, index, is_needed)?;
             self.needs_subnet_route = is_needed;
         }
         if precedes_own_addresses(ip, index, snapshot)
             && self.lease.as_ref().is_none_or(|lease| (lease.may_serve)())
         {
             self.address
-                .move_to_end(netlink, index, self.add_options())
-                .await?;
+                .move_to_end(netlink, index, self.add_options())?;
         }
         Ok(())
     }
@@ -267,30 +253,33 @@ impl Worker {
         })
     }
 
-    /// Runs until all command senders are dropped.
-    pub(super) async fn run(mut self, mut commands: UnboundedReceiver<Command>) {
-        let mut notifications = Notifications::open();
+    /// Runs until all command senders are dropped. `wakeup` is an eventfd that is signalled after
+    /// each command, and after the last sender is dropped.
+    pub(super) fn run(mut self, commands: &Receiver<Command>, wakeup: &OwnedFd) {
+        let mut watcher = Watcher::open();
         let mut next_check = Instant::now();
         let mut last_check = Instant::now();
         loop {
-            tokio::select! {
-                biased;
-                command = commands.recv() => match command {
-                    Some(command) => {
-                        self.handle_command(command).await;
-                        continue;
-                    }
-                    None => return,
-                },
-                // Polled before the notifications, so that a burst of them cannot postpone the
-                // check.
-                () = tokio::time::sleep_until(next_check.into()) => {}
-                () = notifications.wait_for_notification() => {
-                    next_check = next_check.min((last_check + MIN_CHECK_GAP).max(Instant::now()));
+            match commands.try_recv() {
+                Ok(command) => {
+                    self.handle_command(command);
                     continue;
                 }
+                Err(TryRecvError::Disconnected) => return,
+                Err(TryRecvError::Empty) => {}
             }
-            let recheck_at = self.check_addresses().await;
+            if let Some(timeout) = next_check.checked_duration_since(Instant::now()) {
+                if watcher
+                    .wait(Some(wakeup.as_fd()), timeout)
+                    .affects_virtual_ips()
+                {
+                    next_check = next_check.min(last_check + MIN_CHECK_GAP);
+                }
+                // This resets the eventfd, and fails only if it was not signalled.
+                let _ = rustix::io::read(wakeup, &mut [0_u8; 8]);
+                continue;
+            }
+            let recheck_at = self.check_addresses();
             last_check = Instant::now();
             next_check = recheck_at
                 .unwrap_or(last_check + CHECK_INTERVAL)
@@ -298,7 +287,7 @@ impl Worker {
         }
     }
 
-    async fn handle_command(&mut self, command: Command) {
+    fn handle_command(&mut self, command: Command) {
         // The command is executed even if the requester no longer waits for the reply.
         match command {
             Command::Acquire {
@@ -306,12 +295,10 @@ impl Worker {
                 desired,
                 lease,
                 reply,
-            } => drop(reply.send(self.acquire_addresses(&module, desired, lease).await)),
-            Command::Release { module, reply } => {
-                drop(reply.send(self.release_addresses(&module).await))
-            }
+            } => drop(reply.send(self.acquire_addresses(&module, desired, lease))),
+            Command::Release { module, reply } => drop(reply.send(self.release_addresses(&module))),
             Command::RemoveStray { address, reply } => {
-                drop(reply.send(self.remove_stray_address(&address).await))
+                drop(reply.send(self.remove_stray_address(&address)))
             }
             Command::List { reply } => {
                 drop(reply.send(self.entries.iter().map(HeldAddress::status).collect()))
@@ -319,17 +306,13 @@ impl Worker {
         }
     }
 
-    async fn acquire_addresses(
+    fn acquire_addresses(
         &mut self,
         module: &str,
         desired: Vec<DesiredAddress>,
         lease: Option<Lease>,
     ) -> Result<Vec<AddressStatus>, VipError> {
-        let snapshot = self
-            .netlink
-            .read_network_snapshot()
-            .await
-            .map_err(VipError::ListInterfaces)?;
+        let snapshot = Snapshot::read_from(&self.netlink).map_err(VipError::ListInterfaces)?;
         let placements = self.choose_interfaces(module, desired, &snapshot)?;
         let before: Vec<IpAddr> = self.entries.iter().map(|entry| entry.address.ip).collect();
         let new_ips: Vec<IpAddr> = placements
@@ -353,11 +336,11 @@ impl Worker {
         }
         let outcome =
             match self.open_sockets_and_probe_for_conflicts(&placements, &snapshot, &new_ips) {
-                Ok(()) => self.add_and_announce(&placements, &snapshot).await,
+                Ok(()) => self.add_and_announce(&placements, &snapshot),
                 Err(err) => Err(err),
             };
         if let Err(err) = outcome {
-            self.roll_back_acquisition(&new_ips).await;
+            self.roll_back_acquisition(&new_ips);
             return Err(err);
         }
         let is_requested = |entry: &&HeldAddress| {
@@ -500,7 +483,7 @@ impl Worker {
         Ok(())
     }
 
-    async fn add_and_announce(
+    fn add_and_announce(
         &mut self,
         placements: &[Placement],
         snapshot: &Snapshot,
@@ -513,14 +496,12 @@ impl Worker {
             else {
                 continue;
             };
-            let added = entry
-                .add(&self.netlink, placement.interface.index, snapshot)
-                .await;
+            let added = entry.add(&self.netlink, placement.interface.index, snapshot);
             added.map_err(|err| VipError::Address {
                 operation: "add",
                 ip: placement.desired.ip,
                 interface: placement.interface.name.clone(),
-                err: Box::new(err),
+                err,
             })?;
             if let Some(announcer) = self.announcers.get(&placement.interface.index) {
                 announcer.announce(placement.desired.ip);
@@ -531,7 +512,7 @@ impl Worker {
 
     /// Removes the addresses that a failed acquisition has added. Any that cannot be removed stay
     /// in the file that lists the held addresses.
-    async fn roll_back_acquisition(&mut self, new_ips: &[IpAddr]) {
+    fn roll_back_acquisition(&mut self, new_ips: &[IpAddr]) {
         for ip in new_ips {
             let Some(position) = self
                 .entries
@@ -540,7 +521,7 @@ impl Worker {
             else {
                 continue;
             };
-            match self.remove_from_interface(position).await {
+            match self.remove_from_interface(position) {
                 Ok(()) => drop(self.untrack_address(position)),
                 Err(err) => tracing::warn!("{err}"),
             }
@@ -549,7 +530,7 @@ impl Worker {
         self.save_held_addresses();
     }
 
-    async fn release_addresses(&mut self, module: &str) -> Result<(), VipError> {
+    fn release_addresses(&mut self, module: &str) -> Result<(), VipError> {
         let mut failure = None;
         let addresses: Vec<IpAddr> = self
             .entries
@@ -566,8 +547,8 @@ impl Worker {
             // gone.
             let reset = self.entries[position]
                 .reset_connections
-                .then(|| reset::reset_connections(ip, reset::RESET_TIMEOUT));
-            match self.remove_from_interface(position).await {
+                .then(|| tcp::reset_connections(ip, tcp::RESET_TIMEOUT));
+            match self.remove_from_interface(position) {
                 Ok(()) => {
                     let held = self.untrack_address(position).status();
                     self.emit_event(Event::Released { held, reset });
@@ -581,7 +562,7 @@ impl Worker {
     }
 
     /// Stops announcing an address and removes it, even if its interface has been renamed.
-    async fn remove_from_interface(&mut self, position: usize) -> Result<(), VipError> {
+    fn remove_from_interface(&mut self, position: usize) -> Result<(), VipError> {
         let entry = &mut self.entries[position];
         let (ip, name) = (entry.address.ip, entry.address.interface.clone());
         self.announcers
@@ -591,42 +572,31 @@ impl Worker {
             operation: "remove",
             ip,
             interface: name.clone(),
-            err: Box::new(err),
+            err,
         };
-        let snapshot = self
-            .netlink
-            .read_network_snapshot()
-            .await
-            .map_err(VipError::ListInterfaces)?;
+        let snapshot = Snapshot::read_from(&self.netlink).map_err(VipError::ListInterfaces)?;
         let holders = snapshot.list_interfaces_with_virtual_ip(ip, &name);
         // A failure must not keep the address on this node.
         if let Some(interface) = snapshot
             .interface_by_name(&name)
             .or(holders.first().copied())
-            && let Err(err) = entry
-                .set_substitute_route(&self.netlink, interface.index, false)
-                .await
+            && let Err(err) = entry.set_substitute_route(&self.netlink, interface.index, false)
         {
             tracing::warn!("failed to remove the route to the subnet of {ip}: {err}");
         }
         entry
             .address
             .remove_from_all_interfaces(&self.netlink, &snapshot)
-            .await
             .map(drop)
             .map_err(failed)
     }
 
-    async fn remove_stray_address(&self, address: &Address) -> Result<bool, VipError> {
+    fn remove_stray_address(&self, address: &Address) -> Result<bool, VipError> {
         let ip = address.ip;
         if self.entries.iter().any(|entry| entry.address.ip == ip) {
             return Ok(false);
         }
-        let snapshot = self
-            .netlink
-            .read_network_snapshot()
-            .await
-            .map_err(VipError::ListInterfaces)?;
+        let snapshot = Snapshot::read_from(&self.netlink).map_err(VipError::ListInterfaces)?;
         let Some(interface) = snapshot
             .interface_by_name(&address.interface)
             .filter(|interface| snapshot.has_address(ip, interface.index))
@@ -635,12 +605,11 @@ impl Worker {
         };
         address
             .remove_from_interface(&self.netlink, interface.index)
-            .await
             .map_err(|err| VipError::Address {
                 operation: "remove",
                 ip,
                 interface: address.interface.clone(),
-                err: Box::new(err),
+                err,
             })?;
         self.observations.lock_local_addresses().remove(&ip);
         Ok(true)
@@ -725,9 +694,9 @@ impl Worker {
 
     /// Records the kernel's addresses and compares the held addresses with them. Returns the time
     /// of the next check if one is needed early.
-    async fn check_addresses(&mut self) -> Option<Instant> {
+    fn check_addresses(&mut self) -> Option<Instant> {
         self.renew_leases();
-        let snapshot = match self.netlink.read_network_snapshot().await {
+        let snapshot = match Snapshot::read_from(&self.netlink) {
             Ok(snapshot) => snapshot,
             Err(err) => {
                 tracing::warn!("failed to query this node's interfaces: {err}");
@@ -750,11 +719,11 @@ impl Worker {
         }
         let mut recheck_at: Option<Instant> = None;
         for position in 0..self.entries.len() {
-            let next = self.check_address(position, &snapshot).await;
+            let next = self.check_address(position, &snapshot);
             recheck_at = [recheck_at, next].into_iter().flatten().min();
         }
         for entry in &mut self.entries {
-            if let Err(err) = entry.yield_to_own_addresses(&self.netlink, &snapshot).await {
+            if let Err(err) = entry.yield_to_own_addresses(&self.netlink, &snapshot) {
                 let ip = entry.address.ip;
                 tracing::warn!("failed to adapt {ip} to this node's own addresses: {err}");
             }
@@ -770,7 +739,7 @@ impl Worker {
         }
     }
 
-    async fn check_address(&mut self, position: usize, snapshot: &Snapshot) -> Option<Instant> {
+    fn check_address(&mut self, position: usize, snapshot: &Snapshot) -> Option<Instant> {
         let now = Instant::now();
         let entry = &mut self.entries[position];
         let observed =
@@ -804,7 +773,7 @@ impl Worker {
             return decision.recheck_at;
         }
         self.entries[position].watched.last_attempt = Some(now);
-        match self.restore_address(position, snapshot).await {
+        match self.restore_address(position, snapshot) {
             Ok(()) => {
                 let entry = &mut self.entries[position];
                 (entry.watched.lost, entry.restore_failure_reported) = (None, false);
@@ -826,7 +795,7 @@ impl Worker {
         }
     }
 
-    async fn restore_address(
+    fn restore_address(
         &mut self,
         position: usize,
         snapshot: &Snapshot,
@@ -838,13 +807,11 @@ impl Worker {
         self.ensure_announcer(interface, snapshot)
             .map_err(RestoreError::Announce)?;
         let entry = &mut self.entries[position];
-        entry.add(&self.netlink, interface.index, snapshot).await?;
+        entry.add(&self.netlink, interface.index, snapshot)?;
         let lacks_route = address.ip.is_ipv6()
             && !entry.needs_subnet_route
             && is_foreign_subnet(address.ip, address.prefix, interface.index, snapshot, &[]);
-        entry
-            .set_substitute_route(&self.netlink, interface.index, lacks_route)
-            .await?;
+        entry.set_substitute_route(&self.netlink, interface.index, lacks_route)?;
         if let Some(announcer) = self.announcers.get(&interface.index) {
             announcer.announce(address.ip);
         }
@@ -869,71 +836,6 @@ fn send_event(events: &SyncSender<Event>, event: Event) {
             "dropped a virtual address event (such as a conflict or a lost address), because it \
              could not be queued for the daemon: {err}"
         );
-    }
-}
-
-/// A subscription to the kernel's netlink notifications about links, addresses and routes.
-struct Notifications {
-    source: Option<Source>,
-}
-
-struct Source {
-    serving: tokio::task::JoinHandle<()>,
-    messages: std::pin::Pin<Box<dyn futures_util::Stream<Item = ()>>>,
-}
-
-impl Notifications {
-    fn open() -> Notifications {
-        let groups = [
-            MulticastGroup::Link,
-            MulticastGroup::Ipv4Ifaddr,
-            MulticastGroup::Ipv6Ifaddr,
-            MulticastGroup::Ipv4Route,
-            MulticastGroup::Ipv6Route,
-        ];
-        let source = match rtnetlink::new_multicast_connection(&groups) {
-            Ok((mut connection, _, messages)) => {
-                if let Err(err) = ignore_dynamic_routes(connection.socket_mut().socket_ref()) {
-                    tracing::debug!(%err, "failed to filter route notifications");
-                }
-                Some(Source {
-                    serving: tokio::spawn(connection),
-                    // A check after each renewal or change of another route would be costly.
-                    messages: Box::pin(messages.filter_map(|(message, _)| {
-                        let is_ignored =
-                            is_renewal(&message) || is_unrelated_route_change(&message);
-                        std::future::ready((!is_ignored).then_some(()))
-                    })),
-                })
-            }
-            Err(err) => {
-                tracing::warn!(
-                    "failed to subscribe to address notifications, polling every \
-                     {CHECK_INTERVAL:?} instead: {err}"
-                );
-                None
-            }
-        };
-        Notifications { source }
-    }
-
-    /// Waits for the next notification. Reopens the subscription if it has ended.
-    async fn wait_for_notification(&mut self) {
-        if let Some(source) = &mut self.source
-            && source.messages.next().await.is_some()
-        {
-            return;
-        }
-        tokio::time::sleep(CHECK_INTERVAL).await;
-        *self = Notifications::open();
-    }
-}
-
-impl Drop for Notifications {
-    fn drop(&mut self) {
-        if let Some(source) = &self.source {
-            source.serving.abort();
-        }
     }
 }
 
@@ -1018,7 +920,7 @@ pub(super) fn decide_reaction_to_address_loss_or_return(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::interface::{AssignedAddress, Interface};
+    use crate::host::{AssignedAddress, Interface};
 
     fn build_watch_state(on_loss: LossPolicy, lost: Option<LossReason>) -> WatchState {
         WatchState {
@@ -1155,6 +1057,7 @@ mod tests {
             up: true,
             carrier: true,
             loopback: false,
+            mtu: 1500,
         };
         let assigned = AssignedAddress {
             ip,

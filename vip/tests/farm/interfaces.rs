@@ -10,8 +10,8 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::Duration;
 use testbed::SlowSuite;
-use vip::interface::Interface;
-use vip::probe::{Delivery, MacAddr, NetworkReader, Observation, Probe, Prober};
+use vip::host::{Interface, Snapshot};
+use vip::probe::{Delivery, MacAddr, Observation, Probe, Prober};
 
 /// The number of the client host, which follows the three servers.
 const CLIENT: usize = 4;
@@ -26,7 +26,7 @@ fn run_ip(servers: &Servers, host: usize, lines: &str) -> String {
 
 fn read_interface(servers: &Servers, host: usize, name: &str) -> Interface {
     let snapshot = servers.lan.hosts[host - 1]
-        .run_in_namespace(|| NetworkReader::open().unwrap().read_snapshot().unwrap())
+        .run_in_namespace(|| Snapshot::read().unwrap())
         .unwrap();
     snapshot.interface_by_name(name).unwrap().clone()
 }

@@ -12,6 +12,7 @@ mod nodes;
 mod protocols;
 mod restart;
 mod server_list;
+mod subnets;
 mod traffic;
 
 use clients::{

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 use testbed::net::Namespace;
-use vip::interface::Interface;
+use vip::host::Interface;
 use vip::manager::{DesiredAddress, Event, Manager};
 
 /// Timeout for expected events. Only a failing test waits this long.
@@ -126,14 +126,8 @@ impl Host {
         self.run_in_namespace(|| std::fs::write(format!("/proc/sys/net/{name}"), value).unwrap());
     }
 
-    pub fn read_interfaces(&self) -> vip::interface::Snapshot {
-        self.run_in_namespace(|| {
-            let runtime = tokio::runtime::Builder::new_current_thread()
-                .enable_all()
-                .build()
-                .unwrap();
-            runtime.block_on(vip::read_network_snapshot()).unwrap()
-        })
+    pub fn read_interfaces(&self) -> vip::host::Snapshot {
+        self.run_in_namespace(|| vip::host::Snapshot::read().unwrap())
     }
 
     pub fn eth0_interface(&self) -> Interface {

@@ -6,8 +6,8 @@ use super::routes::RouteState;
 use cluster_config::ModuleKind;
 use std::io;
 use std::net::IpAddr;
-use vip::interface::{AssignedAddress, Snapshot, is_in_network};
-use vip::route::ClientRoutes;
+use vip::host::route::ClientRoutes;
+use vip::host::{AssignedAddress, Snapshot, is_in_network};
 
 /// A virtual IP of a mirror or a farm.
 pub struct PlacedAddress {
@@ -86,7 +86,7 @@ mod tests {
     use super::super::state::{Timing, to_initial};
     use super::*;
     use cluster_core::heartbeat::Profile;
-    use vip::route::Route::{self, Direct, Gateway, Local, Missing};
+    use vip::host::route::Route::{self, Direct, Gateway, Local, Missing};
 
     const VIP: [u8; 4] = [10, 0, 0, 100];
     const OWN: [u8; 4] = [10, 0, 0, 1];

@@ -25,9 +25,9 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
-use vip::interface::{FindError, Interface, Snapshot, is_in_network};
-use vip::probe::{KnownHost, MacAddr, NetworkReader, Observation, Prober, Received};
-use vip::route::look_up_client_routes;
+use vip::host::route::{KnownHost, look_up_client_routes, read_known_hosts};
+use vip::host::{FindError, Interface, Snapshot, Watcher, is_in_network};
+use vip::probe::{MacAddr, Observation, Prober, Received};
 
 /// The number of ticks after which addresses, routes and neighbours are read again, even if neither
 /// a link nor a module has changed.
@@ -46,7 +46,8 @@ pub struct MonitorGuard {
 pub fn spawn_monitor(node: &Arc<Node>) -> io::Result<MonitorGuard> {
     let mut monitor = Monitor {
         node: node.clone(),
-        reader: NetworkReader::open()?,
+        watcher: Watcher::open(),
+        have_routes_changed: false,
         modules: BTreeMap::new(),
         modules_revision: 0,
         interfaces: BTreeMap::new(),
@@ -71,7 +72,9 @@ pub fn spawn_monitor(node: &Arc<Node>) -> io::Result<MonitorGuard> {
 
 struct Monitor {
     node: Arc<Node>,
-    reader: NetworkReader,
+    watcher: Watcher,
+    /// True if a change of the routes has not caused a refresh yet.
+    have_routes_changed: bool,
     /// All modules, by name. The virtual IPs of services are only excluded from probing.
     modules: BTreeMap<String, WatchedModule>,
     /// The revision of the node's modules from which `modules` was built.
@@ -104,12 +107,13 @@ impl Monitor {
         self.ticks_until_refresh = self.ticks_until_refresh.saturating_sub(1);
         // A route that is restored quickly must be noticed before it counts as a failure.
         let is_route_suspect = (self.modules.values()).any(|module| module.routes.is_suspect());
-        if self.reader.take_link_change() || have_modules_changed || is_route_suspect {
+        let changes = self.watcher.take_changes();
+        self.have_routes_changed |= changes.routes;
+        if changes.links || have_modules_changed || is_route_suspect {
             self.ticks_until_refresh = 0;
         }
-        // Until then, the notifications stay queued.
         if self.ticks_until_refresh <= REFRESH_TICKS - ROUTE_REFRESH_TICKS
-            && self.reader.take_route_change()
+            && std::mem::take(&mut self.have_routes_changed)
         {
             self.ticks_until_refresh = 0;
         }
@@ -189,7 +193,7 @@ impl Monitor {
 
     /// Determines the interfaces to monitor, their link states and their neighbours.
     fn refresh(&mut self) -> io::Result<()> {
-        let snapshot = self.reader.read_snapshot()?;
+        let snapshot = Snapshot::read()?;
         let virtual_ips: Vec<IpAddr> = self
             .modules
             .values()
@@ -206,9 +210,7 @@ impl Monitor {
                 let placement = watched.placements.entry(address.address).or_default();
                 // Keep the previous interface otherwise: its addresses may have been removed
                 // because its link failed.
-                if let Some(name) =
-                    find_interface_name(&snapshot, module.kind, address, &virtual_ips)
-                {
+                if let Some(name) = find_interface_name(&snapshot, address, &virtual_ips) {
                     *placement = Some(name);
                 }
                 if let Some(name) = placement {
@@ -224,7 +226,7 @@ impl Monitor {
         for watched in self.modules.values_mut() {
             watched.look_up_routes(&snapshot, &virtual_ips);
         }
-        let known_hosts = self.reader.read_known_hosts();
+        let known_hosts = read_known_hosts();
         if let Ok(hosts) = &known_hosts {
             for watched in self.modules.values_mut() {
                 watched.update_routes(&snapshot, hosts);
@@ -357,7 +359,6 @@ fn is_served_by_peer(node: &Node, module: &Module, ip: IpAddr) -> bool {
 /// Returns the interface that has `address`, or else the one to which it would be added.
 fn find_interface_name(
     snapshot: &Snapshot,
-    kind: ModuleKind,
     address: &VirtualIp,
     virtual_ips: &[IpAddr],
 ) -> Option<String> {
@@ -367,16 +368,12 @@ fn find_interface_name(
     let ip = address.address;
     if let Some(assigned) = snapshot.addresses.iter().find(|other| other.ip == ip) {
         return snapshot
-            .interfaces
-            .iter()
-            .find(|interface| interface.index == assigned.index)
+            .interface_by_index(assigned.index)
             .map(|interface| interface.name.clone());
     }
     match snapshot.select_interface(ip, None, virtual_ips) {
         Ok(interface) => Some(interface.name.clone()),
         Err(FindError::Down(name)) => Some(name),
-        // Unlike a mirror, a farm uses the first of several matching interfaces.
-        Err(FindError::Ambiguous(names)) if kind == ModuleKind::Farm => names.into_iter().next(),
         Err(_) => None,
     }
 }

@@ -5,7 +5,7 @@
 //! existed.
 
 use std::net::IpAddr;
-use vip::route::{ClientRoutes, Route};
+use vip::host::route::{ClientRoutes, Route};
 
 /// The routes that one virtual IP has had.
 #[derive(Clone, Default)]

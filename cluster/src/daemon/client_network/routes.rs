@@ -6,8 +6,7 @@ use super::state::Timing;
 use cluster_core::node_health::ComponentHealth;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use vip::probe::KnownHost;
-use vip::route::{ClientRoutes, Route};
+use vip::host::route::{ClientRoutes, KnownHost, Route};
 
 /// The number of ticks after which a missing route is a failure.
 const FAILED_TICKS: u32 = 6;

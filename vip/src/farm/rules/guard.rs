@@ -18,7 +18,7 @@
 
 use super::super::settings::VirtualAddress;
 use super::{Family, LocalAddress};
-use crate::subnet::host_prefix_len;
+use crate::host::subnet::host_prefix_len;
 use std::fmt::Write as _;
 
 /// The kinds of Ethernet interfaces through which containers, virtual machines and VPNs connect.

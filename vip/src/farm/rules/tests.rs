@@ -33,6 +33,8 @@ fn make_local_address(ip: &str, node: &str) -> LocalAddress {
         interface_index: Some(2),
         mac: [2, 0, 0, 0, 0, 0],
         node_ip: node.parse().unwrap(),
+        prefix: 24,
+        needs_subnet_route: false,
     }
 }
 

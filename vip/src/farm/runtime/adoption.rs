@@ -4,11 +4,12 @@
 //! record, which is rewritten whenever new rules have been loaded, lets the next daemon continue
 //! the same run or remove what is left.
 
+use super::super::addresses::{self, HostError};
 use super::super::filter::{FarmError, Filter, Loader};
-use super::super::host;
 use super::super::membership::SavedMembership;
 use super::super::rules::{self, LocalAddress};
 use super::Farm;
+use crate::host::Snapshot;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -83,9 +84,12 @@ pub fn remove_recorded_farm(nft: &str, directory: &Path, module: &str) -> Result
 }
 
 fn remove_recorded_addresses(record: &FarmRecord) -> Result<(), FarmError> {
+    let snapshot = Snapshot::read().map_err(HostError::ListInterfaces)?;
     for local in &record.locals {
-        if host::is_assigned(local) {
-            host::remove_address(local)?;
+        if addresses::is_assigned(local, &snapshot) {
+            addresses::remove_address(local)?;
+        } else {
+            addresses::remove_subnet_route(local);
         }
     }
     Ok(())
@@ -124,10 +128,19 @@ impl Farm {
                 .iter()
                 .map(hook)
                 .eq(self.locals.iter().map(hook))
-            && self.locals.iter().all(host::is_assigned)
+            && Snapshot::read().is_ok_and(|snapshot| {
+                self.locals
+                    .iter()
+                    .all(|local| addresses::is_assigned(local, &snapshot))
+            })
     }
 
     fn adopt(&mut self, record: FarmRecord, now: Duration) -> Result<(), FarmError> {
+        for (old, new) in record.locals.iter().zip(&self.locals) {
+            if old.prefix != new.prefix {
+                addresses::remove_subnet_route(old);
+            }
+        }
         self.membership.resume(record.membership, now);
         self.measured_network = self.membership.network_state();
         let mut filter = Filter::new(&self.settings.nft, &self.settings.module);

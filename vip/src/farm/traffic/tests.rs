@@ -29,6 +29,8 @@ impl TestServer {
                 interface_index: Some(2),
                 mac: [2, 0, 0, 0, 0, 0],
                 node_ip: "10.0.0.1".parse().unwrap(),
+                prefix: 24,
+                needs_subnet_route: false,
             }],
             rules: (1..=rule_count).map(build_rule).collect(),
             is_serving: true,

@@ -1,16 +1,21 @@
 //! Lists this node's network interfaces and addresses, and selects the interface for a virtual
 //! address.
 
-use futures_util::TryStreamExt;
+use super::netlink::{Netlink, find_attribute};
 use pnet_base::MacAddr;
-use rtnetlink::Handle;
+use rtnetlink::packet_core::{Emitable, Parseable, parse_mac, parse_string, parse_u32};
+use rtnetlink::packet_route::RouteNetlinkMessage::{GetAddress, GetLink};
 use rtnetlink::packet_route::address::{
     AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage,
 };
-use rtnetlink::packet_route::link::{LinkAttribute, LinkFlags, LinkLayerType, LinkMessage};
+use rtnetlink::packet_route::link::{LinkFlags, LinkHeader, LinkLayerType, LinkMessage};
 use rustix::io::Errno;
-use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+// Constants from `linux/if_link.h`.
+const IFLA_ADDRESS: u16 = 1;
+const IFLA_IFNAME: u16 = 3;
+const IFLA_MTU: u16 = 4;
 
 /// The state of an interface at the time of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,6 +32,7 @@ pub struct Interface {
     pub carrier: bool,
     /// True for a loopback interface.
     pub loopback: bool,
+    pub mtu: u32,
 }
 
 /// An address that is assigned to an interface.
@@ -89,6 +95,25 @@ pub enum FindError {
 }
 
 impl Snapshot {
+    /// Reads the interfaces and addresses of the calling thread's network namespace.
+    pub fn read() -> Result<Snapshot, Errno> {
+        Snapshot::read_from(&Netlink::open()?)
+    }
+
+    pub(crate) fn read_from(netlink: &Netlink) -> Result<Snapshot, Errno> {
+        Ok(Snapshot {
+            interfaces: netlink.dump(GetLink(LinkMessage::default()), parse_link)?,
+            addresses: netlink.dump(GetAddress(AddressMessage::default()), parse_address)?,
+        })
+    }
+
+    /// Returns the interface with this index.
+    pub fn interface_by_index(&self, index: u32) -> Option<&Interface> {
+        self.interfaces
+            .iter()
+            .find(|interface| interface.index == index)
+    }
+
     /// Returns the interface called `name`.
     pub fn interface_by_name(&self, name: &str) -> Option<&Interface> {
         self.interfaces
@@ -176,14 +201,15 @@ impl Snapshot {
         }
     }
 
-    /// Selects the interface by longest prefix match, as in routing.
+    /// Selects the interface by longest prefix match, as in routing. A matching interface that
+    /// already has the virtual address keeps it, so that a restart of the daemon does not move it.
     fn select_interface_by_network(
         &self,
         ip: IpAddr,
         ignored: &[IpAddr],
     ) -> Result<&Interface, FindError> {
         let mut best: Vec<&Interface> = Vec::new();
-        let mut longest = 0;
+        let mut best_rank = (false, 0);
         let mut down = None;
         for address in &self.addresses {
             if address.ip == ip
@@ -192,11 +218,7 @@ impl Snapshot {
             {
                 continue;
             }
-            let Some(interface) = self
-                .interfaces
-                .iter()
-                .find(|interface| interface.index == address.index)
-            else {
+            let Some(interface) = self.interface_by_index(address.index) else {
                 continue;
             };
             if interface.loopback {
@@ -206,11 +228,16 @@ impl Snapshot {
                 down = Some(interface.name.clone());
                 continue;
             }
-            if address.prefix > longest {
-                longest = address.prefix;
+            let is_holder = self
+                .addresses
+                .iter()
+                .any(|held| held.ip == ip && held.index == interface.index && held.deprecated);
+            let rank = (is_holder, address.prefix);
+            if rank > best_rank {
+                best_rank = rank;
                 best.clear();
             }
-            if address.prefix == longest
+            if rank == best_rank
                 && !best
                     .iter()
                     .any(|candidate| candidate.index == interface.index)
@@ -246,118 +273,28 @@ pub fn is_in_network(ip: IpAddr, other: IpAddr, prefix: u8) -> bool {
     }
 }
 
-// Access to the kernel through rtnetlink.
-
-/// An error from an rtnetlink operation.
-#[derive(Debug, thiserror::Error)]
-pub enum AddressError {
-    /// The rtnetlink socket could not be opened.
-    #[error("failed to open the rtnetlink socket: {0}")]
-    Socket(#[from] io::Error),
-    /// The interface does not exist.
-    #[error("interface {0} does not exist")]
-    NoInterface(String),
-    /// The kernel rejected the request.
-    #[error("the kernel rejected the request: {0}")]
-    Kernel(#[from] rtnetlink::Error),
-}
-
-/// Reads the current interfaces and addresses from the kernel. Requires a tokio runtime.
-pub async fn read_network_snapshot() -> Result<Snapshot, AddressError> {
-    Netlink::open()?.read_network_snapshot().await
-}
-
-/// An rtnetlink socket. A background task serves it until this value is dropped.
-pub(crate) struct Netlink {
-    pub(crate) handle: Handle,
-    connection_task: tokio::task::JoinHandle<()>,
-}
-
-impl Netlink {
-    pub(crate) fn open() -> Result<Netlink, AddressError> {
-        let (connection, handle, _) = rtnetlink::new_connection()?;
-        Ok(Netlink {
-            handle,
-            connection_task: tokio::spawn(connection),
-        })
-    }
-
-    pub(crate) async fn lookup_interface_index(
-        &self,
-        interface: &str,
-    ) -> Result<u32, AddressError> {
-        let mut found = std::pin::pin!(self.handle.link().get().match_name(interface).execute());
-        match found.try_next().await {
-            Ok(Some(link)) => Ok(link.header.index),
-            Ok(None) => Err(AddressError::NoInterface(interface.to_owned())),
-            Err(err) if is_errno(&err, Errno::NODEV) => {
-                Err(AddressError::NoInterface(interface.to_owned()))
-            }
-            Err(err) => Err(err.into()),
-        }
-    }
-
-    /// Reads all interfaces and their addresses.
-    pub(crate) async fn read_network_snapshot(&self) -> Result<Snapshot, AddressError> {
-        let mut interfaces = Vec::new();
-        let mut links = std::pin::pin!(self.handle.link().get().execute());
-        while let Some(link) = links.try_next().await? {
-            interfaces.extend(parse_link_message(&link));
-        }
-        let mut addresses = Vec::new();
-        let mut found = std::pin::pin!(self.handle.address().get().execute());
-        while let Some(message) = found.try_next().await? {
-            addresses.extend(parse_address_message(&message));
-        }
-        Ok(Snapshot {
-            interfaces,
-            addresses,
-        })
-    }
-}
-
-impl Drop for Netlink {
-    fn drop(&mut self) {
-        self.connection_task.abort();
-    }
-}
-
-/// Returns true if `error` is a kernel response with this `errno`.
-pub(crate) fn is_errno(error: &rtnetlink::Error, errno: Errno) -> bool {
-    matches!(error, rtnetlink::Error::NetlinkError(err) if err.to_io().raw_os_error() == Some(errno.raw_os_error()))
-}
-
-fn parse_link_message(link: &LinkMessage) -> Option<Interface> {
-    let name = link
-        .attributes
-        .iter()
-        .find_map(|attribute| match attribute {
-            LinkAttribute::IfName(name) => Some(name.clone()),
-            _ => None,
-        })?;
-    let flags = link.header.flags;
-    let mac = link
-        .attributes
-        .iter()
-        .find_map(|attribute| match attribute {
-            LinkAttribute::Address(bytes) => <[u8; 6]>::try_from(bytes.as_slice())
-                .ok()
-                .map(MacAddr::from),
-            _ => None,
-        });
-    let ethernet =
-        link.header.link_layer_type == LinkLayerType::Ether && !flags.contains(LinkFlags::Noarp);
+/// Decodes only the required attributes. A link has dozens, which grow with each kernel version, and
+/// one that cannot be decoded must not hide the interface.
+fn parse_link(payload: &[u8]) -> Option<Interface> {
+    let header = LinkHeader::parse(payload).ok()?;
+    let attribute = |kind| find_attribute(payload.get(header.buffer_len()..)?, kind);
+    let flags = header.flags;
+    let is_ethernet =
+        header.link_layer_type == LinkLayerType::Ether && !flags.contains(LinkFlags::Noarp);
+    let mac = attribute(IFLA_ADDRESS).and_then(|bytes| parse_mac(bytes).ok());
     Some(Interface {
-        name,
-        index: link.header.index,
-        mac: mac.filter(|_| ethernet),
+        name: parse_string(attribute(IFLA_IFNAME)?).ok()?,
+        index: header.index,
+        mac: mac.filter(|_| is_ethernet).map(MacAddr::from),
         up: flags.contains(LinkFlags::Up),
         carrier: flags.contains(LinkFlags::LowerUp),
         loopback: flags.contains(LinkFlags::Loopback),
+        mtu: parse_u32(attribute(IFLA_MTU)?).ok()?,
     })
 }
 
-fn parse_address_message(message: &AddressMessage) -> Option<AssignedAddress> {
+fn parse_address(payload: &[u8]) -> Option<AssignedAddress> {
+    let message = AddressMessage::parse(payload).ok()?;
     let (mut address, mut local, mut broadcast, mut flags) =
         (None, None, None, AddressFlags::empty());
     for attribute in &message.attributes {
@@ -398,6 +335,7 @@ mod tests {
             up,
             carrier: up,
             loopback: name == "lo",
+            mtu: 1500,
         }
     }
 
