@@ -33,6 +33,7 @@ cp -a %{symbols}/. %{buildroot}
 %dir %attr(0700, root, root) /etc/understudy/witness
 /usr/bin/*
 /usr/lib/systemd/system/*
+/usr/lib/sysusers.d/*
 /usr/lib/firewalld/services/*
 /usr/share/bash-completion/completions/*
 /usr/share/zsh/site-functions/*

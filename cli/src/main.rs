@@ -21,6 +21,7 @@ fn main() -> ExitCode {
         .or_else(fsrepl::engine::volume::helper::run_if_requested)
         .or_else(fsrepl_tools::backup::helper::run_if_requested)
         .or_else(cluster::module::hostname::run_if_requested)
+        .or_else(cluster::daemon::http::web::run_if_requested)
     {
         return code;
     }

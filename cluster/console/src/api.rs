@@ -1,6 +1,8 @@
 //! The request and response types of the console's HTTP API. The routes and their required roles
 //! are declared in `routes/mod.rs`.
 
+pub use cluster::daemon::http::web::protocol::Credentials;
+
 use crate::login::AuthenticatedUser;
 use crate::users::Role;
 use cluster::module::discovery::Application;
@@ -51,17 +53,6 @@ pub enum Verb {
 #[derive(Debug, Deserialize, JsonSchema)]
 pub struct UserParam {
     pub name: String,
-}
-
-/// A user name with its password, or the token of a login link.
-#[derive(Debug, Deserialize, JsonSchema)]
-pub struct Credentials {
-    /// The part after `#` of a link created by `understudy console`. It can be used once.
-    pub link: Option<String>,
-    #[serde(default)]
-    pub name: String,
-    #[serde(default)]
-    pub password: String,
 }
 
 /// The result of a successful login.

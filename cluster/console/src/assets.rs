@@ -1,11 +1,10 @@
-//! The static files of the page, and the headers and limits that apply to every route.
+//! The static files of the page, and the headers that apply to every route.
 
-use crate::limits;
 use crate::response::{json_response, method_not_allowed_failure, not_found_failure};
 use crate::router::reject_input;
 use crate::session::SessionAuth;
 use axum::Router;
-use axum::extract::{DefaultBodyLimit, Request};
+use axum::extract::Request;
 use axum::http::header;
 use axum::response::Response;
 use axum::routing::get;
@@ -75,7 +74,7 @@ pub fn add_static_page_routes<S: SessionAuth>(
     let mut routes = routes.route(
         "/api/v1/openapi.json",
         get(async move |request: Request| {
-            reject_input(request).await?;
+            reject_input(request)?;
             json_response(&description)
         }),
     );
@@ -90,7 +89,6 @@ pub fn add_static_page_routes<S: SessionAuth>(
         .fallback(async || not_found_failure())
         .method_not_allowed_fallback(method_not_allowed_failure)
         .layer(axum::middleware::map_response(add_security_headers))
-        .layer(DefaultBodyLimit::max(limits::MAX_BODY_BYTES))
         .with_state(console)
 }
 

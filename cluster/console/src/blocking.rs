@@ -8,8 +8,8 @@ use cluster::daemon::http;
 use fsrepl_net::connection_limiter::source_prefix;
 use parking_lot::Mutex;
 use std::net::IpAddr;
-use std::sync::Arc;
-use tokio::sync::Semaphore;
+use std::sync::{Arc, Weak};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// A kind of blocking work.
 #[derive(Clone, Copy, Debug)]
@@ -25,8 +25,6 @@ pub enum Workload {
     /// A query for the replication lag, its history or the volumes. Pages send them automatically,
     /// and an engine may hang.
     Lag,
-    /// A password check. They are serialised, which also slows down guessing.
-    Login,
     /// A logout, which any user may request.
     Logout,
 }
@@ -43,7 +41,7 @@ impl Workload {
 }
 
 /// The number of concurrent requests of each [`Workload`], in the order of its variants.
-const CAPACITIES: [usize; 7] = [4, 2, 1, 4, 1, 1, 2];
+const CAPACITIES: [usize; 6] = [4, 2, 1, 4, 1, 2];
 
 /// The permits of all workloads.
 pub struct WorkerPools([Arc<Semaphore>; CAPACITIES.len()]);
@@ -100,6 +98,62 @@ impl Drop for ReadGuard<'_> {
     }
 }
 
+/// Serialises password checks, which also slows down guessing. The client with the fewest failed and
+/// pending attempts goes first, and among equals the newest, so that no backlog of guesses delays a
+/// user. The connection limit bounds its length.
+pub struct LoginQueue {
+    permit: Arc<Semaphore>,
+    /// In the order of arrival. An entry lapses when its request stops waiting.
+    waiting: Mutex<Vec<Weak<WaitingLogin>>>,
+}
+
+struct WaitingLogin {
+    client: IpAddr,
+    earlier_attempts: usize,
+}
+
+impl Default for LoginQueue {
+    fn default() -> LoginQueue {
+        LoginQueue {
+            permit: Arc::new(Semaphore::new(1)),
+            waiting: Mutex::default(),
+        }
+    }
+}
+
+impl LoginQueue {
+    /// Waits for the turn of a client that has recently sent `failures` wrong passwords.
+    pub async fn admit(&self, from: IpAddr, failures: u32) -> Option<OwnedSemaphorePermit> {
+        let login = self.enqueue(source_prefix(from), failures);
+        loop {
+            // The semaphore is fair, so the permit reaches the preferred request within one round.
+            let permit = self.permit.clone().acquire_owned().await.ok()?;
+            if Arc::ptr_eq(&self.select_next()?, &login) {
+                return Some(permit);
+            }
+        }
+    }
+
+    fn enqueue(&self, client: IpAddr, failures: u32) -> Arc<WaitingLogin> {
+        let mut waiting = self.waiting.lock();
+        waiting.retain(|login| login.strong_count() > 0);
+        let others = waiting.iter().filter_map(Weak::upgrade);
+        let pending = others.filter(|other| other.client == client).count();
+        let login = Arc::new(WaitingLogin {
+            client,
+            earlier_attempts: failures as usize + pending,
+        });
+        waiting.push(Arc::downgrade(&login));
+        login
+    }
+
+    fn select_next(&self) -> Option<Arc<WaitingLogin>> {
+        let waiting = self.waiting.lock();
+        let newest_first = waiting.iter().rev().filter_map(Weak::upgrade);
+        newest_first.min_by_key(|login| login.earlier_attempts)
+    }
+}
+
 fn busy() -> HttpFailure {
     build_http_failure(
         StatusCode::SERVICE_UNAVAILABLE,
@@ -115,12 +169,16 @@ pub async fn run_with_permit<T: Send + 'static>(
     permits: &Arc<Semaphore>,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, HttpFailure> {
-    let permit = tokio::time::timeout(
-        http::limits::RESPONSE_TIMEOUT,
-        permits.clone().acquire_owned(),
-    )
-    .await;
-    let permit = permit.ok().and_then(Result::ok).ok_or_else(busy)?;
+    run_when_admitted(async { permits.clone().acquire_owned().await.ok() }, work).await
+}
+
+/// Like [`run_with_permit`], with the permit that `admission` returns.
+pub async fn run_when_admitted<T: Send + 'static>(
+    admission: impl Future<Output = Option<OwnedSemaphorePermit>>,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, HttpFailure> {
+    let permit = tokio::time::timeout(http::limits::RESPONSE_TIMEOUT, admission).await;
+    let permit = permit.ok().flatten().ok_or_else(busy)?;
     let working = move || {
         let response = work();
         drop(permit);
@@ -137,15 +195,15 @@ mod tests {
 
     #[test]
     fn command_runs_while_all_other_workloads_are_blocked() {
-        use Workload::{Command, Lag, Login, Logout, Metrics, Preview, Read};
-        /// The status feed, the update of other nodes, and the two certificate tasks.
-        const BACKGROUND_TASKS: usize = 4;
+        use Workload::{Command, Lag, Logout, Metrics, Preview, Read};
+        /// The status feed, the update of other nodes, the two certificate tasks and a login.
+        const BACKGROUND_TASKS: usize = 5;
         let threads = CAPACITIES.iter().sum::<usize>() + BACKGROUND_TASKS;
-        assert!(threads <= http::limits::CONSOLE_THREADS);
+        assert!(threads <= http::limits::BLOCKING_THREADS);
 
         let (runtime, pools) = (http::build_runtime().unwrap(), WorkerPools::default());
         let (release, blocked) = crossbeam::channel::bounded::<()>(0);
-        for workload in [Preview, Metrics, Read, Lag, Login, Logout] {
+        for workload in [Preview, Metrics, Read, Lag, Logout] {
             let permits = pools.permits(workload);
             for _ in 0..2 * http::limits::BLOCKING_THREADS {
                 let (permits, blocked) = (permits.clone(), blocked.clone());
@@ -159,6 +217,17 @@ mod tests {
         let command = runtime.block_on(run_with_permit(pools.permits(Command), || ()));
         drop(release);
         assert!(command.is_ok());
+    }
+
+    #[test]
+    fn newest_login_with_the_fewest_attempts_goes_first() {
+        let queue = LoginQueue::default();
+        let mut logins = [(1, 0), (2, 0), (2, 0), (3, 2)]
+            .map(|(host, failures)| Some(queue.enqueue([10, 0, 0, host].into(), failures)));
+        for index in [1, 0, 2, 3] {
+            let next = queue.select_next().unwrap();
+            assert!(Arc::ptr_eq(&next, &logins[index].take().unwrap()));
+        }
     }
 
     #[test]

@@ -3,8 +3,7 @@
 
 use crate::authority::AuthorityKey;
 use crate::limits;
-use axum_server::tls_rustls::RustlsConfig;
-use cluster::daemon::http;
+use cluster::daemon::http::{CertificateChoice, ServerCertificate, Transport};
 use parking_lot::RwLock;
 use rcgen::{
     BasicConstraints, CertificateParams, CidrSubnet, DnType, ExtendedKeyUsagePurpose,
@@ -12,8 +11,6 @@ use rcgen::{
 };
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, DnsName, PrivateKeyDer};
-use rustls::server::{ClientHello, ResolvesServerCert};
-use rustls::sign::CertifiedKey;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, Write};
@@ -137,7 +134,7 @@ impl Authority {
         dir: &Path,
         node: &str,
         names: Vec<String>,
-    ) -> CertResult<Arc<CertifiedKey>> {
+    ) -> CertResult<Arc<ServerCertificate>> {
         let subject = format!("{} {node} {}", self.identity, names.join(" "));
         let file = dir.join(format!("{}.pem", blake3::hash(subject.as_bytes())));
         if let Some(stored) = load_unless_due(&file) {
@@ -156,7 +153,7 @@ impl Authority {
         dir: &Path,
         node: &str,
         addresses: impl Iterator<Item = IpAddr>,
-    ) -> CertResult<Arc<CertifiedKey>> {
+    ) -> CertResult<Arc<ServerCertificate>> {
         let names = addresses.chain(LOOPBACK).map(|ip| ip.to_string());
         self.reuse_or_issue(dir, node, names.chain([LOCALHOST.into()]).collect())
     }
@@ -166,7 +163,7 @@ impl Authority {
         &self,
         dir: &Path,
         node: &str,
-    ) -> CertResult<Option<(String, Arc<CertifiedKey>)>> {
+    ) -> CertResult<Option<(String, Arc<ServerCertificate>)>> {
         let Some(name) = to_valid_host_name(node) else {
             return Ok(None);
         };
@@ -182,14 +179,14 @@ impl Authority {
         dir: &Path,
         node: &str,
         ip: IpAddr,
-    ) -> CertResult<Arc<CertifiedKey>> {
+    ) -> CertResult<Arc<ServerCertificate>> {
         // Without any host name, some clients apply the name constraints to the common name.
         self.reuse_or_issue(dir, node, vec![ip.to_string(), LOCALHOST.into()])
     }
 }
 
 /// Returns `None` if the file is missing or damaged, or if its certificate is due for renewal.
-fn load_unless_due(file: &Path) -> Option<Arc<CertifiedKey>> {
+fn load_unless_due(file: &Path) -> Option<Arc<ServerCertificate>> {
     let age = fs::metadata(file).ok()?.modified().ok()?.elapsed().ok()?;
     let stored = parse_pem(&fs::read_to_string(file).ok()?).ok()?;
     (age < limits::CERTIFICATE_RENEWAL_AGE).then_some(stored)
@@ -230,7 +227,7 @@ pub fn issue(
     authority: Option<&Authority>,
     node: &str,
     names: Vec<String>,
-) -> CertResult<Arc<CertifiedKey>> {
+) -> CertResult<Arc<ServerCertificate>> {
     parse_pem(&generate_pem(authority, node, names)?)
 }
 
@@ -256,12 +253,10 @@ fn generate_pem(
     Ok(certificate.pem() + &key.serialize_pem())
 }
 
-fn parse_pem(pem: &str) -> CertResult<Arc<CertifiedKey>> {
+fn parse_pem(pem: &str) -> CertResult<Arc<ServerCertificate>> {
     let certificate = CertificateDer::from_pem_slice(pem.as_bytes())?;
     let key = PrivateKeyDer::from_pem_slice(pem.as_bytes())?;
-    let provider = rustls::crypto::aws_lc_rs::default_provider();
-    let certified = CertifiedKey::from_der(vec![certificate], key, &provider)?;
-    Ok(Arc::new(certified))
+    Ok(Arc::new(ServerCertificate::new(&[certificate], &key)?))
 }
 
 /// The certificates that the cluster has issued for one node.
@@ -272,10 +267,10 @@ fn parse_pem(pem: &str) -> CertResult<Arc<CertifiedKey>> {
 pub struct IssuedCertificates {
     pub authority: AuthorityCertificate,
     /// For the node's own addresses.
-    pub node: Option<Arc<CertifiedKey>>,
+    pub node: Option<Arc<ServerCertificate>>,
     /// For clients that request the node's host name (SNI).
-    pub named: Option<(String, Arc<CertifiedKey>)>,
-    pub virtual_ips: BTreeMap<IpAddr, Arc<CertifiedKey>>,
+    pub named: Option<(String, Arc<ServerCertificate>)>,
+    pub virtual_ips: BTreeMap<IpAddr, Arc<ServerCertificate>>,
 }
 
 /// The current certificates of one node. A change applies to the next connection.
@@ -283,50 +278,44 @@ pub struct IssuedCertificates {
 pub struct CertificateStore {
     pub issued: RwLock<IssuedCertificates>,
     /// The operator's certificate, which takes precedence.
-    pub custom: RwLock<Option<Arc<CertifiedKey>>>,
+    pub custom: RwLock<Option<Arc<ServerCertificate>>>,
 }
 
 impl CertificateStore {
-    /// Returns the certificate for a client that requests the host `name`, and has connected to
-    /// `virtual_ip` or else to an address of the node.
-    fn select(&self, name: Option<&str>, virtual_ip: Option<IpAddr>) -> Option<Arc<CertifiedKey>> {
-        // Separate statements, so that the two locks are never held together.
-        let custom = self.custom.read().clone();
+    /// Returns the certificates for a connection to `virtual_ip`, or else to an address of the node.
+    fn select(&self, virtual_ip: Option<IpAddr>) -> CertificateChoice {
+        if let Some(custom) = self.custom.read().as_deref() {
+            return CertificateChoice {
+                default: Some(custom.clone()),
+                named: None,
+            };
+        }
         let issued = self.issued.read();
-        match (&issued.named, virtual_ip) {
-            _ if custom.is_some() => custom,
-            (Some((host, named)), _) if name == Some(host.as_str()) => Some(named.clone()),
-            (_, Some(ip)) => issued.virtual_ips.get(&ip).cloned(),
-            (_, None) => issued.node.clone(),
+        let default = match virtual_ip {
+            Some(ip) => issued.virtual_ips.get(&ip).cloned(),
+            None => issued.node.clone(),
+        };
+        let named = issued.named.clone();
+        CertificateChoice {
+            default: default.map(Arc::unwrap_or_clone),
+            named: named.map(|(name, certificate)| (name, Arc::unwrap_or_clone(certificate))),
         }
     }
 
     /// Returns the SHA-256 fingerprint of the certificate on the node's own addresses, if there is
     /// one yet.
     pub fn fingerprint(&self) -> Option<String> {
-        self.select(None, None)?
-            .cert
+        self.select(None)
+            .default?
+            .chain()
             .first()
             .map(format_fingerprint)
     }
 
-    /// Returns the TLS configuration of a listener on `virtual_ip`, or else on an address of the node.
-    pub fn build_tls_config(self: &Arc<Self>, virtual_ip: Option<IpAddr>) -> RustlsConfig {
+    /// Returns the transport of a listener on `virtual_ip`, or else on an address of the node.
+    pub fn build_transport(self: &Arc<Self>, virtual_ip: Option<IpAddr>) -> Transport {
         let store = self.clone();
-        let resolver = Arc::new(Resolver { store, virtual_ip });
-        RustlsConfig::from_config(Arc::new(http::build_server_config(resolver)))
-    }
-}
-
-#[derive(Debug)]
-struct Resolver {
-    store: Arc<CertificateStore>,
-    virtual_ip: Option<IpAddr>,
-}
-
-impl ResolvesServerCert for Resolver {
-    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        self.store.select(hello.server_name(), self.virtual_ip)
+        Transport::Tls(Arc::new(move || store.select(virtual_ip)))
     }
 }
 
@@ -348,7 +337,7 @@ mod tests {
         let issue_with = |key| {
             let authority = Authority::new(key, &scope).unwrap();
             let issued = authority.issue_for_node(dir.path(), "a", std::iter::empty());
-            issued.unwrap().cert.clone()
+            issued.unwrap().chain()
         };
         let first = issue_with(&key);
         assert_eq!(issue_with(&key), first);
@@ -385,7 +374,7 @@ mod tests {
         let is_trusted = |name: &str| {
             let leaf = issue(Some(&authority), "node", vec![name.into()]).unwrap();
             let (name, now) = (name.try_into().unwrap(), UnixTime::now());
-            (client.verify_server_cert(&leaf.cert[0], &[], &name, &[], now)).is_ok()
+            (client.verify_server_cert(&leaf.chain()[0], &[], &name, &[], now)).is_ok()
         };
         for name in ["shop", "10.0.0.1", "fd00::1", "localhost", "127.0.0.1"] {
             assert!(is_trusted(name), "{name}");

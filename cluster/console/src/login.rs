@@ -118,6 +118,14 @@ impl Authenticator {
         (*last + backoff).saturating_sub(now)
     }
 
+    /// Returns the number of recent failed attempts from this address.
+    pub fn count_failures(&self, from: IpAddr, now: Moment) -> u32 {
+        match self.failures.lock().get(&source_prefix(from)) {
+            Some(&(count, last)) if last + FAILURE_EXPIRY > now => count,
+            _ => 0,
+        }
+    }
+
     /// Records a failed attempt. Successful logins do not reset the count, because a user with one
     /// valid password could then guess others.
     pub fn record_failure(&self, from: IpAddr, now: Moment) {

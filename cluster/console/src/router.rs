@@ -1,8 +1,9 @@
 //! Declares each console request once, with its method, path, required role, input and output. Both
 //! the routes and the OpenAPI description are generated from these declarations.
 
-use crate::api::NoParams;
+use crate::api::Credentials;
 use crate::blocking::ReadLimiter;
+use crate::limits;
 use crate::login::AuthenticatedUser;
 use crate::openapi::OpenApi;
 use crate::response::{
@@ -10,12 +11,11 @@ use crate::response::{
 };
 use crate::session::SessionAuth;
 use crate::users::{Role, SessionId};
-use axum::Router;
-use axum::body::Bytes;
-use axum::extract::rejection::PathRejection;
-use axum::extract::{ConnectInfo, FromRequest, Path, Query, Request, State};
-use axum::http::{Method, Uri};
+use axum::extract::{ConnectInfo, Path, Query, Request, State};
+use axum::http::{Method, StatusCode, Uri};
 use axum::routing::{MethodFilter, on};
+use axum::{RequestExt, Router};
+use cluster::daemon::http::web::protocol::{Decoded, RawBody};
 use fsrepl_types::report::{Failure, FailureKind};
 use schemars::JsonSchema;
 use serde::{Serialize, de::DeserializeOwned};
@@ -63,7 +63,8 @@ impl<S: SessionAuth> ApiRouter<S> {
         }
     }
 
-    /// Adds a route. `role` is the minimum role, or `None` if no login is needed.
+    /// Adds a route. `role` is the minimum role, or `None` if no login is needed. The input must
+    /// then be [`Credentials`], because the web process decodes nothing else.
     pub fn add_route<P, T, A, F>(
         mut self,
         method: &Method,
@@ -74,7 +75,7 @@ impl<S: SessionAuth> ApiRouter<S> {
     ) -> Self
     where
         P: DeserializeOwned + JsonSchema + Send + 'static,
-        T: DeserializeOwned + JsonSchema + Send + 'static,
+        T: DeserializeOwned + JsonSchema + Send + Sync + 'static,
         A: Serialize + JsonSchema,
         F: Future<Output = Result<A, HttpFailure>> + Send + 'static,
     {
@@ -85,8 +86,7 @@ impl<S: SessionAuth> ApiRouter<S> {
         let reads = (*method == Method::GET).then(|| self.reads.clone());
         let handler = async move |State(console): State<Arc<S>>,
                                   ConnectInfo(from): ConnectInfo<SocketAddr>,
-                                  path_params: Result<Path<P>, PathRejection>,
-                                  request: Request|
+                                  mut request: Request|
                     -> HttpResult {
             let from = from.ip();
             // Authenticate first, so that an unauthenticated client learns nothing and its input is
@@ -102,8 +102,12 @@ impl<S: SessionAuth> ApiRouter<S> {
                 }
             };
             let _read = reads.as_ref().map(|reads| reads.admit(from)).transpose()?;
+            let path_params = request.extract_parts::<Path<P>>().await;
             let Path(path_params) = path_params.map_err(|_| not_found_failure())?;
-            let input = parse_input(request, &known_fields).await?;
+            let input = match session {
+                Some(_) => parse_input(&request, &known_fields)?,
+                None => take_decoded_input(request)?,
+            };
             json_response(
                 &handle(Call {
                     console,
@@ -125,8 +129,8 @@ impl<S: SessionAuth> ApiRouter<S> {
 
 /// Parses the body of a POST request, or the query of any other. Input that the route would ignore
 /// is rejected, so that a misspelt or misplaced `dry_run` does not execute a command.
-async fn parse_input<T: DeserializeOwned>(
-    request: Request,
+fn parse_input<T: DeserializeOwned>(
+    request: &Request,
     known_fields: &BTreeSet<String>,
 ) -> Result<T, HttpFailure> {
     let (has_body_input, uri) = (request.method() == Method::POST, request.uri().clone());
@@ -147,38 +151,48 @@ async fn parse_input<T: DeserializeOwned>(
             "unknown query parameter `{name}`{advice}"
         )));
     }
-    let body = read_body(request).await?;
-    let fields: Map<String, Value> = parse_body(&body)?;
+    let body = require_body(request)?;
+    let fields: Map<String, Value> = parse_body(body)?;
     if let Some(name) = fields.keys().find(|name| !in_body.contains(*name)) {
         return Err(invalid_request(format!("unknown field `{name}`")));
     }
     if has_body_input {
-        parse_body(&body)
+        parse_body(body)
     } else {
         parse_query(&uri)
     }
 }
 
-/// Rejects a request with any query parameter or body field.
-pub async fn reject_input(request: Request) -> Result<(), HttpFailure> {
-    let NoParams {} = parse_input(request, &BTreeSet::new()).await?;
-    Ok(())
+/// Returns the input of an unauthenticated request, which only the web process may parse.
+fn take_decoded_input<T: Send + Sync + 'static>(mut request: Request) -> Result<T, HttpFailure> {
+    require_body(&request)?;
+    let decoded = request.extensions_mut().remove::<Decoded<T>>();
+    decoded
+        .ok_or_else(not_found_failure)?
+        .map_err(invalid_request)
 }
 
-async fn read_body(request: Request) -> Result<Bytes, HttpFailure> {
-    Bytes::from_request(request, &()).await.map_err(|cause| {
-        let hint = if cause.status() == axum::http::StatusCode::PAYLOAD_TOO_LARGE {
-            "send a smaller request"
-        } else {
-            "send the request again"
-        };
-        build_http_failure(
-            cause.status(),
+/// Rejects an unauthenticated request with any query parameter or body field.
+pub fn reject_input(request: Request) -> Result<(), HttpFailure> {
+    if take_decoded_input::<Credentials>(request)? == Credentials::default() {
+        return Ok(());
+    }
+    Err(invalid_request("this URL accepts no credentials".into()))
+}
+
+fn require_body(request: &Request) -> Result<&[u8], HttpFailure> {
+    match request.extensions().get() {
+        Some(RawBody(Some(body))) => Ok(body),
+        _ => Err(build_http_failure(
+            StatusCode::PAYLOAD_TOO_LARGE,
             "cannot read the request",
-            cause.body_text(),
-            hint,
-        )
-    })
+            format!(
+                "its body is incomplete or exceeds {} bytes",
+                limits::MAX_BODY_BYTES
+            ),
+            "send a smaller request",
+        )),
+    }
 }
 
 fn parse_query<T: DeserializeOwned>(uri: &Uri) -> Result<T, HttpFailure> {

@@ -1,15 +1,16 @@
 //! Starts sessions and authorises requests. The tokens are created and verified in `login`.
 
 use crate::api::LoginResponse;
-use crate::login::{self, AuthenticatedUser, Session};
+use crate::login::{self, AuthenticatedUser, Authenticator, Session};
 use crate::response::{HttpFailure, build_http_failure};
 use crate::users::{Role, Users};
 use axum::http::{HeaderMap, StatusCode, header};
 use cluster_api::SCHEMA;
-use fsrepl_net::connection_limiter::PortSlots;
+use cluster_core::Moment;
+use fsrepl_net::connection_limiter::{LogRateLimiter, PortSlots};
 use serde_json::json;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::SystemTime;
 
 /// The server state that authenticates requests.
@@ -67,6 +68,24 @@ pub fn require_role(principal: &AuthenticatedUser, role: Role) -> Result<(), Htt
     ))
 }
 
+/// Redeems a login link. Wrong links are not delayed like wrong passwords, so their log lines are
+/// rate-limited.
+pub fn redeem_link(
+    login: &Authenticator,
+    token: &str,
+    from: IpAddr,
+    now: Moment,
+) -> Option<AuthenticatedUser> {
+    static LOG_LIMIT: LazyLock<LogRateLimiter> = LazyLock::new(LogRateLimiter::default);
+    let found = login.redeem_login_link_token(token, now);
+    if found.is_none()
+        && let Some(suppressed) = LOG_LIMIT.try_acquire_permit()
+    {
+        tracing::warn!(%from, suppressed, "failed login at the console with a link");
+    }
+    found
+}
+
 /// Starts a session for the user that a login has `found`, or fails with status 401.
 pub fn start_session(
     found: Option<AuthenticatedUser>,
@@ -75,7 +94,6 @@ pub fn start_session(
     users: &Users,
 ) -> Result<LoginResponse, HttpFailure> {
     let principal = found.ok_or_else(|| {
-        tracing::warn!(%from, "failed login at the console");
         let hint = "check the name and password, or run `understudy console` for a new login link \
              (each link works once, within ten minutes)";
         build_http_failure(

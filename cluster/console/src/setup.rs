@@ -10,11 +10,13 @@ use crate::blocking::run_with_permit;
 use crate::login::{self, Authenticator, Session};
 use crate::response::HttpFailure;
 use crate::router::{ApiRouter, Call};
-use crate::session::{SessionAuth, start_session};
+use crate::session::{SessionAuth, redeem_link, start_session};
 use crate::users::{Role, Users};
 use crate::{build_openapi_description, certificate, limits};
 use axum::http::Method;
+use cluster::daemon::auxiliary::AuxiliaryFaults;
 use cluster::daemon::http;
+use cluster::daemon::http::web::WebProcess;
 use cluster::invite::guest::{self, JoinOptions, Joined};
 use cluster::invite::host::{Host, InvitationEvent};
 use cluster::invite::{self, InvitedAs};
@@ -169,9 +171,16 @@ pub fn serve_setup_console(
         build_openapi_description(),
         console.clone(),
     );
-    let tls = certificates.build_tls_config(None);
-    let listening = runtime
-        .spawn(http::serve_tls(listener, &tls, &console.slots, &routes).map_err(setup_failure)?);
+    // There is no status yet, so faults are only logged.
+    let faults = AuxiliaryFaults::default();
+    let port = http::Port {
+        process: WebProcess::start("setup", limits::CONSOLE_CONNECTIONS, &faults),
+        slots: console.slots.clone(),
+        transport: certificates.build_transport(None),
+        routes,
+        max_body_bytes: limits::MAX_BODY_BYTES,
+    };
+    let listening = runtime.spawn(port.serve(listener).map_err(setup_failure)?);
     let url = format!(
         "https://{address}/#{}",
         console.login.create_login_link_token(Duration::ZERO)
@@ -317,11 +326,8 @@ async fn log_in(
         ..
     }: SetupCall<Credentials>,
 ) -> Result<LoginResponse, HttpFailure> {
-    let found = input.link.and_then(|token| {
-        console
-            .login
-            .redeem_login_link_token(&token, console.began.elapsed())
-    });
+    let token = input.link.unwrap_or_default();
+    let found = redeem_link(&console.login, &token, from, console.began.elapsed());
     start_session(found, from, &console.keys, &Users::default())
 }
 

@@ -1,6 +1,6 @@
 //! The state of the daemon's console.
 
-use crate::blocking::{WorkerPools, Workload, run_with_permit};
+use crate::blocking::{LoginQueue, WorkerPools, Workload, run_with_permit};
 use crate::certificate::CertificateStore;
 use crate::feed::StatusFeed;
 use crate::limits;
@@ -9,6 +9,7 @@ use crate::response::{HttpFailure, decode_response};
 use crate::session::SessionAuth;
 use crate::shared::SharedStore;
 use cluster::daemon::console::DaemonHandle;
+use cluster::daemon::http::web::WebProcess;
 use cluster_api::Request;
 use cluster_core::Moment;
 use fsrepl_net::connection_limiter::PortSlots;
@@ -54,17 +55,21 @@ pub struct Console {
     pub access: Arc<ConsoleAccess>,
     pub feed: StatusFeed,
     pub slots: Arc<PortSlots>,
+    pub process: WebProcess,
+    pub logins: LoginQueue,
     pools: WorkerPools,
 }
 
 impl Console {
-    /// Creates this node's console.
+    /// Creates this node's console, and starts its web process.
     pub fn new(daemon: DaemonHandle, access: Arc<ConsoleAccess>) -> Arc<Console> {
         Arc::new(Console {
+            process: WebProcess::start("console", limits::CONSOLE_CONNECTIONS, daemon.faults()),
             daemon,
             access,
             feed: StatusFeed::default(),
             slots: PortSlots::new(limits::CONSOLE_CONNECTIONS, limits::CONSOLE_PER_CLIENT),
+            logins: LoginQueue::default(),
             pools: WorkerPools::default(),
         })
     }

@@ -31,9 +31,14 @@ impl Console {
         bind: Bind,
         routes: &Router,
     ) -> AbortHandle {
-        let tls = self.access.certificates.build_tls_config(virtual_ip);
-        let (slots, routes) = (self.slots.clone(), routes.clone());
-        let serve = move |listener| http::serve_tls(listener, &tls, &slots, &routes);
+        let port = http::Port {
+            process: self.process.clone(),
+            slots: self.slots.clone(),
+            transport: self.access.certificates.build_transport(virtual_ip),
+            routes: routes.clone(),
+            max_body_bytes: limits::MAX_BODY_BYTES,
+        };
+        let serve = move |listener| port.clone().serve(listener);
         spawn_listener(self.daemon.faults(), Feature::Console, address, bind, serve)
     }
 

@@ -26,6 +26,8 @@ pub enum Feature {
     ConsoleAuthority,
     /// The certificate and key of `[console]`.
     ConsoleCertificate,
+    /// The processes that parse TLS and HTTP.
+    WebProcess,
     /// The threads that send notifications.
     Notifications,
     /// The tables of `cluster.toml` that were skipped at startup.
@@ -61,6 +63,7 @@ impl Feature {
             Feature::ConsoleCertificate => {
                 (CertificateUnusable, "the files of [console] are not in use")
             }
+            Feature::WebProcess => (PortUnavailable, "HTTP requests are not answered"),
             Feature::Notifications => (NotifyFailed, "notifications are not sent"),
             Feature::Configuration => (ConfigInvalid, "part of the configuration is not in use"),
             Feature::Modules => (ModuleNotLoaded, "a service may be down or unprotected"),

@@ -42,7 +42,7 @@ pub trait ConsoleService: ConsoleHooks {
     /// before it reports that it is ready, unless the console is disabled. Failures are reported to
     /// [`DaemonHandle::faults`] and retried.
     ///
-    /// The call is made within the Tokio runtime of the daemon's HTTP servers. Tasks spawned on it
+    /// The call is made within a Tokio runtime that only the console uses. Tasks spawned on it
     /// end when the daemon stops. Only those tasks may keep `daemon`: the daemon owns the service,
     /// so a handle in the service would form a reference cycle.
     fn start(&self, daemon: DaemonHandle, addresses: &[SocketAddr]);

@@ -139,6 +139,8 @@ struct ModuleEntry {
     last_success: Option<SystemTime>,
     /// On a primary, the last time at which a write was known to be flushed on both nodes.
     write_confirmed_at: Option<Instant>,
+    /// For a mirror, the time from which the peer may have taken over unnoticed.
+    role_expiry: Option<Instant>,
     /// The application's last ordinary output line, and its last line that looks like an error.
     last_output: [Option<String>; 2],
     peer_unreplicated_data: Vec<Condition>,
@@ -351,6 +353,7 @@ impl StatusStore {
                 peer_unreplicated_data: Vec::new(),
                 last_success: None,
                 write_confirmed_at: None,
+                role_expiry: None,
                 last_output: [None, None],
             },
         );
@@ -597,11 +600,17 @@ impl StatusStore {
     /// Returns true if the module is serving on this node. This is the result of the health
     /// endpoint.
     pub fn is_serving(&self, module: &str) -> bool {
-        self.inner
-            .lock()
-            .local
-            .get(module)
-            .is_some_and(|entry| entry.status.snapshot.accepts_clients())
+        self.inner.lock().local.get(module).is_some_and(|entry| {
+            entry.status.snapshot.accepts_clients()
+                && entry.role_expiry.is_none_or(|at| Instant::now() < at)
+        })
+    }
+
+    /// Sets the time from which [`StatusStore::is_serving`] is false, whatever has been published.
+    pub fn set_role_expiry(&self, module: &str, expiry: Instant) {
+        if let Some(entry) = self.inner.lock().local.get_mut(module) {
+            entry.role_expiry = Some(expiry);
+        }
     }
 
     /// Counts a restart of the application.

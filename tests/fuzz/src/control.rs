@@ -12,6 +12,7 @@ use crate::sockets::{
 };
 use base64::prelude::{BASE64_STANDARD, Engine};
 use cluster::daemon;
+use cluster::daemon::http::web::protocol::ParsedRequest;
 use cluster::invite::{self, Code, exchange};
 use cluster::net::message::Preface;
 use cluster::net::secure::{MessageKind, SecureConnection};
@@ -44,6 +45,7 @@ pub const TARGETS: &[Target] = &[
         fuzz_control_messages,
         build_control_message_fuzz_seeds,
     ),
+    Target::new("web-request", fuzz_web_request, build_web_request_seeds),
     Target::new("api-json", fuzz_api_json, build_api_seeds),
     Target::new(
         "console-session",
@@ -67,6 +69,19 @@ pub const TARGETS: &[Target] = &[
         build_invite_message_seeds,
     ),
 ];
+
+fn fuzz_web_request(input: &[u8]) -> bool {
+    check_msgpack_round_trip::<ParsedRequest>(input)
+        .is_some_and(|request| request.into_http().is_ok())
+}
+
+fn build_web_request_seeds() -> Vec<Vec<u8>> {
+    let request: ParsedRequest = from_json(json!({
+        "has_proxy_header": false, "method": "POST", "target": "/api/v1/login?a=b",
+        "authorization": "Bearer x", "body": "{}", "login": { "Ok": { "link": "x" } },
+    }));
+    vec![fsrepl::op::encode(&request)]
+}
 
 fn fuzz_connection_preface(input: &[u8]) -> bool {
     let (local, peer) = sockets::connect_loopback_pair();

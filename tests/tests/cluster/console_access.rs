@@ -2,7 +2,7 @@
 //! strictly, and its certificate authority is valid only for the cluster.
 
 use crate::auxiliary::{append_to_cluster_file, create_own_certificate, wait_for_warnings};
-use crate::console::{create_login_link, run_curl};
+use crate::console::{create_login_link, create_user, run_curl};
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use serde_json::{Value, json};
 use tests::cluster::{MODULE, Node, Setup, Site};
@@ -147,6 +147,47 @@ fn every_route_rejects_unknown_input() {
                 .contains(&"console_command".into())
         );
         assert_eq!(site.nodes[0].module_state(), "PRIM");
+    });
+}
+
+/// Sends 50 wrong links. Then sends wrong passwords from 100 addresses, followed by a correct one, and
+/// prints the number of guesses that were evaluated before it.
+const GUESS_LOGINS: &str = r#"
+import http.client, json, ssl, sys
+tls = ssl._create_unverified_context()
+def connect(host):
+    client = http.client.HTTPSConnection("127.0.0.1", 7482, timeout=20, context=tls,
+                                         source_address=(f"127.0.1.{host}", 0))
+    client.connect()
+    return client
+def send(client, **credentials):
+    client.request("POST", "/api/v1/login", json.dumps(credentials))
+    return client
+def count_log_lines():
+    return open(sys.argv[1]).read().count("failed login")
+for _ in range(50):
+    assert send(connect(1), link="wrong").getresponse().status == 401
+assert count_log_lines() < 20
+guesses = [send(connect(host), name="vera", password="wrong") for host in range(1, 101)]
+user = send(connect(200), name="vera", password="long enough")
+before = count_log_lines()
+assert user.getresponse().status == 200
+print(count_log_lines() - before)
+"#;
+
+/// Regression test: a login waited 9 s behind the guesses, and each wrong link was logged.
+#[test]
+fn guesses_neither_delay_a_login_nor_flood_the_log() {
+    run_scenario("c-console-guess", SCENARIO_TIMEOUT, |lab| {
+        let mut site = Site::create_without_starting(lab, Setup::default());
+        start_daemons(&mut site);
+        create_user(&site, 0);
+        let log = lab.dir.join("a-daemon.log").display().to_string();
+        let output = site.nodes[0]
+            .host
+            .run(["/usr/bin/python3", "-c", GUESS_LOGINS, &log]);
+        let evaluated: u32 = output.trim().parse().expect("a number");
+        assert!(evaluated < 25, "the login waited for {evaluated} guesses");
     });
 }
 

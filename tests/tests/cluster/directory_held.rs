@@ -1,6 +1,8 @@
 //! Other processes use the replicated directory when it must be unmounted: an administrator's
 //! shell, a container, or a process that no signal reaches. They must not delay the other node.
 
+use crate::console::create_user;
+use crate::console_access::Session;
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use serde_json::json;
 use std::fs::File;
@@ -97,6 +99,18 @@ fn processes_using_directory_do_not_delay_switchover() {
             "{:?}",
             a.logged_reason_codes()
         );
+
+        // Regression test: viewers saw the names of the files.
+        create_user(&site, 0);
+        let viewer = json!({ "name": "vera", "password": "long enough" });
+        for (session, sees_names) in [
+            (Session::log_in(&site, 0, &viewer), false),
+            (Session::log_in_as_root(&site, 0), true),
+        ] {
+            let events = session.call(&site, 0, "GET events?count=500").1.to_string();
+            assert!(events.contains("directory_in_use"), "{events}");
+            assert_eq!(events.contains("/mnt/open"), sees_names, "{events}");
+        }
 
         // This process is outside the host's PID namespace, so the daemon can neither identify nor
         // kill it.

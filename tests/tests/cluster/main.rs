@@ -93,6 +93,7 @@ mod swap_fails;
 mod tiebreaker;
 mod unmounted;
 mod volumes;
+mod web_process;
 mod witness_down;
 mod write_protection;
 

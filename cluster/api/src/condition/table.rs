@@ -200,7 +200,7 @@ conditions! {
         "a port cannot be opened",
         "A port for health checks, metrics or the console cannot be opened. Load balancers may \
          misjudge the node.",
-        "Free the port; the daemon retries automatically.";
+        "Free the port, or correct the named cause; the daemon retries automatically.";
     CertificateUnusable: Advisory, Prompt,
         "a certificate or key is unusable",
         "A file of `[http]` or `[console]`, or the key of the console's authority, cannot be read \

@@ -5,11 +5,11 @@ use crate::api::{
     Credentials, CurrentUser, Fingerprint, LoginResponse, NewUser, NoParams, NodeConsole, UserList,
     UserParam, UsersChanged,
 };
-use crate::blocking::Workload;
+use crate::blocking::{Workload, run_when_admitted};
 use crate::login::{AuthenticatedUser, Authenticator};
 use crate::response::{HttpFailure, build_http_failure};
 use crate::router::Call;
-use crate::session::start_session;
+use crate::session::{redeem_link, start_session};
 use crate::state::Console;
 use crate::users::{UserError, Users};
 use axum::extract::State;
@@ -32,7 +32,7 @@ pub async fn log_in(
     let users = access.shared.users.current();
     let found = match given.link {
         // Link tokens cannot be guessed, so they are not rate-limited.
-        Some(secret) => access.login.redeem_login_link_token(&secret, access.now()),
+        Some(secret) => redeem_link(&access.login, &secret, from, access.now()),
         None => check_password(&console, from, users.clone(), given.name, given.password).await?,
     };
     start_session(found, from, console.daemon.keys(), &users)
@@ -74,7 +74,8 @@ async fn check_password(
     password: String,
 ) -> Result<Option<AuthenticatedUser>, HttpFailure> {
     let access = console.access.clone();
-    let verified = console.run_blocking(Workload::Login, move |_| {
+    let failures = access.login.count_failures(from, access.now());
+    let verified = run_when_admitted(console.logins.admit(from, failures), move || {
         let (login, now) = (&access.login, access.now());
         let wait = login.remaining_backoff(from, now);
         if !wait.is_zero() {
@@ -82,6 +83,7 @@ async fn check_password(
         }
         let found = Authenticator::verify_password(&users, &name, &password);
         if found.is_none() {
+            tracing::warn!(%from, "failed login at the console");
             login.record_failure(from, now);
         }
         Ok(found)

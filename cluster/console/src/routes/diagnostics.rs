@@ -9,8 +9,9 @@ use crate::blocking::Workload;
 use crate::limits;
 use crate::response::HttpFailure;
 use crate::router::Call;
+use crate::users::Role;
 use cluster::daemon::console::DaemonHandle;
-use cluster_api::events::Entry;
+use cluster_api::events::{Entry, EventKind};
 use cluster_api::{self as api, Request, SCHEMA};
 use cluster_core::NodeId;
 use fsrepl_types::report::FailureKind;
@@ -27,12 +28,42 @@ pub async fn poll_status(
 }
 
 pub async fn list_events(
-    Call { console, input, .. }: ConsoleCall<NoParams, EventQuery>,
+    Call {
+        console,
+        principal,
+        input,
+        ..
+    }: ConsoleCall<NoParams, EventQuery>,
 ) -> Result<EventList, HttpFailure> {
     let count = input.count.clamp(1, limits::MAX_EVENTS);
     let collect =
         move |daemon: &DaemonHandle| collect_cluster_events(daemon, input.module.as_deref(), count);
-    console.run_blocking(Workload::Read, collect).await
+    let mut list = console.run_blocking(Workload::Read, collect).await?;
+    if principal.role < Role::Operator {
+        // A program can print file names in any form.
+        list.events.retain(|event| event.kind != EventKind::Output);
+    }
+    if principal.role < Role::Admin {
+        for event in &mut list.events {
+            truncate_at_first_path(&mut event.reason);
+            truncate_at_first_path(&mut event.consequence);
+        }
+    }
+    Ok(list)
+}
+
+/// Removes everything from the first absolute path on. A file name can contain any character, so the
+/// end of a path cannot be found. Containers reach replicated files under arbitrary paths.
+fn truncate_at_first_path(text: &mut String) {
+    let begins_path = |&index: &usize| {
+        let (before, rest) = text.split_at(index);
+        let is_url = before.ends_with(':') && rest.starts_with("//") || before.ends_with(":/");
+        !is_url && !before.ends_with(char::is_alphanumeric)
+    };
+    let mut slashes = text.match_indices('/').map(|(index, _)| index);
+    if let Some(index) = slashes.find(begins_path) {
+        text.replace_range(index.., "[shown only to administrators]");
+    }
 }
 
 fn collect_cluster_events(daemon: &DaemonHandle, only: Option<&str>, count: u64) -> EventList {
@@ -138,4 +169,21 @@ pub async fn collect_support_bundles(
         schema: SCHEMA,
         nodes: nodes.await?,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn only_absolute_paths_end_an_event() {
+        for (kept, path) in [
+            ("I/O on 10.0.0.1/24 and http://a/b, ", "/a"),
+            ("sh (open file ", "/mnt/a b, user c)"),
+            ("`", "/a`"),
+            ("", "/a"),
+        ] {
+            let mut text = format!("{kept}{path}");
+            super::truncate_at_first_path(&mut text);
+            assert_eq!(text, format!("{kept}[shown only to administrators]"));
+        }
+    }
 }

@@ -4,7 +4,7 @@ import { h, refresh, region, withPolling } from "../dom.js";
 import { formatDuration } from "../format.js";
 import { t, translateCode } from "../i18n.js";
 import { buildLink } from "../router.js";
-import { state } from "../state.js";
+import { hasRole, state } from "../state.js";
 import { SWITCHOVER_STEPS, groupEvents } from "../tasks.js";
 import { badge, card, prose, time } from "./widgets.js";
 
@@ -92,7 +92,7 @@ export const recentActivity = (module) => card(t("recent_activity"),
 export function activityLog(module) {
   const showOutput = h("input", { type: "checkbox", id: "show-output", onchange: refresh });
   return withEvents(module, h("section", { class: "card" },
-    h("label", { class: "row" }, showOutput, t("show_output")),
+    hasRole("operator") && h("label", { class: "row" }, showOutput, t("show_output")),
     region(() => renderItems(listItems(showOutput.checked)))));
 }
 

@@ -9,6 +9,8 @@ pub const PUBLIC_CONNECTIONS: usize = 512;
 pub const PUBLIC_PER_CLIENT: usize = 128;
 /// The maximum number of connections to the protected port, which requires TLS and a token.
 pub const PROTECTED_CONNECTIONS: usize = 64;
+/// The maximum number of connections to the web process that serves both of these ports.
+pub const HEALTH_CONNECTIONS: usize = PUBLIC_CONNECTIONS + PROTECTED_CONNECTIONS;
 /// The maximum number of connections per client to the protected (TLS) port.
 pub const PROTECTED_PER_CLIENT: usize = 16;
 /// The timeout for receiving a request head, counted from when its first byte could arrive.
@@ -26,11 +28,9 @@ pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 pub const CONNECTION_LIFETIME: Duration = Duration::from_secs(30);
 /// The maximum number of concurrent metrics and status requests.
 pub const CONCURRENT_QUERIES: usize = 2;
-/// The number of blocking threads that the web console may occupy.
-pub const CONSOLE_THREADS: usize = 20;
-/// The maximum number of blocking threads. It covers all users at once, including the reload of the
-/// metrics certificate, so that none waits for another.
-pub const BLOCKING_THREADS: usize = CONCURRENT_QUERIES + CONSOLE_THREADS + 1;
+/// The maximum number of blocking threads of each runtime. It covers all workloads of the console at
+/// once, so that none waits for another.
+pub const BLOCKING_THREADS: usize = 20;
 /// The timeout for an engine's metrics. An engine responds from memory unless it is stuck.
 pub const ENGINE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The interval at which the certificate, key and token are checked for changes.
@@ -45,3 +45,19 @@ pub const MAX_FILE_BYTES: u64 = 1 << 20;
 pub const MIN_TOKEN_CHARS: usize = 16;
 /// The maximum length of a token, which must fit into a request head.
 pub const MAX_TOKEN_CHARS: usize = 1024;
+/// The pause after a failure to accept a connection, such as a lack of descriptors.
+pub const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+/// The maximum number of evicted connections that a web process has not closed yet.
+pub const EVICTED_CONNECTIONS: usize = 32;
+/// The maximum size of a message to a web process in bytes. The largest contain support bundles.
+pub const REPLY_BYTES: usize = 128 << 20;
+/// The maximum address space of a web process in bytes, including the program.
+pub const WEB_MEMORY_BYTES: u64 = 512 << 20;
+/// The maximum number of descriptors of a web process. Each connection needs two.
+pub const WEB_DESCRIPTORS: u64 = 2048;
+/// The length to which the error messages of a web process are truncated.
+pub const WEB_ERROR_BYTES: usize = 256;
+/// The timeout for the start of a web process.
+pub const WEB_START_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time after which a web process that does not take a connection is replaced.
+pub const WEB_ACK_TIMEOUT: Duration = Duration::from_secs(5);

@@ -2,69 +2,61 @@
 //! or over TLS with a token.
 //!
 //! ```text
-//! mod.rs      listeners, connection deadlines, and the daemon as the data source
+//! mod.rs      listeners, and the daemon as the data source
 //! routes.rs   routing and access control    metrics.rs  metrics and their encoding
 //! tls.rs      certificate and token         limits.rs   all limits
-//! proxy_protocol.rs   the header that load balancers may send
+//! port.rs     connections                   web/        the process that parses them
 //! supervise.rs        retries after a port or a file was unusable
 //! ```
 //!
-//! The web console runs on the same runtime, on a separate port. See [`super::console`].
+//! The web console has its own port, runtime and web process. See [`super::console`].
 
 pub mod limits;
 pub mod metrics;
-mod proxy_protocol;
+mod port;
 mod routes;
 pub mod supervise;
 #[cfg(test)]
 mod tests;
 mod tls;
+pub mod web;
 
+pub use port::{Port, Transport};
 pub use routes::ResponseSource;
-pub use tls::{TlsEndpoint, build_server_config, load_certified_key};
+pub use tls::{CertificateChoice, ServerCertificate, TlsEndpoint, load_certified_key};
 
 use super::auxiliary::{AuxiliaryFaults, Feature};
 use super::console::{ConsoleService, DaemonHandle};
 use super::node::{ModuleHandle, Node};
 use super::operator;
-use axum::extract::ConnectInfo;
-use axum::{Extension, Router};
-use axum_server::Server;
-use axum_server::accept::Accept;
-use axum_server::tls_rustls::{RustlsAcceptor, RustlsConfig};
+use axum::Router;
 use cluster_api::status::ClusterStatus;
 use cluster_config::ModuleKind;
 use cluster_core::heartbeat::Presence;
 use fsrepl::engine::control::api::Status;
 use fsrepl::panics::catch_panic;
-use fsrepl_net::connection_limiter::{PortSlot, PortSlots};
+use fsrepl_net::connection_limiter::PortSlots;
 use fsrepl_types::report::Failure;
-use hyper_util::rt::TokioTimer;
 use metrics::{AddressMetrics, ConnectionStats, Metrics, ModuleMetrics, PeerMetrics};
 use routes::{Access, HttpShared, build_health_only_router, build_router};
 use serde_json::Value;
-use std::future::{Future, Ready, ready};
-use std::io::{self, IoSlice};
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::{Duration, Instant, SystemTime};
 use supervise::{Serving, bind_listener, spawn_listener, spawn_refresher};
-use tls::SharedToken;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
-use tokio::time::{Sleep, sleep, timeout};
+use tls::{SharedCertificate, SharedToken};
 use vip::manager::AddressStatus;
+use web::WebProcess;
 
 /// A running HTTP server. It stops when dropped.
 pub struct HttpServer {
-    runtime: Option<tokio::runtime::Runtime>,
+    runtimes: Vec<tokio::runtime::Runtime>,
 }
 
 impl Drop for HttpServer {
     fn drop(&mut self) {
-        if let Some(runtime) = self.runtime.take() {
+        for runtime in self.runtimes.drain(..) {
             runtime.shutdown_background();
         }
     }
@@ -128,9 +120,10 @@ pub(super) fn start_http_server(
         node: node.clone(),
         port_slots: slots.clone(),
     });
-    let endpoints = Endpoints::new(source.clone(), &slots);
-    let runtime = build_runtime()?;
-    let entered = runtime.enter();
+    let mut runtimes = vec![build_runtime()?];
+    let entered = runtimes[0].enter();
+    let process = WebProcess::start("health", limits::HEALTH_CONNECTIONS, faults);
+    let endpoints = Endpoints::new(process, source.clone(), &slots);
     for address in addresses(cluster.ports.http) {
         let endpoints = endpoints.clone();
         let serve = move |listener| endpoints.serve_public(listener);
@@ -152,17 +145,17 @@ pub(super) fn start_http_server(
             endpoints,
         );
     }
+    drop(entered);
     if cluster.ports.console != 0 {
+        runtimes.push(build_runtime()?);
+        let _entered = runtimes[1].enter();
         let render = move || metrics::render_metrics(source.collect_metrics());
         console.start(
             DaemonHandle::new(node.clone(), Arc::new(render)),
             &addresses(cluster.ports.console),
         );
     }
-    drop(entered);
-    Ok(HttpServer {
-        runtime: Some(runtime),
-    })
+    Ok(HttpServer { runtimes })
 }
 
 /// Listens on `addresses` as soon as the files in `settings` are usable, and then keeps reloading
@@ -181,9 +174,12 @@ fn start_remote_metrics(
         }
         let tls = loaded.insert(TlsEndpoint::load(&settings)?);
         for &address in &addresses {
-            let (endpoints, config, token) =
-                (endpoints.clone(), tls.config.clone(), tls.token.clone());
-            let serve = move |listener| endpoints.serve_protected(listener, &config, &token);
+            let (endpoints, certificate, token) = (
+                endpoints.clone(),
+                tls.certificate.clone(),
+                tls.token.clone(),
+            );
+            let serve = move |listener| endpoints.serve_protected(listener, &certificate, &token);
             spawn_listener(
                 &listener_faults,
                 Feature::RemoteMetrics,
@@ -200,13 +196,19 @@ fn start_remote_metrics(
 /// Creates the servers of the daemon's ports. Its methods must be called within a Tokio runtime.
 #[derive(Clone)]
 struct Endpoints {
+    process: WebProcess,
     shared: HttpShared,
     slots: ConnectionSlots,
 }
 
 impl Endpoints {
-    fn new(source: Arc<dyn ResponseSource>, slots: &ConnectionSlots) -> Endpoints {
+    fn new(
+        process: WebProcess,
+        source: Arc<dyn ResponseSource>,
+        slots: &ConnectionSlots,
+    ) -> Endpoints {
         Endpoints {
+            process,
             shared: HttpShared::new(source),
             slots: slots.clone(),
         }
@@ -228,36 +230,44 @@ impl Endpoints {
     /// Serves `routes` in plain text, or only the health URLs on a connection that begins with a
     /// PROXY protocol header.
     fn serve_plain(&self, listener: TcpListener, routes: Router) -> io::Result<Serving> {
-        let acceptor = ProxyAwareAcceptor {
-            limiter: LimitingAcceptor {
-                slots: self.slots.public.clone(),
-                trust_on_response: true,
+        let port = Port {
+            process: self.process.clone(),
+            slots: self.slots.public.clone(),
+            transport: Transport::Plain {
+                proxied_routes: build_health_only_router(self.shared.clone()),
             },
-            health_routes: build_health_only_router(self.shared.clone()),
+            routes,
+            max_body_bytes: 0,
         };
-        let server = build_server(listener, acceptor)?;
-        Ok(Box::pin(server.serve(routes.into_make_service())))
+        port.serve(listener)
     }
 
     fn serve_protected(
         &self,
         listener: TcpListener,
-        tls: &RustlsConfig,
+        certificate: &SharedCertificate,
         token: &SharedToken,
     ) -> io::Result<Serving> {
         let slots = &self.slots.protected;
         let access = Access::Token(token.clone(), slots.clone());
-        serve_tls(
-            listener,
-            tls,
-            slots,
-            &build_router(self.shared.clone(), access),
-        )
+        let certificate = certificate.clone();
+        let select = move || CertificateChoice {
+            default: Some(ServerCertificate::clone(&certificate.read())),
+            named: None,
+        };
+        let port = Port {
+            process: self.process.clone(),
+            slots: slots.clone(),
+            transport: Transport::Tls(Arc::new(select)),
+            routes: build_router(self.shared.clone(), access),
+            max_body_bytes: 0,
+        };
+        port.serve(listener)
     }
 }
 
 /// Serves `source` without a daemon, on listeners that are already bound: in plain text on `public`,
-/// and over TLS on those of `protected`.
+/// and over TLS on those of `protected`. It is meant for tests, and has no privilege separation.
 ///
 /// # Errors
 /// Fails if the runtime cannot be started or a listener cannot be used.
@@ -269,46 +279,23 @@ pub fn serve_plain_and_tls(
 ) -> io::Result<HttpServer> {
     let runtime = build_runtime()?;
     let entered = runtime.enter();
-    let endpoints = Endpoints::new(source, port_slots);
+    let process = WebProcess::start_unconfined(limits::HEALTH_CONNECTIONS);
+    let endpoints = Endpoints::new(process, source, port_slots);
     for listener in public {
         runtime.spawn(endpoints.serve_public(listener)?);
     }
     if let Some((listeners, tls)) = protected {
         for listener in listeners {
-            runtime.spawn(endpoints.serve_protected(listener, &tls.config, &tls.token)?);
+            runtime.spawn(endpoints.serve_protected(listener, &tls.certificate, &tls.token)?);
         }
     }
     drop(entered);
     Ok(HttpServer {
-        runtime: Some(runtime),
+        runtimes: vec![runtime],
     })
 }
 
-/// Returns a server for `routes` over TLS, with the limits of all HTTP servers. Its connections
-/// occupy `slots`, and handlers can extract the client's `SocketAddr`. Must be called within a
-/// Tokio runtime.
-///
-/// # Errors
-/// Fails if the listener cannot be used.
-pub fn serve_tls(
-    listener: TcpListener,
-    tls: &RustlsConfig,
-    slots: &Arc<PortSlots>,
-    routes: &Router,
-) -> io::Result<Serving> {
-    let tls = RustlsAcceptor::new(tls.clone()).handshake_timeout(limits::HANDSHAKE_TIMEOUT);
-    let limiter = LimitingAcceptor {
-        slots: slots.clone(),
-        trust_on_response: false,
-    };
-    let service = routes
-        .clone()
-        .into_make_service_with_connect_info::<SocketAddr>();
-    let server = build_server(listener, tls.acceptor(limiter))?;
-    Ok(Box::pin(server.serve(service)))
-}
-
-/// Creates the runtime of the HTTP servers.
+/// Creates a runtime for HTTP servers.
 ///
 /// # Errors
 /// Fails if its threads cannot be started.
@@ -322,186 +309,6 @@ pub fn build_runtime() -> io::Result<tokio::runtime::Runtime> {
         .thread_name("http")
         .enable_all()
         .build()
-}
-
-/// Creates the server of one listener, with its limits.
-fn build_server<A>(listener: TcpListener, acceptor: A) -> io::Result<Server<SocketAddr, A>> {
-    listener.set_nonblocking(true)?;
-    let mut server = axum_server::from_tcp(listener)?
-        .acceptor(acceptor)
-        .http1_only();
-    let mut http = server.http_builder().http1();
-    // Allow one request per connection, so that no client holds a slot between requests.
-    http.keep_alive(false)
-        .timer(TokioTimer::new())
-        .header_read_timeout(limits::HEAD_TIMEOUT)
-        .max_buf_size(limits::HEAD_BYTES);
-    Ok(server)
-}
-
-// Connection deadlines. Every connection is closed after a fixed time, however slowly the client
-// reads or writes. `fsrepl_net::connection_limiter` allocates the slots.
-
-/// Admits connections within the slot limits.
-#[derive(Clone)]
-struct LimitingAcceptor {
-    pub slots: Arc<PortSlots>,
-    /// If true, a client counts as trusted once it has been sent a response, and the connection
-    /// limiter then does not evict its connections. False for TLS ports: the handshake sends data
-    /// to every client, so a client must authenticate to be trusted.
-    pub trust_on_response: bool,
-}
-
-impl<S> Accept<TcpStream, S> for LimitingAcceptor {
-    type Stream = DeadlineStream;
-    type Service = S;
-    type Future = Ready<io::Result<(DeadlineStream, S)>>;
-
-    fn accept(&self, stream: TcpStream, service: S) -> Self::Future {
-        // A client that has already disconnected has no peer address.
-        let guarded = stream.peer_addr().and_then(|client| {
-            let slot = self
-                .slots
-                .acquire(client.ip(), &stream)
-                .ok_or(io::ErrorKind::ConnectionRefused)?;
-            stream.set_nodelay(true)?;
-            Ok(DeadlineStream {
-                stream,
-                deadline: Box::pin(sleep(limits::CONNECTION_LIFETIME)),
-                skip_trust: !self.trust_on_response,
-                slot,
-                unread: Vec::new(),
-            })
-        });
-        ready(guarded.map(|guarded| (guarded, service)))
-    }
-}
-
-/// Admits connections like [`LimitingAcceptor`], and skips a PROXY protocol header.
-#[derive(Clone)]
-struct ProxyAwareAcceptor {
-    limiter: LimitingAcceptor,
-    /// The routes of a connection that has a header. Its peer may be a proxy on this host, which
-    /// must not pass the privileges of loopback on to its clients.
-    health_routes: Router,
-}
-
-impl Accept<TcpStream, Router> for ProxyAwareAcceptor {
-    type Stream = DeadlineStream;
-    type Service = Router;
-    type Future = Pin<Box<dyn Future<Output = io::Result<(DeadlineStream, Router)>> + Send>>;
-
-    fn accept(&self, stream: TcpStream, routes: Router) -> Self::Future {
-        let admitted = self.limiter.accept(stream, ()).into_inner();
-        Box::pin(select_routes(admitted, routes, self.health_routes.clone()))
-    }
-}
-
-async fn select_routes(
-    admitted: io::Result<(DeadlineStream, ())>,
-    routes: Router,
-    health_routes: Router,
-) -> io::Result<(DeadlineStream, Router)> {
-    let (mut stream, ()) = admitted?;
-    let peer = stream.stream.peer_addr()?;
-    let reading = proxy_protocol::read_preamble(&mut stream);
-    let preamble = timeout(limits::HEAD_TIMEOUT, reading).await??;
-    stream.unread = preamble.request_start;
-    if preamble.has_proxy_header {
-        Ok((stream, health_routes))
-    } else {
-        Ok((stream, routes.layer(Extension(ConnectInfo(peer)))))
-    }
-}
-
-/// A connection with a deadline.
-struct DeadlineStream {
-    stream: TcpStream,
-    deadline: Pin<Box<Sleep>>,
-    skip_trust: bool,
-    slot: PortSlot,
-    /// The bytes that were read in search of a PROXY protocol header, but belong to the request.
-    unread: Vec<u8>,
-}
-
-impl DeadlineStream {
-    /// Returns the stream, or a timeout error once the deadline has passed.
-    fn stream_or_timeout_error(
-        &mut self,
-        context: &mut Context<'_>,
-    ) -> io::Result<Pin<&mut TcpStream>> {
-        match self.deadline.as_mut().poll(context) {
-            Poll::Ready(()) => Err(io::ErrorKind::TimedOut.into()),
-            Poll::Pending => Ok(Pin::new(&mut self.stream)),
-        }
-    }
-
-    /// After the first successful write, marks the client as trusted, so that the connection
-    /// limiter protects its connections from eviction.
-    fn mark_client_trusted_after_response(
-        &mut self,
-        written: Poll<io::Result<usize>>,
-    ) -> Poll<io::Result<usize>> {
-        if matches!(written, Poll::Ready(Ok(_))) && !std::mem::replace(&mut self.skip_trust, true) {
-            self.slot.mark_trusted();
-        }
-        written
-    }
-}
-
-impl AsyncRead for DeadlineStream {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        if !self.unread.is_empty() {
-            let count = self.unread.len().min(buffer.remaining());
-            buffer.put_slice(&self.unread[..count]);
-            self.unread.drain(..count);
-            return Poll::Ready(Ok(()));
-        }
-        self.stream_or_timeout_error(context)?
-            .poll_read(context, buffer)
-    }
-}
-
-impl AsyncWrite for DeadlineStream {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        let written = self
-            .stream_or_timeout_error(context)?
-            .poll_write(context, bytes);
-        self.mark_client_trusted_after_response(written)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        slices: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        let written = self
-            .stream_or_timeout_error(context)?
-            .poll_write_vectored(context, slices);
-        self.mark_client_trusted_after_response(written)
-    }
-
-    // Vectored writes send the head and body in one call, and so in one segment.
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.stream_or_timeout_error(context)?.poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.stream_or_timeout_error(context)?
-            .poll_shutdown(context)
-    }
 }
 
 // The daemon as the source of HTTP responses.

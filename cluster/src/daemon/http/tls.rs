@@ -3,20 +3,21 @@
 //! restart.
 
 use super::limits;
-use axum_server::tls_rustls::RustlsConfig;
 use cluster_config::Tls;
 use fsrepl_types::report::{Failure, FailureKind};
 use parking_lot::RwLock;
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::server::ResolvesServerCert;
-use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
+use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
 use std::fs::File;
 use std::io::Read;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 /// The bearer token that clients must send. Only its digest is stored.
 #[derive(Clone, Copy)]
@@ -66,12 +67,14 @@ impl Token {
 /// The current token, which is replaced on reload.
 pub type SharedToken = Arc<RwLock<Token>>;
 
+/// The current certificate, which is replaced on reload.
+pub type SharedCertificate = Arc<RwLock<Arc<ServerCertificate>>>;
+
 /// The loaded configuration of the TLS port.
 pub struct TlsEndpoint {
     settings: Tls,
     stamps: Vec<FileStamp>,
-    /// The TLS configuration for the acceptor.
-    pub(super) config: RustlsConfig,
+    pub(super) certificate: SharedCertificate,
     /// The token that the routes check.
     pub(super) token: SharedToken,
 }
@@ -97,19 +100,13 @@ impl TlsEndpoint {
     /// One of the files is unusable. The error names it and includes a hint.
     pub fn load(settings: &Tls) -> Result<TlsEndpoint, Failure> {
         let stamps = read_tls_file_metadata(settings);
-        let (config, token) = (
-            load_server_config(settings)?,
-            load_token(&settings.token_file)?,
-        );
-        let (config, token) = (
-            RustlsConfig::from_config(Arc::new(config)),
-            Arc::new(RwLock::new(token)),
-        );
+        let certificate = load_certified_key(&settings.certificate, &settings.key)?;
+        let token = load_token(&settings.token_file)?;
         Ok(TlsEndpoint {
             settings: settings.clone(),
             stamps,
-            config,
-            token,
+            certificate: Arc::new(RwLock::new(Arc::new(certificate))),
+            token: Arc::new(RwLock::new(token)),
         })
     }
 
@@ -120,7 +117,7 @@ impl TlsEndpoint {
     pub fn reload_if_changed(&mut self) -> Result<(), Failure> {
         if read_tls_file_metadata(&self.settings) != self.stamps {
             let new = TlsEndpoint::load(&self.settings)?;
-            self.config.reload_from_config(new.config.get_inner());
+            *self.certificate.write() = new.certificate.read().clone();
             *self.token.write() = *new.token.read();
             self.stamps = new.stamps;
             tracing::info!("reloaded the certificate, key and token of the HTTP server");
@@ -171,18 +168,14 @@ fn load_token(path: &Path) -> Result<Token, Failure> {
     Token::parse(&text).map_err(|err| build_file_error(path, err, hint))
 }
 
-fn load_server_config(settings: &Tls) -> Result<ServerConfig, Failure> {
-    let certified = load_certified_key(&settings.certificate, &settings.key)?;
-    Ok(build_server_config(Arc::new(SingleCertAndKey::from(
-        certified,
-    ))))
-}
-
 /// Loads a certificate chain and its private key from PEM files.
 ///
 /// # Errors
 /// One of the files is unusable. The error names it and includes a hint.
-pub fn load_certified_key(certificate: &Path, key_file: &Path) -> Result<CertifiedKey, Failure> {
+pub fn load_certified_key(
+    certificate: &Path,
+    key_file: &Path,
+) -> Result<ServerCertificate, Failure> {
     // The parser's errors can quote the file, which may contain a key, and reach the status.
     const INVALID: &str = "the content is not valid";
     let hint = "specify a PEM file that contains the certificate and its chain";
@@ -201,8 +194,7 @@ pub fn load_certified_key(certificate: &Path, key_file: &Path) -> Result<Certifi
         "specify a PEM file that contains the certificate's private key, without a passphrase";
     let key = PrivateKeyDer::from_pem_slice(&read_file(key_file, hint)?)
         .map_err(|_| build_file_error(key_file, INVALID, hint))?;
-    let provider = rustls::crypto::aws_lc_rs::default_provider();
-    CertifiedKey::from_der(chain, key, &provider).map_err(|err| {
+    ServerCertificate::new(&chain, &key).map_err(|err| {
         build_file_error(
             key_file,
             format!("the key does not match the certificate: {err}"),
@@ -211,17 +203,85 @@ pub fn load_certified_key(certificate: &Path, key_file: &Path) -> Result<Certifi
     })
 }
 
-/// Returns the configuration of an HTTPS server that presents the certificates of `resolver`.
-pub fn build_server_config(resolver: Arc<dyn ResolvesServerCert>) -> ServerConfig {
+/// A certificate chain and its private key, in DER format, so that a web process can receive them.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct ServerCertificate {
+    chain: Vec<ByteBuf>,
+    key: ByteBuf,
+}
+
+impl ServerCertificate {
+    /// # Errors
+    /// The key is unusable, or does not match the first certificate.
+    pub fn new(
+        chain: &[CertificateDer<'_>],
+        key: &PrivateKeyDer<'_>,
+    ) -> Result<ServerCertificate, rustls::Error> {
+        let certificate = ServerCertificate {
+            chain: chain.iter().map(|der| der.to_vec().into()).collect(),
+            key: ByteBuf::from(key.secret_der()),
+        };
+        certificate.parse()?;
+        Ok(certificate)
+    }
+
+    /// Returns the certificates, beginning with the server's.
+    pub fn chain(&self) -> Vec<CertificateDer<'static>> {
+        self.chain.iter().map(|der| der.to_vec().into()).collect()
+    }
+
+    fn parse(&self) -> Result<CertifiedKey, rustls::Error> {
+        let key = PrivateKeyDer::try_from(self.key.to_vec())
+            .map_err(|err| rustls::Error::General(err.into()))?;
+        CertifiedKey::from_der(self.chain(), key, BASE_CONFIG.crypto_provider())
+    }
+}
+
+impl std::fmt::Debug for ServerCertificate {
+    /// Omits the key.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.chain().fmt(f)
+    }
+}
+
+/// The certificates that one connection may use.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct CertificateChoice {
+    /// `None` until one has been issued.
+    pub default: Option<ServerCertificate>,
+    /// The certificate for clients that request this host name (SNI).
+    pub named: Option<(String, ServerCertificate)>,
+}
+
+impl CertificateChoice {
+    pub(super) fn into_server_config(self) -> ServerConfig {
+        let mut config = BASE_CONFIG.clone();
+        config.cert_resolver = Arc::new(self);
+        config
+    }
+}
+
+impl ResolvesServerCert for CertificateChoice {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let certificate = match &self.named {
+            Some((name, named)) if hello.server_name() == Some(name) => named,
+            _ => self.default.as_ref()?,
+        };
+        certificate.parse().ok().map(Arc::new)
+    }
+}
+
+/// The settings of all connections. Its clones share the cache for session resumption.
+static BASE_CONFIG: LazyLock<ServerConfig> = LazyLock::new(|| {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .expect("the default provider should support the default protocol versions")
         .with_no_client_auth()
-        .with_cert_resolver(resolver);
+        .with_cert_resolver(Arc::new(CertificateChoice::default()));
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     config
-}
+});
 
 #[cfg(test)]
 mod tests {

@@ -1,7 +1,7 @@
 //! Detects pauses of the module's thread, during which the peer may have taken over.
 //!
 //! An engine that was paused as well reports its old role until it notices the loss of the session.
-//! Its status alone therefore does not justify restoring a virtual IP.
+//! Its status alone therefore does not justify restoring a virtual IP, or a 200 from the health URL.
 
 use super::{IDLE_TICK, Mirror};
 use std::time::{Duration, Instant};
@@ -29,6 +29,11 @@ impl PauseDetector {
         self.resumed_at.is_none() && now.duration_since(self.last_tick) <= self.max_gap
     }
 
+    /// Returns the time from which the published role is stale, unless there is another tick.
+    fn role_expiry(&self) -> Instant {
+        self.resumed_at.unwrap_or(self.last_tick + self.max_gap)
+    }
+
     fn record_tick(&mut self, now: Instant, is_confirmed_since: impl FnOnce(Instant) -> bool) {
         if now.duration_since(self.last_tick) > self.max_gap {
             self.resumed_at = Some(now);
@@ -46,6 +51,9 @@ impl Mirror {
             self.controller
                 .is_role_confirmed_since(self.node.to_moment(since))
         });
+        let expiry = pauses.role_expiry();
+        drop(pauses);
+        self.status_store.set_role_expiry(&self.module.name, expiry);
     }
 }
 

@@ -1,7 +1,7 @@
 //! Tests of PROXY protocol headers and of the health-only port.
 
 use super::{ConnectionSlots, connect, read_response, send_request, start_public_server};
-use crate::daemon::http::{Endpoints, bind_listener};
+use crate::daemon::http::{Endpoints, WebProcess, bind_listener};
 use std::io::{Read, Write};
 use std::net::SocketAddr;
 
@@ -62,9 +62,9 @@ fn health_port_serves_only_the_health_url_on_any_address() {
     source.set_serving("pg", true);
     let listener = bind_listener(([0, 0, 0, 0], 0).into()).unwrap().unwrap();
     let port = listener.local_addr().unwrap().port();
-    let _entered = http.runtime.as_ref().unwrap().enter();
+    let _entered = http.runtimes[0].enter();
     tokio::spawn(
-        Endpoints::new(source, &slots)
+        Endpoints::new(WebProcess::start_unconfined(1), source, &slots)
             .serve_health_only(listener)
             .unwrap(),
     );

@@ -138,16 +138,16 @@ fn metrics_and_status_require_token() {
 fn tls_reload_accepts_renewed_files_and_ignores_invalid_ones() {
     let (dir, old) = create_valid_tls_files();
     let mut protected = TlsEndpoint::load(&build_tls_settings(dir.path())).unwrap();
-    let before = protected.config.get_inner();
+    let before = protected.certificate.read().clone();
     protected.reload_if_changed().unwrap();
     assert!(
-        Arc::ptr_eq(&before, &protected.config.get_inner()),
+        Arc::ptr_eq(&before, &protected.certificate.read()),
         "unchanged files must not be reloaded"
     );
     let new = write_certificate(dir.path(), "node1.example");
     write_token(dir.path(), "another-token-of-some-length", 0o600);
     protected.reload_if_changed().unwrap();
-    assert!(!Arc::ptr_eq(&before, &protected.config.get_inner()));
+    assert!(!Arc::ptr_eq(&before, &protected.certificate.read()));
     assert!(
         protected
             .token
@@ -155,10 +155,10 @@ fn tls_reload_accepts_renewed_files_and_ignores_invalid_ones() {
             .matches_header(b"Bearer another-token-of-some-length")
     );
     fs::write(dir.path().join("cert.pem"), "").unwrap();
-    let good = protected.config.get_inner();
+    let good = protected.certificate.read().clone();
     protected.reload_if_changed().unwrap_err();
     assert!(
-        Arc::ptr_eq(&good, &protected.config.get_inner()),
+        Arc::ptr_eq(&good, &protected.certificate.read()),
         "the previous configuration must stay in use"
     );
     assert_ne!(old, new);

@@ -4,7 +4,7 @@
 //! Any client can send a header, so its addresses are not decoded and can never affect access
 //! control or the connection limits.
 
-use super::limits::PROXY_HEADER_BYTES;
+use crate::daemon::http::limits::PROXY_HEADER_BYTES;
 use std::io;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
