@@ -16,13 +16,46 @@ use std::path::Path;
 struct Chart {
     file: &'static str,
     title: &'static str,
-    /// The label of the `peer` configuration.
+    /// The label of the `peer` configuration, if the benchmarks have one.
     peer: &'static str,
     /// The benchmark, the metric and the heading of each group of bars.
     groups: &'static [[&'static str; 3]],
 }
 
-const CHARTS: [Chart; 2] = [
+const CHARTS: [Chart; 4] = [
+    Chart {
+        file: "cloud-databases.svg",
+        title: "Databases on cloud disks, with cold caches",
+        peer: "",
+        groups: &[
+            ["disk-pgbench", "transactions", "PostgreSQL: pgbench -N"],
+            ["disk-sysbench", "transactions", "MySQL: oltp_write_only"],
+            [
+                "disk-recovery",
+                "WAL replayed",
+                "PostgreSQL: crash recovery",
+            ],
+        ],
+    },
+    Chart {
+        file: "cloud-files.svg",
+        title: "File I/O on cloud disks, with cold caches",
+        peer: "",
+        groups: &[
+            ["disk-sequential", "read", "Sequential read"],
+            [
+                "disk-sequential",
+                "overwrite and flush",
+                "Sequential overwrite and flush",
+            ],
+            ["disk-read", "direct reads", "Random direct reads"],
+            ["disk-read", "buffered reads", "Random buffered reads"],
+            ["disk-commit", "commits", "Commits beside 16 readers"],
+            ["disk-commit16", "commits", "16 committing clients"],
+            ["disk-dsync", "writes", "16 synchronous writers of one file"],
+            ["disk-scatter", "writes", "Scattered direct writes"],
+        ],
+    },
     Chart {
         file: "drbd.svg",
         title: "File operations in two emulated guests",
@@ -37,7 +70,7 @@ const CHARTS: [Chart; 2] = [
     },
     Chart {
         file: "databases.svg",
-        title: "Databases, with both nodes on one machine",
+        title: "Databases on one fast disk, with cached data",
         peer: "Native replication",
         groups: &[
             ["pgbench", "transactions", "PostgreSQL: pgbench"],

@@ -8,6 +8,8 @@
 //! `UNDERSTUDY_REBOOTS=20` sets the number of reboots of the primary. The downtime of each is
 //! printed.
 
+#[path = "systemd/ansible.rs"]
+mod ansible;
 #[path = "systemd/apt.rs"]
 mod apt;
 #[path = "systemd/catalogue.rs"]
@@ -28,6 +30,8 @@ mod templates;
 mod units;
 #[path = "systemd/upgrades.rs"]
 mod upgrades;
+#[path = "systemd/video.rs"]
+mod video;
 
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -112,6 +116,20 @@ fn protect_and_unprotect_survive_the_death_of_their_worker() {
     if SLOW.should_run() {
         let (name, timeout) = ("systemd-protect-killed", 2 * SCENARIO_TIMEOUT);
         run_with_timeout(name, "base", timeout, protect::kill_worker_at_each_step);
+    }
+}
+
+#[test]
+fn ansible_playbook_sets_up_a_cluster_and_then_changes_nothing() {
+    if SLOW.should_run() {
+        run_with_image("systemd-ansible", "guides", ansible::run_scenario);
+    }
+}
+
+#[test]
+fn video_recording_continues_after_the_loss_of_a_host() {
+    if SLOW.should_run() {
+        run_with_image("systemd-video", "guides", video::run_scenario);
     }
 }
 
@@ -531,6 +549,8 @@ fn parse_readme_commands() -> Vec<(String, String)> {
     lines
 }
 
+static PACKAGE: LazyLock<PathBuf> = LazyLock::new(build_debian_package);
+
 fn build_debian_package() -> PathBuf {
     let top = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let built = Command::new(top.join("packaging/build"))
@@ -599,7 +619,6 @@ impl Pair {
                 "sed -i '1i host all all 10.0.0.0/24 trust' /etc/postgresql/15/main/pg_hba.conf",
             );
         }
-        static PACKAGE: LazyLock<PathBuf> = LazyLock::new(build_debian_package);
         let mut code = String::new();
         for (target_node, line) in parse_readme_commands()
             .into_iter()
@@ -611,12 +630,7 @@ impl Pair {
                 .filter(|node| target_node == "both" || target_node == node.name)
             {
                 if let Some(name) = line.strip_prefix("apt install ./") {
-                    fs::copy(
-                        &*PACKAGE,
-                        node.host
-                            .path_from_test_process(&node.host.dir.join("root").join(name)),
-                    )
-                    .expect("copy the package");
+                    node.copy_to_root(&PACKAGE, name);
                 }
                 match line.as_str() {
                     "understudy invite" => code = node.start_invitation(),
@@ -635,9 +649,15 @@ impl Pair {
 
     /// Boots node `index` after [`Machine::cut_power`], on a new host with the same disk.
     fn restore_power(&mut self, lab: &Arc<Lab>, index: usize) {
-        self.nodes[index] = Machine::connect(lab, &self.hub, &self.nodes[index].image, index);
-        self.nodes[index].power_on();
-        self.nodes[index].wait_until_booted();
+        self.nodes[index] = self.boot_machine(lab, index);
+    }
+
+    /// Boots a machine on the pair's network. Index 2 is a third one, outside the pair.
+    fn boot_machine(&self, lab: &Arc<Lab>, index: usize) -> Machine {
+        let mut machine = Machine::connect(lab, &self.hub, &self.nodes[0].image, index);
+        machine.power_on();
+        machine.wait_until_booted();
+        machine
     }
 
     /// Waits until node `primary` is serving and the other node could take over.
@@ -675,7 +695,11 @@ struct Machine {
 impl Machine {
     /// Creates the host of node `index` and connects it to the hub. The machine is still off.
     fn connect(lab: &Arc<Lab>, hub: &Host, image: &Path, index: usize) -> Machine {
-        let (name, address) = [("node1", "10.0.0.1/24"), ("node2", "10.0.0.2/24")][index];
+        let (name, address) = [
+            ("node1", "10.0.0.1/24"),
+            ("node2", "10.0.0.2/24"),
+            ("node3", "10.0.0.3/24"),
+        ][index];
         let host = lab.start_host(name);
         let [port, interface] = lab.create_veth_pair(hub, &host).map(interface_name);
         hub.run(["ip", "link", "set", &port, "master", "br0", "up"]);
@@ -810,6 +834,28 @@ impl Machine {
             String::from_utf8_lossy(&output.stderr)
         );
         stdout
+    }
+
+    /// Repeats a shell command until it succeeds, and returns its output.
+    fn wait_for_shell_command(&self, line: &str) -> String {
+        let try_once = || {
+            self.try_run_shell_command(line)
+                .filter(|output| output.status.success())
+                .map(|output| String::from_utf8_lossy(&output.stdout).into_owned())
+        };
+        poll_until_some(REACTION_TIMEOUT, try_once).unwrap_or_else(|| {
+            eprintln!(
+                "{}",
+                self.run_shell_command("understudy status; journalctl -n 30")
+            );
+            self.run_shell_command(line)
+        })
+    }
+
+    /// Copies a file into the machine's root directory, in which shell commands start.
+    fn copy_to_root(&self, source: &Path, name: &str) {
+        let target = self.host.dir.join("root").join(name);
+        fs::copy(source, self.host.path_from_test_process(&target)).expect("copy the file");
     }
 
     /// Runs `understudy invite` and returns the code with which another machine can join the

@@ -55,15 +55,7 @@ impl Application {
 
     /// Repeats `command` until it succeeds.
     fn wait_for(&self, node: &Machine, server: &str, command: &str) {
-        let line = self.build_command(server, command);
-        let try_once = || {
-            node.try_run_shell_command(&line)
-                .filter(|output| output.status.success())
-        };
-        if poll_until_some(REACTION_TIMEOUT, try_once).is_none() {
-            eprintln!("{}", node.run_shell_command("understudy status || :"));
-            node.run_shell_command(&line);
-        }
+        node.wait_for_shell_command(&self.build_command(server, command));
     }
 
     fn store(&self, [primary, client]: [&Machine; 2], server: &str, item: &str) {
@@ -128,16 +120,6 @@ impl Application {
     }
 }
 
-fn wait_until_ok(node: &Machine) {
-    let is_ok = || {
-        node.try_run_shell_command("understudy status --check")
-            .filter(|output| output.status.success())
-    };
-    if poll_until_some(REACTION_TIMEOUT, is_ok).is_none() {
-        node.run_shell_command("understudy status; understudy status --check");
-    }
-}
-
 pub fn run_scenario(lab: &Arc<Lab>, image: &Path) {
     let mut pair = Pair::set_up_without_module(lab, image);
     let catalogue = read_catalogue();
@@ -156,7 +138,7 @@ pub fn run_scenario(lab: &Arc<Lab>, image: &Path) {
         application.expect_items([two, one], 2);
         application.wait_for(two, "", "administer");
     }
-    wait_until_ok(one);
+    one.wait_for_shell_command("understudy status --check");
     for application in &catalogue {
         application.store([two, one], &application.address, ITEMS[2]);
     }
