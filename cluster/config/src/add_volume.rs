@@ -95,7 +95,7 @@ impl VolumeAddition {
     pub fn write(&self) -> io::Result<()> {
         fs::create_dir_all(&self.module.dir)?;
         let mode = fs::metadata(&self.file).map_or(MODULE_FILE_MODE, |found| found.mode() & 0o7777);
-        fsrepl::durable::replace_file_with_mode(&self.file, self.text.as_bytes(), mode)
+        fsrepl::os::durable::replace_file_with_mode(&self.file, self.text.as_bytes(), mode)
     }
 }
 

@@ -43,7 +43,7 @@ impl RemovalNotices {
         if notices != stored {
             let bytes = rmp_serde::to_vec(&(SCHEMA, &notices))
                 .expect("plain data should serialize to MessagePack");
-            if let Err(err) = fsrepl::durable::replace_file(&path, &bytes) {
+            if let Err(err) = fsrepl::os::durable::replace_file(&path, &bytes) {
                 tracing::warn!(
                     %err,
                     "failed to write {}; disable the daemons of removed servers, because they may \

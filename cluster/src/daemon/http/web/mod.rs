@@ -107,7 +107,7 @@ impl RunningProcess {
         let (local, remote) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)?;
         // This is the running binary, even after an upgrade has replaced the installed file.
         let mut command = std::process::Command::new("/proc/self/exe");
-        fsrepl::sys::detach_child_and_reset_inherited_state(&mut command)
+        fsrepl::os::sys::detach_child_and_reset_inherited_state(&mut command)
             .arg0(sandbox::USER)
             .args([worker::SUBCOMMAND, name])
             .env_clear()
