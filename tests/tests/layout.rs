@@ -391,12 +391,22 @@ fn tests_reuse_the_build_of_the_demo() {
     let list_crates = |selection: &str| {
         let mut cargo = std::process::Command::new(env!("CARGO"));
         cargo.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
-        cargo.args(["tree", "--frozen", "--color=never", "--prefix=none", "--format={p} {f}", selection]);
+        cargo.args([
+            "tree",
+            "--frozen",
+            "--color=never",
+            "--prefix=none",
+            "--format={p} {f}",
+            selection,
+        ]);
         let output = cargo.output().expect("run cargo");
         assert!(output.status.success(), "{output:?}");
         let text = String::from_utf8_lossy(&output.stdout).replace(" (*)", "");
         BTreeSet::from_iter(text.lines().map(str::to_owned))
     };
     let rebuilt = &list_crates("--edges=no-dev") - &list_crates("--workspace");
-    assert!(rebuilt.is_empty(), "enable the tests' features of {rebuilt:?} in cli/demo/Cargo.toml");
+    assert!(
+        rebuilt.is_empty(),
+        "enable the tests' features of {rebuilt:?} in cli/demo/Cargo.toml"
+    );
 }

@@ -8,9 +8,9 @@ use super::{Cluster, Launch, Module, NodeConfig, Quorum};
 use crate::module::{ReplicateConfig, default_volume_directory};
 use crate::writers::{UnsafeFile, WriterPolicy};
 use cluster_core::quorum::fence::longest_io_suspension;
-use fsrepl::engine::mount::scratch;
+use fsrepl::engine::mount::{labels, scratch};
 use fsrepl_net::wire::keys::{KeyError, KeyRing};
-use fsrepl_types::report::format_bytes;
+use fsrepl_types::report::{FailureKind, format_bytes};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fmt;
@@ -18,7 +18,7 @@ use std::net::IpAddr;
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use vip::host::{FindError, Snapshot, is_in_network};
 
 /// The severity of a configuration check's result.
@@ -529,6 +529,7 @@ fn check_directory(directory: &Path, findings: &mut ConfigFindings<'_>) {
             "use a directory on a local file system such as ext4, xfs or btrfs",
         );
     }
+    check_labels(directory, findings);
     if !system::is_dynamic_id(metadata.uid()) && system::lookup_user_name(metadata.uid()).is_none()
     {
         findings.add_error(
@@ -548,6 +549,24 @@ fn check_directory(directory: &Path, findings: &mut ConfigFindings<'_>) {
                 metadata.gid()
             ),
             "create a group with this GID, or change the group",
+        );
+    }
+}
+
+/// The time for which the SELinux labels of a directory are read. Its first start reads all of them.
+const LABEL_SCAN_TIME: Duration = Duration::from_secs(2);
+
+fn check_labels(directory: &Path, findings: &mut ConfigFindings<'_>) {
+    let started = Instant::now();
+    let is_late = || started.elapsed() > LABEL_SCAN_TIME;
+    if !directory.join(fsrepl::identity::META_DIR).exists()
+        && let Ok(root) = std::fs::File::open(directory)
+        && let Err(failure) = labels::ensure_uniform(root.as_fd(), directory, is_late)
+        && failure.kind == FailureKind::Refused
+    {
+        findings.add_error(
+            format!("{}: {}", failure.operation, failure.reason),
+            failure.hint,
         );
     }
 }

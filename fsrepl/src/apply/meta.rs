@@ -7,6 +7,7 @@ use crate::limits::XATTR_LIST;
 use crate::objects::{Kind, OpenObject, credentials, mtime};
 use crate::op::{self, Bytes, Create, Flags, Op, SetAttr, Xattr, kind};
 use crate::os::inode_flags;
+use crate::os::selinux;
 use crate::os::sys::{self, Sys, to_cstring};
 use rustix::fd::{AsFd, BorrowedFd};
 use rustix::fs::{AtFlags, Stat, Timespec, Timestamps};
@@ -526,6 +527,10 @@ pub(crate) fn update_xattrs(fd: BorrowedFd<'_>, expected: &[(Bytes, Bytes)]) -> 
             let grows = old.is_none_or(|old| value.len() > old.len());
             changes.push((grows, to_name(name)?, value));
         }
+    }
+    // SELinux forbids the removal of a label, which a primary without SELinux would request.
+    if selinux::Label::read(fd).is_some() {
+        actual.retain(|name, _| name[..] != *selinux::ATTRIBUTE.to_bytes());
     }
     for name in actual.keys() {
         sys::remove_xattr(fd, &to_name(name)?)?;

@@ -5,6 +5,7 @@ use super::device::Device;
 use crate::apply::ReplicatedDir;
 use crate::limits::FUSE_THREADS_EXTRA;
 use crate::os::resolved_dir::{MountedInode, ResolvedDir, build_moved_error};
+use crate::os::selinux::Label;
 use crate::os::sys::{self, Sys};
 use fuser::{Config, MountOption, Session, SessionACL};
 use rustix::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -126,24 +127,8 @@ fn inherited_mount_flags(root: BorrowedFd<'_>) -> io::Result<MountFlags> {
 /// Without it, files have the generic FUSE label, which a confined application may not access. The
 /// syntax follows mount(8) and the kernel's `selinux_sb_eat_lsm_opts`.
 fn selinux_mount_option(root: BorrowedFd<'_>) -> String {
-    let mut label = [0; 4096];
-    match sys::get_xattr(root, c"security.selinux", &mut label) {
-        Ok(length) if Path::new("/sys/fs/selinux/enforce").exists() => {
-            format_context_option(&label[..length])
-        }
-        _ => String::new(),
-    }
-}
-
-/// Formats `label` as a mount option, or returns an empty string if it is invalid. The label is
-/// quoted because its categories are separated by commas.
-fn format_context_option(label: &[u8]) -> String {
-    let label = String::from_utf8_lossy(label.strip_suffix(b"\0").unwrap_or(label));
-    if label.is_empty() || label.contains(['"', '\0']) {
-        String::new()
-    } else {
-        format!(",context=\"{label}\"")
-    }
+    // The quotes protect the commas between categories.
+    Label::read(root).map_or(String::new(), |label| format!(",context=\"{label}\""))
 }
 
 /// Mounts a new FUSE connection over `dir`. This uses mount(2), because only its type argument
@@ -287,23 +272,6 @@ impl FuseMount {
 mod tests {
     use super::*;
     use crate::objects::Objects;
-
-    #[test]
-    fn selinux_label_cannot_inject_mount_options() {
-        let option_for = |label: &str| format_context_option(label.as_bytes());
-        assert_eq!(
-            option_for("system_u:object_r:postgresql_db_t:s0:c1,c2\0"),
-            ",context=\"system_u:object_r:postgresql_db_t:s0:c1,c2\""
-        );
-        assert_eq!(
-            (
-                option_for(""),
-                option_for("a\",user_id=1"),
-                option_for("a\0b")
-            ),
-            (String::new(), String::new(), String::new())
-        );
-    }
 
     /// Regression test: an engine whose threads were slow to exit aborted the connection by its old
     /// number, which by then belonged to another module.

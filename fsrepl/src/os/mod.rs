@@ -9,4 +9,5 @@ pub mod inode_flags;
 pub(crate) mod probe_file;
 pub(crate) mod reserve;
 pub mod resolved_dir;
+pub mod selinux;
 pub mod sys;

@@ -4,6 +4,7 @@
 pub mod attachments;
 pub mod guard;
 pub mod holders;
+pub mod labels;
 pub mod mountinfo;
 pub mod nested;
 mod pin;

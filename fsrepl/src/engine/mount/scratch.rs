@@ -7,6 +7,7 @@
 use super::mountinfo::{self, Mount};
 use crate::limits::STALE_MOUNTS;
 use crate::os::resolved_dir::ResolvedDir;
+use crate::os::selinux::Label;
 use crate::os::sys::{enter_new_mount_namespace, run_in_disposable_thread};
 use rustix::fs::{StatVfsMountFlags, XattrFlags, fremovexattr, fsetxattr, fstatvfs, getxattr};
 use rustix::io::Errno;
@@ -64,6 +65,9 @@ pub fn attach(dir: &Path, storage: &Path) -> io::Result<()> {
     let path_of = |fd: &OwnedFd| format!("/proc/self/fd/{}", fd.as_raw_fd());
     // The root of an overlay has the permissions of the upper directory.
     copy_permissions(&path_of(&lower), &upper)?;
+    if let Some(label) = Label::read(&lower) {
+        label.apply_to(&upper)?;
+    }
     let (upper, work) = (OwnedFd::from(upper), OwnedFd::from(work));
     let [lower_path, upper_path, work_path] = [&lower, &upper, &work].map(path_of);
     let mount_with = |extra: &str| -> io::Result<()> {

@@ -49,6 +49,7 @@ use fsrepl_types::report::{
     DataState, EngineEvent, EngineReason, Failure, FailureKind, Reporter, State, StateLine,
 };
 use parking_lot::Mutex;
+use std::os::fd::AsFd;
 use std::path::Path;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
@@ -141,9 +142,13 @@ fn run_replicated(
     }
     let (loss_sender, losses) = bounded(16);
     let primary = Arc::new(Primary::new(options.ack, loss_sender));
-    let open = |(index, tree)| {
+    let open = |(index, tree): (_, &PrivateTree)| {
         let is_new = is_first_start || identity.for_directory(index).is_none();
         let volume = Volume::prepare(options, index, tree, is_new, stop)?;
+        if is_new && volume.is_none() {
+            let is_stopping = || stop.wait(Duration::ZERO).is_some();
+            super::mount::labels::ensure_uniform(tree.as_fd(), tree.path(), is_stopping)?;
+        }
         open_directory(options, index, tree, &identity, &primary, volume)
     };
     let (directories, unscanned): (Vec<_>, Vec<_>) = trees

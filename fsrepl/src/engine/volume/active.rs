@@ -16,6 +16,7 @@ use crate::limits::{RELAXED_READ_LATENCY_TARGET, VOLUME_PENDING_NOTICES};
 use crate::os::block_device::read_write_counters;
 use crate::os::free_space::{count_free_bytes, is_file_system_full};
 use crate::os::resolved_dir::ResolvedDir;
+use crate::os::selinux::Label;
 use crate::os::sys;
 use fsrepl_types::report::{Failure, FailureKind, format_bytes};
 use fsrepl_types::volume::{Filesystem, align_size};
@@ -148,6 +149,7 @@ impl ActiveVolume {
             let text = format!("volume {name} hides the files that this node has in {path}");
             self.events.lock().add_notice(text);
         }
+        let label = dir.open_for_mount().ok().and_then(Label::read);
         let guard = Arc::new(MountGuard::install(&dir, spec.relocation_path.clone())?);
         let options: Vec<&str> = (spec.options.thin.then_some("discard").into_iter())
             .chain(spec.options.mount_options.iter().map(String::as_str))
@@ -157,6 +159,13 @@ impl ActiveVolume {
             failure(err.to_string(), &hint)
         })?;
         let root = self.open_root(&dir).map_err(io_failure)?;
+        if let Some(label) = label
+            && let Err(err) = filesystem::label_new_directories(root.as_fd(), &label)
+        {
+            let (name, path) = (&spec.name, path.display());
+            let text = format!("failed to label volume {name}: {err}; run `restorecon -R {path}`");
+            self.events.lock().add_notice(text);
+        }
         guard.keep_replica_mounted(&device.number())?;
         let (events, name) = (self.events.clone(), spec.name.clone());
         let watching = guard.spawn_watcher(move |repair| match repair {

@@ -2,7 +2,10 @@
 
 use super::loop_device::LoopDevice;
 use crate::limits::TOOL_OUTPUT_CHARS;
+use crate::objects::trees::open_directory;
 use crate::os::resolved_dir::ResolvedDir;
+use crate::os::selinux::{Label, run_in_own_domain};
+use crate::preserve::conflict_copy::LOST_FOUND;
 use fsrepl_types::volume::Filesystem;
 use std::fs::{self, File};
 use std::io;
@@ -44,7 +47,7 @@ fn build_command(name: &str) -> io::Result<Command> {
 
 /// Runs `command`. If it fails, the error contains the start of its output.
 fn run_command(command: &mut Command) -> io::Result<()> {
-    let output = command.output()?;
+    let output = run_in_own_domain(command)?;
     if output.status.success() {
         return Ok(());
     }
@@ -99,7 +102,7 @@ pub(super) fn check(filesystem: Filesystem, device: &LoopDevice) -> io::Result<O
     if filesystem == Filesystem::Xfs {
         return Ok(None);
     }
-    let output = (build_command("e2fsck")?.arg("-p").arg(device.path())).output()?;
+    let output = run_in_own_domain(build_command("e2fsck")?.arg("-p").arg(device.path()))?;
     let report = summarize_output(&output);
     match output.status.code() {
         Some(0) => Ok(None),
@@ -112,7 +115,7 @@ pub(super) fn check(filesystem: Filesystem, device: &LoopDevice) -> io::Result<O
 /// discards damaged files. Returns the end of the tool's report, or `None` if it has found no error.
 pub fn repair(filesystem: Filesystem, device: &Path) -> io::Result<Option<String>> {
     let run = |tool, options: &[&str]| -> io::Result<_> {
-        let output = build_command(tool)?.args(options).arg(device).output()?;
+        let output = run_in_own_domain(build_command(tool)?.args(options).arg(device))?;
         let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
         let skipped = text.chars().count().saturating_sub(TOOL_OUTPUT_CHARS);
         Ok((
@@ -165,6 +168,15 @@ pub(super) fn mount(
                 .replace(STDIN_DIRECTORY, &mount_point.path().to_string_lossy()),
         )
     })
+}
+
+/// Gives `label` to the directories that `mkfs` has left without one, which no confined process could
+/// use. New files inherit it.
+pub(super) fn label_new_directories(root: BorrowedFd<'_>, label: &Label) -> io::Result<()> {
+    if let Ok(lost_found) = open_directory(root, LOST_FOUND) {
+        label.apply_if_unlabeled(lost_found)?;
+    }
+    Ok(label.apply_if_unlabeled(root)?)
 }
 
 /// Grows the mounted file system, whose root directory is `root`, to the size of `device`.

@@ -6,6 +6,7 @@ use fsrepl::apply::Exclude;
 use fsrepl::fuse::attr::{negative_entry_attr, reply_statfs, to_file_attr, to_file_type};
 use fsrepl::id::ObjectId;
 use fsrepl::limits::KERNEL_TTL;
+use fsrepl::os::selinux::Label;
 use fsrepl::preserve::snapshot::frozen::{
     FrozenEntry, FrozenFile, FrozenObject, FrozenTree, ViewError,
 };
@@ -95,8 +96,8 @@ impl ViewFilesystem {
     }
 
     /// Starts the request threads, and returns a detached mount. The threads exit once the mount is
-    /// no longer used.
-    pub fn serve(self) -> io::Result<OwnedFd> {
+    /// no longer used. All files show `label`, as they do on the primary.
+    pub fn serve(self, label: Option<&Label>) -> io::Result<OwnedFd> {
         let device = rustix::fs::open("/dev/fuse", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?;
         let context = fsopen("fuse", FsOpenFlags::FSOPEN_CLOEXEC)?;
         for (key, value) in [
@@ -108,6 +109,9 @@ impl ViewFilesystem {
             ("group_id", "0"),
         ] {
             fsconfig_set_string(&context, key, value)?;
+        }
+        if let Some(label) = label {
+            fsconfig_set_string(&context, "context", label.to_string())?;
         }
         let read_only = self.scratch.is_none().then_some("ro");
         for flag in ["default_permissions", "allow_other"]

@@ -25,6 +25,7 @@ use fsrepl::engine::mount::private::DetachedView;
 use fsrepl::engine::options::{DirectoryOptions, RuntimeDirs};
 use fsrepl::event_flag::EventFlag;
 use fsrepl::limits::{BACKUP_STOP_TIMEOUT, VIEW_CHECK_INTERVAL, VIEW_START_TIMEOUT};
+use fsrepl::os::selinux::Label;
 use fsrepl::preserve::snapshot::frozen::{FrozenTree, ViewError};
 use fsrepl_types::report::{Failure, FailureKind};
 use fsrepl_types::volume::device_path;
@@ -226,10 +227,13 @@ fn provide_view(
     });
     let provide = |directory: &DirectoryOptions| -> io::Result<_> {
         let backing = DetachedView::open(&directory.path)?;
-        let tree = Arc::new(FrozenTree::open(backing.open_root()?, view.id)?);
+        let root = backing.open_root()?;
+        let label = Label::read(&root);
+        let tree = Arc::new(FrozenTree::open(root, view.id)?);
         let serve = |scratch| {
             let exclude = Exclude::new(&directory.exclude).map_err(io::Error::other)?;
-            ViewFilesystem::new(tree.clone(), exclude, scratch, on_error.clone()).serve()
+            ViewFilesystem::new(tree.clone(), exclude, scratch, on_error.clone())
+                .serve(label.as_ref())
         };
         let path = directory.path.clone();
         link.channel
