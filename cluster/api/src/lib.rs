@@ -2,7 +2,7 @@
 //! responses, and the rules by which the status judges the cluster's [`health`]. This crate performs
 //! no I/O and reads no clock; it uses only the types of the crates on which it depends.
 //!
-//! All requests are dispatched in `cluster/src/daemon/operator/mod.rs`.
+//! All requests are dispatched in `cluster/src/daemon/requests/operator/mod.rs`.
 //! Requests to engines
 //! are in `fsrepl::engine::control::api`.
 //!

@@ -3,12 +3,14 @@
 //! through [`DaemonHandle`].
 
 pub use super::node::ConsoleHooks;
-pub use super::operator::status::{StatusFingerprint, reset_heartbeat_age_of_healthy_links};
+pub use crate::daemon::requests::operator::status::{
+    StatusFingerprint, reset_heartbeat_age_of_healthy_links,
+};
 
 use super::auxiliary::AuxiliaryFaults;
 use super::node::Node;
-use super::operator;
-use super::operator::coordinator::LocalDaemon;
+use crate::daemon::requests::operator;
+use crate::daemon::requests::operator::coordinator::LocalDaemon;
 use crate::engine::EnginePaths;
 use crate::module::events::LogEvent;
 use crate::net::SharedKeys;

@@ -4,8 +4,8 @@
 //! otherwise keep showing the last result of a monitor that hangs on the same disk.
 
 use super::node::Node;
-use super::operator::status::{cached_status, compute_status_fingerprint};
 use super::socket_directory;
+use crate::daemon::requests::operator::status::{cached_status, compute_status_fingerprint};
 use crate::io_queue::IoQueue;
 use cluster_api::health::incidents::{IncidentTracker, OpenIncidents};
 use cluster_api::status::ClusterStatus;

@@ -4,67 +4,31 @@
 //!
 //! This file contains startup and shutdown. The submodules are:
 //!
-//! - `rpc` and `outbox`: messages from and to other nodes
-//! - `operator` and `http`: requests from the command line and over HTTP
-//! - `admission`: limits on read requests from the command line
-//! - `console`: the interface to the web console
-//! - `status_store`: observed, desired and advertised state
-//! - `evidence_expiry`: withdraws the OK status of a module whose thread is blocked
-//! - `sampler`, `history_file`: the history and the free space of each mirror
-//! - `registry`: loading, starting and stopping modules
-//! - `boot_setting`: applies the `boot` setting of a module once per boot
-//! - `pending_changes` and `config_monitor`: differences between the files and what is running
+//! - `requests`, `http` and `console`: commands, and requests from other nodes and web clients
 //! - `reconciler`: supervises operations, and completes the changes that a node has missed
-//! - `mailbox`: messages for a module's thread
-//! - `mirror`: one thread for each mirror module
-//! - `standalone`: one thread for each service and farm
-//! - `maintenance`: the parts of maintenance that all kinds of module share
-//! - `parts`: a module's application and checks
-//! - `node`: the shared state, divided into configuration, peers, quorum and modules
-//! - `environment`: environment about free space and outdated programs
-//! - `auxiliary`: environment about features that have failed without affecting failover
-//! - `audit`: environment about scripts that another user can change
-//! - `quorum_poller`: monitoring of the quorum during normal operation
-//! - `client_network`: monitoring of the interfaces through which clients reach this node
-//! - `replaced`: handling of a server that has been replaced by another of the same name
+//! - `modules`: one thread for each module, which receives messages through its `mailbox`
+//! - `config`: differences between the files and what is running
+//! - `monitors`: measurements and warnings, which `health_monitor` turns into notifications
+//! - `peers`: messages to other nodes and to the quorum
+//! - `node` and `status_store`: the shared state
+//! - `auxiliary`: warnings about features that have failed without affecting failover
 
-mod admission;
-mod audit;
 pub mod auxiliary;
-mod boot_setting;
-mod client_network;
-mod config_monitor;
+mod config;
 pub mod console;
-mod environment;
-mod health;
 mod health_monitor;
-mod history_file;
 pub mod http;
-mod key_mismatch;
 mod mailbox;
-mod maintenance;
-mod mirror;
-mod module_audit;
-mod module_digests;
-mod next_attempt;
+mod modules;
+mod monitors;
 mod node;
-mod operator;
-mod outbox;
-mod packet_loss;
-mod parts;
-mod pending_changes;
-mod quorum_poller;
+mod peers;
 mod reconciler;
-mod registry;
-mod replaced;
-mod rpc;
-mod sampler;
-mod session_renewal;
-mod standalone;
+mod requests;
 pub mod status_store;
 
 pub use mailbox::{ModuleSnapshot, PeerStatus};
-pub use operator::backup::AttemptRecord;
+pub use requests::operator::backup::AttemptRecord;
 
 use crate::arbiter::{QuorumClient, QuorumHandle};
 use crate::engine::EnginePaths;
@@ -83,8 +47,8 @@ use crossbeam::channel::bounded;
 use fsrepl::engine::control::ControlServer;
 use fsrepl_types::report::{Failure, FailureKind};
 use node::{ConfigChangeState, LocalConfig, Modules, Node, Peers, QuorumAccess, RunningConfig};
-use outbox::{NodeInfo, Outboxes};
-use quorum_poller::QuorumPoller;
+use peers::outbox::{NodeInfo, Outboxes};
+use peers::quorum_poller::QuorumPoller;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 use status_store::StatusStore;
@@ -191,11 +155,11 @@ pub fn run(
         faults,
     )?;
     // Bind the control socket first, so that a second daemon fails before it changes anything.
-    let (handler_node, gate) = (node.clone(), admission::Admission::default());
+    let (handler_node, gate) = (node.clone(), requests::admission::Admission::default());
     let control = ControlServer::start_with_limit(
         &socket_directory(&options.run),
         SOCKET,
-        admission::MAX_CLIENTS,
+        requests::admission::MAX_CLIENTS,
         move |request| gate.dispatch_request(&handler_node, request),
     )?;
     let server = start_rpc_server(&node)?;
@@ -218,21 +182,23 @@ pub fn run(
     .map_err(build_listen_failure)?;
     heartbeat_service.load_removal_notices(&node.config.cluster, &options.state);
     let _ = node.peers.heartbeats.set(heartbeat_service);
-    packet_loss::withdraw_rankings(&node.config);
-    registry::start_all_modules(&node);
+    monitors::packet_loss::withdraw_rankings(&node.config);
+    modules::registry::start_all_modules(&node);
     node.modules.mark_loaded();
-    let network_monitor = client_network::spawn_monitor(&node).map_err(build_startup_failure)?;
-    rpc::spawn_event_dispatcher(&node, heartbeat_events).map_err(build_startup_failure)?;
-    if let Err(err) = audit::spawn_monitor(&node) {
+    let network_monitor =
+        monitors::client_network::spawn_monitor(&node).map_err(build_startup_failure)?;
+    requests::rpc::spawn_event_dispatcher(&node, heartbeat_events)
+        .map_err(build_startup_failure)?;
+    if let Err(err) = monitors::audit::spawn_monitor(&node) {
         tracing::warn!(%err, "failed to start the thread that checks the modes of scripts");
     }
     reconciler::spawn(&node).map_err(build_startup_failure)?;
-    session_renewal::spawn_thread(&node).map_err(build_startup_failure)?;
+    config::session_renewal::spawn_thread(&node).map_err(build_startup_failure)?;
     let report_start_failure = |feature, err| {
         let cause = format!("cannot start a thread ({err}); restart the daemon");
         node.faults.report(feature, "", cause);
     };
-    if let Err(err) = config_monitor::spawn_monitor(&node) {
+    if let Err(err) = config::config_monitor::spawn_monitor(&node) {
         report_start_failure(Feature::ConfigMonitor, err);
     }
     if let Err(err) = node.notify.configure_channels(&node.config.cluster.notify) {
@@ -240,7 +206,7 @@ pub fn run(
     }
     // Without a channel, this thread forgets the open incidents.
     health_monitor::spawn(&node).map_err(build_startup_failure)?;
-    operator::backup::spawn_scheduler(&node).map_err(build_startup_failure)?;
+    requests::operator::backup::spawn_scheduler(&node).map_err(build_startup_failure)?;
     let http = http::start_http_server(&node, console.as_ref())
         .map_err(|err| report_start_failure(Feature::Http, err));
     tracing::info!(
@@ -253,7 +219,7 @@ pub fn run(
     let after_exit = stop.wait_for_signal();
     tracing::info!("daemon stopping; engines and applications keep running");
     drop((control, server, http, network_monitor));
-    registry::stop_module_threads(&node.modules);
+    modules::registry::stop_module_threads(&node.modules);
     node.backups.cancel_all();
     RUNNING_COMMANDS.terminate_all();
     node.status_store.flush_event_logs();
@@ -378,11 +344,11 @@ fn build_node(
             .map_err(build_startup_failure)?,
     );
     let serials = Serials::from_config(&cluster);
-    let replaced = replaced::ReplacedNotice::load(&options.state, &cluster, local_id)
+    let replaced = peers::replaced::ReplacedNotice::load(&options.state, &cluster, local_id)
         .map_err(build_startup_failure)?;
     let clients = build_rpc_clients(&cluster, local_id, &keys, &serials);
     let record = options.run.join("addresses.json");
-    let primary_modules = registry::find_local_primary_modules(&paths);
+    let primary_modules = modules::registry::find_local_primary_modules(&paths);
     for removed in Manager::clean_stale_addresses_except(&record, &primary_modules)
         .map_err(build_startup_failure)?
     {
@@ -396,7 +362,7 @@ fn build_node(
     let callback_slot = node_slot.clone();
     let addresses = Manager::new(&record, move |event| {
         if let Some(node) = callback_slot.get().and_then(std::sync::Weak::upgrade) {
-            registry::handle_virtual_ip_event(&node, &event);
+            modules::registry::handle_virtual_ip_event(&node, &event);
         }
     })
     .map_err(build_startup_failure)?;
@@ -408,7 +374,7 @@ fn build_node(
         version: options.version.clone(),
         config_digest: digest.clone(),
     };
-    let digests = Arc::new(module_digests::ModuleDigests::new(&options.config));
+    let digests = Arc::new(peers::module_digests::ModuleDigests::new(&options.config));
     let outboxes = Outboxes::start(&clients, &status_store, &node_info, &digests)
         .map_err(build_startup_failure)?;
     let notify = Notifier::new(Arc::new(|line: OutputLine| tracing::warn!("{}", line.text)));
@@ -460,7 +426,7 @@ fn build_node(
     let weak_node = Arc::downgrade(&node);
     node.addresses.watch_new_addresses(move |ip| {
         if let Some(node) = weak_node.upgrade() {
-            registry::notify_modules_of_new_address(&node, ip);
+            modules::registry::notify_modules_of_new_address(&node, ip);
         }
     });
     Ok(node)
@@ -514,7 +480,7 @@ fn start_rpc_server(node: &Arc<Node>) -> Result<Server, Failure> {
         }
     });
     let handler = Arc::new(move |caller: &_, bytes: Vec<u8>| {
-        rpc::handle_request(&handler_node, caller, &bytes)
+        requests::rpc::handle_request(&handler_node, caller, &bytes)
     });
     let others = node
         .config

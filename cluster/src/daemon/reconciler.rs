@@ -3,8 +3,8 @@
 
 use super::mailbox::ModuleMessage;
 use super::node::Node;
-use super::operator::steps::{INSPECT_TIMEOUT, build_report, read_revision};
-use super::operator::{
+use crate::daemon::requests::operator::steps::{INSPECT_TIMEOUT, build_report, read_revision};
+use crate::daemon::requests::operator::{
     call_node_with_timeout, coordinator, execute_request_locally, locks, settings,
 };
 use cluster_api::Request;

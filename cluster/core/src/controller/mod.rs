@@ -9,7 +9,7 @@
 //!
 //! This module never blocks, reads a clock, generates random numbers or accesses a disk. The driver
 //! executes the effects in order and feeds their results back as inputs before any other input. The
-//! daemon does this in `daemon/mirror/effects.rs`, and the simulator does it in virtual time, so
+//! daemon does this in `daemon/modules/mirror/effects.rs`, and the simulator does it in virtual time, so
 //! simulated histories run the shipped code.
 
 mod checkpoint;

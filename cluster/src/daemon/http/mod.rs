@@ -28,7 +28,7 @@ pub use tls::{CertificateChoice, ServerCertificate, TlsEndpoint, load_certified_
 use super::auxiliary::{AuxiliaryFaults, Feature};
 use super::console::{ConsoleService, DaemonHandle};
 use super::node::{ModuleHandle, Node};
-use super::operator;
+use crate::daemon::requests::operator;
 use axum::Router;
 use cluster_api::status::ClusterStatus;
 use cluster_config::ModuleKind;

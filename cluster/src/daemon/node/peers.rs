@@ -1,7 +1,7 @@
 //! The daemon's connections to the other nodes.
 
-use crate::daemon::outbox::Outboxes;
-use crate::daemon::replaced::ReplacedNotice;
+use crate::daemon::peers::outbox::Outboxes;
+use crate::daemon::peers::replaced::ReplacedNotice;
 use crate::net::heartbeats::HeartbeatService;
 use crate::net::{Client, Serials, SharedKeys};
 use cluster_core::NodeId;

@@ -1,7 +1,7 @@
 //! The daemon's connection to the quorum.
 
 use crate::arbiter::{QuorumClient, QuorumHandle};
-use crate::daemon::quorum_poller::QuorumPoller;
+use crate::daemon::peers::quorum_poller::QuorumPoller;
 use crate::witness::WitnessClient;
 use std::sync::Arc;
 

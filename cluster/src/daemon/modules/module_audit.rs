@@ -1,0 +1,304 @@
+//! Audits a mirror periodically: runs its `audit` script, samples the open files of its units, and
+//! examines whether the node has what the application needs.
+//!
+//! The application itself is examined only on the serving node. From the start of the application
+//! until the first such run, the result counts as unknown.
+
+use super::parts::build_script_environment;
+use crate::daemon::mailbox::{ModuleMessage, ModuleSnapshot};
+use crate::daemon::node::{LocalConfig, Node};
+use crate::module::audit::{self, AuditResult, DriftValues};
+use crate::module::process::CommandSpec;
+use crate::module::systemd::{Systemd, SystemdError};
+use crate::module::unit_inspection::sample_unreplicated_directories;
+use crate::module::{CallContext, installation, limits};
+use cluster_api::health::store::Monitor;
+use cluster_api::health::takeover::Installation;
+use cluster_api::health::{Condition, ConditionCode};
+use cluster_config::{Launch, Module};
+use cluster_core::failover::ReasonCode;
+use crossbeam::channel::{RecvTimeoutError, Sender, bounded};
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// The start of the items of the audit's conditions, and the item of [`Monitor::Audit`] when it expires.
+const ITEM: &str = "audit";
+const OPEN_FILES_ITEM: &str = "audit-open-files";
+
+/// The thread that repeats the audit of one module. Dropping this stops it.
+pub(crate) struct ModuleAudit {
+    trigger: Sender<()>,
+    /// False if only the installation is examined, which has no effect on a serving node's status.
+    examines_application: bool,
+    is_serving: bool,
+}
+
+fn examines_application(module: &Module) -> bool {
+    module.audit.is_some() || !module.units().is_empty()
+}
+
+impl ModuleAudit {
+    /// Starts the thread, which sends the drift values and the installation to `mailbox` whenever they
+    /// change. Returns `None` if the module has nothing to audit.
+    pub fn start(
+        node: &Arc<Node>,
+        module: &Arc<Module>,
+        mailbox: Sender<ModuleMessage>,
+    ) -> io::Result<Option<ModuleAudit>> {
+        let examines_application = examines_application(module);
+        let has_program = module
+            .application
+            .as_ref()
+            .is_some_and(|one| matches!(one.launch, Launch::Run(_)));
+        if !examines_application && !has_program && module.owners.is_empty() {
+            // The record may be that of an earlier configuration.
+            let _ = mailbox.send(ModuleMessage::Installed(Installation::default()));
+            return Ok(None);
+        }
+        let (trigger, triggers) = bounded(1);
+        let (node, module) = (Arc::downgrade(node), module.clone());
+        let work = move || {
+            let (mut reported, mut installed, mut has_failed) = (DriftValues::new(), None, false);
+            while let Some(node) = node.upgrade() {
+                let result = run_and_publish(&node, &module, Occasion::Periodic);
+                if let (Some(err), false) = (&result.error, has_failed) {
+                    node.status_store.log_notice(
+                        &module.name,
+                        &err.to_string(),
+                        ReasonCode::AuditFailed,
+                    );
+                }
+                has_failed = result.error.is_some();
+                if !has_failed && result.drift_values != reported {
+                    reported.clone_from(&result.drift_values);
+                    let _ = mailbox.send(ModuleMessage::Drift(result.drift_values));
+                }
+                drop(node);
+                if let Some(found) =
+                    examine_installation(&module).filter(|found| installed.as_ref() != Some(found))
+                {
+                    let _ = mailbox.send(ModuleMessage::Installed(installed.insert(found).clone()));
+                }
+                let delay = match has_failed
+                    || installed
+                        .as_ref()
+                        .is_some_and(|one| !one.missing.is_empty())
+                {
+                    true => limits::AUDIT_RETRY_INTERVAL,
+                    false => limits::AUDIT_INTERVAL,
+                };
+                if triggers.recv_timeout(delay) == Err(RecvTimeoutError::Disconnected) {
+                    return;
+                }
+            }
+        };
+        std::thread::Builder::new()
+            .name("audit".into())
+            .spawn(work)?;
+        Ok(Some(ModuleAudit {
+            trigger,
+            examines_application,
+            is_serving: false,
+        }))
+    }
+
+    /// Begins another run now, or after the current one.
+    pub fn repeat(&self) {
+        let _ = self.trigger.try_send(());
+    }
+
+    /// Publishes the `status` of `module` with `publish`. If the application has started or stopped, the
+    /// earlier result is withdrawn, and after a start the audit is repeated.
+    pub fn follow_service(
+        &mut self,
+        node: &Node,
+        module: &str,
+        status: ModuleSnapshot,
+        publish: impl FnOnce(ModuleSnapshot),
+    ) {
+        let is_serving = status.runs_managed_application() && self.examines_application;
+        let was_serving = std::mem::replace(&mut self.is_serving, is_serving);
+        // No status may show a running application without the result or the lack of one.
+        if is_serving && !was_serving {
+            (node.status_store).publish_conditions(
+                Monitor::Audit,
+                module,
+                Vec::new(),
+                Some(Instant::now()),
+            );
+        }
+        publish(status);
+        match (was_serving, is_serving) {
+            (false, true) => self.repeat(),
+            (true, false) => node.publish_conditions(Monitor::Audit, module, Vec::new(), None),
+            _ => {}
+        }
+    }
+}
+
+/// Returns `None` if systemd does not respond, in which case the previous result stays valid.
+fn examine_installation(module: &Module) -> Option<Installation> {
+    Some(Installation {
+        ids: installation::list_ids(module),
+        missing: installation::list_missing(module, module.units()).ok()?,
+        failed_start: None,
+    })
+}
+
+/// The reason for a run.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Occasion {
+    Periodic,
+    /// The time limit is shorter. If it is exceeded, the last result stays valid.
+    Switchover,
+}
+
+/// Returns the published conditions of the module's audit, including one for a missing result.
+pub(crate) fn list_conditions(node: &Node, module: &str) -> Vec<Condition> {
+    let mut conditions = node.status_store.local_conditions();
+    conditions.retain(|one| one.module == module && one.item.starts_with(ITEM));
+    conditions
+}
+
+/// Returns true if `condition`, from [`list_conditions`], stands for a missing result.
+pub(crate) fn is_missing_result(condition: &Condition) -> bool {
+    condition.item == ITEM
+}
+
+/// Runs the audit script of `module`, if it has one. `state` is that of the module on this node.
+pub(crate) fn run_script(
+    config: &LocalConfig,
+    module: &Module,
+    state: &str,
+    is_serving: bool,
+    timeout: Duration,
+) -> AuditResult {
+    let Some(script) = &module.audit else {
+        return AuditResult::default();
+    };
+    let environment = build_script_environment(config, module);
+    let mut variables =
+        environment.build_variables(&CallContext::new(state, state, "check"), false);
+    variables.push((
+        "UNDERSTUDY_SERVING".into(),
+        u8::from(is_serving).to_string(),
+    ));
+    let command = CommandSpec {
+        command: environment.build_script_command(&module.dir.join(script)),
+        environment: variables,
+        // A proposed module has no directory yet.
+        working_dir: if module.dir.exists() {
+            module.dir.clone()
+        } else {
+            "/".into()
+        },
+    };
+    audit::run_script(&command, timeout)
+}
+
+/// Reports the directories outside the module in which its units have data files open. A directory that an
+/// earlier sample has found stays in the report while it exists, because the file may be closed most of the time.
+fn sample_open_files(node: &Node, module: &Module) -> Result<Option<Condition>, SystemdError> {
+    let (Some(systemd), [_, ..]) = (Systemd::detect(), module.units()) else {
+        return Ok(None);
+    };
+    let known = [module.application_directories(), module.local_paths.clone()].concat();
+    let mut found = sample_unreplicated_directories(&systemd, module.units(), &known)?;
+    let earlier = list_conditions(node, &module.name)
+        .into_iter()
+        .filter(|one| one.item == OPEN_FILES_ITEM);
+    found.extend(
+        earlier
+            .flat_map(|one| one.paths)
+            .map(PathBuf::from)
+            .filter(|path| path.exists()),
+    );
+    let paths = found.iter().take(limits::MAX_AUDIT_CONDITIONS_PER_CODE);
+    let paths = Vec::from_iter(paths.map(|path| audit::sanitize(&path.to_string_lossy())));
+    let (name, node) = (&module.name, node.name());
+    let text = format!(
+        "On {node}, {name} writes files in {}, which a failover leaves behind.",
+        paths.join(", ")
+    );
+    let condition = Condition::new(ConditionCode::UnreplicatedData, name, node, text)
+        .with_item(OPEN_FILES_ITEM);
+    Ok((!paths.is_empty()).then(|| condition.with_paths(paths)))
+}
+
+/// Audits the application of `module`, and publishes the conditions. After a failure, the earlier ones
+/// remain and the result counts as unknown.
+pub(crate) fn run_and_publish(node: &Node, module: &Module, occasion: Occasion) -> AuditResult {
+    if !examines_application(module) {
+        return AuditResult::default();
+    }
+    let name = &module.name;
+    let read_service = || {
+        let status = node
+            .status_store
+            .local_module_status(name)
+            .unwrap_or_default();
+        let service = status
+            .here
+            .service
+            .as_ref()
+            .filter(|_| status.runs_managed_application());
+        (
+            status.state.to_string(),
+            service.map(|service| service.since.clone()),
+        )
+    };
+    let (state, service) = read_service();
+    let timeout = match occasion {
+        Occasion::Periodic => limits::AUDIT_TIMEOUT,
+        Occasion::Switchover => limits::SWITCHOVER_AUDIT_TIMEOUT,
+    };
+    let mut result = run_script(&node.config, module, &state, service.is_some(), timeout);
+    let sample = service.as_ref().map(|_| sample_open_files(node, module));
+    let sample = sample.transpose().unwrap_or_else(|err| {
+        result.error.get_or_insert(err.into());
+        None
+    });
+    let is_merely_slow =
+        occasion == Occasion::Switchover && result.has_timed_out() && result.problems.is_empty();
+    // The result says nothing about an application that has started or stopped meanwhile.
+    if is_merely_slow || read_service().1 != service {
+        return result;
+    }
+    let mut conditions = build_conditions(name, node.name(), &result.problems);
+    conditions.extend(sample.flatten());
+    let mut lifetime = service.map(|_| limits::AUDIT_LIFETIME);
+    if result.error.is_some() {
+        let mut earlier = list_conditions(node, name);
+        earlier.retain(|one| {
+            !is_missing_result(one) && conditions.iter().all(|new| new.id() != one.id())
+        });
+        conditions.extend(earlier);
+        lifetime = Some(Duration::ZERO);
+    }
+    node.publish_conditions(Monitor::Audit, name, conditions, lifetime);
+    result
+}
+
+fn build_conditions(
+    module: &str,
+    node: &str,
+    problems: &[(ConditionCode, String)],
+) -> Vec<Condition> {
+    let build = |(index, (code, text)): (usize, &(_, String))| {
+        let number = problems[..=index]
+            .iter()
+            .filter(|(other, _)| other == code)
+            .count();
+        let text = format!("Audit of {module} on {node}: {text}");
+        let condition =
+            Condition::new(*code, module, node, text).with_item(format!("{ITEM}-{number}"));
+        match code {
+            ConditionCode::UnreplicatedData | ConditionCode::UnsafeSetting => condition,
+            // The usual step of another code, such as a forced promotion, may be harmful here.
+            _ => condition.with_next_step("Correct the problem that the audit script reports."),
+        }
+    };
+    problems.iter().enumerate().map(build).collect()
+}

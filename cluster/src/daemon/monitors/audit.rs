@@ -1,0 +1,100 @@
+//! Warns about scripts that root runs and another user can change (ADR 89), and about containers that can
+//! modify a replica without replication (ADR 119).
+//!
+//! The daemon still runs those scripts: refusing would turn a wrong file mode into an outage, or prevent a
+//! failover. Files and processes are examined in a thread of their own, so the status never waits for them.
+
+use crate::daemon::node::Node;
+use cluster_api::health::store::Monitor;
+use cluster_api::health::{Condition, ConditionCode};
+use cluster_config::writers::WriterPolicy;
+use fsrepl::engine::mount::views::list_writable_views;
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+const AUDIT_INTERVAL: Duration = Duration::from_secs(10);
+/// The scripts are examined only once in this many audits.
+const AUDITS_PER_SCRIPT_CHECK: usize = 6;
+/// The time after which the result for the scripts counts as unknown.
+const REPORT_LIFETIME: Duration = Duration::from_secs(180);
+
+/// Starts the thread that repeats the audit for as long as the daemon runs.
+pub(crate) fn spawn_monitor(node: &Arc<Node>) -> io::Result<()> {
+    let node = Arc::downgrade(node);
+    let poll_loop = move || {
+        for round in (0..AUDITS_PER_SCRIPT_CHECK).cycle() {
+            let Some(node) = node.upgrade() else { return };
+            if round == 0 {
+                audit_scripts(&node);
+            }
+            let views = find_writable_views(&node);
+            *node.writable_views.lock() = views;
+            super::environment::examine(&node);
+            drop(node);
+            std::thread::sleep(AUDIT_INTERVAL);
+        }
+    };
+    let thread = std::thread::Builder::new().name("audit".into());
+    thread.spawn(poll_loop).map(drop)
+}
+
+fn audit_scripts(node: &Node) {
+    // Learn of new secrets even if no client requests anything before they are replaced.
+    node.secrets.refresh();
+    let found = find_unsafe_scripts(node);
+    let known = node.status_store.local_conditions();
+    for new in found
+        .iter()
+        .filter(|one| !known.iter().any(|other| other.id() == one.id()))
+    {
+        tracing::warn!("{} {}", new.text, new.next_step);
+    }
+    node.publish_conditions(Monitor::Scripts, "", found, Some(REPORT_LIFETIME));
+}
+
+fn find_writable_views(node: &Node) -> BTreeMap<String, Vec<String>> {
+    let (mut modules, mut directories) = (Vec::new(), Vec::new());
+    for handle in node.modules.list() {
+        // Only root can open the image of a volume.
+        let options = handle.module.directory_options().into_iter();
+        for directory in options.filter(|directory| directory.volume.is_none()) {
+            modules.push(handle.module.name.clone());
+            directories.push(directory);
+        }
+    }
+    let mut views: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for (index, view) in list_writable_views(&directories) {
+        views.entry(modules[index].clone()).or_default().push(view);
+    }
+    views
+}
+
+fn find_unsafe_scripts(node: &Node) -> Vec<Condition> {
+    let handles = node.modules.list();
+    let mut policy = WriterPolicy::default();
+    policy.allow_writers_of(&node.config.paths.program);
+    // A request to a replicated directory can block, and would then keep the daemon from exiting.
+    for handle in &handles {
+        policy.skip(handle.module.application_directories());
+    }
+    let dir = &node.config.dir;
+    let mut found = (cluster_config::load_cluster(dir).iter())
+        .flat_map(|cluster| policy.check_cluster(cluster, dir))
+        .chain(
+            handles
+                .iter()
+                .flat_map(|handle| policy.check_module(&handle.module)),
+        )
+        .collect::<Vec<_>>();
+    found.sort_by(|a, b| a.cause.cmp(&b.cause));
+    found.dedup_by(|a, b| a.cause == b.cause);
+    let to_condition = |file: cluster_config::writers::UnsafeFile| {
+        let text = format!("On {}, {}.", node.name(), file.text);
+        Condition::new(ConditionCode::UnsafeScript, "", node.name(), text)
+            .with_item(file.cause.display().to_string())
+            .with_next_step(format!("To correct this, {}.", file.hint))
+    };
+    found.into_iter().map(to_condition).collect()
+}

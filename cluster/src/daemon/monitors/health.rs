@@ -1,0 +1,69 @@
+//! Collects the conditions of all nodes for the status (ADR 126).
+
+use super::{key_mismatch, packet_loss};
+use crate::daemon::config::session_renewal;
+use crate::daemon::node::Node;
+use crate::daemon::peers::outbox;
+use cluster_api::health::store::Monitor;
+use cluster_api::health::{Condition, ConditionCode};
+use cluster_api::status::ClusterStatus;
+use std::time::Duration;
+
+/// The age from which the report of a reachable node counts as unknown.
+const REMOTE_REPORT_LIFETIME: Duration = outbox::RESEND_INTERVAL.saturating_mul(3);
+
+/// Records or withdraws the acknowledgement of `conditions` on this node.
+pub fn store_acknowledgements(node: &Node, conditions: &[Condition], is_acknowledged: bool) {
+    node.health.update_acknowledgements(|all| {
+        conditions
+            .iter()
+            .for_each(|one| all.set(one, is_acknowledged));
+        true
+    });
+    node.status_store.record_change();
+    node.health.flush();
+}
+
+/// Publishes the conditions that the parts of the daemon keep in memory. They are read again for each
+/// status, so they need no expiry.
+pub fn poll_daemon(node: &Node) {
+    let keys = match node.peers.replaced.message() {
+        // A retired server must not get the new key.
+        Some(text) => {
+            let text = format!("On {}: {}.", node.name(), text.trim_end_matches('.'));
+            vec![Condition::new(
+                ConditionCode::NodeRetired,
+                "",
+                node.name(),
+                text,
+            )]
+        }
+        None => key_mismatch::list_conditions(node),
+    };
+    let conditions = [
+        keys,
+        packet_loss::list_conditions(node),
+        session_renewal::list_conditions(node),
+        node.faults.list_conditions(node.name()),
+        node.notify.list_conditions(node.name()),
+    ];
+    node.publish_conditions(Monitor::Daemon, "", conditions.concat(), None);
+}
+
+/// Adds the conditions of all reachable nodes, the summaries and the causes to `status`.
+pub fn assess(node: &Node, status: &mut ClusterStatus) {
+    let mut published = Vec::new();
+    for member in &node.config.cluster.nodes {
+        if member.id == node.config.local_id {
+            published.extend(node.status_store.local_conditions());
+        } else if node.is_reachable(member.id)
+            && let Some(remote) = node.status_store.remote_status(member.id)
+        {
+            published.extend_from_slice(&remote.conditions);
+            if remote.at.elapsed() >= REMOTE_REPORT_LIFETIME {
+                published.push(Monitor::Daemon.describe_expiry("", &member.name));
+            }
+        }
+    }
+    node.health.assess(status, published);
+}

@@ -1,0 +1,10 @@
+//! Measures this node and its surroundings, and publishes the resulting conditions.
+
+pub(super) mod audit;
+pub(super) mod client_network;
+pub(super) mod environment;
+pub(super) mod health;
+pub(super) mod history_file;
+pub(super) mod key_mismatch;
+pub(super) mod packet_loss;
+pub(super) mod sampler;

@@ -1,0 +1,425 @@
+//! Creates a module from a template in one request. Every node validates it before it is written
+//! anywhere, because a browser cannot correct a file afterwards.
+
+use super::{build_refusal_failure, build_usage_failure, config, trial};
+use crate::daemon::node::{LocalConfig, Node};
+use crate::daemon::requests::operator;
+use crate::module::process::CommandSpec;
+use crate::module::systemd::{Systemd, SystemdError};
+use cluster_api::apply::{ApplyTask, Purpose, Source};
+use cluster_api::health::describe_drift;
+use cluster_api::operation::{Intent, Task};
+use cluster_api::setup::{FieldFinding, ModuleCheckResult, NewModule, NodeService};
+use cluster_api::{Request, SCHEMA};
+use cluster_config::check::{Severity, check_module};
+use cluster_config::compare::list_differences_between_nodes;
+use cluster_config::create::{detect_template_values, validate_module_name, write_module};
+use cluster_config::load::{MODULE_FILE, MODULES_DIR, load_module, load_module_from_text};
+use cluster_config::templates::{self, Template, Values};
+use cluster_config::{Module, Problem};
+use fsrepl::engine::control;
+use fsrepl::engine::mount::holders::find_processes_using_dir;
+use fsrepl_types::report::Failure;
+use parking_lot::Mutex;
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+const FAILED_OPERATION: &str = "cannot create the module";
+/// The time for putting a new module into effect, which starts no application.
+const APPLY_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(30);
+/// The timeout for stopping a service. It is shorter than the calling node's request timeout.
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+
+fn template_error_to_failure(err: templates::Error) -> Failure {
+    build_usage_failure(FAILED_OPERATION, err.to_string(), "")
+}
+
+/// Validates the module on all nodes. Unless this is a dry run, writes it, applies it on the other
+/// nodes, and only then stops conflicting services.
+pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheckResult, Failure> {
+    // Serialise creations, because two modules that are valid on their own may conflict.
+    static CREATE_LOCK: Mutex<()> = Mutex::new(());
+    let _guard = CREATE_LOCK.try_lock().ok_or_else(|| {
+        build_refusal_failure(
+            FAILED_OPERATION,
+            "another module is being created",
+            "try again",
+        )
+    })?;
+    let template = templates::find_template(&new.template).map_err(template_error_to_failure)?;
+    detect_template_values(template, &mut new.values, &node.config.dir)?;
+    let mut report = ModuleCheckResult {
+        schema: SCHEMA,
+        values: new.values.clone(),
+        ..ModuleCheckResult::default()
+    };
+    let files = match templates::render_template(template, &new.values) {
+        Err(templates::Error::BadValue {
+            key,
+            expected,
+            example,
+            ..
+        }) if new.dry_run => {
+            let text = format!("expected {expected}, for example {example}");
+            report.findings.push(FieldFinding {
+                severity: Severity::Error,
+                node: node.name().to_owned(),
+                key: Some(key),
+                text,
+            });
+            return Ok(report);
+        }
+        files => files.map_err(template_error_to_failure)?,
+    };
+    let trial = Request::ModulePrepare(NewModule {
+        dry_run: true,
+        ..new.clone()
+    });
+    let (mut facts, mut drift_values) = (Vec::new(), Vec::new());
+    for member in &node.config.cluster.nodes {
+        let node_result: ModuleCheckResult = control::decode_response(
+            &member.name,
+            operator::execute_request_on_node(node, member.id, &trial)?,
+        )?;
+        report.findings.extend(node_result.findings);
+        report.services.extend(node_result.services);
+        if node_result.facts.is_some() {
+            drift_values.push((member.name.as_str(), node_result.drift_values));
+        }
+        facts.extend(node_result.facts);
+    }
+    if let [(one, values), (other, other_values)] = &drift_values[..] {
+        let drift = describe_drift(&new.name, (one, values), (other, other_values));
+        let finding = drift.map(|drift| FieldFinding {
+            severity: Severity::Warning,
+            node: (*other).to_owned(),
+            key: None,
+            text: format!("{} {}", drift.text, drift.next_step),
+        });
+        // It is listed first, because it is easily missed among the routine warnings.
+        report.findings.splice(..0, finding);
+    }
+    for pair in facts.windows(2) {
+        let (node, differences) = (
+            &pair[1].node,
+            list_differences_between_nodes(&pair[0], &pair[1]),
+        );
+        report.findings.extend(differences.iter().map(|one| {
+            build_validation_finding_for_form_field(
+                node,
+                one.severity,
+                format!("{}; {}", one.text, one.hint),
+                &new.values,
+            )
+        }));
+    }
+    config::require_equal_config(node, FAILED_OPERATION)?;
+    if new.dry_run {
+        return Ok(report);
+    }
+    if let Some(error) = report
+        .findings
+        .iter()
+        .find(|finding| finding.severity == Severity::Error)
+    {
+        return Err(build_usage_failure(
+            FAILED_OPERATION,
+            format!("{}: {}", error.node, error.text),
+            "nothing was changed",
+        ));
+    }
+    if let Some(NodeService { node, unit }) = report
+        .services
+        .iter()
+        .find(|service| !new.stop.contains(service))
+    {
+        return Err(build_refusal_failure(
+            FAILED_OPERATION,
+            format!("{unit} is running on {node}"),
+            "the module must start this service itself, so repeat the check of the module's \
+             settings and confirm that the service may be stopped; nothing was changed",
+        ));
+    }
+    write_module(&node.config.dir.join(MODULES_DIR).join(&new.name), &files)?;
+    let intent = Intent {
+        task: Task::Apply(ApplyTask {
+            source: Source::LocalFiles,
+            purpose: Purpose::Change,
+            consent: None,
+        }),
+        timeout: APPLY_TIMEOUT,
+    };
+    super::coordinator::run_to_completion(node, &intent).map_err(|failure| Failure {
+        hint: format!(
+            "no service was stopped; unless the change was rolled back, the module's files are on \
+             {}, so run `understudy config apply` there",
+            node.name()
+        ),
+        ..failure
+    })?;
+    // Stop the services concurrently, because the browser's connection would time out otherwise.
+    let stop = Request::ModulePrepare(new);
+    let stopped = std::thread::scope(|threads| {
+        let workers: Vec<_> = node
+            .config
+            .cluster
+            .nodes
+            .iter()
+            .map(|member| {
+                threads.spawn(|| operator::execute_request_on_node(node, member.id, &stop))
+            })
+            .collect();
+        workers.into_iter().try_for_each(|workers| {
+            workers
+                .join()
+                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+                .map(drop)
+        })
+    });
+    let advice = "the module was created, but the application may be down. Stop its original \
+         service on every node, then choose the initial data on the module's page to start the \
+         module";
+    stopped.map_err(|failure| Failure {
+        hint: advice.into(),
+        ..failure
+    })?;
+    Ok(report)
+}
+
+/// Handles [`Request::ModulePrepare`] on this node. A dry run validates the new module; otherwise
+/// the application's existing services are stopped.
+pub fn prepare_module_on_node(
+    config: &LocalConfig,
+    new: &NewModule,
+) -> Result<ModuleCheckResult, Failure> {
+    validate_module_name(&new.name)?;
+    let template = templates::find_template(&new.template).map_err(template_error_to_failure)?;
+    if !new.dry_run {
+        return disable_application_services(config, template, new);
+    }
+    if config.dir.join(MODULES_DIR).join(&new.name).exists() {
+        return Err(build_refusal_failure(
+            FAILED_OPERATION,
+            format!("{} already has a module {}", config.node_name(), new.name),
+            "choose another name",
+        ));
+    }
+    let files =
+        templates::render_template(template, &new.values).map_err(template_error_to_failure)?;
+    let loaded = load_module_from_text(
+        &config.dir,
+        &new.name,
+        &String::from_utf8_lossy(&files[0].bytes),
+    );
+    let local = loaded
+        .as_ref()
+        .ok()
+        .filter(|module| module.nodes.contains(&config.local_id));
+    let drift_values = local.and_then(|module| trial::read_drift_values(config, module).ok());
+    Ok(ModuleCheckResult {
+        drift_values: drift_values.unwrap_or_default(),
+        ..validate_module_on_node(config, template, new, loaded)
+    })
+}
+
+/// Disables the application's own services, because the module starts the application from now on.
+fn disable_application_services(
+    config: &LocalConfig,
+    template: &Template,
+    new: &NewModule,
+) -> Result<ModuleCheckResult, Failure> {
+    let checked = validate_module_on_node(
+        config,
+        template,
+        new,
+        load_module(&config.dir, &new.name, &config.cluster),
+    );
+    let failed = |unit: &str, err: SystemdError| {
+        build_refusal_failure(
+            format!("cannot stop {unit} on {}", config.node_name()),
+            err.to_string(),
+            "",
+        )
+    };
+    // Disable the distribution's main unit, but do not stop it: on Debian, stopping it would stop
+    // all instances of the application.
+    if let Some(unit) = find_enabled_unit(template).filter(|_| checked.facts.is_some()) {
+        run_systemctl(&["disable"], &unit).map_err(|err| failed(&unit, err))?;
+    }
+    for NodeService { unit, .. } in checked
+        .services
+        .iter()
+        .filter(|service| new.stop.contains(service))
+    {
+        tracing::info!(
+            unit,
+            module = new.name,
+            "stopping and disabling the unit: the module starts the application from now on"
+        );
+        run_systemctl(&["disable", "--now"], unit).map_err(|err| failed(unit, err))?;
+    }
+    Ok(checked)
+}
+
+fn run_systemctl(verb: &[&str], unit: &str) -> Result<(), SystemdError> {
+    let command = Systemd::detect()
+        .ok_or(SystemdError::NotRunning)?
+        .build_systemctl_command(verb, &[unit]);
+    CommandSpec::new(command).run_and_require_success("systemctl", STOP_TIMEOUT)?;
+    Ok(())
+}
+
+/// Returns the systemd unit that the distribution provides for the application if it is enabled,
+/// whether or not it is running.
+fn find_enabled_unit(template: &Template) -> Option<String> {
+    let systemd = Systemd::detect()?;
+    let mut units = template
+        .services
+        .iter()
+        .map(|name| format!("{name}.service"));
+    units.find(|unit| systemd.is_enabled(unit))
+}
+
+fn build_validation_finding_for_form_field(
+    node: &str,
+    severity: Severity,
+    text: String,
+    values: &Values,
+) -> FieldFinding {
+    FieldFinding {
+        severity,
+        node: node.to_owned(),
+        key: find_template_key_mentioned_in(&text, values),
+        text,
+    }
+}
+
+fn validate_module_on_node(
+    config: &LocalConfig,
+    template: &Template,
+    new: &NewModule,
+    loaded: Result<Module, Vec<Problem>>,
+) -> ModuleCheckResult {
+    let values = &new.values;
+    let mut checked = ModuleCheckResult::default();
+    let mut add = |severity, text| {
+        checked
+            .findings
+            .push(build_validation_finding_for_form_field(
+                config.node_name(),
+                severity,
+                text,
+                values,
+            ))
+    };
+    let module = match loaded {
+        Ok(module) if module.nodes.contains(&config.local_id) => module,
+        Ok(_) => return checked,
+        Err(problems) => {
+            for one in problems {
+                // Name the file if the problem belongs to another module than the one being
+                // validated.
+                let location = if !one.file.ends_with(Path::new(&new.name).join(MODULE_FILE)) {
+                    format!("{}: ", one.file.display())
+                } else {
+                    String::new()
+                };
+                add(Severity::Error, format!("{location}{}", one.message()));
+            }
+            return checked;
+        }
+    };
+    check_module(&module)
+        .iter()
+        .for_each(|one| add(one.severity, format!("{}; {}", one.text, one.hint)));
+    if let Some(unit) = find_enabled_unit(template) {
+        add(
+            Severity::Warning,
+            format!(
+                "{unit} will be disabled, so it will no longer start any instance of the \
+                 application at boot; if this node has other instances, enable their units \
+                 individually"
+            ),
+        );
+    }
+    for directory in module
+        .replicate
+        .iter()
+        .map(|replicate| &replicate.directory)
+    {
+        let mut other_holder = None;
+        for holder in find_processes_using_dir(directory) {
+            let cgroups =
+                fs::read_to_string(format!("/proc/{}/cgroup", holder.pid)).unwrap_or_default();
+            let unit = find_unit(&cgroups).filter(|unit| template.has_service(unit));
+            match unit.map(|unit| NodeService {
+                node: config.node_name().to_owned(),
+                unit: unit.to_owned(),
+            }) {
+                Some(service) if checked.services.contains(&service) => {}
+                Some(service) => checked.services.push(service),
+                None => other_holder = other_holder.or(Some(holder)),
+            }
+        }
+        if let Some(holder) = other_holder {
+            add(
+                Severity::Warning,
+                format!(
+                    "{} is in use by {holder}; stop that process and make sure that it does not \
+                     start at boot",
+                    directory.display()
+                ),
+            );
+        }
+    }
+    checked.facts = Some(trial::collect_facts(config, &module));
+    checked
+}
+
+/// Returns the template key whose value is the longest one that `text` contains. It only determines
+/// at which form field a problem is displayed.
+fn find_template_key_mentioned_in(text: &str, values: &Values) -> Option<String> {
+    values
+        .iter()
+        .filter(|(_, value)| value.len() > 2 && text.contains(*value))
+        .max_by_key(|(_, value)| value.len())
+        .map(|(key, _)| key.clone())
+}
+
+/// Returns the systemd unit named in a process's `cgroups`.
+fn find_unit(cgroups: &str) -> Option<&str> {
+    let path = cgroups.lines().find_map(|line| {
+        line.splitn(3, ':')
+            .nth(2)?
+            .strip_prefix("/system.slice/")
+            .filter(|path| path.contains(".service"))
+    })?;
+    path.split('/').find(|part| !part.ends_with(".slice"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::find_unit;
+
+    #[test]
+    fn only_units_of_the_host_are_found() {
+        assert_eq!(
+            find_unit("0::/system.slice/system-postgresql.slice/postgresql@15-main.service"),
+            Some("postgresql@15-main.service")
+        );
+        assert_eq!(
+            find_unit("2:cpu:/\n1:name=systemd:/system.slice/postgresql-16.service"),
+            Some("postgresql-16.service")
+        );
+        assert_eq!(
+            find_unit("0::/system.slice/docker-1.scope/system.slice/postgresql.service"),
+            Some("docker-1.scope")
+        );
+        assert_eq!(
+            find_unit("0::/user.slice/user@1000.service/system.slice/postgresql.service"),
+            None
+        );
+    }
+}

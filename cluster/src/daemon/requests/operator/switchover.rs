@@ -1,0 +1,172 @@
+//! A switchover to a named node (`swap --to`), which can be repeated.
+//!
+//! Only the other node of the mirror receives the command, and its state machine accepts it only as
+//! the primary. Concurrent requests therefore cannot move the module away from the target, however
+//! they interleave. The target only reports its role.
+
+use super::{build_usage_failure, find_node};
+use crate::daemon::mailbox::Refusal;
+use crate::daemon::modules::mirror;
+use crate::daemon::modules::module_audit::{self, Occasion};
+use crate::daemon::node::{ModuleHandle, Node};
+use cluster_api::codes::FailureCode;
+use cluster_api::health::ConditionCode;
+use cluster_api::{ModuleCommand, NodeOutcome, Request};
+use cluster_config::ModuleKind;
+use cluster_core::NodeId;
+use cluster_core::failover::Phase;
+use cluster_core::failover::State;
+use fsrepl_types::report::Failure;
+use std::sync::Arc;
+
+/// The nodes of a switchover.
+#[derive(Clone, Copy)]
+pub(super) struct Direction {
+    from: NodeId,
+    to: NodeId,
+}
+
+/// Validates the target `to` of a command.
+pub(super) fn resolve_direction(
+    node: &Node,
+    handle: &ModuleHandle,
+    request: &Request,
+    to: &str,
+) -> Result<Direction, Failure> {
+    let module = &handle.module;
+    let operation = format!("cannot {} {}", request.command_name(), module.name);
+    if !matches!(request, Request::Swap(args) if args.node.is_none()) {
+        let reason = "`to` applies only to `swap`, and not together with `node`";
+        return Err(build_usage_failure(operation, reason, "omit it"));
+    }
+    if module.kind != ModuleKind::Mirror {
+        let reason = "the module is not a mirror";
+        return Err(build_usage_failure(
+            operation,
+            reason,
+            "specify a mirror module",
+        ));
+    }
+    let target = find_node(&node.config, to)?;
+    match handle.peer_of(target) {
+        Some(from) if module.nodes.contains(&target) => Ok(Direction { from, to: target }),
+        _ => Err(build_usage_failure(
+            operation,
+            format!("the module is not configured on {to}"),
+            "pass one of the module's nodes to --to",
+        )),
+    }
+}
+
+/// Starts the switchover unless the target is primary or is taking that role. The outcome is that of
+/// the target if it already has the role, and otherwise that of the other node.
+pub(super) fn switch_over(
+    args: &ModuleCommand,
+    direction: Direction,
+    run_on_node: impl Fn(NodeId, &Request) -> Result<NodeOutcome, Failure>,
+) -> Result<NodeOutcome, Failure> {
+    let preview = Request::Swap(ModuleCommand {
+        dry_run: true,
+        ..args.clone()
+    });
+    let query_target = || {
+        let outcome = run_on_node(direction.to, &preview).ok();
+        outcome.filter(|outcome| outcome.unchanged)
+    };
+    if let Some(outcome) = query_target() {
+        return Ok(outcome);
+    }
+    // A concurrent switchover may have passed the role on since the first query.
+    run_on_node(direction.from, &Request::Swap(args.clone()))
+        .or_else(|failure| query_target().ok_or(failure))
+}
+
+/// Returns the reason why a switchover to `to` is unnecessary, given the response of this node's
+/// state machine. `refusal` is `None` if that has accepted the command or its preview.
+pub(super) fn explain_if_redundant(
+    local: &str,
+    to: &str,
+    refusal: Option<&Refusal>,
+) -> Option<String> {
+    use Phase::{
+        Alone, AwaitingGrant, Prim, Promoting, RestartDelay, Restarting, Starting, SwitchoverDrain,
+        SwitchoverOffer, SwitchoverStop,
+    };
+    let is_target = local == to;
+    // Only a primary accepts a switchover.
+    match refusal.map_or(Some(Prim), |refusal| refusal.phase)? {
+        Starting | Alone | Prim | Restarting | RestartDelay if is_target => {
+            Some(format!("{to} is already primary"))
+        }
+        AwaitingGrant | Promoting if is_target => Some(format!("{to} is already being promoted")),
+        SwitchoverStop | SwitchoverDrain | SwitchoverOffer if !is_target => {
+            Some(format!("a switchover to {to} is already in progress"))
+        }
+        _ => None,
+    }
+}
+
+/// Repeats the audit on the primary, and describes the risks of a switchover: data that it would leave
+/// behind, and obstacles on the secondary.
+///
+/// # Errors
+/// There is such a risk or the audit has no result, and the command is neither confirmed nor a dry run.
+pub(super) fn check_risks(
+    node: &Arc<Node>,
+    handle: &ModuleHandle,
+    args: &ModuleCommand,
+) -> Result<Option<String>, Failure> {
+    let module = &handle.module.name;
+    let is_moving = args.to.as_deref() != Some(node.name())
+        && (node.status_store.local_module_status(module))
+            .is_some_and(|status| status.state == State::Prim);
+    if args.confirmed || !is_moving {
+        return Ok(None);
+    }
+    module_audit::run_and_publish(node, &handle.module, Occasion::Switchover);
+    let mut conditions = module_audit::list_conditions(node, module);
+    conditions.retain(|one| {
+        one.code == ConditionCode::UnreplicatedData || module_audit::is_missing_result(one)
+    });
+    conditions.extend(mirror::find_unreplicated_mounts(
+        &handle.module,
+        node.name(),
+    ));
+    let mut obstacles = node.status_store.local_conditions();
+    obstacles.retain(|one| {
+        one.module == *module
+            && one.code == ConditionCode::TakeoverObstacle
+            && one.node != node.name()
+    });
+    let risks = [
+        (
+            format!("data may stay behind on {}", node.name()),
+            conditions,
+        ),
+        (
+            "the application may not work on the secondary".to_owned(),
+            obstacles,
+        ),
+    ];
+    let risks = risks
+        .iter()
+        .filter(|(_, conditions)| !conditions.is_empty());
+    let risks = Vec::from_iter(risks.map(|(risk, conditions)| {
+        let texts = Vec::from_iter(conditions.iter().map(|one| one.text.as_str()));
+        format!("{risk}. {}", texts.join(" ").trim_end_matches('.'))
+    }));
+    let reason = risks.join("; also, ");
+    if risks.is_empty() || args.dry_run {
+        return Ok(Some(reason).filter(|_| !risks.is_empty()));
+    }
+    let target = (args.to.as_ref()).map_or_else(String::new, |to| format!(" --to {to}"));
+    let failure = super::build_refusal_failure(
+        format!("cannot swap {module}"),
+        reason,
+        &format!(
+            "correct that as `understudy status` describes, or move the module regardless with \
+             `understudy swap {module}{target} --yes`"
+        ),
+    );
+    Err(failure.with_code(FailureCode::ConfirmationRequired))
+}

@@ -1,0 +1,144 @@
+//! Examines this node for a module that is not installed yet.
+
+use super::build_usage_failure;
+use super::first_start::summarize_directories;
+use crate::daemon::modules::module_audit;
+use crate::daemon::node::LocalConfig;
+use crate::module::audit::DriftValues;
+use crate::module::systemd::Systemd;
+use crate::module::unit_inspection::{find_unit_of_process, query_units_and_members};
+use crate::module::{installation, shipped_scripts};
+use cluster_api::protect::{TrialReport, TrialRequest};
+use cluster_config::check::{ConfigFinding, Severity, check_module};
+use cluster_config::compare::{NodeFacts, collect_node_properties_for_comparison};
+use cluster_config::create::validate_module_name;
+use cluster_config::load::load_module_from_text;
+use cluster_config::{Module, Problem};
+use fsrepl::engine::mount::holders::find_processes_using_dir;
+use fsrepl::identity::META_DIR;
+use fsrepl_types::report::Failure;
+use std::slice::from_ref;
+use std::time::Duration;
+
+/// The timeout of the audit script, which is shorter than that of a request from another node.
+const AUDIT_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Runs the audit script of the module's template, and returns the settings to compare.
+pub(super) fn read_drift_values(
+    config: &LocalConfig,
+    module: &Module,
+) -> Result<DriftValues, String> {
+    if let Some(template) = module.template {
+        shipped_scripts::install(&config.paths.run, template).map_err(|err| err.to_string())?;
+    }
+    let result = module_audit::run_script(config, module, "STOP", false, AUDIT_TIMEOUT);
+    result
+        .error
+        .map_or(Ok(result.drift_values), |err| Err(err.to_string()))
+}
+
+/// Returns the facts to compare, without the digests of the files, which the caller compares by itself.
+pub(super) fn collect_facts(config: &LocalConfig, module: &Module) -> NodeFacts {
+    let facts = collect_node_properties_for_comparison(
+        &config.cluster,
+        from_ref(module),
+        config.node_name(),
+        &config.version,
+    );
+    NodeFacts {
+        cluster: String::new(),
+        modules: Default::default(),
+        ..facts
+    }
+}
+
+/// Handles [`cluster_api::Request::TryModule`]. A missing directory is no finding, because it can be created.
+pub(super) fn try_module(
+    config: &LocalConfig,
+    trial: &TrialRequest,
+) -> Result<TrialReport, Failure> {
+    validate_module_name(&trial.module)?;
+    let mut module =
+        load_module_from_text(&config.dir, &trial.module, &trial.text).map_err(|problems| {
+            let messages = Vec::from_iter(problems.iter().map(Problem::message));
+            build_usage_failure(
+                format!("cannot protect {}", trial.module),
+                messages.join("; "),
+                "",
+            )
+        })?;
+    let directories = module.replicate.iter();
+    let data = summarize_directories(directories.map(|one| {
+        (
+            &*one.directory,
+            Some(one.directory.clone()),
+            &one.exclude[..],
+        )
+    }));
+    let (facts, drift_values) = (
+        collect_facts(config, &module),
+        read_drift_values(config, &module),
+    );
+    let mut findings = Vec::new();
+    let mut add = |severity, text: String, hint: &str| {
+        findings.push(ConfigFinding {
+            severity,
+            subject: config.node_name().to_owned(),
+            text,
+            hint: hint.to_owned(),
+        });
+    };
+    match installation::list_missing(&module, &trial.units) {
+        Ok(missing) if missing.is_empty() => {}
+        Ok(missing) => add(
+            Severity::Error,
+            format!("it lacks {}", missing.join(", ")),
+            "install the application there",
+        ),
+        Err(err) => add(Severity::Error, err.to_string(), ""),
+    }
+    if let Err(err) = &drift_values {
+        add(
+            Severity::Error,
+            format!("its settings cannot be read: {err}"),
+            "",
+        );
+    }
+    module
+        .replicate
+        .retain(|one| one.directory.symlink_metadata().is_ok());
+    let units =
+        Systemd::detect().and_then(|systemd| query_units_and_members(&systemd, &trial.units).ok());
+    for directory in module.application_directories() {
+        let shown = directory.display();
+        if directory.join(META_DIR).exists() {
+            let hint = "run `understudy release` for its former module there";
+            add(Severity::Error, format!("{shown} is still a replica"), hint);
+        }
+        if directory.canonicalize().is_ok_and(|real| real != directory) {
+            add(
+                Severity::Error,
+                format!("{shown} leads through a symbolic link"),
+                "name the real path, which must be the same on both nodes",
+            );
+        }
+        let mut holders = find_processes_using_dir(&directory).into_iter();
+        if let Some(holder) = holders.find(|one| {
+            find_unit_of_process(units.as_deref().unwrap_or_default(), one.pid).is_none()
+        }) {
+            let text = format!("{shown} is also used by {holder}");
+            add(
+                Severity::Warning,
+                text,
+                "end that process, or add its unit to the command",
+            );
+        }
+    }
+    findings.extend(check_module(&module));
+    Ok(TrialReport {
+        findings,
+        facts,
+        drift_values: drift_values.unwrap_or_default(),
+        data,
+    })
+}
