@@ -22,6 +22,7 @@ use cluster_core::replica::{Relation, Replica, Role, compare_generation_historie
 use fsrepl::engine::control::conflict_commands::has_conflict_copy;
 use fsrepl::engine::offline::ReleasableDirectory;
 use fsrepl::engine::records::registry::Registry;
+use fsrepl::identity::META_DIR;
 use fsrepl_types::report::{DataState, Failure, FailureKind};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
@@ -90,13 +91,18 @@ pub(crate) fn unprotect(
     let nodes = &run.steps.watched;
     let remove = || {
         operation.lock(nodes, false)?;
-        let was_verified = operation.recall::<bool>(VERIFIED).is_some();
+        let was_verified = operation.recall(VERIFIED) == Some(true);
         // The replicas cannot be compared again once a node has given up the module. They are
         // unchanged if the lock has kept the module stopped on the other.
         let is_unchanged = |report: &NodeReport| {
             !report.modules.contains_key(module) || report.held.contains(module)
         };
         if !was_verified || !operation.inspect(nodes)?.iter().all(is_unchanged) {
+            // This check only avoids a needless stop. It cannot judge one that a dead worker has begun.
+            if was_verified || !operation.is_resumed() {
+                run.require_newest_replica()?;
+            }
+            operation.remember(VERIFIED, &false)?;
             run.stop_with_newest_data(paths)?;
         }
         operation.ignore_interruption();
@@ -395,7 +401,6 @@ impl<'a> Run<'a> {
     /// failure, the module starts again.
     fn stop_with_newest_data(&self, paths: &[PathBuf]) -> Result<(), Failure> {
         let (module, nodes) = (self.module, &self.steps.watched);
-        self.require_newest_replica()?;
         let text = format!("stop {module} on {}", nodes.join(", "));
         self.operation.begin_step(text, Value::Null);
         self.steps.stop_module(module, nodes, true)?;
@@ -418,8 +423,17 @@ impl<'a> Run<'a> {
             Some((local, peer)) if is_newest(local, peer) && !is_peer_primary => Ok(()),
             _ => {
                 let reason = format!("{} is not known to have the newest data", self.node);
-                let hint = "run the command on the primary";
-                Err(self.operation.fail(FailureKind::Refused, reason, hint))
+                let module = self.module;
+                let hint = match states.len() {
+                    2 => "run the command on the primary".into(),
+                    _ => format!(
+                        "the module is partly removed; run `understudy module remove {module}` where it \
+                         remains, and then `understudy release {module}` and `systemctl enable --now {}` \
+                         on the node that ran it last",
+                        self.units.join(" ")
+                    ),
+                };
+                Err(self.operation.fail(FailureKind::Refused, reason, &hint))
             }
         }
     }
@@ -452,18 +466,18 @@ impl<'a> Run<'a> {
 
     /// Releases the replicas among `paths`. An earlier module of the same name may have left others.
     fn release_directories(&self, paths: &[PathBuf]) -> Result<(), Failure> {
-        let is_listed = |dir: &Path| {
-            let is_same =
-                |path: &PathBuf| path == dir || path.canonicalize().is_ok_and(|real| real == dir);
-            paths.iter().any(is_same)
-        };
-        let records = Registry::new(self.state_dir).list()?;
-        for record in records
-            .iter()
-            .filter(|record| record.name == self.module && is_listed(record.dir.as_ref()))
-        {
-            ReleasableDirectory::open(Path::new(&record.dir), self.state_dir)?
-                .convert_to_ordinary_directory(self.state_dir)?;
+        let registry = Registry::new(self.state_dir);
+        for listed in paths {
+            let path = listed.canonicalize().unwrap_or_else(|_| listed.clone());
+            let is_own = match registry.lookup(&path)? {
+                Some(record) => record.name == self.module,
+                // An engine that ends during its first start leaves metadata without a record.
+                None => path == *listed && path.join(META_DIR).exists(),
+            };
+            if is_own {
+                ReleasableDirectory::open(&path, self.state_dir)?
+                    .convert_to_ordinary_directory(self.state_dir)?;
+            }
         }
         Ok(())
     }
