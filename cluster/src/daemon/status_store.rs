@@ -139,7 +139,7 @@ struct ModuleEntry {
     last_success: Option<SystemTime>,
     /// On a primary, the last time at which a write was known to be flushed on both nodes.
     write_confirmed_at: Option<Instant>,
-    /// For a mirror, the time from which the peer may have taken over unnoticed.
+    /// The time from which a takeover or a failure may have gone unnoticed.
     role_expiry: Option<Instant>,
     /// The application's last ordinary output line, and its last line that looks like an error.
     last_output: [Option<String>; 2],

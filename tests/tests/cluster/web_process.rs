@@ -154,6 +154,25 @@ fn health_url_is_not_answered_from_the_state_before_a_pause() {
     });
 }
 
+/// Regression test: both nodes answered 200 until the suspended writes timed out.
+#[test]
+fn health_url_fails_on_an_isolated_primary() {
+    run_scenario("c-web-isolated", SCENARIO_TIMEOUT, |lab| {
+        let setup = Setup {
+            witness: true,
+            ..Setup::default()
+        };
+        let site = Site::start_in_sync(lab, setup);
+        let ([old, new], url) = (&site.nodes, format_health_url());
+        wait_until_served(old, &url);
+        let application = old.application_pid();
+        site.set_links_up(0, false);
+        wait_until_served(new, &url);
+        wait_until("the URL fails", || run_curl(&old.host, &[&url]).0 == 404);
+        assert_eq!(old.application_pid(), application, "it was fenced first");
+    });
+}
+
 /// Acts in the place of a web process, as an attacker who has compromised it.
 struct Impostor<'a> {
     control: OwnedFd,

@@ -16,12 +16,11 @@ use fsrepl_net::connection_limiter::LogRateLimiter;
 use protocol::{ACK, Connection};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 use std::io;
-use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt;
 use std::process::Stdio;
 use std::sync::Arc;
 use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
+use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, sleep_until, timeout};
@@ -96,7 +95,8 @@ async fn supervise(name: &str, mut queue: mpsc::Receiver<Connection>, faults: Au
 /// A web process, which is killed on drop.
 struct RunningProcess {
     child: Child,
-    control: AsyncFd<OwnedFd>,
+    /// A packet socket, for which Tokio has no type. Only its readiness is used.
+    control: UnixStream,
 }
 
 impl RunningProcess {
@@ -117,7 +117,7 @@ impl RunningProcess {
             .stderr(Stdio::null());
         let process = RunningProcess {
             child: Command::from(command).kill_on_drop(true).spawn()?,
-            control: AsyncFd::with_interest(local, Interest::READABLE)?,
+            control: UnixStream::from_std(local.into())?,
         };
         let packet = timeout(limits::WEB_START_TIMEOUT, process.receive()).await;
         match packet.map_err(|_| build_unresponsive_error())?? {
@@ -129,7 +129,7 @@ impl RunningProcess {
 
     async fn receive(&self) -> io::Result<Vec<u8>> {
         let mut packet = [0; limits::WEB_ERROR_BYTES];
-        let read = |control: &OwnedFd| Ok(rustix::io::read(control, &mut packet)?);
+        let read = || Ok(rustix::io::read(&self.control, &mut packet)?);
         match self.control.async_io(Interest::READABLE, read).await? {
             0 => Err(io::Error::other("it has exited")),
             length => Ok(packet[..length].to_vec()),

@@ -18,9 +18,9 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use serde_bytes::ByteBuf;
 use std::convert::Infallible;
 use std::io;
+use std::os::fd::AsFd;
 use std::process::ExitCode;
 use std::sync::Arc;
-use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, Interest};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::Mutex;
@@ -55,12 +55,13 @@ fn run() -> io::Result<Infallible> {
         .build()?;
     // The random number generator opens files when it is first used.
     aws_lc_rs::rand::fill(&mut [0]).map_err(|_| io::Error::other("no source of random numbers"))?;
+    let control = io::stdin().as_fd().try_clone_to_owned()?;
     sandbox::confine()?;
     runtime.block_on(async {
-        let control = AsyncFd::with_interest(io::stdin(), Interest::READABLE)?;
+        let control = UnixStream::from_std(control.into())?;
         loop {
             rustix::io::write(&control, ACK)?;
-            let receive = |control: &io::Stdin| Connection::receive(control);
+            let receive = || Connection::receive(&control);
             spawn_connection(control.async_io(Interest::READABLE, receive).await?);
         }
     })

@@ -368,10 +368,16 @@ impl Mirror {
         if !self.controller.has_no_pending_timer() {
             return TICK;
         }
+        // A primary wakes earlier, so that a short stall does not count as a pause, which would take it
+        // out of the load balancer.
+        let longest = match self.controller.failover_state_machine().phase() {
+            Phase::Prim | Phase::Alone => IDLE_TICK.1 / 2,
+            _ => IDLE_TICK.1,
+        };
         match self.node.config.quorum().kind() {
-            cluster_core::quorum::QuorumKind::None => IDLE_TICK.1,
+            cluster_core::quorum::QuorumKind::None => longest,
             _ => (self.node.config.cluster.profile.witness_poll_interval * 2)
-                .clamp(IDLE_TICK.0, IDLE_TICK.1),
+                .clamp(IDLE_TICK.0, longest),
         }
     }
 

@@ -51,8 +51,15 @@ impl Mirror {
             self.controller
                 .is_role_confirmed_since(self.node.to_moment(since))
         });
-        let expiry = pauses.role_expiry();
+        let mut expiry = pauses.role_expiry();
         drop(pauses);
+        // An isolated primary does not learn of a takeover, although its thread keeps running.
+        if self.controller.are_virtual_ips_withdrawn() {
+            expiry = Instant::now();
+        } else if let Some(suspended_at) = self.controller.watches_claims_since() {
+            let timeout = self.node.config.cluster.profile.promote;
+            expiry = expiry.min(self.node.to_instant(suspended_at) + timeout);
+        }
         self.status_store.set_role_expiry(&self.module.name, expiry);
     }
 }

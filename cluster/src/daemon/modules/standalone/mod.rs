@@ -41,6 +41,8 @@ use vip::farm::{ClientAssignment, Farm, Settings};
 
 /// The interval between timer ticks.
 const TICK: Duration = Duration::from_millis(100);
+/// The time without a tick after which the health URL fails, because a failure would go unnoticed.
+const STATUS_LIFETIME: Duration = Duration::from_secs(5);
 
 /// The thread state of a service or farm module.
 pub struct Standalone {
@@ -141,6 +143,8 @@ impl Standalone {
                 self.farm_evidence.pass_to_farm(farm);
             }
             self.publish_status();
+            let expiry = std::time::Instant::now() + STATUS_LIFETIME;
+            self.status_store.set_role_expiry(&self.module.name, expiry);
         }
         if let Some(farm) = &self.farm {
             farm.detach();
