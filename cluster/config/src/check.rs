@@ -684,8 +684,7 @@ fn check_subnet_matches_one_interface(
             ),
             "correct `address` or set `interface` in [[virtual_ip]] of module.toml",
         ),
-        Err(FindError::Ambiguous(several)) => findings.add(
-            Severity::Warning,
+        Err(FindError::Ambiguous(several)) => findings.add_error(
             format!(
                 "several interfaces are in the network of the address {address}/{prefix}: {}",
                 several.join(", ")

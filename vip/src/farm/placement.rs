@@ -81,6 +81,12 @@ fn follow_address(
         .select_interface(address.ip, configured_name, virtual_ips)
         .ok()
         .filter(|interface| interface.carrier);
+    // The host address may have moved, for example to a bridge.
+    let successors = snapshot.interfaces.iter().filter(|interface| {
+        configured_name.is_none()
+            && interface.carrier
+            && snapshot.has_address(previous.node_ip, interface.index)
+    });
     let place = |interface| {
         place_on(
             interface,
@@ -91,7 +97,12 @@ fn follow_address(
         )
         .ok()
     };
-    if let Some(local) = current.clone().chain(selected).find_map(place) {
+    if let Some(local) = current
+        .clone()
+        .chain(successors)
+        .chain(selected)
+        .find_map(place)
+    {
         return (local, None);
     }
     let mut local = previous.clone();
@@ -251,7 +262,9 @@ mod tests {
         let mut interfaces = [
             make_interface("eth0", 2, &[]),
             make_interface("br0", 3, &["10.0.0.1/24"]),
+            make_interface("eth1", 4, &["10.0.0.21/24"]),
         ];
+        interfaces[2].0.carrier = false;
         assert_eq!(resolve(None, &interfaces).locals[0].interface, "br0");
         interfaces[1].0.carrier = false;
         let placement = resolve(None, &interfaces);

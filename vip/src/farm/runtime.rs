@@ -161,7 +161,10 @@ impl Farm {
         let settings = settings.validate()?;
         let local_member = (settings.find_member_by_name(node))
             .ok_or_else(|| build_unknown_server_error(&settings, node))?;
-        let locals = addresses::resolve(&settings.addresses)?;
+        let locals = addresses::resolve(&settings.addresses).or_else(|err| {
+            let follow = |path| adoption::follow_recorded_addresses(path, &settings);
+            record_path.as_deref().and_then(follow).ok_or(err)
+        })?;
         let macs: Vec<Mac> = locals.iter().map(|local| local.mac).collect();
         let mut farm = Farm {
             loader: None,

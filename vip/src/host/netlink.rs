@@ -5,9 +5,9 @@
 //! pays only for the parts of a large dump that it needs.
 
 use rtnetlink::packet_core::{
-    DoneBuffer, ErrorBuffer, NLA_HEADER_SIZE, NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NLMSG_ALIGNTO,
-    NLMSG_DONE, NLMSG_ERROR, NetlinkBuffer, NetlinkHeader, NetlinkMessage, NetlinkPayload,
-    NetlinkSerializable, NlasIterator,
+    DoneBuffer, ErrorBuffer, NLA_HEADER_SIZE, NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR,
+    NLM_F_REQUEST, NLMSG_ALIGNTO, NLMSG_DONE, NLMSG_ERROR, NetlinkBuffer, NetlinkHeader,
+    NetlinkMessage, NetlinkPayload, NetlinkSerializable, NlasIterator,
 };
 use rustix::buffer::spare_capacity;
 use rustix::io::Errno;
@@ -22,6 +22,8 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 const BUFFER_LEN: usize = 64 << 10;
 /// The maximum number of datagrams that one call of [`Netlink::read_queued`] reads.
 const MAX_QUEUED_DATAGRAMS: usize = 4096;
+/// The number of attempts to read a table that keeps changing.
+const DUMP_ATTEMPTS: usize = 100;
 
 /// A received message whose length has been checked.
 pub(super) type Message<'a> = NetlinkBuffer<&'a [u8]>;
@@ -96,15 +98,20 @@ impl Netlink {
         request: impl NetlinkSerializable,
         parse: impl Fn(&[u8]) -> Option<T>,
     ) -> Result<Vec<T>, Errno> {
-        let mut found = Vec::new();
-        self.exchange(&encode(request, NLM_F_DUMP), limit, |payload| {
-            found.extend(parse(payload))
-        })?;
-        Ok(found)
+        let request = encode(request, NLM_F_DUMP);
+        for _ in 0..DUMP_ATTEMPTS {
+            let mut found = Vec::new();
+            match self.exchange(&request, limit, |payload| found.extend(parse(payload))) {
+                Err(Errno::INTR) => {}
+                outcome => return outcome.map(|()| found),
+            }
+        }
+        Err(Errno::INTR)
     }
 
     /// Sends encoded requests, and passes on at most `limit` responses. It ends at the first
-    /// acknowledgement, error or end of a dump.
+    /// acknowledgement, error or end of a dump. `EINTR` means that a concurrent change may have made
+    /// a dump skip entries.
     pub(super) fn exchange(
         &self,
         requests: &[u8],
@@ -120,6 +127,9 @@ impl Netlink {
             self.receive(&mut buffer)?;
             for message in split_datagram(&buffer) {
                 let message = message?;
+                if message.flags() & NLM_F_DUMP_INTR != 0 {
+                    return Err(Errno::INTR);
+                }
                 if let Some(outcome) = parse_outcome(&message) {
                     return outcome;
                 }

@@ -7,8 +7,9 @@
 use super::super::addresses::{self, HostError};
 use super::super::filter::{FarmError, Filter, Loader};
 use super::super::membership::SavedMembership;
+use super::super::placement::Placement;
 use super::super::rules::{self, LocalAddress};
-use super::Farm;
+use super::{Farm, Settings};
 use crate::host::Snapshot;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
@@ -81,6 +82,30 @@ pub fn remove_recorded_farm(nft: &str, directory: &Path, module: &str) -> Result
     Filter::new(nft, module).remove_tables()?;
     remove_record(&path);
     Ok(())
+}
+
+/// Resolves the addresses of a recorded farm that still holds them. A running farm tolerates changes of
+/// the network that would prevent its start, and a restart of the daemon must not end it.
+pub(super) fn follow_recorded_addresses(
+    path: &Path,
+    settings: &Settings,
+) -> Option<Vec<LocalAddress>> {
+    let record = read_record(path).filter(|record| record.digest == settings.compute_digest())?;
+    let snapshot = Snapshot::read().ok()?;
+    let Placement { locals, fault } =
+        Placement::resolve(&settings.addresses, &record.locals, &snapshot);
+    let is_held = settings
+        .addresses
+        .iter()
+        .zip(&locals)
+        .all(|(address, local)| {
+            address
+                .interface
+                .iter()
+                .all(|name| *name == local.interface)
+                && addresses::is_assigned(local, &snapshot)
+        });
+    (is_held && fault.is_none()).then_some(locals)
 }
 
 fn remove_recorded_addresses(record: &FarmRecord) -> Result<(), FarmError> {
