@@ -1,6 +1,6 @@
 //! Restores and undoes on plain directories, with an interruption at every flush.
 
-#[expect(dead_code, reason = "these tests set no inode flags")]
+#[allow(dead_code, reason = "these tests set no inode flags")]
 #[path = "../../../src/resync/tests/compare.rs"]
 mod compare;
 
