@@ -104,7 +104,10 @@ check_domain() {
     while read -r disk_kind disk_device _ disk_source; do
         if [ "$disk_device" = disk ] && [ "$disk_source" != - ]; then
             case $disk_kind in
-                file) check_replicated "disk $disk_source" "$(dirname "$disk_source")" ;;
+                file)
+                    check_replicated "disk $disk_source" "$(dirname "$disk_source")"
+                    warn_if_label_is_fixed "$disk_source"
+                    ;;
                 *) report_unreplicated "$disk_source" "disk $disk_source of $KVM_GUEST is a $disk_kind, not a file in a replicated directory: it is not replicated" ;;
             esac
         fi

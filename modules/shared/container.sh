@@ -46,7 +46,10 @@ reject_escaping_mount() {
 check_mounts() {
     mounts_of "$1" > "$APP_RUN/mounts.$$" || fail "$ENGINE failed to list the mounts of container $1"
     while read -r mount_kind mount_writes mount_source; do
-        if [ "$mount_kind" = bind ]; then reject_escaping_mount "$mount_source"; fi
+        if [ "$mount_kind" = bind ]; then
+            reject_escaping_mount "$mount_source"
+            warn_if_label_is_fixed "$mount_source"
+        fi
         [ "$mount_writes" = true ] || continue
         case $(real_path "${COMPOSE_FILE_OF_MODULE:-/}") in
             "$(real_path "$mount_source")"/*) fail "cannot start container $1: it can write $COMPOSE_FILE_OF_MODULE, which controls commands that run as root. Mount a directory that does not contain this file" ;;

@@ -727,6 +727,13 @@ check_replicated() {
         report_unreplicated "$2" "$1 is in $2, which is not replicated, so a failover leaves it behind. It needs a [[replicate]] table with directory = \"$2\""
 }
 
+# warn_if_label_is_fixed PATH: warns if PATH cannot be given the SELinux label of a container or guest.
+warn_if_label_is_fixed() {
+    if [ "$AUDITING" = no ] && grep -qs 1 /sys/fs/selinux/enforce && stat -f -c %T "$1" | grep -q '^fuse'; then
+        warn "$1 is in a replicated directory, so its SELinux label cannot be changed. If access is denied, move the directory into a volume with 'understudy volume create --from'"
+    fi
+}
+
 # require_replicated VARIABLE PATH: fails if PATH, the application's main data, is not replicated.
 # Regardless of STRICT, such a module would protect nothing while its status is OK.
 require_replicated() {

@@ -16,6 +16,8 @@ mod apt;
 mod catalogue;
 #[path = "systemd/coming_from.rs"]
 mod coming_from;
+#[path = "systemd/confined.rs"]
+mod confined;
 #[path = "systemd/console_unit.rs"]
 mod console_unit;
 #[path = "systemd/ports.rs"]
@@ -93,6 +95,30 @@ fn catalogue_of_applications_is_protected_with_one_command_each() {
             "catalogue",
             timeout,
             catalogue::run_scenario,
+        );
+    }
+}
+
+#[test]
+fn selinux_keeps_confining_protected_applications() {
+    if tests::machines::GUESTS.should_run() {
+        run_with_timeout(
+            "selinux",
+            "confined",
+            2 * SCENARIO_TIMEOUT,
+            confined::run_with_selinux,
+        );
+    }
+}
+
+#[test]
+fn apparmor_keeps_confining_protected_applications() {
+    if tests::machines::GUESTS.should_run() {
+        run_with_timeout(
+            "apparmor",
+            "confined",
+            2 * SCENARIO_TIMEOUT,
+            confined::run_with_apparmor,
         );
     }
 }
