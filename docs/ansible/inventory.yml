@@ -9,6 +9,8 @@ witness:
     node3: { ansible_host: 10.0.0.3 }
 all:
   vars:
+    # Any other user needs sudo.
+    ansible_user: root
     # A file on the control node.
     understudy_package: understudy.deb
     understudy_cluster: demo

@@ -516,7 +516,7 @@ regenerate it.
 
 Each phase maps to a module state that `understudy status` shows. A node starts in `Stopped`. In phase
 `AwaitingGrant`, the node has recorded its intent on disk and is waiting for a grant from its peer or the
-quorum ([ADR 21](adr/0021-failover-lease.md)). The daemon decides only on promotion. A primary's
+quorum (ADR 21). The daemon decides only on promotion. A primary's
 engine requests its own grant when it loses the secondary.
 
 ";
