@@ -179,7 +179,7 @@ fn passwords_are_in_no_file_that_other_users_can_read() {
         }
         site.perform_first_start();
         let [a, b] = &site.nodes;
-        let command = "ls . && PASSWORD=zqsecret exec sleep 3600";
+        let command = "env --chdir=. PASSWORD=zqsecret sleep 3600";
         let values = json!({ "node": "b", "user": "nobody", "command": command });
         let new = json!({ "name": "web", "template": "service", "values": values });
         let response = call_api_as_admin(&site, 0, "modules", &["-d", &new.to_string()]);

@@ -68,6 +68,8 @@ boot_guests() {
 }
 
 create_cluster() {
+    # With these, `systemctl disable` reloads systemd three times, which times out under emulation.
+    on_both 'rm /etc/init.d/apache2 /etc/init.d/postgresql'
     on_both "head -c $(stat -c %s "$PACKAGE") /dev/vdb > /tmp/understudy.deb; dpkg -i /tmp/understudy.deb"
     on 1 'understudy init --name demo --address 10.0.0.1'
     on 1 "sed -i -e '/^profile/d' -e '1i profile = \"virtual\"' /etc/understudy/cluster.toml"
