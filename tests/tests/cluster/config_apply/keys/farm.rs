@@ -285,6 +285,9 @@ pub(super) const MEMBERSHIP: Suite = Suite {
             change: |rig| rig.set_in_last(CLUSTER, "node", "removed = true"),
             // The status would otherwise report that `c` is unreachable.
             observe: |rig| {
+                // Unlike `node remove`, an edit leaves the keys of `c` valid, which is a warning.
+                let rotate = || rig.site.nodes[0].try_run_cli(["key", "rotate"]);
+                wait_until("a new key", rotate, |(code, _)| *code == Some(0));
                 rig.wait_until_ok();
                 let status =
                     rig.site.nodes[1].send_daemon_request("status", &serde_json::json!({}));
