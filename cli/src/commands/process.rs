@@ -14,7 +14,8 @@ use fsrepl::engine::options::{
 };
 use fsrepl_types::report::{EngineEvent, Failure, FailureKind};
 use listenfd::ListenFd;
-use rustix::net::sockopt;
+use rustix::io::Errno;
+use rustix::net::{Shutdown, listen, shutdown, sockopt};
 use serde_json::json;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
@@ -99,11 +100,18 @@ pub fn hold_ports() -> EngineResult {
             .ok_or_else(|| io::Error::other("a socket is missing"))?;
         // systemd always sets this option, which lets every user bind the same UDP port.
         sockopt::set_socket_reuseaddr(&udp, false)?;
-        tcp.set_nonblocking(false)?;
+        sockopt::set_socket_reuseaddr(&tcp, false)?;
+        let mut signals = Signals::new([SIGTERM, SIGINT])?;
+        // The socket stays bound, but refuses connections, like a port without a daemon.
+        match shutdown(&tcp, Shutdown::Read) {
+            // An earlier process was killed.
+            Err(Errno::NOTCONN) => {}
+            result => result?,
+        }
         cluster::notify_systemd_ready()?;
-        // These connections have reached no daemon. Closing them spares the other nodes a timeout.
-        tcp.incoming()
-            .try_for_each(|connection| connection.map(drop))
+        signals.forever().next();
+        // systemd would consider the socket failed, and close it.
+        Ok(listen(&tcp, 1)?)
     };
     hold().map_err(|err| {
         let hint = "give understudy.socket one `ListenStream`, followed by one `ListenDatagram`";

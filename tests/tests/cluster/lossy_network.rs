@@ -54,9 +54,23 @@ fn replication_leaves_a_lossy_network() {
         clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
         let before = [site.nodes[0].application_pid(), site.nodes[0].engine_pid()];
 
+        // Heartbeats pass on the second network, but connections do not.
+        let (secondary, other) = (&site.nodes[1].host, site.address_on_network(1, 1));
+        let firewall = format!(
+            "table ip closed {{ chain in {{ type filter hook input priority 0; \
+             ip daddr {other} tcp dport 7400 reject with tcp reset; }}; }}"
+        );
+        secondary.run(["nft", &firewall]);
         // Only the secondary can observe loss in this direction.
         site.drop_packets_from_peer(1, 0, 20);
         wait_for_warning(&site, true);
+        let log = site.nodes[0].host.dir.join("run/ledger.engine.log");
+        let has_declined = || {
+            let text = std::fs::read_to_string(&log).unwrap_or_default();
+            text.contains("stays on the lossy one").then_some(())
+        };
+        poll_until_some(WORK_TIMEOUT, has_declined).expect("the other network is probed");
+        secondary.run(["nft", "delete table ip closed"]);
         poll_until_some(WORK_TIMEOUT, || {
             replicates_over_second_network(&site).then_some(())
         })

@@ -37,10 +37,24 @@ pub fn run_scenario(lab: &Arc<Lab>, image: &Path) {
          grep 'held by understudy'",
     );
 
-    // The peer's heartbeats do not start the daemon, and a connection ends instead of hanging.
+    // The peer's heartbeats do not start the daemon, and a connection is refused.
     one.run_shell_command("systemctl stop understudy");
     assert_reserved(one, 7400, true);
-    two.run_shell_command("timeout 60 bash -c 'cat < /dev/tcp/10.0.0.1/7400'");
+    // Regression test: an accepted connection won against the networks on which a daemon listened.
+    let connect = "timeout 60 bash -c ': < /dev/tcp/10.0.0.1/7400' 2>&1 | grep refused";
+    two.run_shell_command(connect);
+    for event in ["stop", "kill --signal=KILL"] {
+        let show = "systemctl show --value --property=MainPID understudy-ports";
+        let old = one.run_shell_command(show);
+        one.run_shell_command(&format!("systemctl {event} understudy-ports"));
+        wait_for_success(two, connect);
+        let is_replaced = format!("! {show} | grep -x -e 0 -e {}", old.trim());
+        wait_for_success(
+            one,
+            &format!("{is_replaced} && systemctl is-active understudy-ports"),
+        );
+        assert_reserved(one, 7400, true);
+    }
     one.run_shell_command("dpkg -i /understudy_*.deb");
     assert_reserved(one, 7400, true);
     one.run_shell_command("! systemctl is-active understudy && understudy config check");

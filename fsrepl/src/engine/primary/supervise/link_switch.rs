@@ -7,13 +7,8 @@ use super::{PrimaryShared, spawn_named_thread};
 use crate::limits::CONNECT_TIMEOUT;
 use fsrepl_net::transport::Link;
 use fsrepl_types::report::EngineReason;
-use std::io;
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
-use std::time::Duration;
-
-/// The time for which a connection must stay open. A daemon waits longer for its first bytes.
-const PROBE_TIME: Duration = Duration::from_millis(300);
 
 /// Starts a switch if the cluster recommends one for session `epoch`, which uses `links`.
 /// Does not wait for the network.
@@ -42,7 +37,7 @@ pub(super) fn switch_network_if_lossy(
 fn close_session_if_reachable(shared: &PrimaryShared, epoch: u32, target: SocketAddr) {
     // Heartbeats do not prove that a firewall admits TCP, nor that the peer's daemon is still
     // running and can consent to degraded mode. A slow session is better than none.
-    if let Err(err) = probe_daemon(target) {
+    if let Err(err) = TcpStream::connect_timeout(&target, CONNECT_TIMEOUT) {
         tracing::warn!(
             %err,
             %target,
@@ -60,16 +55,5 @@ fn close_session_if_reachable(shared: &PrimaryShared, epoch: u32, target: Socket
         );
         // Skip the reconnect backoff, during which the data would be unprotected.
         shared.retry.set();
-    }
-}
-
-/// Fails unless a daemon listens on `target`. The reserved port of a stopped one accepts connections too,
-/// but closes them at once (ADR 132).
-fn probe_daemon(target: SocketAddr) -> io::Result<()> {
-    let stream = TcpStream::connect_timeout(&target, CONNECT_TIMEOUT)?;
-    stream.set_read_timeout(Some(PROBE_TIME))?;
-    match stream.peek(&mut [0]) {
-        Err(err) if err.kind() == io::ErrorKind::WouldBlock => Ok(()),
-        result => result.and(Err(io::ErrorKind::ConnectionRefused.into())),
     }
 }
