@@ -6,6 +6,7 @@ use crate::state::{Console, ConsoleAccess};
 use crate::{build_openapi_description, limits, routes};
 use cluster::daemon::console::{ConsoleHooks, ConsoleService, DaemonHandle};
 use cluster_api::{ConsoleLink, Request, SCHEMA};
+use cluster_config::Cluster;
 use fsrepl_types::report::{Failure, FailureKind};
 use parking_lot::{Condvar, Mutex};
 use std::net::SocketAddr;
@@ -43,11 +44,16 @@ impl ConsoleService for WebConsole {
 }
 
 impl ConsoleHooks for WebConsole {
-    fn load_users(&self, config: &Path) {
+    fn load_users(&self, config: &Path, cluster: &Cluster) {
         if let Err(err) = self.access.shared.users.reload(config) {
             tracing::error!(%err, "failed to load the console's users: keeping the current ones");
         }
-        self.access.shared.authority.load(config);
+        let authority = &self.access.shared.authority;
+        let removed_nodes = cluster.removed_nodes.iter().map(|node| node.id);
+        authority.open(config, removed_nodes.collect());
+        if let Err(err) = authority.flush(config) {
+            tracing::error!(%err, "failed to update the key of the console's authority");
+        }
         self.access.shared.request_push();
     }
 
@@ -72,16 +78,16 @@ impl ConsoleHooks for WebConsole {
         merged
     }
 
-    fn renew_authority(&self, config: &Path, removed_nodes: usize) -> Result<Request, Failure> {
+    fn renew_authority(&self, config: &Path) -> Result<Request, Failure> {
         let shared = &self.access.shared;
-        let stored = shared.authority.renew(config, removed_nodes);
+        let stored = shared.authority.renew(config);
         shared.request_push();
         self.access.certificates_outdated.notify_one();
         stored.map(|()| shared.build_update())
     }
 
-    fn count_revoked_nodes(&self) -> usize {
-        self.access.shared.authority.count_revoked_nodes()
+    fn is_authority_renewal_due(&self) -> bool {
+        self.access.shared.authority.is_renewal_due()
     }
 
     fn handle_peer_reachable(&self) {

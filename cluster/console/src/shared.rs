@@ -54,15 +54,13 @@ impl SharedStore {
     pub fn merge(&self, config: &Path, received: &SharedState) -> Result<(), Failure> {
         let before = self.users.current();
         let stored = (self.users).enforce(config, |users| users.merge(&received.users));
-        let is_key_adopted =
-            (received.authority.as_ref()).is_some_and(|key| self.authority.merge(config, key));
+        let do_keys_differ = match &received.authority {
+            Some(key) => self.authority.merge(config, key),
+            None => self.authority.current().is_some(),
+        };
         let merged = self.users.current();
         // Pass changes on as well, because their origin may fail before it reaches a third node.
-        if is_key_adopted
-            || merged != before
-            || merged.has_changes_missing_from(&received.users)
-            || self.authority.current() != received.authority
-        {
+        if do_keys_differ || merged != before || merged.has_changes_missing_from(&received.users) {
             self.request_push();
         }
         stored.map_err(|err| {

@@ -421,7 +421,8 @@ fn build_node(
         started_at: Instant::now(),
     };
     let node = Arc::new(node);
-    node.console.load_users(&node.config.dir);
+    node.console
+        .load_users(&node.config.dir, &node.config.cluster);
     let _ = node_slot.set(Arc::downgrade(&node));
     let weak_node = Arc::downgrade(&node);
     node.addresses.watch_new_addresses(move |ip| {

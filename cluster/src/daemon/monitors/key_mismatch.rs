@@ -38,7 +38,7 @@ pub fn list_conditions(node: &Node) -> Vec<Condition> {
                          and run `understudy reload` on the nodes.";
         report("the witness", text, next_step.into());
     }
-    if node.console.count_revoked_nodes() < node.config.cluster.removed_nodes.len() {
+    if node.console.is_authority_renewal_due() {
         let text = format!("A removed node may still have keys that {local} uses.");
         conditions.push(Condition::new(
             ConditionCode::KeyRotationDue,

@@ -274,7 +274,8 @@ fn apply_files(node: &Arc<Node>) -> Result<Vec<ConfigChange>, Failure> {
     }));
     node.faults.clear_all(Feature::Configuration);
     node.faults.clear_all(Feature::Modules);
-    node.console.load_users(&node.config.dir);
+    node.console
+        .load_users(&node.config.dir, &node.config.cluster);
     node.console.handle_modules_reloaded();
     node.notify
         .configure_channels(&cluster.notify)

@@ -67,13 +67,10 @@ pub fn rotate_key(
 /// Gives all nodes an authority whose key no removed node has. This is the last step of a rotation,
 /// because the old cluster key would give access to the new key, and because it ends the warning.
 fn renew_console_authority(node: &Node) -> Result<(), Failure> {
-    let removed_nodes = node.config.cluster.removed_nodes.len();
-    if removed_nodes == 0 {
+    if node.config.cluster.removed_nodes.is_empty() {
         return Ok(());
     }
-    let update = node
-        .console
-        .renew_authority(&node.config.dir, removed_nodes)?;
+    let update = node.console.renew_authority(&node.config.dir)?;
     let mut peers = node.peers.clients.keys();
     peers.try_for_each(|&peer| call_node::<Confirmed>(node, peer, &update).map(drop))
 }
