@@ -25,6 +25,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -139,8 +140,8 @@ struct ModuleEntry {
     last_success: Option<SystemTime>,
     /// On a primary, the last time at which a write was known to be flushed on both nodes.
     write_confirmed_at: Option<Instant>,
-    /// The time from which a takeover or a failure may have gone unnoticed.
-    role_expiry: Option<Instant>,
+    /// From the last check of the role until a takeover or a failure may have gone unnoticed.
+    role_validity: Option<Range<Instant>>,
     /// The application's last ordinary output line, and its last line that looks like an error.
     last_output: [Option<String>; 2],
     peer_unreplicated_data: Vec<Condition>,
@@ -353,7 +354,7 @@ impl StatusStore {
                 peer_unreplicated_data: Vec::new(),
                 last_success: None,
                 write_confirmed_at: None,
-                role_expiry: None,
+                role_validity: None,
                 last_output: [None, None],
             },
         );
@@ -599,17 +600,22 @@ impl StatusStore {
 
     /// Returns true if the module is serving on this node. This is the result of the health
     /// endpoint.
-    pub fn is_serving(&self, module: &str) -> bool {
+    ///
+    /// `has_paused_since` tells whether the other nodes may have declared this one lost since a time.
+    pub fn is_serving(&self, module: &str, has_paused_since: impl Fn(Instant) -> bool) -> bool {
+        let is_valid = |period: &Range<Instant>| {
+            Instant::now() < period.end && !has_paused_since(period.start)
+        };
         self.inner.lock().local.get(module).is_some_and(|entry| {
             entry.status.snapshot.accepts_clients()
-                && entry.role_expiry.is_none_or(|at| Instant::now() < at)
+                && entry.role_validity.as_ref().is_none_or(is_valid)
         })
     }
 
-    /// Sets the time from which [`StatusStore::is_serving`] is false, whatever has been published.
-    pub fn set_role_expiry(&self, module: &str, expiry: Instant) {
+    /// Sets the period after which [`StatusStore::is_serving`] is false, whatever has been published.
+    pub fn set_role_validity(&self, module: &str, period: Range<Instant>) {
         if let Some(entry) = self.inner.lock().local.get_mut(module) {
-            entry.role_expiry = Some(expiry);
+            entry.role_validity = Some(period);
         }
     }
 

@@ -133,24 +133,23 @@ fn health_url_is_not_answered_from_the_state_before_a_pause() {
         );
         let ([old, new], url) = (&site.nodes, format_health_url());
         wait_until_served(old, &url);
-        // A shorter pause cannot be told from an idle module.
-        let outlast_idle_tick = || assert_eq!(run_curl(&old.host, &["-m", "3", &url]).0, 0);
         old.freeze_daemon();
-        outlast_idle_tick();
+        assert_eq!(run_curl(&old.host, &["-m", "3", &url]).0, 0);
         old.thaw();
         wait_until_served(old, &url);
         site.wait_in_sync_with_primary(0);
 
+        // On an idle machine, this pause is too short for the module's thread to notice it.
         old.freeze();
-        outlast_idle_tick();
-        wait_until_served(new, &url);
         std::thread::scope(|scope| {
             let probe = scope.spawn(|| run_curl(&old.host, &[&url]).0);
             let list = ["ss", "-Htn", "state", "established", "dport", "7480"];
             wait_until("the probe is queued", || !old.host.run(list).is_empty());
+            new.wait_state("ALONE", WORK_TIMEOUT);
             old.thaw();
             assert_eq!(probe.join().expect("the probe ends"), 404);
         });
+        wait_until_served(new, &url);
     });
 }
 

@@ -321,7 +321,8 @@ struct NodeSource {
 
 impl ResponseSource for NodeSource {
     fn is_serving(&self, module: &str) -> bool {
-        self.node.status_store.is_serving(module)
+        let has_paused_since = |since| self.node.peers.have_heartbeats_paused_since(since);
+        self.node.status_store.is_serving(module, has_paused_since)
     }
 
     fn collect_status(&self) -> Result<Value, Failure> {

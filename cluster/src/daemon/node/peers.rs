@@ -7,6 +7,7 @@ use crate::net::{Client, Serials, SharedKeys};
 use cluster_core::NodeId;
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
+use std::time::Instant;
 
 /// The channels to the other nodes, and the credentials that authenticate them.
 pub struct Peers {
@@ -23,4 +24,12 @@ pub struct Peers {
     pub outboxes: Outboxes,
     /// The heartbeat service, once it has started.
     pub heartbeats: OnceLock<HeartbeatService>,
+}
+
+impl Peers {
+    /// See [`HeartbeatService::has_paused_since`].
+    pub fn have_heartbeats_paused_since(&self, since: Instant) -> bool {
+        let heartbeats = self.heartbeats.get();
+        heartbeats.is_some_and(|service| service.has_paused_since(since))
+    }
 }

@@ -5,6 +5,7 @@
 //! same reachability information.
 
 mod farm;
+mod pauses;
 mod removal;
 #[cfg(test)]
 mod tests;
@@ -26,6 +27,7 @@ use fsrepl_net::connection_limiter::LogRateLimiter;
 use fsrepl_net::wire::KeyRing;
 use fsrepl_net::wire::datagram::{DatagramError, DatagramOpener, DatagramSealer};
 use parking_lot::{Mutex, RwLock};
+use pauses::SendingPauses;
 use removal::RemovalNotices;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::collections::{BTreeMap, VecDeque};
@@ -126,6 +128,7 @@ struct HeartbeatShared {
     stopping: AtomicBool,
     views: Mutex<BTreeMap<NodeId, PeerView>>,
     removal_notices: OnceLock<RemovalNotices>,
+    pauses: SendingPauses,
 }
 
 /// Identifies this run of the daemon in its heartbeats.
@@ -164,6 +167,7 @@ impl HeartbeatService {
             stopping,
             views,
             removal_notices: OnceLock::new(),
+            pauses: SendingPauses::new(cluster.profile.promote, Instant::now()),
         });
         let (wake, woken) = UnixStream::pair()?;
         let runner = HeartbeatThread::new(
@@ -195,6 +199,12 @@ impl HeartbeatService {
     /// Returns the number that identifies this run of the daemon. It increases with every start.
     pub fn epoch(&self) -> u64 {
         self.shared.epoch
+    }
+
+    /// Returns true if, at some time since `since`, this node had sent no heartbeat for so long that a
+    /// peer may have taken over. It does not depend on the heartbeat thread having resumed.
+    pub fn has_paused_since(&self, since: Instant) -> bool {
+        self.shared.pauses.has_paused_since(since, Instant::now())
     }
 
     /// Sets the version of this node's advertised module state, which heartbeats carry to the
@@ -568,6 +578,7 @@ impl HeartbeatThread {
                 // evaluating any timeout.
                 self.receive_pending_datagrams();
                 self.tick();
+                self.shared.pauses.record_heartbeat(Instant::now());
                 crate::watchdog::record_progress();
                 due = if now >= due + self.profile.heartbeat_interval {
                     now

@@ -117,6 +117,20 @@ fn weights_priorities_and_drains_are_reported() {
     });
 }
 
+/// Regression test: a server whose module thread was blocked kept answering 200.
+#[test]
+fn health_url_fails_while_the_thread_of_the_farm_is_blocked() {
+    run_scenario("c-farm-blocked", SCENARIO_TIMEOUT, |lab| {
+        let (_hub, a, _b) = start_two_servers(lab);
+        wait_for_http_response(&a, "/health/web", " 200 ");
+        let hold = a.path_of_file_that_blocks_flushes("service-tick");
+        fs::write(&hold, "").expect("block the thread");
+        wait_for_http_response(&a, "/health/web", " 404 ");
+        fs::remove_file(&hold).expect("release the thread");
+        wait_for_http_response(&a, "/health/web", " 200 ");
+    });
+}
+
 /// Follows "Adding a server" in `docs/farm.md`.
 #[test]
 fn third_server_is_added_as_documented() {

@@ -1,4 +1,4 @@
-//! Detects pauses of the module's thread, during which the peer may have taken over.
+//! Detects pauses of the module's thread or of the heartbeats, during which the peer may have taken over.
 //!
 //! An engine that was paused as well reports its old role until it notices the loss of the session.
 //! Its status alone therefore does not justify restoring a virtual IP, or a 200 from the health URL.
@@ -34,8 +34,14 @@ impl PauseDetector {
         self.resumed_at.unwrap_or(self.last_tick + self.max_gap)
     }
 
-    fn record_tick(&mut self, now: Instant, is_confirmed_since: impl FnOnce(Instant) -> bool) {
-        if now.duration_since(self.last_tick) > self.max_gap {
+    /// An idle thread cannot notice a short pause itself, but the more frequent heartbeats show it.
+    fn record_tick(
+        &mut self,
+        now: Instant,
+        have_heartbeats_paused: bool,
+        is_confirmed_since: impl FnOnce(Instant) -> bool,
+    ) {
+        if have_heartbeats_paused || now.duration_since(self.last_tick) > self.max_gap {
             self.resumed_at = Some(now);
         } else if self.resumed_at.is_some_and(is_confirmed_since) {
             self.resumed_at = None;
@@ -47,7 +53,12 @@ impl PauseDetector {
 impl Mirror {
     pub(super) fn track_pauses(&self) {
         let mut pauses = self.pauses.lock();
-        pauses.record_tick(Instant::now(), |since| {
+        let now = Instant::now();
+        let has_paused = self
+            .node
+            .peers
+            .have_heartbeats_paused_since(pauses.last_tick);
+        pauses.record_tick(now, has_paused, |since| {
             self.controller
                 .is_role_confirmed_since(self.node.to_moment(since))
         });
@@ -55,12 +66,13 @@ impl Mirror {
         drop(pauses);
         // An isolated primary does not learn of a takeover, although its thread keeps running.
         if self.controller.are_virtual_ips_withdrawn() {
-            expiry = Instant::now();
+            expiry = now;
         } else if let Some(suspended_at) = self.controller.watches_claims_since() {
             let timeout = self.node.config.cluster.profile.promote;
             expiry = expiry.min(self.node.to_instant(suspended_at) + timeout);
         }
-        self.status_store.set_role_expiry(&self.module.name, expiry);
+        self.status_store
+            .set_role_validity(&self.module.name, now..expiry);
     }
 }
 
@@ -74,13 +86,15 @@ mod tests {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut pauses = PauseDetector::new(Duration::from_millis(1500), start);
-        pauses.record_tick(at(2), |_| false);
+        pauses.record_tick(at(2), false, |_| false);
         assert!(pauses.is_role_current(at(4)), "an idle tick is no pause");
         assert!(!pauses.is_role_current(at(30)), "before the next tick");
-        pauses.record_tick(at(30), |_| false);
-        pauses.record_tick(at(31), |_| false);
+        pauses.record_tick(at(30), false, |_| false);
+        pauses.record_tick(at(31), false, |_| false);
         assert!(!pauses.is_role_current(at(31)));
-        pauses.record_tick(at(32), |since| since == at(30));
+        pauses.record_tick(at(32), false, |since| since == at(30));
         assert!(pauses.is_role_current(at(32)));
+        pauses.record_tick(at(34), true, |_| true);
+        assert!(!pauses.is_role_current(at(34)), "a pause of the heartbeats");
     }
 }

@@ -126,6 +126,7 @@ impl Standalone {
         }
         loop {
             crate::watchdog::record_progress();
+            fsrepl::faults::block_while_held("service-tick");
             match inputs.recv_timeout(TICK) {
                 Ok(ModuleMessage::Shutdown) | Err(RecvTimeoutError::Disconnected) => break,
                 Ok(input) => self.handle_input(input),
@@ -143,8 +144,9 @@ impl Standalone {
                 self.farm_evidence.pass_to_farm(farm);
             }
             self.publish_status();
-            let expiry = std::time::Instant::now() + STATUS_LIFETIME;
-            self.status_store.set_role_expiry(&self.module.name, expiry);
+            let now = std::time::Instant::now();
+            self.status_store
+                .set_role_validity(&self.module.name, now..now + STATUS_LIFETIME);
         }
         if let Some(farm) = &self.farm {
             farm.detach();
