@@ -1,11 +1,14 @@
-//! Masks the configuration's secrets in responses and logs that leave the node (ADR 89).
+//! Masks the configuration's secrets in responses and logs that leave the node (ADR 89), and hides
+//! the names of replicated files from viewers.
 //!
 //! The daemon stores messages and script output unchanged, so root sees them in full.
 
+use cluster_api::status::ClusterStatus;
 use cluster_config::secrets::{SecretSources, Secrets};
 use fsrepl_types::report::Failure;
 use parking_lot::Mutex;
-use serde_json::Value;
+use serde_json::{Value, json};
+use std::cmp::Reverse;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -14,6 +17,9 @@ const MAX_REMEMBERED_SECRETS: usize = 16 * 1024;
 
 /// The JSON keys whose text may consist of nothing but a program's output.
 const OUTPUT_KEYS: [&str; 4] = ["output", "application_output", "reason", "error"];
+
+/// Replaces a text that the reader's role may not see.
+const HIDDEN: &str = "[hidden from this user]";
 
 /// The secrets of a configuration directory. It remembers those that were removed from the files,
 /// because running modules and the logs may still have them.
@@ -58,21 +64,79 @@ impl SecretStore {
 /// Masks the messages in `value`. Other strings without a space are names, codes and times, which
 /// clients must be able to parse even if a secret happens to match.
 pub fn mask_json(secrets: &Secrets, value: &mut Value) {
+    edit_messages(value, &|text| secrets.mask(text));
+}
+
+fn edit_messages(value: &mut Value, edit: &impl Fn(&str) -> String) {
     match value {
-        Value::String(text) if text.contains(' ') => *text = secrets.mask(text),
-        Value::Array(items) => items.iter_mut().for_each(|item| mask_json(secrets, item)),
+        Value::String(text) if text.contains(' ') => *text = edit(text),
+        Value::Array(items) => items.iter_mut().for_each(|item| edit_messages(item, edit)),
         Value::Object(fields) => {
             for (key, field) in fields {
                 match field {
                     Value::String(text) if OUTPUT_KEYS.contains(&key.as_str()) => {
-                        *text = secrets.mask(text);
+                        *text = edit(text);
                     }
-                    other => mask_json(secrets, other),
+                    other => edit_messages(other, edit),
                 }
             }
         }
         _ => {}
     }
+}
+
+/// Returns the offset of the first absolute path in `text`.
+fn find_first_path(text: &str) -> Option<usize> {
+    let begins_path = |&index: &usize| {
+        let (before, rest) = text.split_at(index);
+        let is_url = before.ends_with(':') && rest.starts_with("//") || before.ends_with(":/");
+        !is_url && !before.ends_with(char::is_alphanumeric)
+    };
+    text.match_indices('/')
+        .map(|(index, _)| index)
+        .find(begins_path)
+}
+
+/// Removes everything from the first absolute path on. A file name can contain any character, so the
+/// end of a path cannot be found. Containers reach replicated files under arbitrary paths.
+pub fn truncate_at_first_path(text: &mut String) {
+    if let Some(index) = find_first_path(text) {
+        text.replace_range(index.., HIDDEN);
+    }
+}
+
+/// Removes the application's output from `status`, and the paths from the messages of failures and
+/// checks. This includes all messages that quote them.
+pub fn hide_program_output(status: &mut ClusterStatus) {
+    let mut quotes = Vec::new();
+    for module in &mut status.modules {
+        let mut messages = Vec::from_iter(module.checks.iter().flat_map(|one| one.output.clone()));
+        let nodes = module.nodes.iter_mut().map(|node| &mut node.last_reported);
+        for state in nodes.chain([&mut module.local]) {
+            quotes.extend(state.application_output.take());
+            messages.extend(state.last_failure.iter().map(|one| one.reason.clone()));
+        }
+        for mut message in messages {
+            quotes.extend(find_first_path(&message).map(|index| message.split_off(index)));
+        }
+    }
+    // A message omits the full stop of a quote. A single character cannot be told from other text.
+    let mut quotes = Vec::from_iter(quotes.iter().map(|quote| quote.trim_end_matches('.')));
+    quotes.retain(|quote| quote.len() > 1);
+    if quotes.is_empty() {
+        return;
+    }
+    // One quote may contain another.
+    quotes.sort_by_key(|quote| Reverse(quote.len()));
+    let hide = |text: &str| {
+        let replace = |text: String, quote: &&str| text.replace(quote, "\0");
+        let marked = quotes.iter().fold(text.to_owned(), replace);
+        marked.replace('\0', HIDDEN)
+    };
+    let mut value = json!(status);
+    edit_messages(&mut value, &hide);
+    // Only free text has changed, so the result has the same structure.
+    *status = serde_json::from_value(value).unwrap_or_default();
 }
 
 /// Masks the texts of `failure`, which may quote a fence agent or a script.
@@ -98,4 +162,23 @@ pub fn mask_log(secrets: &Secrets, log: &str) -> String {
         .map(mask_line)
         .collect::<Vec<_>>()
         .join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_absolute_paths_end_an_event() {
+        for (kept, path) in [
+            ("I/O on 10.0.0.1/24 and http://a/b, ", "/a"),
+            ("sh (open file ", "/mnt/a b, user c)"),
+            ("`", "/a`"),
+            ("", "/a"),
+        ] {
+            let mut text = format!("{kept}{path}");
+            truncate_at_first_path(&mut text);
+            assert_eq!(text, format!("{kept}{HIDDEN}"));
+        }
+    }
 }

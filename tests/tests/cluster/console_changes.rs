@@ -1,5 +1,6 @@
 //! Configuration changes, maintenance and the removal of conflict copies through the console's API.
 
+use crate::console::run_curl;
 use crate::console_access::Session;
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use serde_json::{Value, json};
@@ -133,6 +134,40 @@ fn assert_only_the_confirmed_plan_is_applied(site: &Site, root: &Session) {
     );
     let (status, error) = change("name", "outdated", &Value::Null);
     assert_eq!(status, 409, "an edit of a previous version: {error}");
+}
+
+/// Regression test: the status quoted the application's last output to viewers and local users.
+#[test]
+fn output_of_a_failed_application_is_hidden_from_viewers() {
+    run_scenario("c-console-output", SCENARIO_TIMEOUT, |lab| {
+        let mut site = Site::create_without_starting(lab, Setup::default());
+        let command =
+            r#"run = ["/bin/sh", "-c", "echo error: cannot open pay$((1))roll.; exit 1"]"#;
+        for node in &mut site.nodes {
+            node.edit_module(|text| text.replace("run = ", &format!("{command}\n# ")));
+            node.start_daemon();
+        }
+        site.nodes[0].run_cli(["promote", MODULE, "--accept", "first", "--no-wait"]);
+        let root = Session::log_in_as_root(&site, 0);
+        let [viewer, operator] =
+            ["viewer", "operator"].map(|role| log_in_with_role(&site, &root, role));
+        let read_as = |user: &Session| user.call(&site, 0, "GET status").1.to_string();
+        let read_locally = || {
+            let url = "http://127.0.0.1:7480/api/v1/status";
+            run_curl(&site.nodes[0].host, &[url]).1.to_string()
+        };
+        let wait_for_quote = |read: &dyn Fn() -> String| {
+            let find = || Some(read()).filter(|status| status.contains("Last output"));
+            poll_until_some(WORK_TIMEOUT, find).expect("the status quotes the output")
+        };
+        assert!(wait_for_quote(&|| read_as(&operator)).contains("pay1roll"));
+        for status in [
+            wait_for_quote(&|| read_as(&viewer)),
+            wait_for_quote(&read_locally),
+        ] {
+            assert!(!status.contains("pay1roll"), "{status}");
+        }
+    });
 }
 
 #[test]

@@ -11,20 +11,33 @@ use crate::response::HttpFailure;
 use crate::router::Call;
 use crate::users::Role;
 use cluster::daemon::console::DaemonHandle;
+use cluster::redaction::{hide_program_output, truncate_at_first_path};
 use cluster_api::events::{Entry, EventKind};
 use cluster_api::{self as api, Request, SCHEMA};
 use cluster_core::NodeId;
 use fsrepl_types::report::FailureKind;
+use std::sync::Arc;
 
 /// Long poll: returns the cluster status as soon as its version number differs from `after`, or no
 /// status when the poll times out.
 pub async fn poll_status(
-    Call { console, input, .. }: ConsoleCall<NoParams, StatusPoll>,
+    Call {
+        console,
+        principal,
+        input,
+        ..
+    }: ConsoleCall<NoParams, StatusPoll>,
 ) -> Result<StatusUpdate, HttpFailure> {
-    Ok(console
+    let mut update = console
         .feed
         .wait_for_update(input.after, limits::LONG_POLL_TIMEOUT)
-        .await)
+        .await;
+    if principal.role < Role::Operator
+        && let Some(status) = &mut update.status
+    {
+        hide_program_output(Arc::make_mut(status));
+    }
+    Ok(update)
 }
 
 pub async fn list_events(
@@ -50,20 +63,6 @@ pub async fn list_events(
         }
     }
     Ok(list)
-}
-
-/// Removes everything from the first absolute path on. A file name can contain any character, so the
-/// end of a path cannot be found. Containers reach replicated files under arbitrary paths.
-fn truncate_at_first_path(text: &mut String) {
-    let begins_path = |&index: &usize| {
-        let (before, rest) = text.split_at(index);
-        let is_url = before.ends_with(':') && rest.starts_with("//") || before.ends_with(":/");
-        !is_url && !before.ends_with(char::is_alphanumeric)
-    };
-    let mut slashes = text.match_indices('/').map(|(index, _)| index);
-    if let Some(index) = slashes.find(begins_path) {
-        text.replace_range(index.., "[shown only to administrators]");
-    }
 }
 
 fn collect_cluster_events(daemon: &DaemonHandle, only: Option<&str>, count: u64) -> EventList {
@@ -169,21 +168,4 @@ pub async fn collect_support_bundles(
         schema: SCHEMA,
         nodes: nodes.await?,
     })
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn only_absolute_paths_end_an_event() {
-        for (kept, path) in [
-            ("I/O on 10.0.0.1/24 and http://a/b, ", "/a"),
-            ("sh (open file ", "/mnt/a b, user c)"),
-            ("`", "/a`"),
-            ("", "/a"),
-        ] {
-            let mut text = format!("{kept}{path}");
-            super::truncate_at_first_path(&mut text);
-            assert_eq!(text, format!("{kept}[shown only to administrators]"));
-        }
-    }
 }
