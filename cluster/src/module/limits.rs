@@ -43,6 +43,9 @@ pub const JOURNAL_LINES: usize = 10;
 pub const JOURNAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for one request to systemd.
 pub const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for a request that makes systemd reread all units and run its generators. It must
+/// be shorter than that for a step of an operation.
+pub const SYSTEMD_RELOAD_TIMEOUT: Duration = Duration::from_secs(20);
 /// The timeout for a forced run of the stop script, before the application is killed.
 pub const FORCE_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of attempts to kill an application's processes, after which the remaining ones are

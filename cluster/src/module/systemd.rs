@@ -81,7 +81,7 @@ impl Systemd {
     /// `systemctl` failed or timed out.
     pub fn reload(&self) -> Result<(), CommandError> {
         CommandSpec::new([self.systemctl.as_os_str(), "daemon-reload".as_ref()])
-            .run_and_require_success("systemctl daemon-reload", limits::SYSTEMD_TIMEOUT)
+            .run_and_require_success("systemctl daemon-reload", limits::SYSTEMD_RELOAD_TIMEOUT)
     }
 
     /// Returns true if systemd starts `unit` at boot, because an administrator or a package has enabled it.
@@ -101,9 +101,16 @@ impl Systemd {
         }
         let link = Path::new(UNIT_DIRECTORY).join(unit);
         let linked_file = fs::read_link(&link).and_then(|_| link.canonicalize());
-        self.control_units(&[if is_enabled { "enable" } else { "disable" }], &[unit])?;
+        let change_links = |verb: &str, unit: &str| {
+            CommandSpec::new(self.build_systemctl_command(&[verb], &[unit]))
+                .run_and_require_success(
+                    &format!("systemctl {verb}"),
+                    limits::SYSTEMD_RELOAD_TIMEOUT,
+                )
+        };
+        change_links(if is_enabled { "enable" } else { "disable" }, unit)?;
         if let (Ok(file), false) = (linked_file, link.exists()) {
-            self.control_units(&["link"], &[&file.to_string_lossy()])?;
+            change_links("link", &file.to_string_lossy())?;
         }
         // systemctl flushes nothing. If this fails, only a power cut can undo the change.
         let _ = fs::File::open(UNIT_DIRECTORY).map(rustix::fs::syncfs);
