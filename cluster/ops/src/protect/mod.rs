@@ -24,6 +24,7 @@ use fsrepl::engine::offline::ReleasableDirectory;
 use fsrepl::engine::records::registry::Registry;
 use fsrepl::identity::META_DIR;
 use fsrepl_types::report::{DataState, Failure, FailureKind};
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::slice::from_ref;
@@ -34,10 +35,8 @@ use units::Services;
 const UNIT_STATES: &str = "units";
 /// The name of the note that the peer may have been started.
 const COMMITTED: &str = "committed";
-/// The name of the note that the module was stopped with the newest data on this node.
-const VERIFIED: &str = "verified";
-/// The name of the note that the peer has given up the module, so that the directories may be released.
-const REMOVED: &str = "removed";
+/// The name of the note with the [`ReturnPhase`].
+const RETURN_PHASE: &str = "phase";
 /// The time for which the application must work. It exceeds the interval at which units are monitored.
 const PROOF_TIME: Duration = Duration::from_secs(3);
 
@@ -75,6 +74,18 @@ pub(crate) fn protect(
         .map_err(|cause| run.describe_remaining_module(&cause))
 }
 
+/// The progress of `unprotect`, from which a later worker resumes.
+#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum ReturnPhase {
+    /// The module is being stopped, and its replicas cannot be judged until that has finished.
+    Stopping,
+    /// The module was stopped with the newest data on this node.
+    Verified,
+    /// The peer has given up the module, so that the directories may be released.
+    Removed,
+}
+
 pub(crate) fn unprotect(
     operation: &Operation<'_>,
     directories: &Directories,
@@ -88,30 +99,9 @@ pub(crate) fn unprotect(
         directories: paths,
     } = task;
     let run = Run::new(operation, directories, module, [node, peer], units);
-    let nodes = &run.steps.watched;
-    let remove = || {
-        operation.lock(nodes, false)?;
-        let was_verified = operation.recall(VERIFIED) == Some(true);
-        // The replicas cannot be compared again once a node has given up the module. They are
-        // unchanged if the lock has kept the module stopped on the other.
-        let is_unchanged = |report: &NodeReport| {
-            !report.modules.contains_key(module) || report.held.contains(module)
-        };
-        if !was_verified || !operation.inspect(nodes)?.iter().all(is_unchanged) {
-            // This check only avoids a needless stop. It cannot judge one that a dead worker has begun.
-            if was_verified || !operation.is_resumed() {
-                run.require_newest_replica()?;
-            }
-            operation.remember(VERIFIED, &false)?;
-            run.stop_with_newest_data(paths)?;
-        }
-        operation.ignore_interruption();
-        operation.remember(VERIFIED, &true)?;
-        run.remove_module(nodes)?;
-        operation.remember(REMOVED, &true)
-    };
-    if operation.recall::<bool>(REMOVED).is_none() {
-        remove()?;
+    let phase = operation.recall(RETURN_PHASE);
+    if phase != Some(ReturnPhase::Removed) {
+        run.stop_and_remove_module(phase, paths)?;
     }
     let start = || {
         run.release_directories(paths)?;
@@ -395,6 +385,35 @@ impl<'a> Run<'a> {
             reason,
             "remove the cause, and run the command again",
         )
+    }
+
+    /// Continues `unprotect` from `phase` until no node has the module.
+    fn stop_and_remove_module(
+        &self,
+        phase: Option<ReturnPhase>,
+        paths: &[PathBuf],
+    ) -> Result<(), Failure> {
+        let (operation, nodes) = (self.operation, &self.steps.watched);
+        operation.lock(nodes, false)?;
+        // The replicas cannot be compared again once a node has given up the module. They are
+        // unchanged if the lock has kept the module stopped on the other.
+        let is_unchanged = |report: &NodeReport| {
+            !report.modules.contains_key(self.module) || report.held.contains(self.module)
+        };
+        match phase {
+            Some(ReturnPhase::Verified) if operation.inspect(nodes)?.iter().all(is_unchanged) => {}
+            Some(ReturnPhase::Stopping) => self.stop_with_newest_data(paths)?,
+            _ => {
+                // This check only avoids a needless stop.
+                self.require_newest_replica()?;
+                operation.remember(RETURN_PHASE, &ReturnPhase::Stopping)?;
+                self.stop_with_newest_data(paths)?;
+            }
+        }
+        operation.ignore_interruption();
+        operation.remember(RETURN_PHASE, &ReturnPhase::Verified)?;
+        self.remove_module(nodes)?;
+        operation.remember(RETURN_PHASE, &ReturnPhase::Removed)
     }
 
     /// Stops the module, and fails unless the local `paths` can be released without a loss of data. After a
