@@ -232,7 +232,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
     use rtnetlink::LinkUnspec;
-    use rtnetlink::packet_route::RouteNetlinkMessage::GetLink;
+    use rtnetlink::packet_route::RouteNetlinkMessage::{GetAddress, GetLink};
 
     #[test]
     fn unread_responses_do_not_answer_the_next_request() {
@@ -247,6 +247,33 @@ mod tests {
             Err(Errno::NODEV)
         );
         assert_eq!(netlink.get(request(1), |_| Some(())), Ok(()));
+    }
+
+    /// Regression test: the removal of an address during a dump made it skip another one.
+    #[test]
+    fn interrupted_dump_is_repeated() {
+        const COUNT: usize = 3000;
+        testbed::require_root();
+        let host = testbed::net::Namespace::new().unwrap();
+        let add = |n: usize| format!("address add 10.1.{}.{}/32 dev lo\n", n / 250, n % 250);
+        host.run_ip_commands(&String::from_iter((0..COUNT).map(add)))
+            .unwrap();
+        let netlink = host.run_in_namespace(Netlink::open).unwrap().unwrap();
+        let dump = |on_entry: &dyn Fn()| {
+            let parse = |payload: &[u8]| {
+                on_entry();
+                Some(payload.to_vec())
+            };
+            netlink.dump(GetAddress(Default::default()), parse).unwrap()
+        };
+        let once = std::sync::Once::new();
+        let remove = || {
+            drop(
+                host.run_ip_commands("address del 10.1.0.0/32 dev lo")
+                    .unwrap(),
+            )
+        };
+        assert!(dump(&|| once.call_once(remove)) == dump(&|| ()));
     }
 
     proptest! {

@@ -6,6 +6,7 @@ use crate::{
     acquire_test_lock, assert_connections_survived, assert_new_connections_served,
     virtual_endpoints,
 };
+use vip::host::Snapshot;
 
 /// Regression test: restarting a daemon reset the connections of its server. The ARP responder's
 /// daemon stays down until its share and role have moved, and the others restart at once.
@@ -36,4 +37,28 @@ fn restarting_each_daemon_resets_no_connection() {
     let reset = stats.iter().filter(|stats| stats.error.is_some()).count();
     eprintln!("{reset} of {} connections were reset", stats.len());
     assert_connections_survived(&stats, &[]);
+}
+
+/// Regression test: a daemon that restarted did not adopt a farm that could not have been started.
+#[test]
+fn farm_is_adopted_although_its_interface_could_not_be_chosen_again() {
+    let _lock = acquire_test_lock();
+    let mut servers = Servers::start(2, 1);
+    let connections = LongConnections::start(&servers.lan.hosts[2], &virtual_endpoints(), 10);
+    // The server's own subnet no longer contains the virtual IP.
+    let lines = "address add 10.9.0.2/28 dev eth0\naddress del 10.9.0.2/16 dev eth0";
+    servers.lan.hosts[1].run_ip_commands(lines).unwrap();
+    servers.kill_daemon(2);
+    let settings = servers.settings.clone();
+    let resolve = || {
+        Snapshot::read()
+            .unwrap()
+            .select_interface(settings.addresses[0].ip, None, &[])
+            .is_ok()
+    };
+    assert!(!servers.lan.hosts[1].run_in_namespace(resolve).unwrap());
+    servers.boot_server(2);
+    servers.wait_converged(&[1, 2]);
+    connections.wait_for_responses();
+    assert_connections_survived(&connections.stop(), &[]);
 }
