@@ -34,6 +34,20 @@ pub fn notify_systemd_ready() -> std::io::Result<()> {
     sd_notify::notify(false, &[sd_notify::NotifyState::Ready])
 }
 
+/// Waits until systemd has processed all notifications of this process, like `sd_notify_barrier(3)`.
+///
+/// # Errors
+/// The notification cannot be sent, or systemd does not respond in time.
+pub fn wait_for_systemd() -> std::io::Result<()> {
+    use std::{io::Read, os::fd::AsFd};
+    let (mut local, remote) = std::os::unix::net::UnixStream::pair()?;
+    let barrier = sd_notify::NotifyState::Custom("BARRIER=1");
+    sd_notify::notify_with_fds(false, &[barrier], &[remote.as_fd()])?;
+    drop(remote);
+    local.set_read_timeout(Some(module::limits::SYSTEMD_RELOAD_TIMEOUT))?;
+    local.read_to_end(&mut Vec::new()).map(drop)
+}
+
 /// Extends systemd's stop timeout for this process's unit to `limit`. The stop timeouts of
 /// applications are configured in the module files, not in the unit.
 pub fn extend_systemd_stop_timeout(limit: std::time::Duration) {

@@ -102,13 +102,15 @@ pub fn hold_ports() -> EngineResult {
         sockopt::set_socket_reuseaddr(&udp, false)?;
         sockopt::set_socket_reuseaddr(&tcp, false)?;
         let mut signals = Signals::new([SIGTERM, SIGINT])?;
+        // Until it knows that this process runs, systemd polls the socket and would see it hang up.
+        cluster::notify_systemd_ready()?;
+        cluster::wait_for_systemd()?;
         // The socket stays bound, but refuses connections, like a port without a daemon.
         match shutdown(&tcp, Shutdown::Read) {
             // An earlier process was killed.
             Err(Errno::NOTCONN) => {}
             result => result?,
         }
-        cluster::notify_systemd_ready()?;
         signals.forever().next();
         // systemd would consider the socket failed, and close it.
         Ok(listen(&tcp, 1)?)

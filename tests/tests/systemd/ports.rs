@@ -55,6 +55,15 @@ pub fn run_scenario(lab: &Arc<Lab>, image: &Path) {
         );
         assert_reserved(one, 7400, true);
     }
+    // Regression test: systemd sometimes saw the socket hang up while both units were starting.
+    one.run_shell_command(
+        "set -e; for round in $(seq 100); do
+            systemctl stop understudy.socket understudy-ports
+            systemctl reset-failed
+            systemctl start understudy.socket understudy-ports
+            systemctl is-active --quiet understudy.socket
+        done",
+    );
     one.run_shell_command("dpkg -i /understudy_*.deb");
     assert_reserved(one, 7400, true);
     one.run_shell_command("! systemctl is-active understudy && understudy config check");
