@@ -3,12 +3,12 @@
 //!
 //! The daemon stores messages and script output unchanged, so root sees them in full.
 
+use cluster_api::quote::{HIDDEN, hide_quoted_output};
 use cluster_api::status::ClusterStatus;
 use cluster_config::secrets::{SecretSources, Secrets};
 use fsrepl_types::report::Failure;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use std::cmp::Reverse;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -17,9 +17,6 @@ const MAX_REMEMBERED_SECRETS: usize = 16 * 1024;
 
 /// The JSON keys whose text may consist of nothing but a program's output.
 const OUTPUT_KEYS: [&str; 4] = ["output", "application_output", "reason", "error"];
-
-/// Replaces a text that the reader's role may not see.
-const HIDDEN: &str = "[hidden from this user]";
 
 /// The secrets of a configuration directory. It remembers those that were removed from the files,
 /// because running modules and the logs may still have them.
@@ -85,56 +82,30 @@ fn edit_messages(value: &mut Value, edit: &impl Fn(&str) -> String) {
     }
 }
 
-/// Returns the offset of the first absolute path in `text`.
-fn find_first_path(text: &str) -> Option<usize> {
+/// Removes everything from the first absolute path on. A file name can contain any character, so the
+/// end of a path cannot be found. Containers reach replicated files under arbitrary paths.
+pub fn truncate_at_first_path(text: &mut String) {
     let begins_path = |&index: &usize| {
         let (before, rest) = text.split_at(index);
         let is_url = before.ends_with(':') && rest.starts_with("//") || before.ends_with(":/");
         !is_url && !before.ends_with(char::is_alphanumeric)
     };
-    text.match_indices('/')
-        .map(|(index, _)| index)
-        .find(begins_path)
-}
-
-/// Removes everything from the first absolute path on. A file name can contain any character, so the
-/// end of a path cannot be found. Containers reach replicated files under arbitrary paths.
-pub fn truncate_at_first_path(text: &mut String) {
-    if let Some(index) = find_first_path(text) {
+    let mut slashes = text.match_indices('/').map(|(index, _)| index);
+    if let Some(index) = slashes.find(begins_path) {
         text.replace_range(index.., HIDDEN);
     }
 }
 
-/// Removes the application's output from `status`, and the paths from the messages of failures and
-/// checks. This includes all messages that quote them.
+/// Removes the output of the applications and of their check scripts from `status`.
 pub fn hide_program_output(status: &mut ClusterStatus) {
-    let mut quotes = Vec::new();
     for module in &mut status.modules {
-        let mut messages = Vec::from_iter(module.checks.iter().flat_map(|one| one.output.clone()));
         let nodes = module.nodes.iter_mut().map(|node| &mut node.last_reported);
         for state in nodes.chain([&mut module.local]) {
-            quotes.extend(state.application_output.take());
-            messages.extend(state.last_failure.iter().map(|one| one.reason.clone()));
-        }
-        for mut message in messages {
-            quotes.extend(find_first_path(&message).map(|index| message.split_off(index)));
+            state.application_output = None;
         }
     }
-    // A message omits the full stop of a quote. A single character cannot be told from other text.
-    let mut quotes = Vec::from_iter(quotes.iter().map(|quote| quote.trim_end_matches('.')));
-    quotes.retain(|quote| quote.len() > 1);
-    if quotes.is_empty() {
-        return;
-    }
-    // One quote may contain another.
-    quotes.sort_by_key(|quote| Reverse(quote.len()));
-    let hide = |text: &str| {
-        let replace = |text: String, quote: &&str| text.replace(quote, "\0");
-        let marked = quotes.iter().fold(text.to_owned(), replace);
-        marked.replace('\0', HIDDEN)
-    };
     let mut value = json!(status);
-    edit_messages(&mut value, &hide);
+    edit_messages(&mut value, &hide_quoted_output);
     // Only free text has changed, so the result has the same structure.
     *status = serde_json::from_value(value).unwrap_or_default();
 }

@@ -19,6 +19,7 @@ pub mod keys;
 pub mod maintenance;
 pub mod operation;
 pub mod protect;
+pub mod quote;
 pub mod settings;
 pub mod setup;
 pub mod status;

@@ -497,7 +497,7 @@ fn open_log(path: &Path) -> io::Result<File> {
     let opened = if is_too_large {
         rotate_log(path)
     } else {
-        File::options().create(true).append(true).open(path)
+        open_private_log(path)
     };
     opened.or_else(|err| {
         tracing::warn!(
@@ -511,7 +511,16 @@ fn open_log(path: &Path) -> io::Result<File> {
 
 fn rotate_log(path: &Path) -> io::Result<File> {
     fs::rename(path, path.with_extension("log.1"))?;
-    File::options().create(true).append(true).open(path)
+    open_private_log(path)
+}
+
+/// The log names replicated files, so other users may not read it.
+fn open_private_log(path: &Path) -> io::Result<File> {
+    File::options()
+        .create(true)
+        .append(true)
+        .mode(0o640)
+        .open(path)
 }
 
 /// Rotates the file behind this process's stderr if it exceeds `MAX_LOG_SIZE`, and continues in a

@@ -73,8 +73,8 @@ fn planted_secrets_reach_neither_viewers_nor_support_bundles() {
         let (_, session) = run_curl(&site.hub, &["-d", login, &format!("{base}/login")]);
         let token = session["token"].as_str().expect("the login succeeds");
         let bearer = format!("Authorization: Bearer {token}");
-        // Root sees `secret` in the status, and all others see `message` without it.
-        let assert_masked = |site: &Site, secret: &str, message: &str| {
+        // Root sees `secret` in the status. Viewers see the first message without it, and admins the second.
+        let assert_masked = |site: &Site, secret: &str, [to_viewer, to_admin]: [&str; 2]| {
             let node = &site.nodes[1];
             node.wait_for_status(secret, WORK_TIMEOUT, |status| {
                 status.to_string().contains(secret)
@@ -82,24 +82,45 @@ fn planted_secrets_reach_neither_viewers_nor_support_bundles() {
             let get = |url: &str| run_curl(&node.host, &["-H", &bearer, url]).1.to_string();
             let file = lab.dir.join(format!("{secret}.json")).display().to_string();
             node.run_cli(["support", &file]);
-            for text in [
-                get(&format!("{base}/status")) + &get(&format!("{base}/events")),
-                get("http://127.0.0.1:7480/api/v1/status"),
-                call_api_as_admin(site, 1, "support", &[]).to_string(),
-                fs::read_to_string(&file).expect("read the bundle"),
+            for (text, message) in [
+                (
+                    get(&format!("{base}/status")) + &get(&format!("{base}/events")),
+                    to_viewer,
+                ),
+                (get("http://127.0.0.1:7480/api/v1/status"), to_viewer),
+                (
+                    call_api_as_admin(site, 1, "status", &[]).to_string(),
+                    to_admin,
+                ),
+                (
+                    call_api_as_admin(site, 1, "support", &[]).to_string(),
+                    to_admin,
+                ),
+                (
+                    fs::read_to_string(&file).expect("read the bundle"),
+                    to_admin,
+                ),
             ] {
                 assert!(text.contains(message), "no `{message}` in {text}");
                 assert!(!text.contains("zq"), "a secret is in {text}");
             }
         };
-        assert_masked(&site, "zqvariable", "rejected: (removed) (removed)");
+        assert_masked(
+            &site,
+            "zqvariable",
+            ["[hidden from this user]", "rejected: (removed) (removed)"],
+        );
+        // Regression test: all users could read the file names in the engine's log.
+        let run = site.nodes[0].host.dir.join("run").display().to_string();
+        let find = ["find", &run, "-name", "*.log", "-perm", "-o=r"];
+        assert_eq!(site.nodes[0].host.run(find), "");
         let tested = call_api_as_admin(&site, 1, "notices", &["-d", "{}"]).to_string();
         assert!(
             tested.contains("refused") && !tested.contains("zq"),
             "{tested}"
         );
         site.power_off(0);
-        assert_masked(&site, "zqfence", "-p (removed)");
+        assert_masked(&site, "zqfence", ["-p (removed)"; 2]);
     });
 }
 

@@ -5,6 +5,7 @@ use super::messages::{self, Case, Classification};
 use super::{Condition, ConditionCode, HealthSummary, dataless, farm_network, maintenance};
 use crate::codes::FailoverReason;
 use crate::condition::table::SWITCH_OFF_PEER;
+use crate::quote::quote_output;
 use crate::status::{ModuleOnNode, ModuleStatus, QuorumStatus, WriteGuarantee};
 use cluster_config::QuorumBackend;
 use cluster_core::failover::{FailedComponent, LastFailure, ReasonCode, State};
@@ -729,7 +730,7 @@ pub fn describe_failure(failure: &LastFailure, output: Option<&str>) -> String {
         failure.component != FailedComponent::Copy && !failure.reason.contains(output)
     });
     match output.map(|output| output.trim_end_matches('.')) {
-        Some(output) => format!("{reason}. Last output: \"{output}\""),
+        Some(output) => format!("{reason}. Last output: {}", quote_output(output)),
         None => reason.to_owned(),
     }
 }

@@ -230,7 +230,7 @@ fn module_stopped_after_repeated_failures_is_critical() {
     assert!(
         health
             .situation
-            .contains("exited with status 1. Last output: \"FATAL: no space\""),
+            .contains("exited with status 1. Last output: “FATAL: no space”"),
         "{health}"
     );
     assert!(

@@ -13,6 +13,7 @@ use crate::users::Role;
 use cluster::daemon::console::DaemonHandle;
 use cluster::redaction::{hide_program_output, truncate_at_first_path};
 use cluster_api::events::{Entry, EventKind};
+use cluster_api::quote::hide_quoted_output;
 use cluster_api::{self as api, Request, SCHEMA};
 use cluster_core::NodeId;
 use fsrepl_types::report::FailureKind;
@@ -55,6 +56,10 @@ pub async fn list_events(
     if principal.role < Role::Operator {
         // A program can print file names in any form.
         list.events.retain(|event| event.kind != EventKind::Output);
+        for event in &mut list.events {
+            event.reason = hide_quoted_output(&event.reason);
+            event.consequence = hide_quoted_output(&event.consequence);
+        }
     }
     if principal.role < Role::Admin {
         for event in &mut list.events {

@@ -5,7 +5,8 @@ use super::probe::{ProbeError, ProbeResult, run_probe};
 use super::{AcceptHistory, CheckContext, CheckEvent, CheckSink, CheckStatus, SchedulerMessage};
 use crate::module::limits;
 use crate::module::process::summarize_output;
-use cluster_config::{Check, CheckTiming, FailurePolicy};
+use cluster_api::quote::quote_output;
+use cluster_config::{Check, CheckKind, CheckTiming, FailurePolicy};
 use cluster_core::Moment;
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender};
 use parking_lot::Mutex;
@@ -239,7 +240,10 @@ impl Scheduler {
         runs.has_counted_failure = entry.streaks.failures > 0;
         drop(status);
         let output = outcome.unwrap_or_else(|err| err.to_string());
-        let reason = summarize_output(&output, limits::OUTPUT_SUMMARY_BYTES);
+        let mut reason = summarize_output(&output, limits::OUTPUT_SUMMARY_BYTES);
+        if matches!(self.entries[index].check.kind, CheckKind::Script { .. }) {
+            reason = quote_output(&reason);
+        }
         self.publish_status(index, Some(&reason));
         match change {
             Some(CheckChange::Passed) => {

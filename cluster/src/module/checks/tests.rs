@@ -136,7 +136,7 @@ fn check_passes_fails_and_recovers() {
     checks.set_application_running(true);
     assert_eq!(next_event(&events), check_passed_event("sql"));
     wait_for("status", || {
-        checks.status()[0].ok == Some(true) && checks.status()[0].output == "looked"
+        checks.status()[0].ok == Some(true) && checks.status()[0].output == "“looked”"
     });
     fixture.set_passing("sql", false);
     let (on_failure, reason) = expect_failure(&events, "sql");
