@@ -17,9 +17,11 @@ use axum::response::Response;
 use fsrepl_net::connection_limiter::{PortSlot, PortSlots};
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
+use rustix::net::{Shutdown, shutdown};
 use serde_bytes::ByteBuf;
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream, UnixStream};
@@ -49,6 +51,16 @@ pub struct Port {
     pub max_body_bytes: usize,
 }
 
+/// A client's socket. Its connection ends on drop, even if the web process keeps it open.
+struct DisconnectOnDrop(OwnedFd);
+
+impl Drop for DisconnectOnDrop {
+    fn drop(&mut self) {
+        // An error only means that the client has disconnected.
+        let _ = shutdown(&self.0, Shutdown::Both);
+    }
+}
+
 impl Port {
     /// Returns the server of `listener`. Dropping it does not close the connections that it has
     /// accepted. Must be called within a Tokio runtime.
@@ -70,16 +82,19 @@ impl Port {
 
     /// Begins to serve a client. Returns `None` if its connection was closed instead.
     async fn admit(self: Arc<Port>, client: TcpStream, from: SocketAddr) -> Option<()> {
-        let slot = self.slots.acquire(from.ip(), &client)?;
-        client.set_nodelay(true).ok()?;
         let (channel, remote) = UnixStream::pair().ok()?;
+        // An eviction shuts the channel down, which ends the task below. The web process might not
+        // notice if only the client's socket were shut down.
+        let slot = self.slots.acquire(from.ip(), &channel)?;
+        let disconnect = DisconnectOnDrop(client.as_fd().try_clone_to_owned().ok()?);
+        client.set_nodelay(true).ok()?;
         let connection = Connection {
             client: client.into_std().ok()?.into(),
             channel: remote.into_std().ok()?.into(),
         };
         let permit = self.process.submit(connection).await?;
         tokio::spawn(async move {
-            let _permit = permit;
+            let _held = (permit, disconnect);
             timeout(
                 limits::CONNECTION_LIFETIME,
                 self.answer(channel, from, slot),

@@ -38,6 +38,8 @@ impl ResponseSource for FakeSource {
     }
 
     fn collect_status(&self) -> Result<Value, Failure> {
+        // A test can hold the lock to block queries.
+        drop(self.0.lock());
         Ok(json!({ "schema": 1, "cluster": "demo" }))
     }
 

@@ -4,6 +4,7 @@ use super::{ConnectionSlots, TIMEOUT, connect, send_request, start_public_server
 use fsrepl_net::connection_limiter::PortSlots;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::sync::Arc;
 use std::time::Instant;
 
 /// Returns limiters with few connection slots, so that they are quickly exhausted.
@@ -76,6 +77,26 @@ fn slow_client_loses_only_its_oldest_connection() {
         limiters.public.open_count() == 0
     });
     assert_eq!(send_request(address, "GET", "/health/pg").2, "OK");
+}
+
+/// Regression test: a byte after the request kept the web process from noticing an eviction.
+#[test]
+fn eviction_cancels_a_pending_request() {
+    const COUNT: usize = 300;
+    let limiters = build_small_connection_limiters();
+    let (_http, source, address) = start_public_server(&limiters);
+    let _blocked = source.0.lock();
+    for number in 0..COUNT {
+        let mut client = connect(address);
+        client
+            .write_all(b"GET /api/v1/status HTTP/1.1\r\n\r\nX")
+            .unwrap();
+        wait_until("the connection must be admitted", || {
+            limiters.public.refused_count() as usize + 1 >= number
+        });
+    }
+    // Each pending request refers to the source.
+    assert!(Arc::strong_count(&source) < COUNT / 2);
 }
 
 /// Regression test: one host with five addresses locked out a load balancer, and only 2 of 20
