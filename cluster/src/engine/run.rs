@@ -8,6 +8,7 @@ use super::process::{record_clean_exit, record_start, write_exit_reason_file};
 use super::settings::LiveSettings;
 use super::spec::{EngineSpec, RoleSpec, read_spec};
 use crate::net::client::connect_replication_over;
+use crate::net::limits::KEEPALIVE;
 use fsrepl::engine::options::{
     Ack, ClusterOptions, Dial, EngineResult, Listen, MountOptions, Promotion, ReceiveOptions,
     RuntimeDirs,
@@ -186,7 +187,13 @@ impl Dial for PeerDialer {
         let addresses: Vec<SocketAddr> = routes.iter().map(|route| route.peer).collect();
         let preferred = LinkAdvice::load(&self.advice_file).sort_by_preference(&addresses);
         routes.sort_by_key(|route| preferred.iter().position(|peer| *peer == route.peer));
-        connect_replication_over(&routes, &self.engine)
+        let stream = connect_replication_over(&routes, &self.engine)?;
+        // The kernel must not give up during a pause that the session tolerates. On an idle connection,
+        // its timeout may begin one keepalive interval before the pause, and be checked one after it.
+        let timeout = self.settings.session_timeout() + 2 * KEEPALIVE;
+        let millis = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
+        rustix::net::sockopt::set_tcp_user_timeout(&stream, millis)?;
+        Ok(stream)
     }
 
     fn select_switch_target(&self, current: &[SocketAddr]) -> Option<SocketAddr> {

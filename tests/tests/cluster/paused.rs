@@ -2,7 +2,8 @@
 //! acknowledge nothing more and must release the virtual IP.
 
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
-use tests::cluster::{Setup, Site};
+use tests::cluster::{MODULE, Setup, Site};
+use tests::engine::poll_until_some;
 use tests::lab::run_scenario;
 
 use serde_json::Value;
@@ -14,7 +15,6 @@ use tests::cluster::client::send_request_once;
 use tests::cluster::ledger_server::UpdateRequest;
 use tests::cluster::site::CLIENT_THREADS;
 use tests::cluster::{Node, vip_monitor};
-use tests::engine::poll_until_some;
 use tests::ledger::Register;
 
 #[test]
@@ -172,5 +172,34 @@ fn run_paused_primary_scenario(
             )
         });
         site.stop_and_assert_replicas_have_acked_writes(&acked);
+    });
+}
+
+/// Regression test: the kernel closed a replication connection after 5 to 10 s of silence, whatever the
+/// profile. If it was the idle one, the pair stayed in sync, but could no longer be verified.
+#[test]
+fn connections_survive_a_silence_that_the_profile_tolerates() {
+    run_scenario("c-silent", SCENARIO_TIMEOUT, |lab| {
+        let setup = Setup {
+            profile: "virtual",
+            times: "degrade = \"30s\"\npromote = \"35s\"",
+            ..Setup::default()
+        };
+        let site = Site::start_in_sync(lab, setup);
+        let primary = &site.nodes[0];
+        let generation = primary.module_status()["generation"].take();
+        // Unlike a stopped process, a paused virtual machine does not acknowledge TCP segments.
+        site.set_network_cut(0, true);
+        let has_missed_two_probes = |line: &str| line.contains("keepalive") && line.contains(",2)");
+        let is_silent = || {
+            let sockets = primary.host.run(["ss", "-Htno", "dport", "7400"]);
+            sockets.lines().any(has_missed_two_probes).then_some(())
+        };
+        poll_until_some(WORK_TIMEOUT, is_silent).expect("the idle connection stays open");
+        site.set_network_cut(0, false);
+        primary.run_cli(["sync", MODULE]);
+        site.wait_in_sync_with_primary(0);
+        primary.run_cli(["verify", MODULE]);
+        assert_eq!(primary.module_status()["generation"], generation);
     });
 }
