@@ -23,6 +23,17 @@ find_guest() {
     fi
 }
 
+# Runs virsh with a pipe as its output and error, because SELinux may silently keep it from writing to a file.
+run_virsh() {
+    virsh_status=0
+    virsh_output=$(virsh --quiet "$@" 2>&1) || virsh_status=$?
+    if [ "$virsh_status" != 0 ]; then
+        print_line "$virsh_output" >&2
+    elif [ -n "$virsh_output" ]; then
+        print_line "$virsh_output"
+    fi
+    return "$virsh_status"
+}
 virsh_quick() { timeout -k 1 "$CHECK_SECONDS" virsh --quiet "$@"; }
 # libvirt translates state names, so the locale is fixed.
 domain_state() { LC_ALL=C virsh_quick domstate "$KVM_GUEST" 2> /dev/null | head -n 1; }
@@ -100,7 +111,7 @@ check_arguments() {
 }
 
 check_domain() {
-    LC_ALL=C virsh --quiet domblklist "$KVM_GUEST" --details > "$APP_RUN/disks.$$" || fail "libvirt cannot list the disks of $KVM_GUEST"
+    (export LC_ALL=C; run_virsh domblklist "$KVM_GUEST" --details) > "$APP_RUN/disks.$$" || fail "libvirt cannot list the disks of $KVM_GUEST"
     while read -r disk_kind disk_device _ disk_source; do
         if [ "$disk_device" = disk ] && [ "$disk_source" != - ]; then
             case $disk_kind in
@@ -112,7 +123,7 @@ check_domain() {
             esac
         fi
     done < "$APP_RUN/disks.$$"
-    virsh --quiet dumpxml "$KVM_GUEST" > "$APP_RUN/domain.$$"
+    run_virsh dumpxml "$KVM_GUEST" > "$APP_RUN/domain.$$"
     domain_nvram=$(sed -n 's/.*<nvram[^>]*>\([^<]*\)<.*/\1/p' "$APP_RUN/domain.$$")
     [ -z "$domain_nvram" ] || check_replicated "the NVRAM file" "$(dirname "$domain_nvram")"
     ! grep -q "cache=['\"]unsafe" "$APP_RUN/domain.$$" || unsafe "cache of a disk of $KVM_GUEST"
