@@ -105,7 +105,7 @@ fn selinux_keeps_confining_protected_applications() {
         run_with_timeout(
             "selinux",
             "confined",
-            2 * SCENARIO_TIMEOUT,
+            5 * SCENARIO_TIMEOUT,
             confined::run_with_selinux,
         );
     }
@@ -117,7 +117,7 @@ fn apparmor_keeps_confining_protected_applications() {
         run_with_timeout(
             "apparmor",
             "confined",
-            2 * SCENARIO_TIMEOUT,
+            5 * SCENARIO_TIMEOUT,
             confined::run_with_apparmor,
         );
     }

@@ -21,7 +21,7 @@ on_both() {
 
 # Repeats a command until it succeeds.
 eventually() {
-    local deadline=$((SECONDS + 300))
+    local deadline=$((SECONDS + 600))
     until "$@" > /dev/null 2>&1 || [ $SECONDS -gt $deadline ]; do sleep 2; done
     "$@"
 }
@@ -49,13 +49,15 @@ boot_guests() {
     local node
     ip link add br0 address 02:00:00:00:00:09 up type bridge forward_delay 0
     ip address add 10.0.0.9/24 dev br0
+    # With -icount, a busy guest's clock counts instructions, so its timeouts do not depend on the host's speed.
     for node in 1 2; do
         ip tuntap add "tap$node" mode tap
         ip link set "tap$node" mtu 9000 master br0 up
-        "$QEMU" -M q35 -accel tcg -cpu max,-erms,-fsrm,-la57,-smap -m 2G -nodefaults -display none \
+        "$QEMU" -M q35 -accel tcg -icount shift=0 -cpu max,-erms,-fsrm,-la57,-smap -m 2G -nodefaults -display none \
             -serial "file:$WORK/node$node.log" -kernel "$KERNEL" -initrd "$INITRAMFS" \
             -append "console=ttyS0 quiet no_timer_check mitigations=off cryptomgr.notests norandmaps \
-                systemd.getty_auto=no systemd.mask=getty.target \
+                systemd.getty_auto=no systemd.mask=getty.target systemd.mask=user@0.service \
+                systemd.mask=postgresql@15-main.service \
                 net.ifnames=0 address=10.0.0.$node/24 systemd.hostname=node$node $1" \
             -drive "if=virtio,format=raw,snapshot=on,file=$IMAGE/disk.img" \
             -drive "if=virtio,format=raw,readonly=on,file=$PACKAGE" \
@@ -95,12 +97,12 @@ check_site() {
     expect ' 403$' fetch "$1" secret
 }
 
-# back_up_and_restore MODULE PATH DAMAGE: backs up on node 1, runs DAMAGE on the primary, and restores.
+# back_up_and_restore MODULE DAMAGE: backs up on node 1, runs DAMAGE on the primary, and restores.
 back_up_and_restore() {
     wait_in_sync 2 "$1"
     on 1 "rm -rf /var/tmp/restore; mkdir /var/tmp/restore
-        understudy backup $1 -- tar --selinux -cf /var/tmp/backup.tar $2
+        understudy backup $1 -- sh -c 'tar --selinux -cf /var/tmp/backup.tar \$UNDERSTUDY_BACKUP_PATHS'
         tar --selinux -xf /var/tmp/backup.tar -C /var/tmp/restore"
-    on 2 "$3"
+    on 2 "$2"
     on 1 "understudy restore $1 --from /var/tmp/restore --yes"
 }
