@@ -267,13 +267,16 @@ pub fn helper_binary() -> PathBuf {
         .map_or_else(|| cargo_profile_dir().join("hand"), PathBuf::from)
 }
 
+/// Returns the workspace's `target` directory.
+pub(crate) fn target_dir() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../target")
+}
+
 /// Returns the directory of the tools that `tests/setup` has built. A guest has it under another
 /// path, which `UNDERSTUDY_TOOLS` contains.
 pub(crate) fn tools_dir() -> PathBuf {
-    std::env::var_os("UNDERSTUDY_TOOLS").map_or_else(
-        || Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/tools/bin"),
-        PathBuf::from,
-    )
+    std::env::var_os("UNDERSTUDY_TOOLS")
+        .map_or_else(|| target_dir().join("tools/bin"), PathBuf::from)
 }
 
 /// Returns the path of a tool that `tests/setup` has built.

@@ -5,7 +5,7 @@
 //! identified by its version string, both when it is located and when a test connects to it.
 
 use crate::hosts::Host;
-use crate::lab::remove_tree;
+use crate::lab::{remove_tree, target_dir};
 use std::fs;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::{Path, PathBuf};
@@ -290,10 +290,6 @@ impl Flavor {
 
 fn require_mysql_installation() -> &'static Installation {
     Installation::find().expect(MYSQL_MISSING)
-}
-
-fn target_dir() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../target")
 }
 
 #[cfg(test)]

@@ -5,13 +5,14 @@ use super::control;
 use super::{MODULE, setup};
 use crate::engine::{DEFAULT_TIMEOUT, poll_until_some};
 use crate::hosts::{Host, interface_name, send_signal};
-use crate::lab::understudy_binary;
+use crate::lab::{target_dir, understudy_binary};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::fs;
-use std::io::{BufRead, BufReader, Read};
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, ChildStdout, Stdio};
+use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
 /// The timeout for a request to a daemon. It is long because the module's thread may be busy
@@ -35,6 +36,23 @@ pub struct Node {
     /// Additional environment variables for the daemon.
     pub daemon_env: Vec<(&'static str, String)>,
     daemon: Option<Child>,
+}
+
+/// Returns a key file for the console's authority, which all tests share through the target directory.
+/// That may be unavailable in a guest.
+fn read_cached_authority_key() -> io::Result<Vec<u8>> {
+    let dir = target_dir().join("tmp");
+    let cache = dir.join("console-authority.key");
+    if !cache.exists() {
+        fs::create_dir_all(&dir)?;
+        let mut generate = Command::new("openssl");
+        let pem = testbed::run_checked(generate.args(["genpkey", "-algorithm", "RSA"]), "")?;
+        // Other test processes must never see a partial file.
+        let partial = cache.with_extension(std::process::id().to_string());
+        fs::write(&partial, format!("# created 1\n{pem}"))?;
+        fs::rename(partial, &cache)?;
+    }
+    fs::read(cache)
 }
 
 impl Node {
@@ -66,6 +84,14 @@ impl Node {
     /// Writes the node's configuration and creates its replicated directories.
     pub fn write_config_and_create_dirs(&self, setup: &setup::Setup, paths: &setup::Layout) {
         setup::write_node_config(setup, paths);
+        // Without a key, each daemon spends about a second of processor time on generating one.
+        if let Ok(key) = read_cached_authority_key() {
+            let mut options = fs::File::options();
+            let path = paths.config.join("console-authority.key");
+            if let Ok(mut file) = options.write(true).create_new(true).mode(0o600).open(path) {
+                file.write_all(&key).expect("write the authority's key");
+            }
+        }
         for number in 0..setup.modules {
             for directory in setup::module_directories(setup, &self.backing_dirs(), number) {
                 fs::create_dir_all(directory).expect("create the replicated directory");
