@@ -151,9 +151,9 @@ fn every_route_rejects_unknown_input() {
 }
 
 /// Sends 50 wrong links. Then sends wrong passwords from 100 addresses, followed by a correct one, and
-/// prints the number of guesses that were evaluated before it.
+/// prints the number of guesses that were evaluated before it, and its duration in seconds.
 const GUESS_LOGINS: &str = r#"
-import http.client, json, ssl, sys
+import http.client, json, ssl, sys, time
 tls = ssl._create_unverified_context()
 def connect(host):
     client = http.client.HTTPSConnection("127.0.0.1", 7482, timeout=20, context=tls,
@@ -169,10 +169,11 @@ for _ in range(50):
     assert send(connect(1), link="wrong").getresponse().status == 401
 assert count_log_lines() < 20
 guesses = [send(connect(host), name="vera", password="wrong") for host in range(1, 101)]
+start = time.monotonic()
 user = send(connect(200), name="vera", password="long enough")
 before = count_log_lines()
 assert user.getresponse().status == 200
-print(count_log_lines() - before)
+print(count_log_lines() - before, round(time.monotonic() - start, 2))
 "#;
 
 /// Regression test: a login waited 9 s behind the guesses, and each wrong link was logged.
@@ -186,7 +187,9 @@ fn guesses_neither_delay_a_login_nor_flood_the_log() {
         let output = site.nodes[0]
             .host
             .run(["/usr/bin/python3", "-c", GUESS_LOGINS, &log]);
-        let evaluated: u32 = output.trim().parse().expect("a number");
+        let (evaluated, seconds) = output.trim().split_once(' ').expect("two numbers");
+        eprintln!("the login took {seconds} s, behind {evaluated} guesses");
+        let evaluated: u32 = evaluated.parse().expect("a number");
         assert!(evaluated < 25, "the login waited for {evaluated} guesses");
     });
 }

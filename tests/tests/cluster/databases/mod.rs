@@ -11,6 +11,7 @@ mod benchmark;
 mod failback;
 mod forced_stop;
 mod products;
+mod soak;
 mod split;
 mod unreplicated;
 
@@ -100,8 +101,17 @@ impl DatabaseCluster<'_> {
         edits: &[(&str, &str)],
     ) -> DatabaseCluster<'a> {
         let dirs = (product.directories)(&lab.dir);
-        let mut site =
-            Site::create_without_module(lab, setup, dirs.clone(), Box::new(product.on_boot));
+        let site = Site::create_without_module(lab, setup, dirs, Box::new(product.on_boot));
+        DatabaseCluster::start_on(site, product, edits)
+    }
+
+    /// Like [`DatabaseCluster::start_with`], on a `site` with the product's directories.
+    fn start_on<'a>(
+        mut site: Site,
+        product: &'a Product,
+        edits: &[(&str, &str)],
+    ) -> DatabaseCluster<'a> {
+        let dirs = site.nodes[0].data.clone();
         for node in &site.nodes {
             for dir in &dirs {
                 node.host.run([

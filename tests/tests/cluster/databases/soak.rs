@@ -1,0 +1,229 @@
+//! PostgreSQL runs under load on cloud disks, with backups and switchovers. No other change of roles may
+//! occur, and the resources of the daemons and engines must level off.
+//!
+//! A switchover replaces the engines, which would hide their leaks. The second half of the run therefore
+//! has only backups. The run lasts three minutes, multiplied by `UNDERSTUDY_SOAK`.
+
+use super::products::postgresql_product;
+use super::{DatabaseCluster, ROUND_TIMEOUT, WAIT_TIMEOUT, WITH_WITNESS};
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use testbed::SlowSuite;
+use tests::cluster::{MODULE, Node, Site};
+use tests::history::number_of_random_runs;
+use tests::hosts::Host;
+use tests::lab::{Lab, run_scenario};
+use tests::slow_disk::{Profile, SlowDisk};
+use tests::sql::Clients;
+
+const SUITE: SlowSuite = SlowSuite {
+    name: "soak test",
+    files: &[],
+};
+const BASE_DURATION: Duration = Duration::from_secs(180);
+/// The transactions of the recording clients between two backups.
+const TRANSACTIONS_PER_BACKUP: u32 = 1000;
+/// The number of samples below which a trend cannot be judged.
+const MIN_SAMPLES: usize = 6;
+
+/// The samples of one resource.
+struct Series {
+    /// The growth that is tolerated in addition to a tenth.
+    slack: u64,
+    values: Vec<u64>,
+}
+
+impl Series {
+    /// Returns the peak of each third of the samples.
+    fn find_peaks(&self) -> [u64; 3] {
+        let count = self.values.len();
+        [0, 1, 2].map(|third| {
+            let values = &self.values[count * third / 3..count * (third + 1) / 3];
+            values.iter().copied().max().unwrap_or(0)
+        })
+    }
+
+    /// Returns true unless the last third exceeds the earlier peaks.
+    fn has_levelled_off(&self) -> bool {
+        let [first, second, last] = self.find_peaks();
+        let earlier = first.max(second);
+        last <= earlier + earlier / 10 + self.slack
+    }
+}
+
+#[derive(Default)]
+struct Resources(BTreeMap<String, Series>);
+
+impl Resources {
+    fn record(&mut self, name: String, slack: u64, value: u64) {
+        let values = Vec::new();
+        let series = self.0.entry(name).or_insert(Series { slack, values });
+        series.values.push(value);
+    }
+
+    fn sample_process(&mut self, name: &str, pid: Option<i32>) {
+        let dir = Path::new("/proc").join(pid.expect(name).to_string());
+        let status = fs::read_to_string(dir.join("status")).expect("read the status");
+        let mut words = status
+            .split_whitespace()
+            .skip_while(|word| *word != "RssAnon:");
+        let memory = words.nth(1).and_then(|kib| kib.parse().ok());
+        self.record(
+            format!("{name}, memory in KiB"),
+            4096,
+            memory.expect(&status),
+        );
+        for (label, entry) in [("descriptors", "fd"), ("threads", "task")] {
+            let count = fs::read_dir(dir.join(entry)).expect("list /proc").count();
+            self.record(format!("{name}, {label}"), 8, count as u64);
+        }
+    }
+
+    fn sample_node(&mut self, node: &Node, has_lasting_engine: bool) {
+        let name = node.name;
+        self.sample_process(&format!("daemon of {name}"), node.daemon_pid());
+        if has_lasting_engine {
+            self.sample_process(&format!("engine of {name}"), node.engine_pid());
+        }
+        for dir in ["disk/db/.understudy", "state", "run"] {
+            // A file may disappear meanwhile, which makes `du` fail after it has printed the total.
+            let path = node.host.dir.join(dir);
+            let output = node
+                .host
+                .try_run([Path::new("du"), Path::new("-sk"), &path]);
+            let text = String::from_utf8_lossy(&output.stdout);
+            let size = text
+                .split_whitespace()
+                .next()
+                .and_then(|kib| kib.parse().ok());
+            self.record(format!("{dir} of {name}, KiB"), 1024, size.expect(&text));
+        }
+    }
+
+    fn assert_levelled_off(&self) {
+        for (name, series) in &self.0 {
+            eprintln!(
+                "soak: {name}: peaks of the thirds {:?}",
+                series.find_peaks()
+            );
+        }
+        for (name, series) in &self.0 {
+            assert!(
+                series.has_levelled_off(),
+                "{name} grows: {:?}",
+                series.values
+            );
+        }
+    }
+}
+
+/// Creates hosts whose database and state directories are on their `disks`.
+fn create_site(lab: &Arc<Lab>, on_boot: fn(&Host), disks: &[SlowDisk; 2]) -> Site {
+    let devices = disks.each_ref().map(|disk| disk.device_path().to_owned());
+    let mount_disk = move |host: &Host| {
+        on_boot(host);
+        let script = format!(
+            "cd {} && mkdir -p disk db state && mount {} disk && mkdir disk/db disk/state && \
+             mount --bind disk/db db && mount --bind disk/state state",
+            host.dir.display(),
+            devices[usize::from(host.dir.ends_with("b"))].display()
+        );
+        host.run(["sh", "-c", &script]);
+    };
+    let dirs = vec![lab.dir.join("db")];
+    let mut site = Site::create_without_module(lab, WITH_WITNESS, dirs, Box::new(mount_disk));
+    for node in &mut site.nodes {
+        node.has_small_disk = true;
+    }
+    site
+}
+
+impl DatabaseCluster<'_> {
+    /// Waits for further transactions, and then reads all files of a backup view.
+    fn back_up_under_load(&self, clients: &Clients) {
+        let target = clients.progress().total_acknowledged() + TRANSACTIONS_PER_BACKUP;
+        clients.wait_for_total_acks(target, WAIT_TIMEOUT);
+        let script = r#"tar -c "$UNDERSTUDY_BACKUP_PATHS" | wc -c"#;
+        let command = [
+            "backup", MODULE, "--", "bash", "-o", "pipefail", "-c", script,
+        ];
+        self.site.nodes[0].run_cli(command);
+    }
+
+    /// Returns values that change with a failover, a restart, or the loss of the secondary.
+    fn identify_service(&self, primary: usize) -> (String, String) {
+        let started = self.run_sql(self.product.start_time_sql.expect("PostgreSQL has one"));
+        let generation = &self.site.nodes[primary].module_status()["generation"];
+        (started, generation.as_str().expect("a generation").into())
+    }
+}
+
+#[test]
+fn backups_and_switchovers_on_cloud_disks_cause_no_failover_and_no_leak() {
+    if !SUITE.should_run() {
+        return;
+    }
+    let duration = BASE_DURATION * number_of_random_runs(1) as u32;
+    run_scenario("c-soak", duration + 4 * ROUND_TIMEOUT, move |lab| {
+        let product = postgresql_product();
+        let mut disks = [(); 2].map(|()| SlowDisk::create_with_ext4(16).expect("create a disk"));
+        let site = create_site(lab, product.on_boot, &disks);
+        let edits = [("max_wal_size=2GB", "max_wal_size=128MB")];
+        let cluster = DatabaseCluster::start_on(site, &product, &edits);
+        (product.benchmark.expect("pgbench").prepare)(&cluster.site.hub, cluster.address);
+        for disk in &mut disks {
+            disk.set_profile(Some(Profile::CLOUD)).expect("add latency");
+        }
+
+        let (start, mut resources) = (Instant::now(), Resources::default());
+        let (mut primary, mut swaps, mut backups, mut transactions) = (0, 0, 0, 0);
+        let mut longest_gap = Duration::ZERO;
+        let mut is_last_round = false;
+        while !is_last_round {
+            is_last_round = start.elapsed() >= duration / 2;
+            let service = cluster.identify_service(primary);
+            let (benchmark, clients) = (cluster.start_benchmark(), cluster.start_clients());
+            for count in 1.. {
+                cluster.back_up_under_load(&clients);
+                backups += 1;
+                for node in &cluster.site.nodes {
+                    resources.sample_node(node, is_last_round);
+                }
+                assert_eq!(cluster.identify_service(primary), service);
+                if !is_last_round || count >= MIN_SAMPLES && start.elapsed() >= duration {
+                    break;
+                }
+            }
+            cluster.wait_for_benchmark_commits();
+            let progress = clients.progress();
+            transactions += progress.total_acknowledged();
+            longest_gap = longest_gap.max(progress.longest_gap);
+            cluster.switch_over_with_clients(primary, clients);
+            cluster.await_benchmark_exit_and_check_tables(benchmark);
+            (primary, swaps) = (1 - primary, swaps + 1);
+        }
+        eprintln!(
+            "soak: {:.0?}, {swaps} switchovers, {backups} backups, {transactions} recorded \
+             transactions, longest gap outside switchovers {longest_gap:.2?}",
+            start.elapsed()
+        );
+        resources.assert_levelled_off();
+        (product.check_integrity)(&cluster.site.hub, cluster.address);
+        cluster.stop_and_compare_copies(primary);
+    });
+}
+
+#[test]
+fn control_steady_growth_is_detected() {
+    let has_levelled_off = |value: fn(u64) -> u64| {
+        let values = (0..30).map(value).collect();
+        Series { slack: 8, values }.has_levelled_off()
+    };
+    assert!(!has_levelled_off(|sample| 40 + 2 * sample));
+    assert!(has_levelled_off(|sample| 40
+        + 9 * sample.min(15)
+        + sample % 7));
+}
