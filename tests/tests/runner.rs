@@ -181,6 +181,32 @@ fn report_names_test_program_that_does_not_compile() {
 }
 
 #[test]
+fn long_tests_start_first_or_only_in_the_full_tier() {
+    let workspace = Workspace::new();
+    workspace.write_executable("tests/controls/main.rs", "");
+    workspace.write_executable(
+        "src/lib.rs",
+        "#[test] fn a() {} #[test] fn b() {} mod c { #[test] fn d() {} #[test] fn e() {} }",
+    );
+    workspace.write_executable(
+        "tests/runner/long-tests",
+        "full sample/sample::b\nany sample/sample::c::\nfull sample/sample::renamed\n",
+    );
+    workspace
+        .run_test_runner(&["--quick", "--jobs", "1"], &[])
+        .assert_result(1, "4 passed, 1 failed, 2 skipped")
+        .assert_contains("--full\n    sample/sample::b\n")
+        .assert_contains("sample/sample::renamed: listed in long-tests, but does not exist");
+    let results = workspace.0.dir.join("target/test-logs/quick/results.tsv");
+    let results = fs::read_to_string(results).unwrap();
+    let passed = results
+        .lines()
+        .filter_map(|line| line.strip_prefix("passed\tsample/sample::"));
+    let order = Vec::from_iter(passed.filter_map(|line| line.split('\t').next()));
+    assert_eq!(order, ["c::d", "c::e", "a"]);
+}
+
+#[test]
 fn a_filter_that_matches_nothing_fails() {
     Workspace::new()
         .run_test_runner(&["--quick", "misspelt"], &[])
