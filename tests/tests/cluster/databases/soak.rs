@@ -12,7 +12,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use testbed::SlowSuite;
-use tests::cluster::{MODULE, Node, Site};
+use tests::cluster::{Node, Site};
 use tests::history::number_of_random_runs;
 use tests::hosts::Host;
 use tests::lab::{Lab, run_scenario};
@@ -146,11 +146,9 @@ impl DatabaseCluster<'_> {
     fn back_up_under_load(&self, clients: &Clients) {
         let target = clients.progress().total_acknowledged() + TRANSACTIONS_PER_BACKUP;
         clients.wait_for_total_acks(target, WAIT_TIMEOUT);
-        let script = r#"tar -c "$UNDERSTUDY_BACKUP_PATHS" | wc -c"#;
-        let command = [
-            "backup", MODULE, "--", "bash", "-o", "pipefail", "-c", script,
-        ];
-        self.site.nodes[0].run_cli(command);
+        let script =
+            r#"understudy backup ledger -- sh -c 'tar -c "$UNDERSTUDY_BACKUP_PATHS"' | wc -c"#;
+        crate::backup::run(&self.site.nodes[0], script);
     }
 
     /// Returns values that change with a failover, a restart, or the loss of the secondary.
