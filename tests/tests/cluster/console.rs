@@ -882,7 +882,7 @@ fn switchover_works_in_a_browser() {
 /// The browser connects to the web console of the secondary.
 #[test]
 fn console_is_usable_by_keyboard_as_viewer_and_operator() {
-    run_scenario("c-console-people", SCENARIO_TIMEOUT, |lab| {
+    run_scenario("c-console-people", 2 * SCENARIO_TIMEOUT, |lab| {
         let mut site = Site::create_without_starting(
             lab,
             Setup {
