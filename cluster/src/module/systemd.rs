@@ -68,11 +68,21 @@ impl Systemd {
     /// # Errors
     /// The command has failed for one of the units, or has timed out.
     pub fn control_units(&self, verb: &[&str], units: &[&str]) -> Result<(), CommandError> {
+        self.control_units_within(verb, units, limits::SYSTEMD_TIMEOUT)
+    }
+
+    /// Like [`Systemd::control_units`], for a command that waits for a job or a reload.
+    pub fn control_units_within(
+        &self,
+        verb: &[&str],
+        units: &[&str],
+        timeout: Duration,
+    ) -> Result<(), CommandError> {
         if units.is_empty() {
             return Ok(());
         }
         CommandSpec::new(self.build_systemctl_command(verb, units))
-            .run_and_require_success(&format!("systemctl {}", verb[0]), limits::SYSTEMD_TIMEOUT)
+            .run_and_require_success(&format!("systemctl {}", verb[0]), timeout)
     }
 
     /// Makes systemd read changed unit files. Running services are not affected.
@@ -101,16 +111,11 @@ impl Systemd {
         }
         let link = Path::new(UNIT_DIRECTORY).join(unit);
         let linked_file = fs::read_link(&link).and_then(|_| link.canonicalize());
-        let change_links = |verb: &str, unit: &str| {
-            CommandSpec::new(self.build_systemctl_command(&[verb], &[unit]))
-                .run_and_require_success(
-                    &format!("systemctl {verb}"),
-                    limits::SYSTEMD_RELOAD_TIMEOUT,
-                )
-        };
-        change_links(if is_enabled { "enable" } else { "disable" }, unit)?;
+        let verb = if is_enabled { "enable" } else { "disable" };
+        let timeout = limits::SYSTEMD_RELOAD_TIMEOUT;
+        self.control_units_within(&[verb], &[unit], timeout)?;
         if let (Ok(file), false) = (linked_file, link.exists()) {
-            change_links("link", &file.to_string_lossy())?;
+            self.control_units_within(&["link"], &[&file.to_string_lossy()], timeout)?;
         }
         // systemctl flushes nothing. If this fails, only a power cut can undo the change.
         let _ = fs::File::open(UNIT_DIRECTORY).map(rustix::fs::syncfs);

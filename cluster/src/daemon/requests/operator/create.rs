@@ -4,7 +4,6 @@
 use super::{build_refusal_failure, build_usage_failure, config, trial};
 use crate::daemon::node::{LocalConfig, Node};
 use crate::daemon::requests::operator;
-use crate::module::process::CommandSpec;
 use crate::module::systemd::{Systemd, SystemdError};
 use cluster_api::apply::{ApplyTask, Purpose, Source};
 use cluster_api::health::describe_drift;
@@ -264,11 +263,8 @@ fn disable_application_services(
 }
 
 fn run_systemctl(verb: &[&str], unit: &str) -> Result<(), SystemdError> {
-    let command = Systemd::detect()
-        .ok_or(SystemdError::NotRunning)?
-        .build_systemctl_command(verb, &[unit]);
-    CommandSpec::new(command).run_and_require_success("systemctl", STOP_TIMEOUT)?;
-    Ok(())
+    let systemd = Systemd::detect().ok_or(SystemdError::NotRunning)?;
+    Ok(systemd.control_units_within(verb, &[unit], STOP_TIMEOUT)?)
 }
 
 /// Returns the systemd unit that the distribution provides for the application if it is enabled,
