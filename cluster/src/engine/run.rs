@@ -187,13 +187,10 @@ impl Dial for PeerDialer {
         let addresses: Vec<SocketAddr> = routes.iter().map(|route| route.peer).collect();
         let preferred = LinkAdvice::load(&self.advice_file).sort_by_preference(&addresses);
         routes.sort_by_key(|route| preferred.iter().position(|peer| *peer == route.peer));
-        let stream = connect_replication_over(&routes, &self.engine)?;
         // The kernel must not give up during a pause that the session tolerates. On an idle connection,
         // its timeout may begin one keepalive interval before the pause, and be checked one after it.
         let timeout = self.settings.session_timeout() + 2 * KEEPALIVE;
-        let millis = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
-        rustix::net::sockopt::set_tcp_user_timeout(&stream, millis)?;
-        Ok(stream)
+        connect_replication_over(&routes, &self.engine, timeout)
     }
 
     fn select_switch_target(&self, current: &[SocketAddr]) -> Option<SocketAddr> {

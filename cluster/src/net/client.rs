@@ -104,7 +104,7 @@ impl Client {
 /// Returns the last error if no address can be reached within [`limits::CONNECT_TIMEOUT`].
 pub fn connect_replication(addresses: &[SocketAddr], module: &str) -> io::Result<TcpStream> {
     let routes = addresses.iter().map(|&peer| Route { peer, local: None });
-    connect_replication_over(&routes.collect::<Vec<_>>(), module)
+    connect_replication_over(&routes.collect::<Vec<_>>(), module, limits::USER_TIMEOUT)
 }
 
 /// The two ends of a connection over one network.
@@ -131,8 +131,13 @@ impl Route {
     }
 }
 
-/// Like [`connect_replication`], with a source address for each network.
-pub fn connect_replication_over(routes: &[Route], module: &str) -> io::Result<TcpStream> {
+/// Like [`connect_replication`], with a source address for each network, and the time without a
+/// response after which the kernel closes the connection.
+pub fn connect_replication_over(
+    routes: &[Route],
+    module: &str,
+    user_timeout: Duration,
+) -> io::Result<TcpStream> {
     let preface = Preface::Replication {
         module: module.to_owned(),
     };
@@ -140,7 +145,7 @@ pub fn connect_replication_over(routes: &[Route], module: &str) -> io::Result<Tc
     let attempt = move |route: &Route, deadline: Instant| -> io::Result<TcpStream> {
         let remaining = deadline.saturating_duration_since(Instant::now());
         let stream = route.connect(remaining.max(Duration::from_millis(1)))?;
-        super::configure_stream(&stream)?;
+        super::configure_stream(&stream, user_timeout)?;
         Ok(stream)
     };
     let deadline = Instant::now() + limits::CONNECT_TIMEOUT;

@@ -183,14 +183,16 @@ pub fn format_replaced_server_message(name: &str, serial: u32) -> String {
 /// The listen backlog.
 const BACKLOG: i32 = 128;
 
-/// Disables Nagle's algorithm and enables the kernel's detection of dead peers.
-pub fn configure_stream(stream: &TcpStream) -> io::Result<()> {
+/// Disables Nagle's algorithm and enables the kernel's detection of dead peers, which closes the
+/// connection after `user_timeout` without a response.
+pub fn configure_stream(stream: &TcpStream, user_timeout: Duration) -> io::Result<()> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, limits::KEEPALIVE)?;
     sockopt::set_tcp_keepintvl(stream, limits::KEEPALIVE)?;
     sockopt::set_tcp_keepcnt(stream, limits::KEEPALIVE_COUNT)?;
-    sockopt::set_tcp_user_timeout(stream, limits::USER_TIMEOUT.as_millis() as u32)?;
+    let millis = u32::try_from(user_timeout.as_millis()).unwrap_or(u32::MAX);
+    sockopt::set_tcp_user_timeout(stream, millis)?;
     Ok(())
 }
 

@@ -104,7 +104,7 @@ impl SecureConnection {
         hello: &[u8],
         deadline: Instant,
     ) -> Result<(SecureConnection, Vec<u8>), HandshakeError> {
-        configure_stream(&stream)?;
+        configure_stream(&stream, limits::USER_TIMEOUT)?;
         let established = handshake::connect(&stream, auth, channel, hello, deadline)?;
         Ok(SecureConnection::new(stream, established))
     }
@@ -119,7 +119,7 @@ impl SecureConnection {
         deadline: Instant,
         respond: impl FnOnce(&[u8]) -> Result<Vec<u8>, String>,
     ) -> Result<(SecureConnection, Vec<u8>), HandshakeError> {
-        configure_stream(&stream)?;
+        configure_stream(&stream, limits::USER_TIMEOUT)?;
         let established = handshake::accept(&stream, auth, deadline, |requested, hello| {
             if requested == channel {
                 respond(hello)
