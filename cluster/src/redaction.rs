@@ -3,7 +3,7 @@
 //!
 //! The daemon stores messages and script output unchanged, so root sees them in full.
 
-use cluster_api::quote::{HIDDEN, hide_quoted_output};
+use cluster_api::quote::hide_quoted_output;
 use cluster_api::status::ClusterStatus;
 use cluster_config::secrets::{SecretSources, Secrets};
 use fsrepl_types::report::Failure;
@@ -82,22 +82,8 @@ fn edit_messages(value: &mut Value, edit: &impl Fn(&str) -> String) {
     }
 }
 
-/// Removes everything from the first absolute path on. A file name can contain any character, so the
-/// end of a path cannot be found. Containers reach replicated files under arbitrary paths.
-pub fn truncate_at_first_path(text: &mut String) {
-    let begins_path = |&index: &usize| {
-        let (before, rest) = text.split_at(index);
-        let is_url = before.ends_with(':') && rest.starts_with("//") || before.ends_with(":/");
-        !is_url && !before.ends_with(char::is_alphanumeric)
-    };
-    let mut slashes = text.match_indices('/').map(|(index, _)| index);
-    if let Some(index) = slashes.find(begins_path) {
-        text.replace_range(index.., HIDDEN);
-    }
-}
-
-/// Removes the output of the applications and of their check scripts from `status`.
-pub fn hide_program_output(status: &mut ClusterStatus) {
+/// Returns `status` as JSON, without the output of the applications and of their check scripts.
+pub fn hide_program_output(mut status: ClusterStatus) -> Value {
     for module in &mut status.modules {
         let nodes = module.nodes.iter_mut().map(|node| &mut node.last_reported);
         for state in nodes.chain([&mut module.local]) {
@@ -106,8 +92,7 @@ pub fn hide_program_output(status: &mut ClusterStatus) {
     }
     let mut value = json!(status);
     edit_messages(&mut value, &hide_quoted_output);
-    // Only free text has changed, so the result has the same structure.
-    *status = serde_json::from_value(value).unwrap_or_default();
+    value
 }
 
 /// Masks the texts of `failure`, which may quote a fence agent or a script.
@@ -133,23 +118,4 @@ pub fn mask_log(secrets: &Secrets, log: &str) -> String {
         .map(mask_line)
         .collect::<Vec<_>>()
         .join("\n")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_absolute_paths_end_an_event() {
-        for (kept, path) in [
-            ("I/O on 10.0.0.1/24 and http://a/b, ", "/a"),
-            ("sh (open file ", "/mnt/a b, user c)"),
-            ("`", "/a`"),
-            ("", "/a"),
-        ] {
-            let mut text = format!("{kept}{path}");
-            truncate_at_first_path(&mut text);
-            assert_eq!(text, format!("{kept}{HIDDEN}"));
-        }
-    }
 }

@@ -11,9 +11,9 @@ use crate::response::HttpFailure;
 use crate::router::Call;
 use crate::users::Role;
 use cluster::daemon::console::DaemonHandle;
-use cluster::redaction::{hide_program_output, truncate_at_first_path};
+use cluster::redaction::hide_program_output;
 use cluster_api::events::{Entry, EventKind};
-use cluster_api::quote::hide_quoted_output;
+use cluster_api::quote::{HIDDEN, hide_quoted_output};
 use cluster_api::{self as api, Request, SCHEMA};
 use cluster_core::NodeId;
 use fsrepl_types::report::FailureKind;
@@ -36,7 +36,9 @@ pub async fn poll_status(
     if principal.role < Role::Operator
         && let Some(status) = &mut update.status
     {
-        hide_program_output(Arc::make_mut(status));
+        let visible = hide_program_output(status.as_ref().clone());
+        // Only free text has changed, so the result has the same structure.
+        *status = Arc::new(serde_json::from_value(visible).unwrap_or_default());
     }
     Ok(update)
 }
@@ -68,6 +70,20 @@ pub async fn list_events(
         }
     }
     Ok(list)
+}
+
+/// Removes everything from the first absolute path on. A file name can contain any character, so the
+/// end of a path cannot be found. Containers reach replicated files under arbitrary paths.
+fn truncate_at_first_path(text: &mut String) {
+    let begins_path = |&index: &usize| {
+        let (before, rest) = text.split_at(index);
+        let is_url = before.ends_with(':') && rest.starts_with("//") || before.ends_with(":/");
+        !is_url && !before.ends_with(char::is_alphanumeric)
+    };
+    let mut slashes = text.match_indices('/').map(|(index, _)| index);
+    if let Some(index) = slashes.find(begins_path) {
+        text.replace_range(index.., HIDDEN);
+    }
 }
 
 fn collect_cluster_events(daemon: &DaemonHandle, only: Option<&str>, count: u64) -> EventList {
@@ -173,4 +189,23 @@ pub async fn collect_support_bundles(
         schema: SCHEMA,
         nodes: nodes.await?,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_absolute_paths_end_an_event() {
+        for (kept, path) in [
+            ("I/O on 10.0.0.1/24 and http://a/b, ", "/a"),
+            ("sh (open file ", "/mnt/a b, user c)"),
+            ("`", "/a`"),
+            ("", "/a"),
+        ] {
+            let mut text = format!("{kept}{path}");
+            truncate_at_first_path(&mut text);
+            assert_eq!(text, format!("{kept}{HIDDEN}"));
+        }
+    }
 }

@@ -159,8 +159,7 @@ pub fn query_status_without_file_names(node: &Arc<Node>) -> Result<Value, Failur
     wait_until_modules_loaded(node, &Request::Status { module: None })?;
     let mut cluster_status = status::query_full_status(node, None);
     cluster_status.remove_file_names();
-    crate::redaction::hide_program_output(&mut cluster_status);
-    let mut response = json!(cluster_status);
+    let mut response = crate::redaction::hide_program_output(cluster_status);
     crate::redaction::mask_json(&node.secrets.refresh(), &mut response);
     Ok(response)
 }
