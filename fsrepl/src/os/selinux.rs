@@ -3,6 +3,7 @@
 use super::sys::{self, Sys};
 use rustix::fd::AsFd;
 use std::ffi::CStr;
+use std::io::Write;
 use std::process::{Command, Output};
 use std::sync::LazyLock;
 use std::{fmt, fs, io};
@@ -64,17 +65,25 @@ impl fmt::Display for Label {
 /// Like [`Command::output`], but the program stays in this process's domain, as with setexeccon(3).
 /// A policy's domains for `mkfs` and `mount` may not use the descriptors that they receive from us.
 pub fn run_in_own_domain(command: &mut Command) -> io::Result<Output> {
-    const NEXT_DOMAIN: &str = "/proc/thread-self/attr/exec";
     // If the policy forbids this, the program may still succeed in its usual domain.
     let is_set = UNLABELED.is_some()
         && fs::read("/proc/thread-self/attr/current")
-            .and_then(|domain| fs::write(NEXT_DOMAIN, domain))
+            .and_then(|domain| set_exec_domain(&domain))
             .is_ok();
     let output = command.output();
     if is_set {
-        fs::write(NEXT_DOMAIN, "\n")?;
+        set_exec_domain(b"\n")?;
     }
     output
+}
+
+/// Sets the domain of the programs that this thread starts. A newline restores the policy's choice.
+fn set_exec_domain(domain: &[u8]) -> io::Result<()> {
+    // `fs::write` would pass `O_CREAT`, for which the policy logs a denial.
+    fs::File::options()
+        .write(true)
+        .open("/proc/thread-self/attr/exec")?
+        .write_all(domain)
 }
 
 #[cfg(test)]
