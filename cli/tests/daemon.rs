@@ -487,6 +487,9 @@ fn missing_daemon_exits_with_6_and_a_hint() {
             "{stderr}"
         );
     }
+    // Regression test: without a run directory, the advice was to run the command as root.
+    let output = run_understudy(&run.path().join("missing"), &["backup", "db", "--", "true"]);
+    assert_eq!(output.status.code(), Some(6), "{output:?}");
     let output = run_understudy(run.path(), &["status", "--check"]);
     assert_eq!(
         (

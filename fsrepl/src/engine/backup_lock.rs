@@ -30,11 +30,18 @@ impl BackupLock {
     /// Takes the lock of replica `name`.
     ///
     /// # Errors
-    /// Returns `Refused` if another backup holds it.
+    /// Returns `Refused` if another backup holds it, and `Unreachable` if `run` does not exist.
     pub fn acquire(run: &Path, name: &str) -> Result<BackupLock, Failure> {
         let operation = format!("cannot back up {name}");
-        let lock = BackupLock::try_acquire(run, name)
-            .map_err(|err| Failure::from_io(&operation, &err, "run the command as root"))?;
+        let lock = BackupLock::try_acquire(run, name).map_err(|err| match err.kind() {
+            io::ErrorKind::NotFound => Failure::new(
+                FailureKind::Unreachable,
+                &operation,
+                format!("the run directory {} does not exist", run.display()),
+                "start the daemon, or specify its run directory with --run",
+            ),
+            _ => Failure::from_io(&operation, &err, "run the command as root"),
+        })?;
         lock.ok_or_else(|| {
             let (reason, hint) = (
                 "another backup of it is running",
