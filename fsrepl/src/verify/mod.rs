@@ -102,11 +102,8 @@ impl VerifyProgress {
 pub enum PeerError {
     #[error("a request to the secondary failed: {0}")]
     Bulk(#[from] BulkError),
-    /// The session continues, but its bulk connection has failed earlier.
-    #[error(
-        "the connection to the secondary for resync and verify is closed (`understudy resync \
-         NAME` reopens it)"
-    )]
+    /// An earlier verification has not yet returned the session's bulk connection.
+    #[error("the connection to the secondary for resync and verify is still in use")]
     NoBulkConnection,
     #[error("the nodes are no longer in sync")]
     NotInSync,

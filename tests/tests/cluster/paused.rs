@@ -203,3 +203,27 @@ fn connections_survive_a_silence_that_the_profile_tolerates() {
         assert_eq!(primary.module_status()["generation"], generation);
     });
 }
+
+/// Regression test: once a firewall had reset the idle connection, every comparison failed.
+#[test]
+fn pair_can_be_verified_after_a_reset_of_the_idle_connection() {
+    run_scenario("c-idle-reset", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, Setup::default());
+        let primary = &site.nodes[0];
+        primary.run_cli(["verify", MODULE]);
+        // Only the bulk connection has no keepalive frames.
+        let script =
+            r#"ss -HOtnpi dport 7400 | grep -E "pid=$0,.*lastsnd:[0-9]{4}" | awk '{ print $4 }'"#;
+        let engine = primary.host.run(["pgrep", "-of", "understudy.* engine"]);
+        let find_idle_connection = || {
+            let source = primary.host.run(["sh", "-c", script, engine.trim()]);
+            (source.lines().count() == 1).then_some(source)
+        };
+        let source =
+            poll_until_some(WORK_TIMEOUT, find_idle_connection).expect("an idle connection");
+        primary.host.run(["ss", "--kill", "src", source.trim()]);
+        assert_ne!(primary.try_run_cli(["verify", MODULE]).0, Some(0));
+        site.wait_in_sync_with_primary(0);
+        primary.run_cli(["verify", MODULE]);
+    });
+}

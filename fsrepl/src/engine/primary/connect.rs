@@ -273,6 +273,16 @@ impl BulkClient {
         self.link.clone()
     }
 
+    /// Ends the session after this connection has failed, because only a new session opens another.
+    pub fn end_session(self, reason: String) {
+        self.wait_for_cause_of_failure();
+        if let Some((primary, _)) = &self.primary
+            && self.is_session_alive()
+        {
+            primary.disconnect_peer(reason, EngineReason::ConnectionLost);
+        }
+    }
+
     /// Waits briefly for the end of the session. A secondary that fails closes both connections, but
     /// reports the cause only on the ordered one.
     fn wait_for_cause_of_failure(&self) {

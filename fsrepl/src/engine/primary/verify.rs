@@ -287,9 +287,9 @@ fn with_verifier<T>(
         progress,
         &job.stop,
     ));
-    // A failed connection cannot be reused.
-    if !matches!(result, Err(VerifyError::Peer(_))) {
-        return_resync_connection(shared, bulk);
+    match &result {
+        Err(VerifyError::Peer(err)) => bulk.end_session(err.to_string()),
+        _ => return_resync_connection(shared, bulk),
     }
     result
 }
