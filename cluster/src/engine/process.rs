@@ -30,6 +30,8 @@ use std::time::{Duration, Instant};
 /// The duration of one long poll for status changes. It is long so that idle modules cause little
 /// work. An engine's exit is still detected immediately because its socket closes.
 const LONG_POLL: Duration = Duration::from_secs(20);
+/// Replaces [`LONG_POLL`] during a resync or congestion, whose figures change without a notification.
+const PROGRESS_POLL: Duration = Duration::from_secs(1);
 /// The minimum and maximum delay between polls of an unresponsive engine. The delay grows while the
 /// engine stays unresponsive.
 const POLL_BACKOFF: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(50));
@@ -323,7 +325,7 @@ impl Engine {
         mut child: Option<Child>,
         on_event: &impl Fn(ProcessEvent),
     ) -> EngineExit {
-        let (mut seen_version, mut silent_since) = (0, None);
+        let (mut seen_version, mut silent_since, mut wait) = (0, None, LONG_POLL);
         let mut client = ControlClient::new(&self.run, &self.module);
         loop {
             if let Some(exit) = self.poll_exit(&mut child) {
@@ -331,7 +333,7 @@ impl Engine {
             }
             let request = Request::Watch {
                 seen: seen_version,
-                wait_ms: LONG_POLL.as_millis() as u64,
+                wait_ms: wait.as_millis() as u64,
             };
             let view: Option<EngineView> = client
                 .call(&request, LONG_POLL + Duration::from_secs(10))
@@ -339,6 +341,12 @@ impl Engine {
             match view.filter(|view| view.pid == self.pid) {
                 Some(view) => {
                     (seen_version, silent_since) = (view.version, None);
+                    let is_changing = view.resync.is_some() || view.congestion.is_some();
+                    wait = if is_changing {
+                        PROGRESS_POLL
+                    } else {
+                        LONG_POLL
+                    };
                     on_event(ProcessEvent::Status(Box::new(view)));
                 }
                 // The engine is starting, exiting or paused.

@@ -255,6 +255,13 @@ fn running_resync_adopts_the_rate_limit() {
             (status["resync"]["bytes_sent"].as_u64()? > 0).then_some(())
         };
         poll_until_some(REACTION_TIMEOUT, is_sending).expect("the resync starts");
+        // Regression test: the daemon read the progress only every 20 s.
+        let mut reports = std::collections::BTreeSet::new();
+        let has_advanced = || {
+            reports.insert(site.nodes[0].module_status()["resync"].to_string());
+            (reports.len() > 3).then_some(())
+        };
+        poll_until_some(REACTION_TIMEOUT, has_advanced).expect("the status follows the resync");
         report_longest_gap(&clients, "start");
         let (engine, connections) = (site.nodes[0].engine_pid(), list_connections(&site));
 

@@ -775,6 +775,7 @@ impl Supervisor {
         shared.is_resyncing.store(true, SeqCst);
         self.flush_data_received_as_secondary(&shared);
         *shared.progress.lock() = Some(progress.clone());
+        shared.status.notify_watchers();
         let resynced = self.run_resync(&progress, connected.bulk, welcomes);
         *shared.progress.lock() = None;
         let (is_complete, local_failure) = match resynced {
