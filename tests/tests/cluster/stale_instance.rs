@@ -91,6 +91,29 @@ fn assert_switchover_replaces_manually_started_app(name: &str, edits: &[(&str, &
     });
 }
 
+/// Regression test: each poll of a restore cancelled the search for the application, so a search that
+/// took more than 200 ms kept the application stopped.
+#[test]
+fn restore_ends_although_the_probe_script_is_slow() {
+    run_scenario("c-slow-probe", SCENARIO_TIMEOUT, |lab| {
+        let data = lab.dir.join("data");
+        let mut site = create_site_with_private_run_dir(lab, &data);
+        let settings = [
+            format!("directory={}", data.display()),
+            "command=/bin/sleep 1000".to_owned(),
+        ];
+        site.create_module_from_edited_template("mirror", &settings, &[PRIVATE_LOG]);
+        crate::backup::run(
+            &site.nodes[0],
+            "printf '#!/bin/sh\nsleep 1\n' > $CONFIG/modules/ledger/probe
+            chmod 755 $CONFIG/modules/ledger/probe; understudy config apply --yes
+            mkdir -p backup$DATA; echo old > backup$DATA/value
+            understudy restore ledger --from backup --yes
+            grep old $DATA/value; pgrep -fx '/bin/sleep 1000'",
+        );
+    });
+}
+
 /// Regression test: such a daemon survived the stop script, so the module stayed down.
 #[test]
 fn manually_started_daemon_in_the_directory_is_replaced() {

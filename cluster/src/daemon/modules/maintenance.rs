@@ -15,8 +15,10 @@ pub struct Maintenance {
     node: Arc<Node>,
     module: Arc<Module>,
     mailbox: Sender<ModuleMessage>,
-    /// The ID of the only search for the application whose result is still valid.
+    /// The ID of the latest search for the application.
     search_id: u64,
+    /// True until that search has finished or is cancelled.
+    is_searching: bool,
     /// True if the module is stopped only temporarily, for the node's maintenance or by an
     /// operation that has ended.
     is_start_pending: bool,
@@ -33,6 +35,7 @@ impl Maintenance {
             module: module.clone(),
             mailbox,
             search_id: 0,
+            is_searching: false,
             is_start_pending: node.maintenance.is_on(),
         }
     }
@@ -54,12 +57,20 @@ impl Maintenance {
 
     /// Invalidates the result of a running search.
     pub fn cancel_search(&mut self) {
-        self.search_id += 1;
+        self.is_searching = false;
     }
 
     /// Returns true if `search` is the latest one, and was not cancelled.
-    pub fn is_current(&self, search: &ApplicationSearch) -> bool {
-        search.id == self.search_id
+    pub fn finish_search(&mut self, search: &ApplicationSearch) -> bool {
+        search.id == self.search_id && std::mem::take(&mut self.is_searching)
+    }
+
+    /// Starts a search unless one is running. An operation repeats its request until the maintenance
+    /// has ended, so a slow search would never finish if each request replaced it.
+    pub fn ensure_search(&mut self) {
+        if !self.is_searching {
+            self.search_application(None);
+        }
     }
 
     /// Looks for the application in the background, and sends
@@ -88,10 +99,11 @@ impl Maintenance {
             };
             let _ = mailbox.send(ModuleMessage::ApplicationSearched(result));
         };
-        if let Err(err) = std::thread::Builder::new()
+        let spawned = std::thread::Builder::new()
             .name("app-search".into())
-            .spawn(search)
-        {
+            .spawn(search);
+        self.is_searching = spawned.is_ok();
+        if let Err(err) = spawned {
             tracing::error!(
                 module = self.module.name,
                 %err,

@@ -27,7 +27,6 @@ impl Mirror {
     /// Begins or ends the module's maintenance, according to the desired state. On a primary, it
     /// ends only when it is known whether the application is running.
     pub(super) fn update_module_maintenance(&mut self) {
-        self.maintenance.cancel_search();
         match (
             self.maintenance.is_desired(),
             self.decision_inputs().is_in_maintenance,
@@ -38,15 +37,15 @@ impl Mirror {
                     self.feed_event_to_controller(Event::ChecksPassed);
                 }
             }
-            (false, true) if self.is_established_primary() => {
-                self.maintenance.search_application(None)
-            }
+            (false, true) if self.is_established_primary() => self.maintenance.ensure_search(),
             (false, true) => self.set_module_maintenance(false),
-            (true, true) | (false, false) => {}
+            (true, true) => self.maintenance.cancel_search(),
+            (false, false) => {}
         }
     }
 
     fn set_module_maintenance(&mut self, is_on: bool) {
+        self.maintenance.cancel_search();
         self.maintenance.log_change(is_on);
         self.feed_event_to_controller(Event::Maintenance(is_on));
         self.update_check_enablement();
@@ -137,7 +136,7 @@ impl Mirror {
 
     /// Adopts or starts the application, and ends the module's maintenance.
     pub(super) fn on_application_searched(&mut self, search: ApplicationSearch) {
-        if !self.maintenance.is_current(&search) {
+        if !self.maintenance.finish_search(&search) {
             return;
         }
         let mut is_missing = search.presence == ApplicationPresence::Stopped;

@@ -37,18 +37,19 @@ impl Standalone {
     /// Begins or ends the module's maintenance, according to the desired state. It ends only when it
     /// is known whether the application is running.
     pub(super) fn update_module_maintenance(&mut self) {
-        self.maintenance.cancel_search();
         match (
             self.maintenance.is_desired(),
             self.machine.is_in_maintenance(),
         ) {
             (true, false) => {
+                self.maintenance.cancel_search();
                 self.maintenance.log_change(true);
                 self.handle_service_event(ServiceEvent::MaintenanceStarted);
                 self.update_check_enablement();
             }
-            (false, true) => self.maintenance.search_application(None),
-            (true, true) | (false, false) => {}
+            (false, true) => self.maintenance.ensure_search(),
+            (true, true) => self.maintenance.cancel_search(),
+            (false, false) => {}
         }
     }
 
@@ -73,7 +74,7 @@ impl Standalone {
 
     /// Adopts or starts the application, and ends the module's maintenance.
     pub(super) fn on_application_searched(&mut self, search: ApplicationSearch) {
-        if !self.maintenance.is_current(&search) {
+        if !self.maintenance.finish_search(&search) {
             return;
         }
         if self.machine.is_in_maintenance() {
