@@ -92,9 +92,10 @@ pub fn remove_stale_mount(directory: &DirectoryOptions) {
 
 /// Removes the device `node` if the process that created it was killed. The number of a detached
 /// loop device can be assigned again, so the node must not outlive it.
-pub fn remove_stale_node(node: &Path) {
-    let is_detached = |device: String| read_backing_file(&device).is_none();
-    if read_device_number(node).is_some_and(is_detached) {
+/// `abandoned` lists the devices of dead engines, which stay attached until their users have exited.
+pub fn remove_stale_node(node: &Path, abandoned: &[String]) {
+    let is_stale = |device| abandoned.contains(&device) || read_backing_file(&device).is_none();
+    if read_device_number(node).is_some_and(is_stale) {
         let _ = fs::remove_file(node);
     }
 }

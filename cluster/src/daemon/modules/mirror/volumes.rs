@@ -62,7 +62,8 @@ impl AttachedVolumes {
 
 /// The device nodes and the users of the volumes of an engine that has exited without a clean stop.
 pub(super) struct VolumeLeftovers {
-    nodes: Vec<PathBuf>,
+    /// Each node, and the devices to which the image of its volume is attached.
+    nodes: Vec<(PathBuf, Vec<String>)>,
     users: Vec<(ProcessIdentity, Holder)>,
 }
 
@@ -72,10 +73,9 @@ impl VolumeLeftovers {
         let (mut nodes, mut users) = (Vec::new(), Vec::new());
         for directory in directories.iter().filter(|one| one.volume.is_some()) {
             let node = device_path(module, &directory.name);
-            for device in attachments::list_devices(directory) {
-                users.extend(find_users(&device, &node));
-            }
-            nodes.push(node);
+            let devices = attachments::list_devices(directory);
+            users.extend(devices.iter().flat_map(|device| find_users(device, &node)));
+            nodes.push((node, devices));
         }
         let identify = |user: Holder| Some((ProcessIdentity::from_pid(user.pid)?, user));
         let users = (users.into_iter().filter(|user| user.pid != 1))
@@ -91,6 +91,8 @@ impl VolumeLeftovers {
             tracing::warn!("killing {user}: it is using a volume whose engine has exited");
             signal_process(process, Signal::KILL);
         }
-        (self.nodes.iter()).for_each(|node| volume::remove_stale_node(node));
+        for (node, devices) in &self.nodes {
+            volume::remove_stale_node(node, devices);
+        }
     }
 }
