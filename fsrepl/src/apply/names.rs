@@ -545,7 +545,8 @@ impl ReplicatedDir {
                     seq = [Some(moved), replaced]
                         .into_iter()
                         .flatten()
-                        .map(|moved| self.send_dir_mtime_after_rename_exchange(moved))
+                        .filter(is_directory)
+                        .map(|(id, _)| self.send_dir_mtime_after_rename_exchange(id))
                         .fold(seq, Seq::max);
                 }
                 if let Some((found, on_ack)) = whiteout {
@@ -788,15 +789,12 @@ impl ReplicatedDir {
     }
 
     /// Replicates the modification time of a directory that was moved by `RENAME_EXCHANGE`. XFS
-    /// updates it when the directory gets a new parent, and the secondary's kernel would use a
-    /// different time.
-    fn send_dir_mtime_after_rename_exchange(&self, (id, before): ObjectStat) -> Seq {
-        let stat = self
-            .objects
-            .stat(id)
-            .ok()
-            .filter(|stat| is_directory(&(id, before)) && mtime(stat) != mtime(&before));
-        let Some(stat) = stat else { return 0 };
+    /// updates it when the directory gets a new parent, so it may have changed on the secondary even if
+    /// it has not changed here.
+    fn send_dir_mtime_after_rename_exchange(&self, id: ObjectId) -> Seq {
+        let Ok(stat) = self.objects.stat(id) else {
+            return 0;
+        };
         self.submit_op(self.is_unreplicated(id), Box::new(|_| ()), |resync_epoch| {
             resync_epoch
                 .is_none_or(|epoch| self.is_content_in_sync(id, epoch))

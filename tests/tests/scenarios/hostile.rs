@@ -3,11 +3,14 @@
 
 use crate::LIMIT;
 use crate::snapshot_restore::{interrupt_resync_at_end, restore_snapshot};
-use rustix::fs::{IFlags, XattrFlags, fsetxattr, ioctl_getflags, ioctl_setflags};
+use rustix::fs::{
+    CWD, IFlags, RenameFlags, XattrFlags, fsetxattr, ioctl_getflags, ioctl_setflags, renameat_with,
+};
 use rustix::io::Errno;
 use std::fs::{self, File};
 use std::path::Path;
 use testbed::SlowSuite;
+use tests::engine::OutputEvent;
 use tests::hostile::{HostileUser, open_for_user, read_ioctl_state, run_unprivileged};
 use tests::lab::run_scenario;
 use tests::pair::Pair;
@@ -232,13 +235,40 @@ fn attributes_are_resized_regardless_of_their_layout_on_the_secondary() {
     }
 }
 
+/// Regression test: only XFS changes the mtime of exchanged directories, and the copies then differed.
+#[test]
+fn directories_that_are_exchanged_keep_their_mtime_on_an_xfs_secondary() {
+    run_scenario("hostile-exchange", LIMIT, |lab| {
+        let mut pair = Pair::create_on_small_disks(lab, ["ext4", "xfs"], 1024);
+        pair.start_with_mount_options(&[]);
+        let [first, second] = ["a/x", "b/y"].map(|name| pair.mount_path().join(name));
+        for dir in [&first, &second] {
+            fs::create_dir_all(dir).expect("mkdir");
+        }
+        pair.flush_both_nodes();
+        renameat_with(CWD, first, CWD, second, RenameFlags::EXCHANGE).expect("exchange");
+        pair.assert_equal();
+    });
+}
+
 /// Regression test: every resync failed to add the new name, and never removed the old one.
 #[test]
 fn file_with_the_maximum_number_of_links_is_renamed() {
     if !MANY_LINKS.should_run() {
         return;
     }
-    run_scenario("hostile-links", 3 * LIMIT, |lab| {
+    // Each resync measures the tree, and the primary pauses between two measurements.
+    let resync = |pair: &mut Pair| {
+        pair.secondary = Some(pair.secondary_engine_command().spawn());
+        let is_in_sync = |event: &OutputEvent| match event {
+            OutputEvent::State { reason_code, .. } => reason_code == "in_sync",
+            _ => false,
+        };
+        pair.secondary()
+            .wait_for_event_since(0, "the resync", LIMIT, is_in_sync);
+        pair.wait_in_sync();
+    };
+    run_scenario("hostile-links", 3 * LIMIT, move |lab| {
         let mut pair = Pair::create_on_small_disks(lab, ["ext4"; 2], 96);
         let root = pair.mount_path();
         File::create(root.join("old")).expect("create");
@@ -257,7 +287,7 @@ fn file_with_the_maximum_number_of_links_is_renamed() {
         pair.flush_both_nodes();
         pair.kill_secondary_and_wait_degraded();
         fs::rename(root.join("old"), root.join("new")).expect("rename");
-        pair.restart_secondary();
+        resync(&mut pair);
         let replica = pair.replica_path();
         assert!(replica.join("new").exists() && !replica.join("old").exists());
 
@@ -265,7 +295,7 @@ fn file_with_the_maximum_number_of_links_is_renamed() {
         pair.kill_secondary_and_wait_degraded();
         fs::rename(root.join("gone/link"), root.join("moved")).expect("rename");
         fs::remove_dir(root.join("gone")).expect("rmdir");
-        pair.restart_secondary();
+        resync(&mut pair);
         assert!(replica.join("moved").exists() && !replica.join("gone").exists());
     });
 }
