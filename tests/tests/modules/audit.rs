@@ -32,6 +32,7 @@ fn drift_reports_the_configured_users_files_and_programs() {
     }
     assert_eq!(report("one"), first);
     assert_ne!(report("two"), first);
+    assert_eq!(report("added # understudy\none"), first);
 }
 
 #[test]
