@@ -246,7 +246,7 @@ fn run_with_image(name: &str, variant: &str, body: fn(&Arc<Lab>, &Path)) {
 
 fn run_with_timeout(name: &str, variant: &str, timeout: Duration, body: fn(&Arc<Lab>, &Path)) {
     testbed::require_root();
-    // The tests share `target/packages`, and two machines are enough load for two cores.
+    // The tests share one package, and two machines are enough load for two cores.
     let _lock = testbed::acquire_serial_test_lock();
     match prepare_image(variant) {
         Ok(image) => run_scenario(name, timeout, move |lab| body(lab, &image)),
@@ -577,10 +577,21 @@ fn parse_readme_commands() -> Vec<(String, String)> {
 
 static PACKAGE: LazyLock<PathBuf> = LazyLock::new(build_debian_package);
 
+/// Each test is a process of its own, so the package is kept until one of its inputs changes.
 fn build_debian_package() -> PathBuf {
-    let top = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let built = Command::new(top.join("packaging/build"))
+    const BUILD_IF_CHANGED: &str = r#"
+        inputs=$(find "$0" packaging docs README.md CHANGELOG.md -type f -printf '%p %T@\n')
+        stamp=$UNDERSTUDY_PACKAGES/inputs
+        [ "$(cat "$stamp")" != "$inputs" ] || exit 0
+        rm -f "$stamp"
+        packaging/build "$0"
+        echo "$inputs" > "$stamp""#;
+    let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("packages");
+    let built = Command::new("sh")
+        .args(["-ec", BUILD_IF_CHANGED])
         .arg(understudy_binary())
+        .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
+        .env("UNDERSTUDY_PACKAGES", &dir)
         .env("UNDERSTUDY_LEVEL", "0")
         .output()
         .expect("run the build script");
@@ -589,7 +600,7 @@ fn build_debian_package() -> PathBuf {
         "{}",
         String::from_utf8_lossy(&built.stderr)
     );
-    let files = fs::read_dir(top.join("target/packages"))
+    let files = fs::read_dir(dir)
         .expect("list the packages")
         .flatten()
         .map(|entry| entry.path());
