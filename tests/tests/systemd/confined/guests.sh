@@ -50,10 +50,11 @@ boot_guests() {
     ip link add br0 address 02:00:00:00:00:09 up type bridge forward_delay 0
     ip address add 10.0.0.9/24 dev br0
     # With -icount, a busy guest's clock counts instructions, so its timeouts do not depend on the host's speed.
+    # An idle guest's clock follows real time. At 4 ns for each instruction, a busy peer does not fall far behind.
     for node in 1 2; do
         ip tuntap add "tap$node" mode tap
         ip link set "tap$node" mtu 9000 master br0 up
-        "$QEMU" -M q35 -accel tcg -icount shift=0 -cpu max,-erms,-fsrm,-la57,-smap -m 2G -nodefaults -display none \
+        "$QEMU" -M q35 -accel tcg -icount shift=2 -cpu max,-erms,-fsrm,-la57,-smap -m 2G -nodefaults -display none \
             -serial "file:$WORK/node$node.log" -kernel "$KERNEL" -initrd "$INITRAMFS" \
             -append "console=ttyS0 quiet no_timer_check mitigations=off cryptomgr.notests norandmaps \
                 systemd.getty_auto=no systemd.mask=getty.target systemd.mask=user@0.service \
@@ -75,6 +76,7 @@ create_cluster() {
     on_both "head -c $(stat -c %s "$PACKAGE") /dev/vdb > /tmp/understudy.deb; dpkg -i /tmp/understudy.deb"
     on 1 'understudy init --name demo --address 10.0.0.1'
     on 1 "sed -i -e '/^profile/d' -e '1i profile = \"virtual\"' /etc/understudy/cluster.toml"
+    on 1 "printf '[times]\ndegrade = \"30s\"\npromote = \"35s\"\n' >> /etc/understudy/cluster.toml"
     on 1 'understudy invite' > "$WORK/invitation" &
     on 2 "$(eventually grep -o 'understudy join .*' "$WORK/invitation")"
     wait $!
