@@ -10,6 +10,9 @@ RESULTS=$RUNNER_LOGS/results.tsv
 # One line per test to run: position in the run, name, working directory and test program.
 # shellcheck disable=SC2034 # Used by the scripts that include this file.
 QUEUE=$RUNNER_LOGS/queue.tsv
+# The jobs that run one at a time, after all others.
+# shellcheck disable=SC2034 # Used by the scripts that include this file.
+EXCLUSIVE_JOBS=$RUNNER_LOGS/exclusive.tsv
 
 # Appends one result. It is a single short write, so concurrent results do not interleave.
 # Arguments: passed|failed|skipped, test name, duration in seconds, [reason], [log file], [CPU seconds]

@@ -207,6 +207,24 @@ fn long_tests_start_first_or_only_in_the_full_tier() {
 }
 
 #[test]
+fn exclusive_tests_run_after_all_others_and_only_in_the_full_tier() {
+    testbed::require_root();
+    let workspace = Workspace::new();
+    workspace.write_executable(
+        "src/lib.rs",
+        r#"#[test] fn alone() { assert!(std::fs::exists("done").unwrap()) }
+        #[test] fn other() { std::fs::write("done", "").unwrap() }"#,
+    );
+    workspace.write_executable("tests/runner/long-tests", "alone sample/sample::alone\n");
+    workspace
+        .run_test_runner(&["--full", "--jobs", "1", "sample/sample"], &[])
+        .assert_result(0, "2 passed, 0 failed, 0 skipped");
+    workspace
+        .run_test_runner(&["sample/sample"], &[])
+        .assert_result(0, "1 passed, 0 failed, 1 skipped");
+}
+
+#[test]
 fn a_filter_that_matches_nothing_fails() {
     Workspace::new()
         .run_test_runner(&["--quick", "misspelt"], &[])
