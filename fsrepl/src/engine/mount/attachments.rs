@@ -35,9 +35,28 @@ pub(crate) fn record(device: &str, directory: &Path, mount_point: Option<&Path>)
 /// Returns the first line of a record. Nodes that share `/dev` have different mount namespaces.
 fn identify_attachment(device: &str) -> io::Result<String> {
     let namespace = fs::read_link("/proc/thread-self/ns/mnt")?;
-    // Every attachment has a new sequence number, since Linux 5.15.
-    let sequence = fs::read_to_string(sysfs_path(device).join("diskseq")).unwrap_or_default();
-    Ok(format!("{} {}\n", namespace.display(), sequence.trim()))
+    let sequence = read_sequence_number(device);
+    Ok(format!("{} {sequence}\n", namespace.display()))
+}
+
+/// Every attachment has a new sequence number. It is empty before Linux 5.15.
+fn read_sequence_number(device: &str) -> String {
+    let text = fs::read_to_string(sysfs_path(device).join("diskseq")).unwrap_or_default();
+    text.trim().to_owned()
+}
+
+/// Returns the record of `device` if it describes the current attachment, whichever node wrote it.
+fn read_record(device: &str) -> Option<Vec<u8>> {
+    read_backing_file(device).filter(|file| file.ends_with(IMAGE_FILE))?;
+    let content = fs::read(Path::new(RECORDS).join(device)).ok()?;
+    let sequence = content.split(|byte| b" \n".contains(byte)).nth(1)?;
+    (sequence == read_sequence_number(device).as_bytes()).then_some(content)
+}
+
+/// Returns true if `device` is a volume of another node that shares `/dev` with this one.
+pub(super) fn belongs_to_another_node(device: &str) -> bool {
+    (read_record(device).zip(identify_attachment(device).ok()))
+        .is_some_and(|(record, header)| !record.starts_with(header.as_bytes()))
 }
 
 /// Returns the directory of the image to which `device` is attached, or `None` if it is no volume.
@@ -51,8 +70,7 @@ pub(super) fn find_mount_point(device: &str) -> Option<PathBuf> {
 }
 
 fn read_recorded_path(device: &str, index: usize) -> Option<PathBuf> {
-    read_backing_file(device).filter(|file| file.ends_with(IMAGE_FILE))?;
-    let content = fs::read(Path::new(RECORDS).join(device)).ok()?;
+    let content = read_record(device)?;
     let paths = content.strip_prefix(identify_attachment(device).ok()?.as_bytes())?;
     let path = paths.split(|byte| *byte == 0).nth(index)?;
     (!path.is_empty()).then(|| OsStr::from_bytes(path).into())

@@ -4,7 +4,7 @@
 use super::guard::ReadOnlyCover;
 use super::{attachments, holders, mountinfo, volume_users};
 use crate::engine::options::DirectoryOptions;
-use crate::os::block_device::{format_device_number, read_backing_file};
+use crate::os::block_device::format_device_number;
 use crate::os::resolved_dir::ResolvedDir;
 use crate::os::sys;
 use fsrepl_types::report::{Failure, FailureKind};
@@ -90,12 +90,10 @@ pub fn remove_stale_mount(directory: &DirectoryOptions) {
     }
 }
 
-/// Removes the device `node` if the process that created it was killed. The number of a detached
-/// loop device can be assigned again, so the node must not outlive it.
-/// `abandoned` lists the devices of dead engines, which stay attached until their users have exited.
-pub fn remove_stale_node(node: &Path, abandoned: &[String]) {
-    let is_stale = |device| abandoned.contains(&device) || read_backing_file(&device).is_none();
-    if read_device_number(node).is_some_and(is_stale) {
+/// Removes the device `node` of a volume. The caller must have established that no engine is running.
+/// The number of a detached loop device can be assigned again, so the node must not outlive it.
+pub fn remove_stale_node(node: &Path) {
+    if read_device_number(node).is_some_and(|one| !attachments::belongs_to_another_node(&one)) {
         let _ = fs::remove_file(node);
     }
 }

@@ -255,3 +255,25 @@ fn volume_is_backed_up_and_restored() {
         stop_and_check_images(&site, "data", "ext4");
     });
 }
+
+/// Regression test: the node of a killed engine was kept if its loop device had been assigned again,
+/// and then gave access to another disk under the volume's name.
+#[test]
+fn device_node_that_names_another_disk_is_removed() {
+    run_scenario("v-stale-node", SCENARIO_TIMEOUT, |lab| {
+        let mut site = create_site(lab, Setup::DEFAULT);
+        site.move_directory_into_volume("--size 16MiB");
+        site.stop_module_on_both_nodes();
+        let a = &mut site.nodes[0];
+        a.stop_daemon();
+        let script = format!(
+            "truncate -s 8M other.img; mkfs.ext4 -q other.img; mount --mkdir -o loop other.img other
+             mkdir -p /dev/understudy/{MODULE}
+             mknod /dev/understudy/{MODULE}/data b $(mountpoint -d other | tr : ' ')"
+        );
+        run_shell(a, &script);
+        a.start_daemon();
+        let is_removed = || (!device_path(a, "data").exists()).then_some(());
+        poll_until_some(REACTION_TIMEOUT, is_removed).expect("the device node is removed");
+    });
+}

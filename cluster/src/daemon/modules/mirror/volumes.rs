@@ -62,8 +62,7 @@ impl AttachedVolumes {
 
 /// The device nodes and the users of the volumes of an engine that has exited without a clean stop.
 pub(super) struct VolumeLeftovers {
-    /// Each node, and the devices to which the image of its volume is attached.
-    nodes: Vec<(PathBuf, Vec<String>)>,
+    nodes: Vec<PathBuf>,
     users: Vec<(ProcessIdentity, Holder)>,
 }
 
@@ -75,7 +74,7 @@ impl VolumeLeftovers {
             let node = device_path(module, &directory.name);
             let devices = attachments::list_devices(directory);
             users.extend(devices.iter().flat_map(|device| find_users(device, &node)));
-            nodes.push((node, devices));
+            nodes.push(node);
         }
         let identify = |user: Holder| Some((ProcessIdentity::from_pid(user.pid)?, user));
         let users = (users.into_iter().filter(|user| user.pid != 1))
@@ -91,8 +90,8 @@ impl VolumeLeftovers {
             tracing::warn!("killing {user}: it is using a volume whose engine has exited");
             signal_process(process, Signal::KILL);
         }
-        for (node, devices) in &self.nodes {
-            volume::remove_stale_node(node, devices);
+        for node in &self.nodes {
+            volume::remove_stale_node(node);
         }
     }
 }
