@@ -363,6 +363,16 @@ impl Primary {
         }
     }
 
+    /// Closes the connection of session `epoch`. Has no effect on a later session.
+    pub fn disconnect_session(&self, epoch: u32, reason: Reason) {
+        let stream = self.stream.lock();
+        let queue = stream.queue.clone().filter(|_| stream.epoch == epoch);
+        drop(stream);
+        if let Some(queue) = queue {
+            self.close_connection(&queue, reason);
+        }
+    }
+
     /// Closes the connection of `queue`. Has no effect on a later connection.
     fn close_connection(&self, queue: &Arc<SendQueue>, reason: Reason) {
         self.connection.record_close_reason(queue, reason.clone());

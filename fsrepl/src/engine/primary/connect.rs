@@ -275,11 +275,8 @@ impl BulkClient {
 
     /// Ends the session after this connection has failed, because only a new session opens another.
     pub fn end_session(self, reason: String) {
-        self.wait_for_cause_of_failure();
-        if let Some((primary, _)) = &self.primary
-            && self.is_session_alive()
-        {
-            primary.disconnect_peer(reason, EngineReason::ConnectionLost);
+        if let Some((primary, epoch)) = &self.primary {
+            primary.disconnect_session(*epoch, (reason, EngineReason::ConnectionLost));
         }
     }
 
@@ -351,7 +348,7 @@ impl BulkChannel for BulkClient {
             .with_sequence(0, after);
         self.sealer
             .seal(header, &op::encode(query), &[], &mut frame)?;
-        Ok(self.link.send_all(&frame)?)
+        Ok((self.link.send_all(&frame)).inspect_err(|_| self.wait_for_cause_of_failure())?)
     }
 
     fn receive(&mut self) -> Result<QueryResponse, BulkError> {
