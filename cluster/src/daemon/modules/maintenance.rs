@@ -46,8 +46,24 @@ impl Maintenance {
         desired.hold().is_active()
     }
 
-    /// Logs that the module's maintenance has begun or ended.
-    pub fn log_change(&self, is_on: bool) {
+    /// Compares the module's maintenance, `is_on`, with the desired state, and returns the state to
+    /// enter now, if any. If `needs_search`, it ends only with the result of a search for the application.
+    pub fn reconcile(&mut self, is_on: bool, needs_search: bool) -> Option<bool> {
+        match (self.is_desired(), is_on) {
+            (true, false) => return Some(true),
+            (false, true) if !needs_search => return Some(false),
+            // An operation repeats its request until the maintenance has ended, so a slow search
+            // would never finish if each request replaced it.
+            (false, true) if !self.is_searching => self.search_application(None),
+            (true, true) => self.is_searching = false,
+            (false, _) => {}
+        }
+        None
+    }
+
+    /// Logs that the module's maintenance has begun or ended, which invalidates a running search.
+    pub fn record_change(&mut self, is_on: bool) {
+        self.is_searching = false;
         let text = match is_on {
             true => "maintenance has begun: the application is not managed",
             false => "maintenance has ended: the application is managed again",
@@ -55,22 +71,9 @@ impl Maintenance {
         (self.node.status_store).log_notice(&self.module.name, text, ReasonCode::Maintenance);
     }
 
-    /// Invalidates the result of a running search.
-    pub fn cancel_search(&mut self) {
-        self.is_searching = false;
-    }
-
     /// Returns true if `search` is the latest one, and was not cancelled.
     pub fn finish_search(&mut self, search: &ApplicationSearch) -> bool {
         search.id == self.search_id && std::mem::take(&mut self.is_searching)
-    }
-
-    /// Starts a search unless one is running. An operation repeats its request until the maintenance
-    /// has ended, so a slow search would never finish if each request replaced it.
-    pub fn ensure_search(&mut self) {
-        if !self.is_searching {
-            self.search_application(None);
-        }
     }
 
     /// Looks for the application in the background, and sends

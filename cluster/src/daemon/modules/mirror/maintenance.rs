@@ -27,26 +27,18 @@ impl Mirror {
     /// Begins or ends the module's maintenance, according to the desired state. On a primary, it
     /// ends only when it is known whether the application is running.
     pub(super) fn update_module_maintenance(&mut self) {
-        match (
-            self.maintenance.is_desired(),
-            self.decision_inputs().is_in_maintenance,
-        ) {
-            (true, false) => {
-                self.set_module_maintenance(true);
-                if self.missing_dependency.is_none() {
-                    self.feed_event_to_controller(Event::ChecksPassed);
-                }
+        let was_on = self.decision_inputs().is_in_maintenance;
+        let needs_search = self.is_established_primary();
+        if let Some(is_on) = self.maintenance.reconcile(was_on, needs_search) {
+            self.set_module_maintenance(is_on);
+            if is_on && self.missing_dependency.is_none() {
+                self.feed_event_to_controller(Event::ChecksPassed);
             }
-            (false, true) if self.is_established_primary() => self.maintenance.ensure_search(),
-            (false, true) => self.set_module_maintenance(false),
-            (true, true) => self.maintenance.cancel_search(),
-            (false, false) => {}
         }
     }
 
     fn set_module_maintenance(&mut self, is_on: bool) {
-        self.maintenance.cancel_search();
-        self.maintenance.log_change(is_on);
+        self.maintenance.record_change(is_on);
         self.feed_event_to_controller(Event::Maintenance(is_on));
         self.update_check_enablement();
     }

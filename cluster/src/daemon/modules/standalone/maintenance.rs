@@ -37,19 +37,11 @@ impl Standalone {
     /// Begins or ends the module's maintenance, according to the desired state. It ends only when it
     /// is known whether the application is running.
     pub(super) fn update_module_maintenance(&mut self) {
-        match (
-            self.maintenance.is_desired(),
-            self.machine.is_in_maintenance(),
-        ) {
-            (true, false) => {
-                self.maintenance.cancel_search();
-                self.maintenance.log_change(true);
-                self.handle_service_event(ServiceEvent::MaintenanceStarted);
-                self.update_check_enablement();
-            }
-            (false, true) => self.maintenance.ensure_search(),
-            (true, true) => self.maintenance.cancel_search(),
-            (false, false) => {}
+        let was_on = self.machine.is_in_maintenance();
+        if self.maintenance.reconcile(was_on, true) == Some(true) {
+            self.maintenance.record_change(true);
+            self.handle_service_event(ServiceEvent::MaintenanceStarted);
+            self.update_check_enablement();
         }
     }
 
@@ -78,7 +70,7 @@ impl Standalone {
             return;
         }
         if self.machine.is_in_maintenance() {
-            self.maintenance.log_change(false);
+            self.maintenance.record_change(false);
             let is_running = search.presence == ApplicationPresence::Running;
             self.handle_service_event(ServiceEvent::MaintenanceEnded { is_running });
             self.update_check_enablement();
