@@ -97,6 +97,13 @@ impl Definition {
     }
 }
 
+impl ConditionCode {
+    /// Returns the code that names the cause of this one if a module has both.
+    pub(crate) fn probable_cause(self) -> Option<ConditionCode> {
+        (self == ConditionCode::FarmFailure).then_some(ConditionCode::ApplicationUnreachable)
+    }
+}
+
 macro_rules! conditions {
     ($($code:ident: $severity:ident, $policy:ident, $title:literal, $meaning:literal, $step:literal;)*) => {
         /// The code of a condition or of a module's summary. The names are a stable interface.

@@ -73,8 +73,12 @@ pub(super) fn summarize_module(
             summary.situation.clone(),
         )
     };
-    // Of equally severe conditions, the first is reported.
-    let worst = active().min_by_key(|one| std::cmp::Reverse(one.severity()));
+    let is_symptom = |one: &Condition| {
+        (one.code.known().and_then(ConditionCode::probable_cause))
+            .is_some_and(|cause| active().any(|other| other.code == cause))
+    };
+    // Of equally severe conditions, the first that is not a symptom is reported.
+    let worst = active().min_by_key(|one| (std::cmp::Reverse(one.severity()), is_symptom(one)));
     if let Some(worst) = worst.filter(|worst| worst.level > summary.level) {
         let template = match module.nodes.iter().any(ModuleOnNode::is_serving) {
             true if module.is_mirror() => "{module} is running on {node}{since}, but",

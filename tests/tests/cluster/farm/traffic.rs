@@ -73,15 +73,13 @@ fn missing_route_to_remote_clients_is_reported() {
         site.hub.run(["nft", script.as_str()]);
         connect_until_summary(&site, address, owner, "farm_failure", "accepts none");
         add_default_route(&site, 0);
-        // The summary has room for one warning, which may still be the symptom.
-        let is_cause_reported = || {
-            let status = site.nodes[owner].run_cli(["status", "web"]);
-            ["[application_unreachable]", "b has no default route"]
-                .iter()
-                .all(|text| status.contains(text))
-                .then_some(())
-        };
-        poll_until_some(REACTION_TIMEOUT, is_cause_reported).expect("the status names the route");
+        connect_until_summary(
+            &site,
+            address,
+            owner,
+            "application_unreachable",
+            "b has no default route",
+        );
         add_default_route(&site, 1);
         connect_until_summary(&site, address, owner, "up", "");
     });
