@@ -54,11 +54,12 @@ const CHARTS: [Chart; 4] = [
             ["disk-commit16", "commits", "16 committing clients"],
             ["disk-dsync", "writes", "16 synchronous writers of one file"],
             ["disk-scatter", "writes", "Scattered direct writes"],
+            ["disk-untar", "untar and flush", "Unpacking small files"],
         ],
     },
     Chart {
         file: "drbd.svg",
-        title: "File operations in two emulated guests",
+        title: "File operations in two emulated guests, on cloud disks",
         peer: "DRBD 8.4, protocol C",
         groups: &[
             ["drbd", "untar", "untar"],
@@ -66,6 +67,8 @@ const CHARTS: [Chart; 4] = [
             ["drbd", "buffered 4 KiB writes", "Buffered 4 KiB writes"],
             ["drbd", "1 MiB writes", "1 MiB writes"],
             ["drbd", "4 KiB O_DSYNC", "4 KiB O_DSYNC writes"],
+            ["drbd", "32 random reads at once", "Random direct reads"],
+            ["drbd", "16 committing clients", "16 committing clients"],
         ],
     },
     Chart {
