@@ -19,11 +19,20 @@ use std::path::{Path, PathBuf};
 /// The directory with one record per device. No module name begins with a dot.
 const RECORDS: &str = "/dev/understudy/.attachments";
 
+/// The volume to which a device is attached.
+struct Record {
+    /// False if another node that shares `/dev` has attached the device.
+    is_local: bool,
+    /// The directory that contains the image.
+    directory: PathBuf,
+    mount_point: Option<PathBuf>,
+}
+
 /// Records that `device` (`major:minor`) has been attached to the image in `directory`, which must
 /// be a canonical path.
 pub(crate) fn record(device: &str, directory: &Path, mount_point: Option<&Path>) -> io::Result<()> {
     fs::create_dir_all(RECORDS)?;
-    let header = identify_attachment(device)?;
+    let header = format!("{} {}\n", read_namespace()?, read_sequence_number(device));
     let mount_point = mount_point
         .map(canonicalize_or_original)
         .unwrap_or_default();
@@ -32,11 +41,9 @@ pub(crate) fn record(device: &str, directory: &Path, mount_point: Option<&Path>)
     fs::write(Path::new(RECORDS).join(device), content)
 }
 
-/// Returns the first line of a record. Nodes that share `/dev` have different mount namespaces.
-fn identify_attachment(device: &str) -> io::Result<String> {
-    let namespace = fs::read_link("/proc/thread-self/ns/mnt")?;
-    let sequence = read_sequence_number(device);
-    Ok(format!("{} {sequence}\n", namespace.display()))
+/// Identifies this node. Nodes that share `/dev` have different mount namespaces.
+fn read_namespace() -> io::Result<String> {
+    fs::read_link("/proc/thread-self/ns/mnt").map(|link| link.display().to_string())
 }
 
 /// Every attachment has a new sequence number. It is empty before Linux 5.15.
@@ -46,34 +53,36 @@ fn read_sequence_number(device: &str) -> String {
 }
 
 /// Returns the record of `device` if it describes the current attachment, whichever node wrote it.
-fn read_record(device: &str) -> Option<Vec<u8>> {
+fn read_record(device: &str) -> Option<Record> {
     read_backing_file(device).filter(|file| file.ends_with(IMAGE_FILE))?;
     let content = fs::read(Path::new(RECORDS).join(device)).ok()?;
-    let sequence = content.split(|byte| b" \n".contains(byte)).nth(1)?;
-    (sequence == read_sequence_number(device).as_bytes()).then_some(content)
+    let mut lines = content.splitn(2, |byte| *byte == b'\n');
+    let (namespace, sequence) = std::str::from_utf8(lines.next()?).ok()?.split_once(' ')?;
+    let mut paths = (lines.next()?.split(|byte| *byte == 0))
+        .map(|path| (!path.is_empty()).then(|| OsStr::from_bytes(path).into()));
+    let record = Record {
+        is_local: namespace == read_namespace().ok()?,
+        directory: paths.next().flatten()?,
+        mount_point: paths.next().flatten(),
+    };
+    (sequence == read_sequence_number(device)).then_some(record)
 }
 
 /// Returns true if `device` is a volume of another node that shares `/dev` with this one.
 pub(super) fn belongs_to_another_node(device: &str) -> bool {
-    (read_record(device).zip(identify_attachment(device).ok()))
-        .is_some_and(|(record, header)| !record.starts_with(header.as_bytes()))
+    read_record(device).is_some_and(|record| !record.is_local)
 }
 
 /// Returns the directory of the image to which `device` is attached, or `None` if it is no volume.
 pub(super) fn find_image_directory(device: &str) -> Option<PathBuf> {
-    read_recorded_path(device, 0)
+    let record = read_record(device).filter(|record| record.is_local)?;
+    Some(record.directory)
 }
 
 /// Returns the configured mount point of the volume on `device`, even if it has been unmounted.
 pub(super) fn find_mount_point(device: &str) -> Option<PathBuf> {
-    read_recorded_path(device, 1)
-}
-
-fn read_recorded_path(device: &str, index: usize) -> Option<PathBuf> {
-    let content = read_record(device)?;
-    let paths = content.strip_prefix(identify_attachment(device).ok()?.as_bytes())?;
-    let path = paths.split(|byte| *byte == 0).nth(index)?;
-    (!path.is_empty()).then(|| OsStr::from_bytes(path).into())
+    let record = read_record(device).filter(|record| record.is_local)?;
+    record.mount_point
 }
 
 /// Returns the numbers of the devices that are attached to the volume in `directory`, including
