@@ -29,28 +29,56 @@ const TRANSACTIONS_PER_BACKUP: u32 = 1000;
 /// The number of samples below which a trend cannot be judged.
 const MIN_SAMPLES: usize = 6;
 
-/// The samples of one resource.
-struct Series {
+/// The way in which the samples of a resource are compared.
+#[derive(Clone, Copy)]
+struct Rule {
+    /// The percentile that represents a period; 100 is its peak.
+    percentile: usize,
     /// The growth that is tolerated in addition to a tenth.
     slack: u64,
+}
+
+const MEMORY_KIB: Rule = Rule {
+    percentile: 100,
+    slack: 4096,
+};
+const DISK_KIB: Rule = Rule {
+    percentile: 100,
+    slack: 1024,
+};
+const DESCRIPTORS: Rule = Rule {
+    percentile: 100,
+    slack: 8,
+};
+/// Pools add threads during a burst of disk requests, and end them later. A peak therefore shows the
+/// load, whereas a leak raises the median.
+const THREADS: Rule = Rule {
+    percentile: 50,
+    slack: 8,
+};
+
+/// The samples of one resource.
+struct Series {
+    rule: Rule,
     values: Vec<u64>,
 }
 
 impl Series {
-    /// Returns the peak of each third of the samples.
-    fn find_peaks(&self) -> [u64; 3] {
+    /// Returns the rule's percentile of each third of the samples.
+    fn find_levels(&self) -> [u64; 3] {
         let count = self.values.len();
         [0, 1, 2].map(|third| {
-            let values = &self.values[count * third / 3..count * (third + 1) / 3];
-            values.iter().copied().max().unwrap_or(0)
+            let mut values = self.values[count * third / 3..count * (third + 1) / 3].to_vec();
+            values.sort_unstable();
+            values[(values.len() - 1) * self.rule.percentile / 100]
         })
     }
 
-    /// Returns true unless the last third exceeds the earlier peaks.
+    /// Returns true unless the last third exceeds the earlier levels.
     fn has_levelled_off(&self) -> bool {
-        let [first, second, last] = self.find_peaks();
+        let [first, second, last] = self.find_levels();
         let earlier = first.max(second);
-        last <= earlier + earlier / 10 + self.slack
+        last <= earlier + earlier / 10 + self.rule.slack
     }
 }
 
@@ -58,9 +86,9 @@ impl Series {
 struct Resources(BTreeMap<String, Series>);
 
 impl Resources {
-    fn record(&mut self, name: String, slack: u64, value: u64) {
+    fn record(&mut self, name: String, rule: Rule, value: u64) {
         let values = Vec::new();
-        let series = self.0.entry(name).or_insert(Series { slack, values });
+        let series = self.0.entry(name).or_insert(Series { rule, values });
         series.values.push(value);
     }
 
@@ -73,12 +101,15 @@ impl Resources {
         let memory = words.nth(1).and_then(|kib| kib.parse().ok());
         self.record(
             format!("{name}, memory in KiB"),
-            4096,
+            MEMORY_KIB,
             memory.expect(&status),
         );
-        for (label, entry) in [("descriptors", "fd"), ("threads", "task")] {
+        for (label, entry, rule) in [
+            ("descriptors", "fd", DESCRIPTORS),
+            ("threads", "task", THREADS),
+        ] {
             let count = fs::read_dir(dir.join(entry)).expect("list /proc").count();
-            self.record(format!("{name}, {label}"), 8, count as u64);
+            self.record(format!("{name}, {label}"), rule, count as u64);
         }
     }
 
@@ -99,15 +130,20 @@ impl Resources {
                 .split_whitespace()
                 .next()
                 .and_then(|kib| kib.parse().ok());
-            self.record(format!("{dir} of {name}, KiB"), 1024, size.expect(&text));
+            self.record(
+                format!("{dir} of {name}, KiB"),
+                DISK_KIB,
+                size.expect(&text),
+            );
         }
     }
 
     fn assert_levelled_off(&self) {
         for (name, series) in &self.0 {
             eprintln!(
-                "soak: {name}: peaks of the thirds {:?}",
-                series.find_peaks()
+                "soak: {name}: percentile {} of the thirds {:?}",
+                series.rule.percentile,
+                series.find_levels()
             );
         }
         for (name, series) in &self.0 {
@@ -214,14 +250,24 @@ fn backups_and_switchovers_on_cloud_disks_cause_no_failover_and_no_leak() {
     });
 }
 
+fn has_levelled_off(rule: Rule, value: impl Fn(u64) -> u64) -> bool {
+    let values = (0..30).map(value).collect();
+    Series { rule, values }.has_levelled_off()
+}
+
 #[test]
 fn control_steady_growth_is_detected() {
-    let has_levelled_off = |value: fn(u64) -> u64| {
-        let values = (0..30).map(value).collect();
-        Series { slack: 8, values }.has_levelled_off()
-    };
-    assert!(!has_levelled_off(|sample| 40 + 2 * sample));
-    assert!(has_levelled_off(|sample| 40
-        + 9 * sample.min(15)
-        + sample % 7));
+    let warm_up = |sample: u64| 40 + 9 * sample.min(15) + sample % 7;
+    for rule in [DESCRIPTORS, THREADS] {
+        assert!(!has_levelled_off(rule, |sample| 40 + 2 * sample));
+        assert!(has_levelled_off(rule, warm_up));
+    }
+}
+
+#[test]
+fn burst_of_threads_neither_counts_as_a_leak_nor_hides_one() {
+    let late_burst = |sample| if sample == 25 { 44 } else { 28 };
+    assert!(has_levelled_off(THREADS, late_burst));
+    let leak_after_burst = |sample| if sample == 5 { 100 } else { 28 + 2 * sample };
+    assert!(!has_levelled_off(THREADS, leak_after_burst));
 }
