@@ -267,11 +267,15 @@ fn a_resync_rewrites_what_the_secondary_failed_to_write_back() {
         fs::write(pair.mount_path().join("file"), "").expect("create the file");
         pair.flush_both_nodes();
         let mark = pair.primary().event_count();
+        // No resync may begin while the pool is full. It creates directories, and ext4 becomes
+        // read-only if it cannot write their blocks.
+        pair.b.drop_incoming(pair.link.second.0, "tcp flags == syn");
         run_shell_script(&pair.b, FILL_POOL);
         fs::write(pair.mount_path().join("file"), &content).expect("write the file");
         let _ = understudy_command(&pair.a).args(["sync", "pair"]).output();
         pair.wait_degraded_since(mark);
         run_shell_script(&pair.b, "rm pool/filler");
+        pair.b.unblock_incoming(pair.link.second.0);
         pair.wait_in_sync();
         pair.flush_both_nodes();
         run_shell_script(
