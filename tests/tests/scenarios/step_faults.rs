@@ -379,7 +379,8 @@ fn build_fault_cases(trace: &PerHost) -> Vec<PerHost> {
 
 /// Runs `sample` random cases of `procedure`, or all of them.
 fn run_fault_cases(name: &'static str, procedure: Procedure, sample: Option<usize>) {
-    let limit = Duration::from_secs(if sample.is_some() { 300 } else { 1400 });
+    // A sweep has up to 400 cases, each of which takes 2 to 6 s beside other tests.
+    let limit = Duration::from_secs(if sample.is_some() { 300 } else { 3400 });
     run_scenario(name, limit, move |lab| {
         let mut pair = Pair::create_without_starting(lab);
         let trace = run_fault_case(
