@@ -17,7 +17,7 @@ use crate::io::page_cache;
 use crate::io::pattern::ReadPlan;
 use crate::limits::{CACHED_READ_TIME, FUSE_MAX_WRITE, IO_THREADS, KERNEL_TTL};
 use crate::objects::{FlushKind, OpenObject};
-use crate::os::sys::Sys;
+use crate::os::sys::{Sys, read_fully};
 use fuser::{
     BsdFileFlags, CopyFileRangeFlags, Errno as FuseErrno, FileHandle, Filesystem, FopenFlags,
     Generation, INodeNo, InitFlags, IoctlFlags, KernelConfig, LockOwner, OpenFlags, Owner,
@@ -27,6 +27,7 @@ use fuser::{
 };
 use std::cell::RefCell;
 use std::ffi::OsStr;
+use std::os::fd::AsFd;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
@@ -642,7 +643,7 @@ impl Filesystem for Device {
             let mut buffer = vec![0; size];
             let result = file
                 .map_or_else(|| bridge.open_and_begin_read(target, size), Ok)
-                .and_then(|file| Ok((page_cache::read(&*file, offset, &mut buffer)?, file)));
+                .and_then(|file| Ok((read_fully(file.as_fd(), offset, &mut buffer)?, file)));
             drop(transfer);
             match result {
                 Ok((length, file)) => {

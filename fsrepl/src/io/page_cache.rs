@@ -1,12 +1,12 @@
-//! Reads of the backing files, and control of their page cache.
+//! Control of the page cache of the backing files.
 //!
-//! Only [`read`] reports an error of the disk. The other calls are hints.
+//! These calls are hints, and leave an error of the disk to the read that follows.
 
 use crate::limits::{PAGE_BYTES, PREFETCH_STEP, PREFETCH_WINDOW};
-use crate::os::sys::{self, Sys};
+use crate::os::sys;
 use rustix::fd::AsFd;
 use rustix::fs::{Advice, fadvise};
-use rustix::io::{Errno, ReadWriteFlags, pread, preadv2};
+use rustix::io::{ReadWriteFlags, pread, preadv2};
 use std::io::IoSliceMut;
 use std::num::NonZeroU64;
 use std::ops::Range;
@@ -63,22 +63,6 @@ pub(crate) fn read_cached(file: impl AsFd, offset: u64, buffer: &mut [u8]) -> Op
         }
     }
     Some(total)
-}
-
-/// Like [`read_cached`], but waits for the disk. The read is also short if an error occurs after some
-/// data has been read.
-pub(crate) fn read(file: impl AsFd, offset: u64, buffer: &mut [u8]) -> Sys<usize> {
-    let mut total = 0;
-    while total < buffer.len() {
-        match pread(&file, &mut buffer[total..], offset + total as u64) {
-            Ok(0) => break,
-            Ok(n) => total += n,
-            Err(Errno::INTR) => {}
-            Err(err) if total == 0 => return Err(err),
-            Err(_) => break,
-        }
-    }
-    Ok(total)
 }
 
 /// Returns a position in each page that a write to `range` covers only in part. The kernel must read
