@@ -4,6 +4,7 @@
 //! Invariant: whatever cannot be reproduced on a copy, such as an ACL or an unknown group, reduces
 //! the access to it.
 
+use crate::lookup::is_disk_error;
 use crate::system;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -76,7 +77,10 @@ impl LocalAccess {
         let metadata = fs::metadata(path)?;
         // The kernel limits an extended attribute to 64 KiB.
         let mut acl = vec![0; 1 << 16];
-        let len = rustix::fs::getxattr(path, ACCESS_ACL, &mut acl[..]).unwrap_or(0);
+        let len = match rustix::fs::getxattr(path, ACCESS_ACL, &mut acl[..]) {
+            Err(err) if is_disk_error(&err.into()) => return Err(err.into()),
+            len => len.unwrap_or(0),
+        };
         let sticky = metadata.mode() & if metadata.is_dir() { STICKY } else { 0 };
         Ok(LocalAccess {
             mode: restrict_mode_by_acl(metadata.mode() & 0o777, &acl[..len]) | sticky,

@@ -5,6 +5,7 @@ use super::edit::EditError;
 use super::load::{self, MODULE_FILE, MODULES_DIR};
 use super::topology::{TopologyEdit, compute_text_digest};
 use super::{Module, Problem};
+use crate::lookup::none_if_missing;
 use fsrepl_types::volume::{IMAGE_FILE, VolumeOptions};
 use std::fs;
 use std::io;
@@ -94,7 +95,8 @@ impl VolumeAddition {
     /// Atomically writes the file, which keeps its mode.
     pub fn write(&self) -> io::Result<()> {
         fs::create_dir_all(&self.module.dir)?;
-        let mode = fs::metadata(&self.file).map_or(MODULE_FILE_MODE, |found| found.mode() & 0o7777);
+        let mode = none_if_missing(fs::metadata(&self.file))?
+            .map_or(MODULE_FILE_MODE, |found| found.mode() & 0o7777);
         fsrepl::os::durable::replace_file_with_mode(&self.file, self.text.as_bytes(), mode)
     }
 }

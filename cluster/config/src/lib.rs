@@ -21,6 +21,7 @@ pub mod edit;
 pub mod import;
 pub mod limits;
 pub mod load;
+pub mod lookup;
 mod module;
 mod parse;
 pub mod ports;

@@ -2,6 +2,7 @@
 
 use super::accounts::Account;
 use super::cluster::Cluster;
+use crate::lookup::is_disk_error;
 use cluster_core::NodeId;
 use fsrepl::engine::options::{Ack, DirectoryOptions};
 use fsrepl_types::volume::{IMAGE_FILE, VolumeOptions, device_path};
@@ -283,7 +284,8 @@ impl ReplicateConfig {
     /// Returns true if the volume's image is known not to exist on this node.
     pub fn is_image_missing(&self) -> bool {
         !fsrepl::engine::mount::has_engine_mount(&self.directory)
-            && self.read_image_size().is_none()
+            && std::fs::metadata(self.directory.join(IMAGE_FILE))
+                .is_err_and(|err| !is_disk_error(&err))
     }
 }
 

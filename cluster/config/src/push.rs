@@ -18,6 +18,7 @@ use super::load::{
     self, CLUSTER_FILE, MODULE_FILE, MODULES_DIR, list_module_files, list_module_names,
 };
 use super::{Cluster, Problem, Quorum, limits, parse};
+use crate::lookup::none_if_missing;
 use private_key::contains_private_key;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde::{Deserialize, Serialize};
@@ -513,6 +514,11 @@ fn validate_config(dir: &Path, next: &Path, check: QuorumCheck) -> Result<(), Pu
     Err(PushError::Invalid(
         problems.into_iter().map(relocate).collect(),
     ))
+}
+
+/// Returns the attributes of `path`, or `None` if it is missing.
+fn stat(path: &Path) -> Result<Option<fs::Metadata>, PushError> {
+    none_if_missing(path.metadata()).map_err(io_error("stat", path))
 }
 
 fn remove_dir_if_exists(path: &Path) -> Result<(), PushError> {

@@ -12,6 +12,7 @@ mod volume;
 
 use super::read::{self, Document, Section};
 use super::{Cluster, Module, ModuleKind, Problem, limits, parse};
+use crate::lookup::none_if_missing;
 use crate::read::Value;
 use crate::templates::Template;
 use cluster_core::NodeId;
@@ -255,7 +256,10 @@ pub fn list_module_names(dir: &Path) -> Result<Vec<String>, Problem> {
     for entry in entries {
         let entry = entry.map_err(read_problem)?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        if !name.starts_with('.') && entry.path().is_dir() {
+        // An unreadable module must fail to load, because an absent one counts as removed.
+        let may_be_module = none_if_missing(entry.path().metadata())
+            .map_or(true, |found| found.is_some_and(|found| found.is_dir()));
+        if !name.starts_with('.') && may_be_module {
             names.push(name);
         }
         if names.len() > limits::MAX_MODULES {

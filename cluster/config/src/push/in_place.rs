@@ -8,7 +8,7 @@
 use super::staging::{Staging, list_dir_names, set_dir_access};
 use super::{
     FileImage, PushError, QuorumCheck, file_refused_error, flush_dir, io_error,
-    remove_dir_if_exists, validate_config,
+    remove_dir_if_exists, stat, validate_config,
 };
 use crate::access::create_private_dir;
 use crate::load::MODULES_DIR;
@@ -62,9 +62,11 @@ pub(super) fn stage_and_commit(
     }
     remove_dir_if_exists(&previous)?;
     create_private_dir(&previous).map_err(io_error("create", &previous))?;
-    for name in names.iter().filter(|name| dir.join(name).is_file()) {
-        let saved = previous.join(name);
-        fs::hard_link(dir.join(name), &saved).map_err(io_error("create", &saved))?;
+    for name in &names {
+        if stat(&dir.join(name))?.is_some_and(|found| found.is_file()) {
+            let saved = previous.join(name);
+            fs::hard_link(dir.join(name), &saved).map_err(io_error("create", &saved))?;
+        }
     }
     flush_dir(&previous)?;
     let modules = dir.join(MODULES_DIR);
@@ -79,11 +81,11 @@ pub(super) fn stage_and_commit(
 /// Moves the files of a committed installation into place. Does nothing if there is none.
 pub(super) fn finish_commit(dir: &Path) -> Result<(), PushError> {
     let commit = dir.join(COMMIT);
-    if !commit.exists() {
+    if stat(&commit)?.is_none() {
         return Ok(());
     }
     let (staged, modules) = (commit.join(MODULES_DIR), dir.join(MODULES_DIR));
-    if staged.join(MARKER).exists()
+    if stat(&staged.join(MARKER))?.is_some()
         && let Err(err) = renameat_with(CWD, &staged, CWD, &modules, RenameFlags::EXCHANGE)
     {
         // Nothing has changed yet, and the file system may never support an exchange, so give up.
@@ -93,7 +95,7 @@ pub(super) fn finish_commit(dir: &Path) -> Result<(), PushError> {
     }
     flush_dir(dir)?;
     let marker = modules.join(MARKER);
-    if marker.exists() {
+    if stat(&marker)?.is_some() {
         fs::remove_file(&marker).map_err(io_error("remove", &marker))?;
         flush_dir(&modules)?;
     }

@@ -4,10 +4,13 @@
 //! mode and content. All directories are private until their content is complete.
 
 use super::private_key::contains_private_key;
-use super::{FileImage, PushError, file_refused_error, io_error, is_settings_file, read_limited};
+use super::{
+    FileImage, PushError, file_refused_error, io_error, is_settings_file, read_limited, stat,
+};
 use crate::access::{Accounts, LocalAccess, STICKY, create_private_dir};
 use crate::limits;
 use crate::load::{CLUSTER_FILE, MODULES_DIR, is_local_file_name};
+use crate::lookup::none_if_missing;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -52,9 +55,9 @@ impl<'a> Staging<'a> {
             }
         }
         let modules = Path::new(MODULES_DIR);
-        let access = LocalAccess::read(&current.join(modules));
+        let access = read_access(&current.join(modules))?;
         staging.add_directory(modules, access.unwrap_or(LocalAccess::from_mode(0o755)))?;
-        if current.join(modules).is_dir() {
+        if is_dir(&current.join(modules))? {
             staging.link_local_module_files()?;
         }
         // The configuration directory itself always has local files, such as the keys.
@@ -97,7 +100,7 @@ impl<'a> Staging<'a> {
                 continue;
             }
             let mut access = self.accounts.resolve(&sent);
-            if let Ok(existing) = LocalAccess::read(&self.current.join(path)) {
+            if let Some(existing) = read_access(&self.current.join(path))? {
                 access = keep_existing_restriction(access, existing);
             }
             if path == Path::new(&image.path) {
@@ -133,7 +136,7 @@ impl<'a> Staging<'a> {
                 .filter(|module| is_received(module) && !exists(module));
             let (to, selection) = if let Some(module) = returning {
                 (modules.join(module), Selection::All)
-            } else if text.starts_with('.') || !self.current.join(&from).is_dir() {
+            } else if text.starts_with('.') || !is_dir(&self.current.join(&from))? {
                 (from.clone(), Selection::All)
             } else if is_received(&text) {
                 (from.clone(), Selection::Local)
@@ -215,6 +218,14 @@ impl<'a> Staging<'a> {
         }
         Ok(())
     }
+}
+
+fn is_dir(path: &Path) -> Result<bool, PushError> {
+    Ok(stat(path)?.is_some_and(|found| found.is_dir()))
+}
+
+fn read_access(path: &Path) -> Result<Option<LocalAccess>, PushError> {
+    none_if_missing(LocalAccess::read(path)).map_err(io_error("stat", path))
 }
 
 /// Returns the access for a `received` file or directory that replaces an `existing` one.

@@ -513,3 +513,19 @@ fn installation_in_a_mount_point_is_completed_after_a_crash_at_any_step() {
         assert_eq!(previous.unwrap(), CLUSTER);
     }
 }
+
+/// Regression test: a push omitted the module, which removed it from the other nodes.
+#[test]
+fn unreadable_module_is_not_treated_as_removed() {
+    let dir = create_source_config();
+    std::os::unix::fs::symlink("web", dir.path().join("modules/web")).unwrap();
+    assert_eq!(list_module_names(dir.path()).unwrap(), ["db", "web"]);
+    assert!(pack_config_dir(dir.path()).is_err());
+}
+
+#[test]
+fn unreadable_commit_is_not_treated_as_finished() {
+    let dir = TempConfigDir::new();
+    std::os::unix::fs::symlink(".commit", dir.path().join(".commit")).unwrap();
+    assert!(finish_interrupted_install(dir.path()).is_err());
+}
