@@ -24,6 +24,7 @@ pub mod net;
 pub mod notify;
 pub mod redaction;
 mod shared_value;
+mod state_file;
 pub mod support;
 mod watchdog;
 pub mod witness;

@@ -5,6 +5,7 @@ use super::mailbox::{ModuleSnapshot, PeerStatus, format_rfc3339};
 use crate::io_queue::IoQueue;
 use crate::module::events::{EventLog, LogEvent};
 use crate::module::output::{OutputLine, OutputSource};
+use crate::state_file;
 use cluster_api::backup::{BackupStatus, RestoreState};
 use cluster_api::events::EventKind;
 use cluster_api::health::store::{ConditionStore, Monitor};
@@ -381,7 +382,12 @@ impl StatusStore {
 
     /// Returns the saved desired state, or `None` if its file is missing or damaged.
     fn read_desired_state(&self, module: &str) -> Option<DesiredState> {
-        serde_json::from_slice(&fs::read(self.desired_state_path(module)).ok()?).ok()
+        serde_json::from_slice(&state_file::read(&self.desired_state_path(module)).ok()??).ok()
+    }
+
+    /// Returns true if the module may have a saved desired state that cannot be read.
+    pub fn is_desired_state_unreadable(&self, module: &str) -> bool {
+        state_file::read(&self.desired_state_path(module)).is_err()
     }
 
     /// Returns true if the module is recorded as stopped. A missing or damaged record does not

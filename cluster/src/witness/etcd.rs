@@ -14,6 +14,7 @@
 //! in-sync pair has registered.
 
 use crate::net::CallError;
+use crate::state_file;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use cluster_core::quorum::witness::{Record, Reply, Witness, WitnessRequest};
 use parking_lot::Mutex;
@@ -123,21 +124,27 @@ pub struct EtcdStore {
     gateway: Gateway,
     cluster: String,
     counter_path: PathBuf,
+    /// The value that was last read from `counter_path`. It is used while the file is unreadable.
+    last_counter: Mutex<Option<u64>>,
 }
 
 impl EtcdStore {
-    /// Creates the store. No file is read and no connection is made before the first request.
+    /// Creates the store. No connection is made before the first request.
     pub fn new(settings: EtcdSettings) -> EtcdStore {
         let EtcdSettings {
             etcd,
             cluster,
             counter_path,
         } = settings;
-        EtcdStore {
+        let store = EtcdStore {
             gateway: Gateway::new(etcd),
             cluster,
             counter_path,
-        }
+            last_counter: Mutex::default(),
+        };
+        // The first request may be caused by the failure of this disk.
+        let _ = store.read_local_rollback_counter();
+        store
     }
 
     /// Evaluates `request` against the stored record, and returns the reply once any change has
@@ -245,11 +252,20 @@ impl EtcdStore {
         Ok(metadata.count)
     }
 
-    fn read_local_rollback_counter(&self) -> u64 {
-        fs::read_to_string(&self.counter_path)
-            .ok()
-            .and_then(|text| text.trim().parse().ok())
-            .unwrap_or(0)
+    fn read_local_rollback_counter(&self) -> Result<u64, CallError> {
+        let parse = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).trim().parse::<u64>().ok();
+        let content = state_file::read(&self.counter_path);
+        let mut last = self.last_counter.lock();
+        match content {
+            Ok(content) => Ok(*last.insert(content.and_then(parse).unwrap_or(0))),
+            Err(err) => last.ok_or_else(|| {
+                CallError::Unreachable(format!(
+                    "failed to read {}: {err}; check the disk, and remove the file unless etcd \
+                     was restored from a backup",
+                    self.counter_path.display()
+                ))
+            }),
+        }
     }
 
     /// Reads the store metadata and the records of `sets`. If the metadata is missing or shows that
@@ -264,7 +280,7 @@ impl EtcdStore {
             // Read the rollback-detection counter from this node's disk before querying etcd. If it
             // were read afterwards, it could already be higher than the value in etcd's response,
             // which would wrongly suggest that etcd was restored from a backup.
-            let local_counter = self.read_local_rollback_counter();
+            let local_counter = self.read_local_rollback_counter()?;
             let (etcd, stored) = self.read_metadata_and_records(sets, deadline)?;
             let found: Option<StoreMetadata> = stored[0].decode()?;
             let count = found.as_ref().map_or(0, |metadata| metadata.count);
@@ -700,5 +716,24 @@ mod tests {
         assert_eq!(compute_attempt_timeout(remaining, 2, 1), remaining);
         assert_eq!(compute_attempt_timeout(remaining, 3, 3), remaining / 3);
         assert_eq!(compute_attempt_timeout(remaining, 1, 3), remaining);
+    }
+
+    #[test]
+    fn unreadable_counter_is_not_zero() {
+        let state = tempfile::tempdir().unwrap();
+        let etcd = cluster_config::Etcd {
+            endpoints: Vec::new(),
+            ca: None,
+            identity: None,
+            login: None,
+        };
+        let open = || EtcdStore::new(EtcdSettings::new(etcd.clone(), "c", state.path()));
+        let path = state.path().join(COUNTER_FILE);
+        fs::write(&path, "7\n").unwrap();
+        let running = open();
+        fs::remove_file(&path).unwrap();
+        fs::create_dir(&path).unwrap();
+        assert_eq!(running.read_local_rollback_counter().unwrap(), 7);
+        assert!(open().read_local_rollback_counter().is_err());
     }
 }

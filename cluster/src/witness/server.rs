@@ -5,6 +5,7 @@ use super::WitnessQuery;
 use super::keys::{KeyResponse, RotationStore, decode_key_request};
 use crate::net::secure::{MessageKind, SecureConnection, SecureError};
 use crate::net::{Acceptor, NewConnection, limits};
+use crate::state_file;
 use crate::witness;
 use cluster_api::keys::{KeyRequest, compute_ring_fingerprints};
 use cluster_core::quorum::witness::{Reply, Witness, WitnessRequest};
@@ -562,7 +563,8 @@ fn fingerprint_key_files(keys_dir: &Path) -> io::Result<BTreeMap<OsString, Finge
             continue;
         }
         // A file that was removed in the meantime is handled by the next scan.
-        let Ok(metadata) = std::fs::metadata(entry.path()) else {
+        let path = entry.path();
+        let Ok(Some(metadata)) = state_file::read_with(&path, || path.metadata()) else {
             continue;
         };
         if metadata.is_file() {

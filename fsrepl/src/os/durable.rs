@@ -110,7 +110,14 @@ pub fn replace_file_using_spare_file(path: &Path, content: &[u8]) -> io::Result<
         file.set_len(content.len() as u64)?;
         file.sync_all()
     };
-    write()?;
+    match write() {
+        // The spare file may be a record that was replaced because it has a bad sector.
+        Err(err) if Errno::from_io_error(&err) == Some(Errno::IO) => {
+            std::fs::remove_file(&spare).map_err(|_| err)?;
+            write()?;
+        }
+        written => written?,
+    }
     match renameat_with(CWD, &spare, CWD, path, RenameFlags::EXCHANGE) {
         Err(Errno::NOENT | Errno::INVAL) => {
             std::fs::rename(&spare, path)?;

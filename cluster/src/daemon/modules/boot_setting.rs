@@ -7,6 +7,7 @@
 use crate::daemon::node::Node;
 use crate::daemon::socket_directory;
 use cluster_config::{Boot, Module};
+use cluster_core::failover::ReasonCode;
 use std::fs;
 use std::io;
 use std::path::PathBuf;
@@ -24,13 +25,20 @@ pub fn apply_once_per_boot(node: &Node, module: &Module) {
     if fs::read_to_string(&marker).is_ok_and(|recorded| recorded == boot_id) {
         return;
     }
-    // Save the state first. After a crash in between, the setting is applied again.
-    node.status_store
-        .update_desired_state(&module.name, |desired| match module.boot {
-            Boot::On => desired.started = true,
-            Boot::Off => desired.started = false,
-            Boot::Last => {}
-        });
+    if node.status_store.is_desired_state_unreadable(&module.name) {
+        let text = "the module is not started, because its saved state is unreadable; check the \
+                    disk, and start the module unless a restore or maintenance was unfinished";
+        node.status_store
+            .log_notice(&module.name, text, ReasonCode::Stopped);
+    } else {
+        // Save the state first. After a crash in between, the setting is applied again.
+        node.status_store
+            .update_desired_state(&module.name, |desired| match module.boot {
+                Boot::On => desired.started = true,
+                Boot::Off => desired.started = false,
+                Boot::Last => {}
+            });
+    }
     if let Err(err) = fs::create_dir_all(&directory).and_then(|()| fs::write(&marker, boot_id)) {
         tracing::warn!(
             module = module.name,

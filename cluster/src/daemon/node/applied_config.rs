@@ -1,6 +1,7 @@
 //! Stores the last configuration that was completely in effect, which a rollback restores, and the
 //! history by which a node notices that it has missed a change (ADR 87).
 
+use crate::state_file;
 use cluster_api::apply::History;
 use cluster_config::push::{FileImage, compute_revision, pack_config_dir};
 use fsrepl::os::durable;
@@ -39,7 +40,11 @@ impl AppliedConfig {
     /// Reads the record, and accepts the files in `config`. An unusable record counts as empty.
     pub fn load(state: &Path, config: &Path) -> AppliedConfig {
         let path = state.join(FILE);
-        let record = (std::fs::read(&path).ok())
+        let content = state_file::read(&path);
+        // No files have this revision, so they are not replaced without confirmation.
+        let unknown_revision = content.is_err().then(String::new);
+        let record = content
+            .unwrap_or_default()
             .and_then(|bytes| rmp_serde::from_slice::<Record>(&bytes).ok())
             .filter(|record| record.schema == SCHEMA);
         let applied = AppliedConfig {
@@ -49,7 +54,7 @@ impl AppliedConfig {
         };
         applied.accept_files(config);
         // The files with which a node first starts come from the setup of the cluster.
-        let first = applied.accepted.lock().clone();
+        let first = unknown_revision.or_else(|| applied.accepted.lock().clone());
         let mut stored = applied.stored.lock();
         stored.shared_revision = stored.shared_revision.take().or(first);
         drop(stored);
@@ -113,5 +118,21 @@ impl AppliedConfig {
             *stored = record;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_may_have_local_edits_if_the_record_is_unreadable() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path();
+        std::fs::write(dir.join("cluster.toml"), "").unwrap();
+        let files = pack_config_dir(dir).unwrap();
+        assert!(!AppliedConfig::load(dir, dir).has_local_edits(&files));
+        std::fs::create_dir(dir.join(FILE)).unwrap();
+        assert!(AppliedConfig::load(dir, dir).has_local_edits(&files));
     }
 }

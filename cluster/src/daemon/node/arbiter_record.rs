@@ -1,5 +1,6 @@
 //! Records the arbiter on which the nodes of each mirror have last agreed (ADR 94).
 
+use crate::state_file;
 use cluster_config::{Cluster, Quorum};
 use fsrepl::os::durable;
 use parking_lot::Mutex;
@@ -26,6 +27,8 @@ pub struct ArbiterRecord {
     /// The fingerprint of the arbiter with which the daemon started.
     pub fingerprint: String,
     path: PathBuf,
+    /// If false, a module without an entry may have used another arbiter.
+    was_readable: bool,
     /// The content of the file. It is locked while the file is written.
     stored: Mutex<Record>,
     /// Never locked during I/O, because module threads read it.
@@ -33,15 +36,19 @@ pub struct ArbiterRecord {
 }
 
 impl ArbiterRecord {
-    /// Reads the record. A missing or unusable one counts as empty.
+    /// Reads the record. A missing or invalid one counts as empty.
     pub fn load(state: &Path, cluster: &Cluster) -> ArbiterRecord {
         let path = state.join(FILE);
-        let record = (std::fs::read(&path).ok())
+        let content = state_file::read(&path);
+        let was_readable = content.is_ok();
+        let record = content
+            .unwrap_or_default()
             .and_then(|bytes| serde_json::from_slice::<Record>(&bytes).ok())
             .filter(|record| record.schema == SCHEMA);
         ArbiterRecord {
             fingerprint: compute_fingerprint(cluster),
             path,
+            was_readable,
             stored: Mutex::new(record.unwrap_or_default()),
             unconfirmed: Mutex::default(),
         }
@@ -51,7 +58,9 @@ impl ArbiterRecord {
     /// module's thread starts.
     pub fn register(&self, module: &str) {
         let previous = self.stored.lock().modules.get(module).cloned();
-        let is_unchanged = previous.is_none_or(|known| known.as_ref() == Some(&self.fingerprint));
+        let is_unchanged = previous.map_or(self.was_readable, |known| {
+            known.as_ref() == Some(&self.fingerprint)
+        });
         if !is_unchanged {
             self.unconfirmed.lock().insert(module.to_owned());
         }
@@ -101,4 +110,25 @@ fn compute_fingerprint(cluster: &Cluster) -> String {
         Some(Quorum::Disabled) | None => json!(["none", cluster.fence.is_some(), times]),
     };
     blake3::hash(settings.to_string().as_bytes()).to_hex()[..16].to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unreadable_record_is_no_agreement() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path();
+        let text = "schema = 1\nname = 'c'\nkey_file = 'k'\n\
+                    [[node]]\nname = 'a'\naddresses = ['10.0.0.1']\n";
+        std::fs::write(dir.join("cluster.toml"), text).unwrap();
+        std::os::unix::fs::symlink(FILE, dir.join(FILE)).unwrap();
+        let record = ArbiterRecord::load(dir, &cluster_config::load_cluster(dir).unwrap());
+        record.register("db");
+        assert!(record.is_unconfirmed("db"));
+        record.confirm("db").unwrap();
+        record.register("db");
+        assert!(!record.is_unconfirmed("db"));
+    }
 }

@@ -1,6 +1,7 @@
 //! The state that a daemon keeps between two assessments of the cluster's health.
 
 use crate::io_queue::IoQueue;
+use crate::state_file;
 use cluster_api::health::acknowledgements::Acknowledgements;
 use cluster_api::health::{Assessor, Condition};
 use cluster_api::status::ClusterStatus;
@@ -30,7 +31,8 @@ impl HealthState {
     /// Reads the acknowledgements. If their file is unreadable, the warnings merely return.
     pub fn load(state: &Path) -> HealthState {
         let path = state.join("acknowledgements.json");
-        let file = (std::fs::read(&path).ok())
+        let file = state_file::read(&path)
+            .unwrap_or_default()
             .and_then(|bytes| serde_json::from_slice::<AcknowledgementFile>(&bytes).ok())
             .filter(|file| file.schema == SCHEMA);
         let mut assessor = Assessor::default();

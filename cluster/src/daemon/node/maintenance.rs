@@ -1,6 +1,7 @@
 //! Whether this node is in maintenance, and whether a package manager is running on it (ADR 98).
 
 use crate::module::process::ProcessIdentity;
+use crate::state_file;
 use fsrepl::os::durable;
 use parking_lot::Mutex;
 use std::fs::{self, File};
@@ -30,9 +31,11 @@ impl MaintenanceState {
     pub fn load(state: &Path, run: &Path) -> MaintenanceState {
         let package_run_path = run.join(PACKAGE_RUN_FILE);
         let recorded = fs::read(&package_run_path).ok();
+        // Assuming maintenance after an error would stop the running applications.
+        let marker = state_file::read(&state.join(MARKER_FILE)).unwrap_or_default();
         MaintenanceState {
             state: state.to_owned(),
-            is_on: AtomicBool::new(state.join(MARKER_FILE).exists()),
+            is_on: AtomicBool::new(marker.is_some()),
             marker_lock: Mutex::default(),
             package_run_path,
             package_managers: Mutex::new(

@@ -11,6 +11,7 @@ mod removal;
 mod tests;
 
 use super::{Serials, SharedKeys, limits};
+use crate::state_file;
 use cluster_config::Cluster;
 use cluster_config::ports::{Protocol, explain_bind_error};
 use cluster_core::heartbeat::{
@@ -434,8 +435,8 @@ fn allocate_daemon_run_epoch_at_time(state: &Path, clock: u64) -> io::Result<u64
     let path = state.join(EPOCH_FILE);
     let with_context =
         |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
-    let last = match std::fs::read_to_string(&path) {
-        Ok(text) => text.trim().parse::<u64>().unwrap_or_else(|_| {
+    let last = match state_file::read_with(&path, || std::fs::read_to_string(&path)) {
+        Ok(Some(text)) => text.trim().parse::<u64>().unwrap_or_else(|_| {
             tracing::warn!(
                 "the daemon start counter in {} is not a number; resetting it from the system \
                  clock",
@@ -443,9 +444,8 @@ fn allocate_daemon_run_epoch_at_time(state: &Path, clock: u64) -> io::Result<u64
             );
             0
         }),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => 0,
-        Err(error) if error.kind() == io::ErrorKind::InvalidData => 0,
-        Err(error) => return Err(with_context(error)),
+        // The clock replaces a lost counter.
+        Ok(None) | Err(_) => 0,
     };
     let next = clock.max(last.saturating_add(1));
     match durable::replace_file_using_spare_file(&path, format!("{next}\n").as_bytes()) {

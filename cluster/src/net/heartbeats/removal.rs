@@ -5,6 +5,7 @@
 
 use super::KIND_HEARTBEAT;
 use crate::net::REMOVED_SERIAL;
+use crate::state_file;
 use cluster_config::{Cluster, NodeConfig};
 use cluster_core::NodeId;
 use cluster_core::heartbeat::{Heartbeat, PacketLoss, ServerSerials};
@@ -31,7 +32,8 @@ impl RemovalNotices {
         sealer: &DatagramSealer,
     ) -> RemovalNotices {
         let path = state.join(FILE);
-        let stored = match rmp_serde::from_slice(&std::fs::read(&path).unwrap_or_default()) {
+        let content = state_file::read(&path).unwrap_or_default();
+        let stored = match rmp_serde::from_slice(&content.unwrap_or_default()) {
             Ok((SCHEMA, notices)) => notices,
             _ => BTreeMap::new(),
         };

@@ -434,3 +434,11 @@ fn daemon_run_epoch_increases_regardless_of_the_clock() {
     );
     assert!(!read_boot_id().unwrap().is_nil());
 }
+
+#[test]
+fn unreadable_epoch_does_not_prevent_the_start() {
+    let state = tempfile::tempdir().unwrap();
+    std::os::unix::fs::symlink(EPOCH_FILE, state.path().join(EPOCH_FILE)).unwrap();
+    let epoch = allocate_daemon_run_epoch_at_time(state.path(), 400);
+    assert_eq!(epoch.unwrap(), 400);
+}

@@ -1,6 +1,7 @@
 //! The files of a module's scheduled backups in the state directory. `docs/formats.md` describes them.
 
 use crate::daemon::mailbox::format_rfc3339;
+use crate::state_file;
 use cluster_api::backup::{BackupAttempt, BackupHistory};
 use fsrepl::os::durable;
 use serde::de::DeserializeOwned;
@@ -55,8 +56,8 @@ impl BackupFiles {
     }
 
     fn read<T: DeserializeOwned>(&self, name: &str) -> Option<T> {
-        let file: Versioned<T> =
-            durable::read_json_at(File::open(&self.0).ok()?, name, MAX_FILE_BYTES).ok()?;
+        let load = || durable::read_json_at(File::open(&self.0)?, name, MAX_FILE_BYTES);
+        let file: Versioned<T> = state_file::read_with(&self.0.join(name), load).ok()??;
         (file.schema == SCHEMA).then_some(file.content)
     }
 
