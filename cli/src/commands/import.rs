@@ -7,6 +7,7 @@ use crate::output;
 use cluster_config::access::LocalAccess;
 use cluster_config::create::write_module;
 use cluster_config::import::{self, Import, ImportContext, Note, Source, keepalived, safekit};
+use cluster_config::lookup::is_disk_error;
 use cluster_config::templates::RenderedFile;
 use cluster_config::writers::WriterPolicy;
 use cluster_config::{ModuleKind, check, limits, load};
@@ -76,7 +77,10 @@ fn import_safekit(
     let context = build_import_context(&args.options, global, names);
     let text = read_config_text(&file)?;
     let scripts = module_dir.join("bin");
-    let scripts = if scripts.is_dir() {
+    let may_have_scripts = scripts
+        .metadata()
+        .map_or_else(|err| is_disk_error(&err), |found| found.is_dir());
+    let scripts = if may_have_scripts {
         let files = read_scripts(&scripts)?;
         notes.extend(list_skipped_scripts(&scripts, Path::new("")));
         Some(files)

@@ -19,6 +19,7 @@ use cluster_api::{ConsoleLink, NodeReplaceResponse, Request, ShutdownResponse};
 use cluster_config::Problem;
 use cluster_config::edit::render_cluster_template;
 use cluster_config::load::{CLUSTER_FILE, load_cluster_file};
+use cluster_config::lookup::is_disk_error;
 use cluster_console::api::SetupComplete;
 use cluster_console::setup;
 use cluster_core::failover::State;
@@ -96,7 +97,7 @@ fn check_existing_cluster(
     nodes: &[NewNode],
     text: &str,
 ) -> Result<ExistingCluster, Failure> {
-    if !file.exists() {
+    if file.metadata().is_err_and(|err| !is_disk_error(&err)) {
         return Ok(ExistingCluster::None);
     }
     let refuse = |difference: String| {

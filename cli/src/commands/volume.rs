@@ -15,6 +15,7 @@ use cluster_api::status::ModuleStatus;
 use cluster_api::{EngineRequest, EngineResponse};
 use cluster_config::add_volume::{NewVolume, VolumeAddition};
 use cluster_config::load::{MODULE_FILE, MODULES_DIR, list_module_names};
+use cluster_config::lookup::is_disk_error;
 use cluster_core::failover::State;
 use fsrepl::engine::control::call_engine;
 use fsrepl::engine::mount::has_engine_mount;
@@ -114,6 +115,10 @@ fn create_volume(args: &VolumeCreateArgs, global: &Global) -> EngineResult {
         .map_err(|err| failure(FailureKind::Usage, err.to_string(), ""))?;
     addition.module.resolve_volume_directories(&global.state);
     let image = addition.image_path();
+    if let Some(err) = image.metadata().err().filter(is_disk_error) {
+        let reason = format!("cannot read {}: {err}", image.display());
+        return Err(failure(FailureKind::Failed, reason, "check its disk"));
+    }
     if args.from.is_some() && image.exists() {
         let reason = format!(
             "the image {} already exists, and is never overwritten",
@@ -345,7 +350,10 @@ fn list_superseded_data(
         // The mount of an engine may block.
         let is_in_use = has_engine_mount(&path)
             || used.any(|dir| {
-                !has_engine_mount(dir) && dir.canonicalize().is_ok_and(|other| other == path)
+                !has_engine_mount(dir)
+                    && dir
+                        .canonicalize()
+                        .map_or_else(|err| is_disk_error(&err), |other| other == path)
             });
         if is_in_use || !path.exists() {
             return None;

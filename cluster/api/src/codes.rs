@@ -36,6 +36,7 @@ pub enum SourceProblem {
     Smaller,
     Older,
     NoSpace,
+    Unreadable,
 }
 
 /// The reason code of a failed command or console request, if it is more specific than its exit code

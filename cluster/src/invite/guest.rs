@@ -9,6 +9,7 @@ use super::{
 use crate::net::secure::{MessageKind, SecureConnection};
 use crate::net::{connect_replication, limits};
 use cluster_config::load::{CLUSTER_FILE, CONSOLE_AUTHORITY_FILE, CONSOLE_USERS_FILE};
+use cluster_config::lookup::may_exist;
 use cluster_config::push::{self, PushError};
 use fsrepl_net::wire::KeyRing;
 use fsrepl_types::report::{Failure, FailureKind, hint_for_io_error};
@@ -205,7 +206,7 @@ fn ensure_no_existing_cluster_files(
             .join(WITNESS_KEYS_DIR)
             .join(format!("{}.key", host.cluster)),
     };
-    if options.replace || !path.exists() {
+    if options.replace || !may_exist(&path) {
         return Ok(());
     }
     let reason = format!(
@@ -374,7 +375,7 @@ fn install_witness_key(keys: &Path, cluster: &str, bytes: &[u8]) -> io::Result<(
         return Err(io::Error::new(ErrorKind::InvalidData, err.to_string()));
     }
     let path = keys.join(format!("{cluster}.key"));
-    if path.exists() {
+    if path.try_exists()? {
         // Hide the backup, or the witness would load it as another cluster's key.
         fs::rename(&path, keys.join(format!(".{cluster}.key.previous")))?;
     }

@@ -29,6 +29,7 @@ mod test_script;
 pub mod unit_guard;
 pub mod unit_inspection;
 pub mod units;
+use cluster_config::lookup::may_exist;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::net::IpAddr;
@@ -88,7 +89,7 @@ impl Environment {
         let shipped = shipped.map(|(dir, name)| dir.join(name));
         self.wrap_command(match shipped {
             // The run directory is usually mounted with `noexec`.
-            Some(shipped) if script.symlink_metadata().is_err() => {
+            Some(shipped) if !may_exist(script) => {
                 vec!["/bin/sh".into(), shipped.into()]
             }
             _ => vec![script.into()],

@@ -16,6 +16,7 @@ use cluster_api::operation::{OperationKind, Scope};
 use cluster_api::protect::{ProtectTask, UnprotectTask};
 use cluster_api::status::CheckOutcome;
 use cluster_api::step::{ModuleReport, NodeReport, NodeStep};
+use cluster_config::lookup::may_exist;
 use cluster_config::topology::TopologyEdit;
 use cluster_core::failover::State;
 use cluster_core::replica::{Relation, Replica, Role, compare_generation_histories};
@@ -491,7 +492,7 @@ impl<'a> Run<'a> {
             let is_own = match registry.lookup(&path)? {
                 Some(record) => record.name == self.module,
                 // An engine that ends during its first start leaves metadata without a record.
-                None => path == *listed && path.join(META_DIR).exists(),
+                None => path == *listed && may_exist(&path.join(META_DIR)),
             };
             if is_own {
                 ReleasableDirectory::open(&path, self.state_dir)?

@@ -12,6 +12,7 @@ use crate::operation::{Daemon, Directories, Operation};
 use cluster_api::backup::{BackupSelection, RestoreAction, RestoreState, RestoreTask};
 use cluster_api::operation::Scope;
 use cluster_api::status::ModuleStatus;
+use cluster_config::lookup::may_exist;
 use fsrepl::engine::options::EngineResult;
 use fsrepl_tools::restore::{
     Host, Incoming, Journal, Obstacle, Operation as Exchange, Phase, RESTORE_DIR, ReplaceError,
@@ -154,7 +155,7 @@ fn plan_changes(
                 .roots
                 .iter()
                 .map(|root| root.join(RESTORE_DIR))
-                .filter(|area| area.exists());
+                .filter(|area| may_exist(area));
             areas
                 .map(|area| format!("delete {} on both nodes", area.display()))
                 .collect()
@@ -227,7 +228,7 @@ pub(crate) fn execute(
     })?;
     operation.ignore_interruption();
     let mut preserved = Vec::from_iter(exchange.iter().flat_map(Exchange::list_preserved_paths));
-    preserved.retain(|path| path.symlink_metadata().is_ok());
+    preserved.retain(|path| may_exist(path));
     let is_changed = exchange.is_some() || run.is_changed;
     let last = exchange.or_else(|| control.peek_journal()?.find_last_completed().cloned());
     control.set_state(match last {
@@ -274,7 +275,7 @@ fn describe_reversal(
         Some(Some(last)) => {
             for (target, preserved) in last.targets.iter().zip(last.list_preserved_paths()) {
                 control.refuse_obstacles(target, Incoming::Preserved(&preserved))?;
-                let is_empty = preserved.symlink_metadata().is_err()
+                let is_empty = !may_exist(&preserved)
                     || preserved
                         .read_dir()
                         .is_ok_and(|mut entries| entries.next().is_none());

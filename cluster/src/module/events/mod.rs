@@ -17,6 +17,7 @@ mod tests;
 use super::limits;
 use crate::io_queue::IoQueue;
 use cluster_api::events::{Entry, EventKind};
+use cluster_config::lookup::may_exist;
 use cluster_core::failover::{ReasonCode, State};
 use fsrepl_types::report::OpenEnum;
 use parking_lot::{Condvar, Mutex};
@@ -365,7 +366,7 @@ fn rename_if_exists(from: &Path, to: &Path) -> io::Result<()> {
 fn list_files_newest_first(path: &Path) -> impl Iterator<Item = PathBuf> {
     let older = (1..=limits::MAX_ROTATED_LOGS)
         .map(|number| rotated_path(path, number))
-        .take_while(|path| path.exists());
+        .take_while(|path| may_exist(path));
     std::iter::once(path.to_owned()).chain(older.collect::<Vec<_>>())
 }
 

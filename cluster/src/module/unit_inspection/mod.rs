@@ -19,6 +19,7 @@ use cluster_config::import::unit::{
     ApplicationFacts, Evidence, PROPERTIES, PathClass, Unit, classify_path, find_matching_template,
     is_printable_path, is_system_unit, may_be_replicated,
 };
+use cluster_config::lookup::is_disk_error;
 use files::Credentials;
 use procfs::FromRead;
 use std::collections::{BTreeMap, BTreeSet};
@@ -283,7 +284,11 @@ fn resolve_directory(path: &Path) -> Option<PathBuf> {
     for _ in 0..MAX_LINKS {
         let ancestors = Vec::from_iter(path.ancestors());
         let Some(link) = ancestors.into_iter().rev().find(|one| one.is_symlink()) else {
-            return fs::canonicalize(path).ok().filter(|path| path.is_dir());
+            return match fs::canonicalize(&path) {
+                // It may hold data, so the plan must not omit it.
+                Err(err) if is_disk_error(&err) => Some(path.clone()),
+                real => real.ok().filter(|path| path.is_dir()),
+            };
         };
         let is_roots = |dir: &Path| {
             dir.metadata()

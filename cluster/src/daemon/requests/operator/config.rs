@@ -354,7 +354,7 @@ pub fn replace_node(
         .collect();
     if let Some(&id) = offline
         .iter()
-        .find(|&&id| have_common_mirror_module(&node.config, id, target))
+        .find(|&&id| may_have_common_mirror_module(&node.config, id, target))
     {
         let err = format!(
             "{}, which has the only other copy of the data on {name}, is unreachable",
@@ -363,7 +363,8 @@ pub fn replace_node(
         return Err(build_refusal_failure(
             operation,
             err,
-            "start the daemon there, or check that its addresses are reachable",
+            "start the daemon there, or check that its addresses are reachable; if the two nodes \
+             share no mirror, see `understudy config check`",
         ));
     }
     let serial = net::serial_for_replacement_server(node.peers.serials.get(target));
@@ -420,14 +421,17 @@ fn refuse_if_node_reachable(node: &Node, target: NodeId, operation: &str) -> Res
     Ok(())
 }
 
-fn have_common_mirror_module(config: &LocalConfig, one: NodeId, other: NodeId) -> bool {
-    let names = cluster_config::load::list_module_names(&config.dir).unwrap_or_default();
-    let modules = names
-        .iter()
-        .filter_map(|name| cluster_config::load_module(&config.dir, name, &config.cluster).ok());
-    modules
-        .filter(|module| module.kind == cluster_config::ModuleKind::Mirror)
-        .any(|module| [one, other].iter().all(|id| module.nodes.contains(id)))
+/// Returns true if both nodes belong to one mirror, or if a module cannot be loaded.
+fn may_have_common_mirror_module(config: &LocalConfig, one: NodeId, other: NodeId) -> bool {
+    let Ok(names) = cluster_config::load::list_module_names(&config.dir) else {
+        return true;
+    };
+    names.iter().any(|name| {
+        cluster_config::load_module(&config.dir, name, &config.cluster).map_or(true, |module| {
+            module.kind == cluster_config::ModuleKind::Mirror
+                && [one, other].iter().all(|id| module.nodes.contains(id))
+        })
+    })
 }
 
 /// Records on this node that the server of node `name` was replaced, and discards all state of the

@@ -13,6 +13,7 @@ use cluster_api::{
     DataSummary, DirectoryUsage, FirstStartReport, NodeDataSummary, Request, SCHEMA, SourceWarning,
 };
 use cluster_config::ModuleKind;
+use cluster_config::lookup::{is_disk_error, none_if_missing};
 use cluster_core::NodeId;
 use fsrepl::apply::Exclude;
 use fsrepl::engine::mount::private::DetachedView;
@@ -21,7 +22,7 @@ use fsrepl::preserve::conflict_copy::NewestFiles;
 use fsrepl_types::report::Failure;
 use std::cmp::Ordering;
 use std::fs;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -45,6 +46,7 @@ pub(super) fn describe_source_problem(problem: SourceProblem, target: &str, othe
         SourceProblem::Empty => format!("{target} has no files, but {other} does"),
         SourceProblem::Smaller => format!("{target} has less data than {other}"),
         SourceProblem::Older => format!("the data on {target} is older than the data on {other}"),
+        SourceProblem::Unreadable => format!("some files on {target} or {other} are unreadable"),
         SourceProblem::NoSpace => format!(
             "{other} lacks the free space for both a conflict copy of its own files and a copy of \
              the files on {target}"
@@ -122,6 +124,19 @@ pub(super) fn lacks_space_for_copy(source: &DataSummary, other: &DataSummary) ->
     })
 }
 
+fn build_unreadable_failure(path: &Path, err: &io::Error) -> Failure {
+    Failure::from_io(format!("cannot inspect {}", path.display()), err, "")
+        .with_code(SourceProblem::Unreadable)
+}
+
+/// Ignores the errors that a running application can cause below `root`, but not those of the disk.
+fn skip_unless_disk_error<T>(root: &Path, result: io::Result<T>) -> Result<Option<T>, Failure> {
+    match result {
+        Err(err) if is_disk_error(&err) => Err(build_unreadable_failure(root, &err)),
+        result => Ok(result.ok()),
+    }
+}
+
 /// Summarises the files in these directories, omitting the excluded ones. If there are several
 /// directories, the newest files are listed with absolute paths.
 ///
@@ -129,7 +144,7 @@ pub(super) fn lacks_space_for_copy(source: &DataSummary, other: &DataSummary) ->
 /// is missing), and the exclusion patterns.
 pub(super) fn summarize_directories<'a>(
     directories: impl ExactSizeIterator<Item = (&'a Path, Option<PathBuf>, &'a [String])>,
-) -> DataSummary {
+) -> Result<DataSummary, Failure> {
     let deadline = Instant::now() + COUNT_TIME_LIMIT;
     let mut side = DataSummary {
         complete: true,
@@ -138,8 +153,11 @@ pub(super) fn summarize_directories<'a>(
     let mut newest = NewestFiles::default();
     let has_several = directories.len() > 1;
     for (root, source, exclude) in directories {
-        let opened = source.and_then(|source| Some((fs::metadata(&source).ok()?, source)));
-        let Some((top, source)) = opened else {
+        let top = source
+            .as_ref()
+            .map_or(Ok(None), |path| none_if_missing(fs::metadata(path)))
+            .map_err(|err| build_unreadable_failure(root, &err))?;
+        let Some((top, source)) = top.zip(source) else {
             side.missing.push(root.to_owned());
             continue;
         };
@@ -151,18 +169,18 @@ pub(super) fn summarize_directories<'a>(
         let exclude = Exclude::new(exclude).unwrap_or_default();
         let mut open = vec![PathBuf::new()];
         while let Some(dir) = open.pop() {
-            for entry in fs::read_dir(source.join(&dir))
-                .into_iter()
-                .flatten()
-                .flatten()
-            {
+            let entries = skip_unless_disk_error(root, fs::read_dir(source.join(&dir)))?;
+            for entry in entries.into_iter().flatten() {
+                let Some(entry) = skip_unless_disk_error(root, entry)? else {
+                    continue;
+                };
                 if Instant::now() > deadline {
                     side.complete = false;
                     break;
                 }
                 let path = dir.join(entry.file_name());
                 let is_internal = path == Path::new(".understudy");
-                let Ok(found) = entry.metadata() else {
+                let Some(found) = skip_unless_disk_error(root, entry.metadata())? else {
                     continue;
                 };
                 if is_internal || exclude.matches_path(&path) || found.dev() != top.dev() {
@@ -191,7 +209,7 @@ pub(super) fn summarize_directories<'a>(
     }
     side.newest_files = newest.into_files();
     side.newest = side.newest_files.first().map(|file| file.time.clone());
-    side
+    Ok(side)
 }
 
 /// Opens a directory for a walk that cannot delay a mount or an unmount. Returns `None` if the
@@ -208,6 +226,7 @@ fn open_detached_view(directory: &Path) -> Result<Option<DetachedView>, Failure>
                  use",
                 "see `understudy status`",
             )),
+            _ if is_disk_error(&err) => Err(build_unreadable_failure(directory, &err)),
             _ => Err(Failure::from_io(operation, &err, "")),
         },
     }
@@ -227,15 +246,13 @@ pub fn summarize_local_data(node: &Node, module: &str) -> Result<DataSummary, Fa
         .map(|replicate| open_detached_view(replicate.find_initial_data()))
         .collect::<Result<Vec<_>, Failure>>()?;
     let directories = module.replicate.iter().zip(&views);
-    Ok(summarize_directories(directories.map(
-        |(replicate, view)| {
-            (
-                replicate.find_initial_data(),
-                view.as_ref().map(DetachedView::path),
-                replicate.exclude.as_slice(),
-            )
-        },
-    )))
+    summarize_directories(directories.map(|(replicate, view)| {
+        (
+            replicate.find_initial_data(),
+            view.as_ref().map(DetachedView::path),
+            replicate.exclude.as_slice(),
+        )
+    }))
 }
 
 /// Summarises the data on both nodes, and warns if `target` (by default this node) looks like the
@@ -282,11 +299,16 @@ pub fn compare_node_data_for_first_start(
         )
     });
     let names = [target, other].map(|id| node.config.cluster.node_name(id).to_owned());
+    let is_unreadable = [&source, &theirs]
+        .into_iter()
+        .filter_map(|side| side.as_ref().err()?.specific_code.as_deref())
+        .any(|code| code == <&str>::from(SourceProblem::Unreadable));
     let problem = source
         .as_ref()
         .ok()
         .zip(theirs.as_ref().ok())
-        .and_then(|(source, theirs)| check_initial_sync_source_for_likely_mistake(source, theirs));
+        .and_then(|(source, theirs)| check_initial_sync_source_for_likely_mistake(source, theirs))
+        .or(is_unreadable.then_some(SourceProblem::Unreadable));
     let warning = problem.map(|problem| SourceWarning {
         reason: describe_source_problem(problem, &names[0], &names[1]),
         reason_code: problem.into(),
@@ -598,7 +620,8 @@ mod tests {
                 (Path::new("/nonexistent/x"), None, &[]),
             ]
             .into_iter(),
-        );
+        )
+        .unwrap();
         assert_eq!((found.files, found.bytes, found.complete), (3, 12, true));
         assert_eq!(found.missing, [PathBuf::from("/nonexistent/x")]);
         assert!(found.newest.is_some() && found.free_bytes > 0);
@@ -650,5 +673,16 @@ mod tests {
             query(Some("a has nothing"), Some("a")).unwrap_err().kind,
             FailureKind::Usage
         );
+    }
+
+    #[test]
+    fn unreadable_directory_is_not_summarized_as_missing() {
+        let temp = tempfile::tempdir().unwrap();
+        let path = temp.path().join("loop");
+        std::os::unix::fs::symlink(&path, &path).unwrap();
+        let exclude: &[String] = &[];
+        let directories = std::iter::once((path.as_path(), Some(path.clone()), exclude));
+        let failure = summarize_directories(directories).unwrap_err();
+        assert_eq!(failure.specific_code.as_deref(), Some("unreadable"));
     }
 }

@@ -4,6 +4,7 @@
 use super::build_unusable_config_failure;
 use crate::daemon::node::Node;
 use cluster_api::apply::{AddedStorage, RemovedStorage, StorageSpace};
+use cluster_config::lookup::is_disk_error;
 use cluster_config::{Module, ReplicateConfig};
 use fsrepl::engine::mount::has_engine_mount;
 use fsrepl::engine::mount::private::DetachedView;
@@ -43,7 +44,10 @@ fn may_be_replicated(node: &Node, dir: &Path) -> bool {
     let registry = Registry::new(&node.config.paths.state);
     // The mount of an engine may block.
     has_engine_mount(dir)
-        || (dir.canonicalize()).is_ok_and(|path| !matches!(registry.lookup(&path), Ok(None)))
+        || match dir.canonicalize() {
+            Ok(path) => !matches!(registry.lookup(&path), Ok(None)),
+            Err(err) => is_disk_error(&err),
+        }
 }
 
 /// Returns false for a former replicated directory, because the engine preserves its files.

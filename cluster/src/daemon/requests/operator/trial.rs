@@ -74,7 +74,7 @@ pub(super) fn try_module(
             Some(one.directory.clone()),
             &one.exclude[..],
         )
-    }));
+    }))?;
     let (facts, drift_values) = (
         collect_facts(config, &module),
         read_drift_values(config, &module),
