@@ -137,6 +137,9 @@ edit_file() {
                 refuse "its owner, group, mode or label would change"
             "$@" < "$file" > "$new"
         else
+            # The test also fails for a file that exists, but whose attributes are unreadable.
+            names=$(ls -f -- "$directory") || refuse "its directory is unreadable"
+            ! printf "%s\n" "$names" | grep -qxF -- "${file##*/}" || refuse "it is unreadable"
             "$@" < /dev/null > "$new"
         fi
         sync -- "$new"

@@ -50,6 +50,10 @@ fn edit_is_atomic_and_preserves_attributes() {
         assert!(!edit(&host, &file, "cat"));
         host.run(["chmod", "600", path_as_str(&file)]);
         assert!(edit(&host, &file, "cat"));
+
+        // A file that cannot be examined is not replaced like a missing one.
+        symlink("loop", dir.join("loop")).unwrap();
+        assert!(!edit(&host, &dir.join("loop"), "cat"));
     });
 }
 
