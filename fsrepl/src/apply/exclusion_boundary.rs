@@ -26,7 +26,7 @@ use crate::id::{ObjectId, Seq};
 use crate::limits::MAX_STAGED_RENAME_BYTES;
 use crate::objects::{Kind, OpenObject, credentials};
 use crate::op::{Name, Op, Rename, kind};
-use crate::os::sys::{Sys, to_cstring};
+use crate::os::sys::{Sys, stat_if_present, to_cstring};
 use fsrepl_types::report::EngineReason;
 use rustix::fd::AsFd;
 use rustix::fs::AtFlags;
@@ -280,8 +280,7 @@ impl ReplicatedDir {
                     continue;
                 }
                 let path = to_cstring(&entry.name)?;
-                let Ok(stat) = rustix::fs::statat(&*open_dir, &*path, AtFlags::SYMLINK_NOFOLLOW)
-                else {
+                let Some(stat) = stat_if_present(&*open_dir, &*path)? else {
                     continue;
                 };
                 if Kind::from_mode(stat.st_mode) == Kind::Directory {

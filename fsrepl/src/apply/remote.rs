@@ -403,7 +403,7 @@ fn snapshot_before_rename(
     }
     // Saving a directory in the pre-resync snapshot moves it out of the way. Do that only if the
     // source is another directory, because the rename must fail otherwise.
-    let source = rustix::fs::statat(from, &**old, AtFlags::SYMLINK_NOFOLLOW).ok();
+    let source = with_context("rename", sys::stat_if_present(from, &**old))?;
     let can_replace = source.is_some_and(|source| {
         Kind::from_mode(source.st_mode) == Kind::Directory && source.st_ino != stat.st_ino
     });
@@ -424,7 +424,7 @@ fn apply_rename(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyE
         validate_name_in(from.id, &rename.from.name)?,
         validate_name_in(to.id, &rename.to.name)?,
     );
-    let replaced = rustix::fs::statat(&*to, &*new, AtFlags::SYMLINK_NOFOLLOW).ok();
+    let replaced = with_context("rename", sys::stat_if_present(&*to, &*new))?;
     let replaced = replaced.map(|stat| {
         (
             stat,

@@ -265,6 +265,13 @@ impl EditRecord {
     fn repair_metadata(&self, is_source: bool) -> io::Result<bool> {
         let mut is_recreated = false;
         for directory in &self.directories {
+            // An unreadable identity was not edited, and may hold a consent that the record lacks.
+            if let Err(err) =
+                open_configured_dir(&directory.path).and_then(identity::read_identity_file)
+                && crate::os::sys::is_media_error(&err)
+            {
+                return Err(err);
+            }
             // An empty mount point must not become a replica.
             let Some(root) = open_configured_dir(&directory.path).ok().filter(|root| {
                 is_empty(root).is_ok_and(|is_empty| !is_empty)

@@ -10,7 +10,7 @@ pub(crate) use eviction::{is_root_process, kill_unless_root, list_other_pids, re
 
 use eviction::open_leased_file;
 use rustix::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::{AtFlags, Mode, OFlags, Stat};
 use rustix::io::Errno;
 use std::ffi::{CStr, CString, OsStr};
 use std::io;
@@ -111,6 +111,22 @@ impl Handle {
 /// Returns the error number of `err`, or `EIO` if it has none.
 pub fn to_errno(err: &std::io::Error) -> Errno {
     Errno::from_io_error(err).unwrap_or(Errno::IO)
+}
+
+/// Returns true if `err` reports a bad sector, a wrong checksum or a corrupt file system structure.
+pub fn is_media_error(err: &io::Error) -> bool {
+    matches!(
+        err.raw_os_error(),
+        Some(libc::EIO | libc::EUCLEAN | libc::EBADMSG)
+    )
+}
+
+/// Returns the attributes of the entry `name` in `dir`, or `None` if there is no such entry.
+pub fn stat_if_present(dir: impl AsFd, name: impl rustix::path::Arg) -> Sys<Option<Stat>> {
+    match rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) {
+        Err(Errno::NOENT) => Ok(None),
+        other => other.map(Some),
+    }
 }
 
 /// Returns the handle of `name` in `dir`, or of `dir` itself if `name` is empty. Symbolic links are

@@ -158,12 +158,12 @@ impl Registry {
     /// # Errors
     /// Fails if the registry or a record cannot be read. A missing registry counts as empty.
     pub fn list(&self) -> Result<Vec<ReplicaRecord>, Failure> {
-        let files = match fs::read_dir(&self.records) {
+        let files = match fs::read_dir(&self.records).and_then(io::Result::<Vec<_>>::from_iter) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             files => files.map_err(|error| self.build_io_failure("read", &error))?,
         };
         let paths = files
-            .flatten()
+            .iter()
             .map(|file| file.path())
             .filter(|path| path.extension().is_some_and(|end| end == "json"));
         let mut all: Vec<ReplicaRecord> = paths

@@ -59,8 +59,12 @@ pub(super) fn open_mounted(spec: &VolumeSpec, flags: OFlags) -> io::Result<File>
 pub(super) fn ensure_not_truncated(image: &File) -> io::Result<()> {
     let size = image.metadata()?.len();
     let mut value = [0_u8; 20];
-    let recorded = (rustix::fs::fgetxattr(image, SIZE_ATTRIBUTE, &mut value).ok())
-        .and_then(|length| str::from_utf8(&value[..length]).ok()?.parse::<u64>().ok());
+    let length = match rustix::fs::fgetxattr(image, SIZE_ATTRIBUTE, &mut value) {
+        Err(err) if sys::is_media_error(&err.into()) => return Err(err.into()),
+        other => other.ok(),
+    };
+    let recorded =
+        length.and_then(|length| str::from_utf8(&value[..length]).ok()?.parse::<u64>().ok());
     match recorded.filter(|recorded| size < *recorded) {
         Some(recorded) => Err(io::Error::other(format!(
             "it was truncated from {recorded} to {size} bytes"
@@ -129,9 +133,14 @@ pub(super) fn create(spec: &VolumeSpec) -> Result<(), Failure> {
 }
 
 /// Returns true if `directory` contains anything but the metadata of a replica or file system.
+/// A damaged directory may contain anything.
 pub fn has_user_files(directory: &Path) -> bool {
-    let mut entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    entries.any(|entry| entry.file_name() != META_DIR && entry.file_name() != "lost+found")
+    let is_metadata =
+        |entry: fs::DirEntry| entry.file_name() == META_DIR || entry.file_name() == "lost+found";
+    match fs::read_dir(directory) {
+        Ok(mut entries) => !entries.all(|entry| entry.is_ok_and(is_metadata)),
+        Err(err) => sys::is_media_error(&err),
+    }
 }
 
 /// Returns those of `nosuid`, `nodev` and `noexec` that apply to `path` or, if it does not exist,

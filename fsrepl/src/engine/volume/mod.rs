@@ -317,7 +317,11 @@ fn find_orphaned_image(options: &MountOptions, directory: &Path) -> Option<PathB
         .map(|entry| entry.path()))
     .filter(|path| options.directories.iter().all(|one| one.path != *path))
     .map(|path| path.join(IMAGE_FILE))
-    .find(|image| image.exists())
+    .find(|image| {
+        image
+            .try_exists()
+            .unwrap_or_else(|err| crate::os::sys::is_media_error(&err))
+    })
 }
 
 fn build_spec(

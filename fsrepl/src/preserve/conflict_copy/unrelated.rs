@@ -274,8 +274,8 @@ fn restore_excluded_files(
     exclude: &Exclude,
 ) -> io::Result<()> {
     walk_tree(tree.as_fd(), |dir, name, path| {
-        let is_directory = statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)
-            .is_ok_and(|stat| Kind::from_mode(stat.st_mode) == Kind::Directory);
+        let is_directory = crate::os::sys::stat_if_present(dir, name)?
+            .is_some_and(|stat| Kind::from_mode(stat.st_mode) == Kind::Directory);
         if !exclude.is_path_excluded(path) {
             return Ok(is_directory);
         }

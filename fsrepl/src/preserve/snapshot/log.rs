@@ -629,7 +629,10 @@ pub fn peek_header(snapshot_dir: &OwnedFd) -> io::Result<Option<UndoHeader>> {
 fn read_header(file: &File) -> io::Result<UndoHeader> {
     let mut block = vec![0; BLOCK];
     file.read_exact_at(&mut block, 0)
-        .map_err(|_| corrupt_log_error("the header is missing"))?;
+        .map_err(|err| match err.kind() {
+            ErrorKind::UnexpectedEof => corrupt_log_error("the header is missing"),
+            _ => err,
+        })?;
     let at = MAGIC.len() + 4;
     if block[..MAGIC.len()] != *MAGIC {
         return Err(corrupt_log_error("unknown format or version"));
@@ -775,5 +778,12 @@ mod tests {
             Stage::Abandoned("no space".into())
         );
         assert_eq!(read_all_records(&snapshot_dir).unwrap(), []);
+    }
+
+    /// A corrupt log is discarded, although it may hold the last consistent state.
+    #[test]
+    fn read_error_in_header_is_not_corruption() {
+        let err = read_header(&File::open("/").unwrap()).unwrap_err();
+        assert_eq!(err.kind(), ErrorKind::IsADirectory);
     }
 }

@@ -10,6 +10,7 @@ use crate::op::SyncMeta;
 use crate::os::inode_flags;
 use rustix::fd::AsFd;
 use rustix::fs::AtFlags;
+use rustix::io::Errno;
 
 impl ResyncTarget {
     /// Handles SYNC_META: sets the attributes and extended attributes to the primary's values.
@@ -87,7 +88,7 @@ impl ResyncTarget {
                 if with_context("reading file attributes", stored)?.st_mtime != op.mtime.sec {
                     return Err(ApplyError::System {
                         operation: "setting the modification time",
-                        err: rustix::io::Errno::OVERFLOW,
+                        err: Errno::OVERFLOW,
                     });
                 }
             }
@@ -146,8 +147,9 @@ impl ResyncTarget {
         for (id, current) in std::mem::take(&mut *self.cleared_flags.lock()) {
             let id = ObjectId(id);
             let _guard = objects.locks.lock_one(id);
-            let Ok(object) = objects.get_or_open(id) else {
-                continue;
+            let object = match objects.get_or_open(id) {
+                Err(Errno::STALE | Errno::NOENT) => continue,
+                other => with_context("opening a file or directory", other)?,
             };
             // Write the pending modification time first, because the immutable and append-only
             // flags prevent setting it.

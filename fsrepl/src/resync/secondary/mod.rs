@@ -139,11 +139,7 @@ fn temporary_name_for_outdated_object(id: ObjectId) -> CString {
 }
 
 fn stat_entry(dir: impl AsFd, path: &CStr) -> Result<Option<Stat>, ApplyError> {
-    match rustix::fs::statat(dir, path, AtFlags::SYMLINK_NOFOLLOW) {
-        Ok(stat) => Ok(Some(stat)),
-        Err(Errno::NOENT) => Ok(None),
-        Err(err) => with_context("reading file attributes", Err(err)),
-    }
+    with_context("reading file attributes", sys::stat_if_present(dir, path))
 }
 
 /// Returns the ID of the object under this name, if the table has one. The file handle is compared
@@ -309,7 +305,10 @@ impl ResyncTarget {
             let stat = objects
                 .open_for_metadata(*id)
                 .and_then(|fd| rustix::fs::statat(&*fd, c"", AtFlags::EMPTY_PATH));
-            stat.is_ok_and(|stat| stat.st_nlink > 0)
+            match stat {
+                Ok(stat) => stat.st_nlink > 0,
+                Err(err) => !matches!(err, Errno::STALE | Errno::NOENT),
+            }
         };
         if let Some(id) = still_pending.iter().find(|id| exists(id)) {
             return Err(InvalidOperation::ObjectNotSent { id: *id }.into());
@@ -719,7 +718,9 @@ impl ResyncTarget {
         } else {
             None
         };
-        let matches = has_same_symlink_target_or_device(create, stat, target.as_deref());
+        // The primary omits a target that it cannot read.
+        let matches = (!is_symlink || create.target.is_some())
+            && has_same_symlink_target_or_device(create, stat, target.as_deref());
         if matches {
             let handle = with_context(
                 "getting a file handle",

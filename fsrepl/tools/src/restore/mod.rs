@@ -304,7 +304,7 @@ impl Restorer {
         for (index, target) in operation.targets.iter().enumerate() {
             let stored = format!("{}/{index}", operation.outgoing);
             if let Some(area) = self.areas.get(&target.root)
-                && fd_path(&area.work).join(stored).symlink_metadata().is_ok()
+                && fsrepl::os::sys::stat_if_present(&area.work, stored)?.is_some()
             {
                 self.move_target(target, index, Move::Back(operation.outgoing))?;
             }
@@ -403,7 +403,11 @@ impl Restorer {
                 .checked_add(1)
                 .ok_or(Errno::OVERFLOW)?;
             let name = self.journal.last_slot.to_string();
-            if !(self.areas.values()).any(|area| fd_path(&area.work).join(&name).exists()) {
+            let mut is_taken = false;
+            for area in self.areas.values() {
+                is_taken |= fd_path(&area.work).join(&name).try_exists()?;
+            }
+            if !is_taken {
                 return Ok(self.journal.last_slot);
             }
         }

@@ -10,7 +10,7 @@ use crate::id::{ObjectId, Timestamp};
 use crate::preserve::conflict_copy::{self, LOST_FOUND};
 
 use crate::objects::trees::{list_names, open_directory};
-use crate::os::sys::Sys;
+use crate::os::sys::{Sys, is_media_error};
 use crate::replica::secondary::{Session, SessionDirectory};
 use rustix::fs::{AtFlags, Stat, statat};
 use std::ffi::OsStr;
@@ -107,12 +107,15 @@ impl Secondary {
         let has_unknown_entry = || -> Sys<bool> {
             let dir = open_directory(&directory.root, LOST_FOUND)?;
             Ok(list_names(&dir)?.iter().any(|name| {
-                statat(&dir, name.as_c_str(), AtFlags::SYMLINK_NOFOLLOW)
-                    .is_ok_and(|stat| objects.table.find_by_inode(stat.st_ino).is_none())
+                statat(&dir, name.as_c_str(), AtFlags::SYMLINK_NOFOLLOW).map_or(true, |stat| {
+                    objects.table.find_by_inode(stat.st_ino).is_none()
+                })
             }))
         };
 
-        if self.is_initial_sync_incomplete(directory) || has_unknown_entry() != Ok(true) {
+        if self.is_initial_sync_incomplete(directory)
+            || !has_unknown_entry().unwrap_or_else(|err| is_media_error(&err.into()))
+        {
             return Ok(());
         }
         let lost_found = OsStr::from_bytes(LOST_FOUND.to_bytes());
