@@ -5,8 +5,10 @@ use super::replicated_dir::ReplicatedDir;
 use crate::id::ObjectId;
 use crate::limits::DIRECTORY_BUFFER;
 use crate::objects::RESTORE_DIR;
+use crate::objects::trees::ensure_listable;
 use crate::objects::{DirEntry, OpenObject, ReaddirCursor};
 use crate::os::sys::{self, Sys, to_cstring};
+use rustc_hash::{FxHashMap, FxHashSet};
 use rustix::fd::{AsFd, BorrowedFd};
 use rustix::fs::{RawDir, Stat};
 use rustix::io::Errno;
@@ -51,6 +53,7 @@ fn read_first_chunk(fd: BorrowedFd<'_>, entries: &mut Vec<DirEntry>) -> Sys<()> 
 
 /// Returns all entries of a directory except `.` and `..`. Takes the directory's position lock.
 pub fn read_directory(open_dir: &OpenObject) -> Sys<Vec<DirEntry>> {
+    ensure_listable(open_dir)?;
     let mut cursor = open_dir.position.lock();
     cursor.clear();
     let mut entries = Vec::new();
@@ -92,6 +95,49 @@ fn read_next_chunk(
 }
 
 impl ReplicatedDir {
+    /// Fails if one of `ids`, which the caller has treated as removed, is merely unreadable.
+    ///
+    /// The kernel reports both as `ESTALE` for a file handle. Only an access by name tells them
+    /// apart, so this lists the parents of the objects that are still in the table.
+    pub fn confirm_removals(&self, mut ids: Vec<ObjectId>) -> Result<(), (ObjectId, Errno)> {
+        let (objects, mut visited) = (&self.objects, FxHashSet::default());
+        while !ids.is_empty() {
+            let mut by_parent = FxHashMap::<_, FxHashMap<_, _>>::default();
+            for id in std::mem::take(&mut ids) {
+                if visited.insert(id)
+                    && let Some(entry) = objects.table.get(id)
+                    && !entry.local
+                    && matches!(objects.open_for_metadata(id), Err(Errno::STALE))
+                {
+                    let children = by_parent.entry(entry.parent).or_default();
+                    children.insert(entry.inode, (id, entry.handle));
+                }
+            }
+            for (parent, children) in by_parent {
+                let opened = objects.open_for_reading(parent);
+                let (entries, dir) = match opened.and_then(|dir| Ok((read_directory(&dir)?, dir))) {
+                    Err(Errno::STALE | Errno::NOENT) => {
+                        ids.push(parent);
+                        continue;
+                    }
+                    other => other.map_err(|err| (parent, err))?,
+                };
+                for entry in entries {
+                    let Some((id, handle)) = children.get(&entry.inode) else {
+                        continue;
+                    };
+                    let name = to_cstring(&entry.name);
+                    match name.and_then(|name| sys::name_to_handle(dir.as_fd(), &name)) {
+                        Ok(found) if found == *handle => return Err((*id, Errno::IO)),
+                        Ok(_) | Err(Errno::NOENT) => {}
+                        Err(err) => return Err((*id, err)),
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// Passes the directory entries after `offset` to `add`, until it returns true to indicate a
     /// full reply buffer. Its arguments are the next offset, the object ID, the attributes (only if
     /// `plus` is set), the mode and the name.
@@ -245,5 +291,39 @@ mod tests {
             assert_eq!(seen.len(), 1002);
             assert_eq!(seen.iter().collect::<BTreeSet<_>>().len(), 1002);
         }
+    }
+
+    #[test]
+    fn damage_on_ext4_is_not_a_removal() {
+        let temp = tempfile::tempdir().unwrap();
+        let run = |script: &str| {
+            let mut shell = std::process::Command::new("sh");
+            shell.args(["-ec", script]).current_dir(temp.path());
+            let output = shell.output().unwrap();
+            assert!(output.status.success(), "{output:?}");
+        };
+        let open = |path: &str| std::fs::File::open(temp.path().join(path)).unwrap();
+        let open_tree = || {
+            let objects = Objects::open(open("mnt").into(), open(".")).unwrap();
+            ReplicatedDir::new(objects, Exclude::default())
+        };
+        sys::run_in_private_mount_namespace(|| {
+            run("mkdir mnt; mkfs.ext4 -q -b 4096 -e continue -O metadata_csum image 16M");
+            run("mount -o loop image mnt; touch mnt/removed mnt/damaged mnt/lost+found/file");
+            let tree = open_tree();
+            let [removed, damaged] = ["removed", "damaged"]
+                .map(|name| tree.lookup(ObjectId::ROOT, OsStr::new(name)).unwrap().0);
+            tree.objects.table.commit(damaged).unwrap();
+            drop(tree);
+            // A copy is mounted next, because a child of another test may keep this mount busy.
+            run("rm mnt/removed; fsfreeze -f mnt; cp image copy || :; fsfreeze -u mnt");
+            run("debugfs -w -R 'set_inode_field damaged checksum 1' copy");
+            run("debugfs -w -R 'zap_block -f lost+found -o 2000 -l 8 -p 1 0' copy");
+            run("mount -o loop copy mnt");
+            let tree = open_tree();
+            assert_eq!(tree.confirm_removals(vec![removed]), Ok(()));
+            assert_eq!(tree.confirm_removals(vec![damaged]).unwrap_err().0, damaged);
+            assert!(crate::objects::trees::list_names(open("mnt/lost+found")).is_err());
+        });
     }
 }

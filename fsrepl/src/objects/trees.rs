@@ -3,7 +3,7 @@
 use super::Kind;
 use super::cursor::DirCursor;
 use crate::os::inode_flags::{self, retry_with_immutable_and_append_cleared};
-use crate::os::sys::{Sys, fd_path};
+use crate::os::sys::{Sys, fd_path, is_media_error, stat_if_present};
 use rustc_hash::FxHashSet;
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::{AtFlags, Mode, OFlags};
@@ -51,9 +51,28 @@ pub fn find_parent_and_name(dir: impl AsFd) -> Sys<(OwnedFd, CString)> {
     name.map(|name| (parent, name)).ok_or(Errno::NOENT)
 }
 
+/// Fails if a listing of `dir` omits entries because of damage.
+///
+/// In a directory of several blocks that has no index, ext4 silently skips a block that it cannot
+/// locate or whose checksum is wrong. The lookup of a new name reads all blocks, and reports that.
+pub fn ensure_listable(dir: impl AsFd) -> Sys<()> {
+    const INDEX_FLAG: u32 = 0x1000;
+    let stat = rustix::fs::fstat(&dir)?;
+    if stat.st_size as u64 > stat.st_blksize as u64
+        && rustix::fs::fstatfs(&dir)?.f_type == libc::EXT4_SUPER_MAGIC
+        && rustix::fs::ioctl_getflags(&dir)?.bits() & INDEX_FLAG == 0
+        && let Err(err) = stat_if_present(&dir, uuid::Uuid::new_v4().to_string())
+        && is_media_error(&err.into())
+    {
+        return Err(err);
+    }
+    Ok(())
+}
+
 /// Returns all names in a directory except `.` and `..`.
 pub fn list_names(dir: impl AsFd) -> Sys<Vec<CString>> {
     let reopened = open_directory(dir, c".")?;
+    ensure_listable(&reopened)?;
     let mut names = Vec::new();
     for entry in rustix::fs::Dir::new(reopened)? {
         let entry = entry?;

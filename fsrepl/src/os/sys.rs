@@ -165,7 +165,7 @@ const ENOMEM_RETRIES: u32 = 200;
 
 /// Opens the inode that `handle` identifies on the file system of `mount`, which must not be an
 /// `O_PATH` descriptor. Requires an effective `CAP_DAC_READ_SEARCH`. Returns `ESTALE` if the inode
-/// no longer exists.
+/// no longer exists, and also if it cannot be read.
 ///
 /// While the number of a deleted inode is being reused, the kernel finds a half-initialised inode
 /// (`iget_locked`) and reports `ENOMEM`. That condition lasts microseconds, so the call is retried.

@@ -132,6 +132,8 @@ pub struct ResyncSource<'a> {
     pub(super) buffer: Vec<u8>,
     /// The failure count of the object table when the resync began.
     initial_table_failures: u64,
+    /// The objects that were reported as removed, but may only be unreadable.
+    unconfirmed_removals: Vec<ObjectId>,
     /// The number of queries sent. `responses` holds the responses that have not been consumed yet.
     query_count: u64,
     responses: FxHashMap<u64, QueryResult>,
@@ -253,6 +255,7 @@ impl<'a> ResyncSource<'a> {
             needs_trim: false,
             buffer: Vec::new(),
             initial_table_failures: volume.objects.table.read_failure_count(),
+            unconfirmed_removals: Vec::new(),
             query_count: 0,
             responses: FxHashMap::default(),
             send_window: SendWindow {
@@ -310,6 +313,7 @@ impl<'a> ResyncSource<'a> {
                 continue;
             }
             if !purged {
+                self.ensure_nothing_skipped()?;
                 inject_fault_at("purge-before-sending");
                 self.send_resync_op(&Op::new(kind::SYNC_PURGE, ObjectId::ROOT), true)?;
                 inject_fault_at("purge-sent");
@@ -325,15 +329,7 @@ impl<'a> ResyncSource<'a> {
             {
                 continue;
             }
-            // After a failure of the object table, an existing object may have been treated as
-            // removed. A full comparison is not affected, because it finds objects by listing
-            // directories.
-            if !self.scope.everything
-                && self.volume.objects.table.read_failure_count() != self.initial_table_failures
-            {
-                let _ = self.require_full_resync(ObjectId::ROOT);
-                return Err(ResyncError::Local(ObjectId::ROOT, Errno::IO));
-            }
+            self.ensure_nothing_skipped()?;
             if finish() {
                 tracing::info!(
                     objects = self.progress.files.1.load(Relaxed),
@@ -347,6 +343,20 @@ impl<'a> ResyncSource<'a> {
                 return Err(ResyncError::Connection);
             }
         }
+    }
+
+    /// Fails if a read error may have made an existing object appear to be removed.
+    fn ensure_nothing_skipped(&mut self) -> Result<(), ResyncError> {
+        let ids = std::mem::take(&mut self.unconfirmed_removals);
+        let confirmed = self.volume.confirm_removals(ids);
+        confirmed.map_err(|(id, err)| ResyncError::Local(id, err))?;
+        if !self.scope.everything
+            && self.volume.objects.table.read_failure_count() != self.initial_table_failures
+        {
+            let _ = self.require_full_resync(ObjectId::ROOT);
+            return Err(ResyncError::Local(ObjectId::ROOT, Errno::IO));
+        }
+        Ok(())
     }
 
     /// Starts replicating the application's operations on objects that are in sync.
@@ -533,6 +543,9 @@ impl<'a> ResyncSource<'a> {
     /// Notifies the secondary that the object no longer exists. The secondary may be waiting for
     /// its content, or may have other names for it.
     pub(super) fn send_object_removed(&mut self, id: ObjectId) -> Result<(), ResyncError> {
+        if self.volume.objects.table.get(id).is_some() {
+            self.unconfirmed_removals.push(id);
+        }
         self.send_resync_op(&Op::new(kind::SYNC_GONE, id), false)
             .map(drop)
     }

@@ -302,6 +302,7 @@ impl FrozenTree {
     pub fn list(&self, dir: &FrozenObject) -> Result<Vec<FrozenEntry>, ViewError> {
         self.query(|| {
             let live_dir = self.open_live(dir, libc::O_RDONLY | libc::O_DIRECTORY)?;
+            crate::objects::trees::ensure_listable(&live_dir)?;
             // POSIX guarantees that a listing contains every entry that does not change during it.
             let mut entries = BTreeMap::new();
             for entry in rustix::fs::Dir::read_from(&live_dir)? {
