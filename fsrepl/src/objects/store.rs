@@ -1,13 +1,14 @@
 //! The on-disk object table, a redb database.
 //!
 //! Its content can be rebuilt at the cost of a full comparison of both replicas. A corrupt database
-//! is therefore renamed and replaced with an empty one.
+//! is therefore renamed and replaced with an empty one. If the damage is found while it is in use,
+//! the table continues in memory until it is cleared or opened again.
 
 use super::{Entry, Kind, credentials};
 use crate::id::ObjectId;
 use crate::limits::{OBJECTS_CACHE, OBJECTS_PREALLOCATION};
 use crate::os::reserve::{disable_copy_on_write, retry_with_reserve};
-use crate::os::sys::Handle;
+use crate::os::sys::{Handle, is_media_error, stat_if_present};
 use crate::panics::catch_panic;
 use parking_lot::RwLock;
 use redb::backends::FileBackend;
@@ -16,17 +17,19 @@ use redb::{
     TableDefinition, WriteTransaction,
 };
 use rustix::fd::{AsFd, OwnedFd};
-use rustix::fs::{FallocateFlags, Mode, OFlags, fallocate, openat, renameat};
+use rustix::fs::{AtFlags, FallocateFlags, Mode, OFlags, fallocate, openat, renameat, unlinkat};
 use rustix::io::Errno;
 use std::fs::File;
 use std::io;
 use std::ops::RangeInclusive;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use uuid::Uuid;
 
 const FILE: &str = "objects.redb";
 const DAMAGED_FILE: &str = "objects.redb.damaged";
+/// An empty file whose presence makes the next start replace the database.
+const INVALID_MARKER: &str = "objects.redb.invalid";
 /// The version of the table layout and value encoding.
 const SCHEMA: u64 = 1;
 
@@ -63,6 +66,7 @@ pub struct Store {
     root: Handle,
     /// The open database, or `None` if reopening it failed.
     open: RwLock<Option<OpenDatabase>>,
+    is_damaged: AtomicBool,
 }
 
 struct OpenDatabase {
@@ -145,21 +149,51 @@ impl Store {
                 dir,
                 root: root.clone(),
                 open: RwLock::new(Some(open)),
+                is_damaged: AtomicBool::new(false),
             },
             meta,
         ))
     }
 
+    /// Returns true if the database was found to be corrupt or unreadable while it was in use.
+    pub fn is_damaged(&self) -> bool {
+        self.is_damaged.load(SeqCst)
+    }
+
+    /// Gives up the database, and durably records that it must be replaced.
+    pub fn invalidate(&self) -> io::Result<()> {
+        self.is_damaged.store(true, SeqCst);
+        credentials::switch_to_root();
+        crate::os::durable::replace_file_at(&self.dir, INVALID_MARKER, &[], 0o600)
+    }
+
+    fn check_for_damage(&self, err: &io::Error) {
+        if !self.is_damaged() && is_damage(&self.dir, err) {
+            self.is_damaged.store(true, SeqCst);
+            tracing::error!(
+                %err,
+                "the object table is damaged, so the next resync compares all files; check the disk"
+            );
+        }
+    }
+
     /// Reopens the database, which rejects all reads and writes after an I/O error. Changes that
     /// were not durable are lost.
     pub fn reopen(&self) -> io::Result<Meta> {
+        self.reopen_with(|dir, root| catch_panic_as_corruption(|| open_database(dir, root)))
+    }
+
+    fn reopen_with(
+        &self,
+        open_file: fn(&OwnedFd, &Handle) -> io::Result<(OpenDatabase, Meta)>,
+    ) -> io::Result<Meta> {
         let mut open = self.open.write();
         catch_panic_as_corruption(|| {
             *open = None;
             Ok(())
         })?;
-        let (reopened, meta) =
-            retry_with_reserve(&self.dir, || open_or_recreate(&self.dir, &self.root))?;
+        let (reopened, meta) = retry_with_reserve(&self.dir, || open_file(&self.dir, &self.root))
+            .inspect_err(|err| self.check_for_damage(err))?;
         *open = Some(reopened);
         Ok(meta)
     }
@@ -178,6 +212,7 @@ impl Store {
         catch_panic_as_corruption(|| {
             read(&open.database.begin_read().map_err(to_io_error)?).map_err(to_io_error)
         })
+        .inspect_err(|err| self.check_for_damage(err))
     }
 
     /// Returns the object's entry, or `None` if it is missing or corrupt.
@@ -261,7 +296,8 @@ impl Store {
             let outcome = apply(&write).map_err(to_io_error)?;
             write.commit().map_err(to_io_error)?;
             Ok(outcome)
-        })?;
+        })
+        .inspect_err(|err| self.check_for_damage(err))?;
         if durable {
             open.preallocate();
         }
@@ -326,6 +362,11 @@ impl Store {
 
     /// Removes all objects. This becomes durable with the next durable batch.
     pub fn clear(&self, meta: &Meta) -> io::Result<()> {
+        if self.is_damaged() {
+            self.invalidate()?;
+            self.reopen_with(open_or_recreate)?;
+            self.is_damaged.store(false, SeqCst);
+        }
         self.with_write_transaction(false, |write| {
             write.delete_table(OBJECTS)?;
             write.delete_table(INODES)?;
@@ -371,10 +412,30 @@ fn catch_panic_as_corruption<T>(work: impl FnOnce() -> io::Result<T>) -> io::Res
     })
 }
 
+/// Returns true if `err` means that the database in `dir` is corrupt or unreadable. A failed write
+/// gives the same error as a failed read, but leaves the last commit usable.
+fn is_damage(dir: &OwnedFd, err: &io::Error) -> bool {
+    let read_file = || {
+        credentials::switch_to_root();
+        let file = openat(dir, FILE, OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?;
+        io::copy(&mut File::from(file), &mut io::sink())
+    };
+    err.kind() == io::ErrorKind::InvalidData
+        || is_media_error(err) && read_file().is_err_and(|err| is_media_error(&err))
+}
+
 fn open_or_recreate(dir: &OwnedFd, root: &Handle) -> io::Result<(OpenDatabase, Meta)> {
+    credentials::switch_to_root();
+    if stat_if_present(dir, INVALID_MARKER)?.is_some() {
+        match renameat(dir, FILE, dir, DAMAGED_FILE) {
+            Ok(()) | Err(Errno::NOENT) => rustix::fs::fsync(dir)?,
+            Err(err) => return Err(err.into()),
+        }
+        unlinkat(dir, INVALID_MARKER, AtFlags::empty())?;
+    }
     // redb can panic on a damaged page in any call, including the first read and closing the file.
     match catch_panic_as_corruption(|| open_database(dir, root)) {
-        Err(err) if err.kind() == io::ErrorKind::InvalidData => {
+        Err(err) if is_damage(dir, &err) => {
             tracing::warn!(
                 %err,
                 moved_to = DAMAGED_FILE,
@@ -390,7 +451,7 @@ fn open_or_recreate(dir: &OwnedFd, root: &Handle) -> io::Result<(OpenDatabase, M
 
 fn open_database(dir: &OwnedFd, root: &Handle) -> io::Result<(OpenDatabase, Meta)> {
     credentials::switch_to_root();
-    let is_new = match rustix::fs::statat(dir, FILE, rustix::fs::AtFlags::SYMLINK_NOFOLLOW) {
+    let is_new = match rustix::fs::statat(dir, FILE, AtFlags::SYMLINK_NOFOLLOW) {
         Ok(stat) => stat.st_size == 0,
         Err(Errno::NOENT) => true,
         Err(err) => return Err(err.into()),

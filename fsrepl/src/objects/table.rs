@@ -132,7 +132,12 @@ impl Table {
 
     /// Returns the ID high-water mark as of the last [`Table::commit`]. Objects up to this ID are
     /// in the tables and on the disks of both nodes.
+    ///
+    /// It is 0 for a damaged table, which makes every object dirty.
     pub fn id_high_water(&self) -> ObjectId {
+        if self.is_damaged() {
+            return ObjectId(0);
+        }
         ObjectId(self.floor.load(SeqCst))
     }
 
@@ -219,6 +224,12 @@ impl Table {
         }
     }
 
+    /// Returns true if the table on disk is corrupt or unreadable. Only the objects in memory are
+    /// known then, and the others get new IDs.
+    pub fn is_damaged(&self) -> bool {
+        self.store.as_ref().is_some_and(Store::is_damaged)
+    }
+
     /// Returns the number of failed reads from disk. After a failure, an existing object may have
     /// been treated as missing.
     pub fn read_failure_count(&self) -> u64 {
@@ -231,6 +242,10 @@ impl Table {
         let Some(store) = &self.store else {
             return T::default();
         };
+        if store.is_damaged() {
+            self.read_failures.fetch_add(1, SeqCst);
+            return T::default();
+        }
         read(store).unwrap_or_else(|_| {
             let _write_guard = self.write_lock.lock();
             read(store).unwrap_or_else(|err| {

@@ -350,7 +350,10 @@ impl<'a> ResyncSource<'a> {
         let ids = std::mem::take(&mut self.unconfirmed_removals);
         let confirmed = self.volume.confirm_removals(ids);
         confirmed.map_err(|(id, err)| ResyncError::Local(id, err))?;
-        if !self.scope.everything
+        // A full comparison finds objects by name, and needs the table on disk only for evicted
+        // entries. None are evicted after the first failure.
+        let needs_stored_table = !self.scope.everything || self.initial_table_failures == 0;
+        if needs_stored_table
             && self.volume.objects.table.read_failure_count() != self.initial_table_failures
         {
             let _ = self.require_full_resync(ObjectId::ROOT);

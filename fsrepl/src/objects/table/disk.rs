@@ -68,6 +68,10 @@ impl Table {
         if let Some(floor) = floor {
             self.reserve_ids_below(ObjectId(floor.0 + 1));
         }
+        if store.is_damaged() {
+            // No later run may rely on a table that lacks this commit.
+            return floor.map_or(Ok(()), |_| store.invalidate());
+        }
         let mut meta = self.current_metadata();
         meta.floor = meta.floor.max(floor.unwrap_or(meta.floor));
         let changes = {
@@ -156,7 +160,8 @@ impl Table {
     }
 
     pub(super) fn evict_down_to(&self, max_entries: usize) {
-        if self.store.is_none() {
+        // An entry that cannot be read back would count as removed.
+        if self.store.is_none() || self.is_damaged() || self.read_failure_count() > 0 {
             return;
         }
         for shard_index in 0..SHARDS {
@@ -220,8 +225,14 @@ impl Table {
         let writer = self.write_lock.lock();
         self.floor.store(0, SeqCst);
         if let Some(store) = &self.store {
-            store.clear(&self.current_metadata())?;
+            let meta = self.current_metadata();
+            match store.clear(&meta) {
+                // This attempt has found the damage, so the next one replaces the file.
+                Err(_) if store.is_damaged() => store.clear(&meta)?,
+                other => other?,
+            }
             self.stored_count.store(0, Relaxed);
+            self.read_failures.store(0, SeqCst);
         }
         self.drop_matching_cached_entries(writer, |id| id != ObjectId::ROOT);
         Ok(())

@@ -1,6 +1,8 @@
 use super::*;
+use crate::activity_log::{DirtySet, RegionKey};
 use crate::limits::OBJECTS_PENDING_MAX;
 use crate::objects::Objects;
+use crate::preserve::conflict_copy::has_dirty_objects;
 use rustix::fd::OwnedFd;
 use rustix::fs::{AtFlags, Mode, OFlags};
 use std::path::{Path, PathBuf};
@@ -753,4 +755,34 @@ fn table_with_out_of_range_id_is_recreated() {
         (objects.table.id_high_water(), objects.table.next_id()),
         (ObjectId(0), ObjectId::FIRST)
     );
+}
+
+#[test]
+fn damaged_table_continues_in_memory_until_it_is_replaced() {
+    for restarts in [false, true] {
+        let fixture = Fixture::new();
+        let mut objects = fixture.open();
+        let table = &objects.table;
+        let evicted = table.insert_with_new_id(fake_entry(1)).unwrap();
+        table.commit(evicted).unwrap();
+        table.evict_down_to(0);
+        let cached = table.insert_with_new_id(fake_entry(2)).unwrap();
+        table.commit(cached).unwrap();
+        table.store.as_ref().unwrap().invalidate().unwrap();
+        table.commit(cached).unwrap();
+        table.evict_down_to(0);
+        assert!(table.get(evicted).is_none() && table.get(cached).is_some());
+        assert_eq!(table.id_high_water(), ObjectId(0));
+        let dirty = DirtySet::new([RegionKey::for_extent(evicted, 0)], cached);
+        assert!(has_dirty_objects(&objects, &dirty));
+        if restarts {
+            objects = fixture.crash_and_reopen(objects);
+        } else {
+            objects.clear().unwrap();
+        }
+        assert!(!objects.table.is_damaged() && objects.table.get(evicted).is_none());
+        let id = objects.table.insert_with_new_id(fake_entry(3)).unwrap();
+        objects.table.commit(id).unwrap();
+        assert!(fixture.crash_and_reopen(objects).table.get(id).is_some());
+    }
 }

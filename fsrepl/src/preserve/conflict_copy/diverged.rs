@@ -29,8 +29,8 @@ struct DirtyInodes {
 
 /// Returns true if `dirty` marks everything, or at least one existing object, as dirty.
 pub fn has_dirty_objects(objects: &Objects, dirty: &DirtySet) -> bool {
-    let inodes = resolve_dirty_inodes(objects, dirty);
-    dirty.is_everything() || !inodes.objects.is_empty() || !inodes.directories.is_empty()
+    resolve_dirty_inodes(objects, dirty)
+        .is_none_or(|inodes| !inodes.objects.is_empty() || !inodes.directories.is_empty())
 }
 
 /// Returns true if the whole directory can be copied: it fits in `budget` and, without reflinks, is
@@ -58,7 +58,7 @@ pub fn save_changes_as_conflict_copy(
     provenance: Provenance<'_>,
     budget: Budget,
 ) -> Result<Option<Manifest>, io::Error> {
-    let inodes = (!dirty.is_everything()).then(|| resolve_dirty_inodes(objects, dirty));
+    let inodes = resolve_dirty_inodes(objects, dirty);
     build_copy(
         objects,
         meta_dir,
@@ -203,7 +203,12 @@ fn copy_changed_objects(
 }
 
 /// Resolves the dirty regions to the inode numbers of existing objects.
-fn resolve_dirty_inodes(objects: &Objects, dirty: &DirtySet) -> DirtyInodes {
+/// Returns `None` if any object may be dirty, which includes a failure to read the object table.
+fn resolve_dirty_inodes(objects: &Objects, dirty: &DirtySet) -> Option<DirtyInodes> {
+    if dirty.is_everything() {
+        return None;
+    }
+    let failures = objects.table.read_failure_count();
     let mut inodes = DirtyInodes::default();
     for (id, kind, aspect) in objects.list_dirty_objects_with_change_kind(dirty) {
         let inode = objects.table.with_entry(id, |entry| entry.inode);
@@ -213,7 +218,7 @@ fn resolve_dirty_inodes(objects: &Objects, dirty: &DirtySet) -> DirtyInodes {
             (Aspect::Content | Aspect::Attrs, _) => inodes.objects.extend(inode),
         }
     }
-    inodes
+    (objects.table.read_failure_count() == failures).then_some(inodes)
 }
 
 #[cfg(test)]

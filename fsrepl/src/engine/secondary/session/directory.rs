@@ -193,9 +193,13 @@ impl SecondaryDirectory {
         needs_conflict_copy: bool,
     ) -> io::Result<()> {
         let objects = self.get_or_open_objects()?;
-        if admitted.compare != Compare::Changed {
+        let is_same_run = objects.table.primary_run_id() == primary_run_id;
+        // A primary whose table is damaged reports 0, and gives new IDs to the same objects.
+        let has_lost_ids =
+            objects.table.is_damaged() || is_same_run && admitted.id_high_water.0 == 0;
+        if admitted.compare != Compare::Changed || has_lost_ids {
             objects.clear()?;
-        } else if objects.table.primary_run_id() != primary_run_id {
+        } else if !is_same_run {
             let local = self
                 .activity_log
                 .dirty_regions()

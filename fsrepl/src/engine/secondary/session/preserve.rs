@@ -209,6 +209,8 @@ impl SecondaryDirectory {
             return Ok(crate::io::flush_file_system(&self.meta_dir)?);
         }
         let mut dirty = match scope {
+            // A recreated object table cannot tell to which files the regions belong.
+            _ if objects.table.id_high_water().0 == 0 => DirtySet::everything(),
             ConflictScope::Changes => self.activity_log.dirty_regions(),
             ConflictScope::Unflushed if identity.state.role() == Role::Primary => {
                 self.activity_log.dirty_regions()
