@@ -14,7 +14,7 @@ use crate::os::reserve::{disable_copy_on_write, retry_with_reserve};
 use crate::os::sys::Sys;
 use parking_lot::Mutex;
 use rustix::fd::OwnedFd;
-use rustix::fs::{Mode, OFlags, fdatasync, fstat, fsync, openat};
+use rustix::fs::{Mode, OFlags, fdatasync, fstat, fsync, ftruncate, openat};
 use rustix::io::{Errno, pread, pwrite};
 use serde::{Deserialize, Serialize};
 use std::sync::OnceLock;
@@ -142,6 +142,10 @@ impl PeerPosition {
         }
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let file = openat(&self.meta_dir, FILE, flags, Mode::RUSR | Mode::WUSR)?;
+        if Record::load(&self.meta_dir).is_none() && fstat(&file)?.st_size > 0 {
+            // A write to a part of an unreadable block would fail in every session.
+            ftruncate(&file, 0)?;
+        }
         if fstat(&file)?.st_size == 0 {
             disable_copy_on_write(&file);
             fsync(&self.meta_dir)?;

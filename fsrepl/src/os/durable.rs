@@ -111,12 +111,12 @@ pub fn replace_file_using_spare_file(path: &Path, content: &[u8]) -> io::Result<
         file.sync_all()
     };
     match write() {
-        // The spare file may be a record that was replaced because it has a bad sector.
-        Err(err) if Errno::from_io_error(&err) == Some(Errno::IO) => {
-            std::fs::remove_file(&spare).map_err(|_| err)?;
+        // A write to a part of an unreadable block would fail in every call.
+        Err(err) if super::sys::is_media_error(&err) => {
+            std::fs::remove_file(&spare)?;
             write()?;
         }
-        written => written?,
+        other => other?,
     }
     match renameat_with(CWD, &spare, CWD, path, RenameFlags::EXCHANGE) {
         Err(Errno::NOENT | Errno::INVAL) => {

@@ -20,12 +20,13 @@ fn load_patterns(meta_dir: &OwnedFd) -> io::Result<Vec<String>> {
     };
     let mut bytes = Vec::new();
     file.take(crate::limits::FRAME_BODY as u64)
-        .read_to_end(&mut bytes)?;
-    serde_json::from_slice(&bytes).map_err(|err| {
-        io::Error::other(format!(
-            ".understudy/{FILE} is damaged ({err}); remove it and run `understudy verify`"
-        ))
-    })
+        .read_to_end(&mut bytes)
+        .and_then(|_| Ok(serde_json::from_slice(&bytes)?))
+        .map_err(|err| {
+            io::Error::other(format!(
+                ".understudy/{FILE} is damaged ({err}); remove it and run `understudy verify`"
+            ))
+        })
 }
 
 /// Returns the recorded patterns that `patterns` does not contain.

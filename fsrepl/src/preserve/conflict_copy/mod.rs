@@ -462,7 +462,12 @@ fn read_manifest(copies_dir: &OwnedFd, id: &CStr) -> io::Result<Option<Manifest>
         other => File::from(other?),
     };
     let mut bytes = Vec::new();
-    file.take(MAX_MANIFEST_BYTES).read_to_end(&mut bytes)?;
+    if let Err(err) = file.take(MAX_MANIFEST_BYTES).read_to_end(&mut bytes) {
+        return Err(io::Error::other(format!(
+            "cannot read the manifest in {META_DIR}/conflicts/{}: {err}; check the disk",
+            id.to_string_lossy()
+        )));
+    }
     // The tree may be the only copy of its data, so it is listed even if its manifest is corrupt.
     Ok(Some(serde_json::from_slice(&bytes).unwrap_or_else(|err| {
         Manifest {
@@ -577,7 +582,8 @@ fn delete_copy_files(copies_dir: &OwnedFd, id: &CStr) -> Sys<()> {
 pub fn remove_unfinished_copies(meta_dir: impl AsFd) -> io::Result<()> {
     let copies_dir = open_copies_dir(meta_dir)?;
     for id in copy::list_names(copies_dir.as_fd())? {
-        if read_manifest(&copies_dir, &id)?.is_none() {
+        // An unreadable copy stays, and is reported before a resync.
+        if matches!(read_manifest(&copies_dir, &id), Ok(None)) {
             remove_tree(&copies_dir, &id, &AtomicBool::new(false))?;
         }
     }
