@@ -380,19 +380,12 @@ fn rates_are_parsed_with_units() {
 
 #[test]
 fn verify_accepts_only_valid_option_combinations() {
-    let Command::Verify(args) = parse_valid_args(&[
-        "verify",
-        "data",
-        "--repair",
-        "--direct",
-        "--max-rate",
-        "1MiB/s",
-    ])
-    .command
+    let Command::Verify(args) =
+        parse_valid_args(&["verify", "data", "--repair", "--max-rate", "1MiB/s"]).command
     else {
         panic!("expected the verify command")
     };
-    assert!(args.repair && args.direct && args.max_rate == Some(1 << 20) && !args.no_wait);
+    assert!(args.repair && args.max_rate == Some(1 << 20) && !args.no_wait);
     expect_parse_error(&["verify", "data", "--stop", "--repair"]);
     expect_parse_error(&["verify", "data", "--source", "node2"]);
     expect_parse_error(&["verify", "data", "--no-preserve"]);

@@ -218,6 +218,10 @@ pub fn render_verify_report(result: &VerifyStatus) -> String {
     if count > listed {
         lines.push(format!("and {} more", count - listed));
     }
+    if result.rewritten_pages > 0 {
+        let pages = format_count(result.rewritten_pages, "unreadable page");
+        lines.push(format!("rewrote {pages} of 4 KiB from the other node"));
+    }
     let (objects, read, seconds) = (
         result.objects_done,
         format_bytes(result.bytes_done),
@@ -232,21 +236,23 @@ pub fn render_verify_report(result: &VerifyStatus) -> String {
 }
 
 fn describe_difference(found: &Difference) -> String {
+    let ranges = found
+        .ranges
+        .iter()
+        .map(|(from, length)| format!("{from}+{length}"));
+    let location = match Vec::from_iter(ranges).join(", ") {
+        list if list.is_empty() => "(metadata)".into(),
+        list => format!("at {list} (offset+length in bytes)"),
+    };
     let description = match found.kind {
         DifferenceKind::Missing => "is missing on the secondary".into(),
         DifferenceKind::Extra => "exists only on the secondary".into(),
         DifferenceKind::Replaced => "is a different object on each node".into(),
         DifferenceKind::Attributes => format!("differs in {}", found.attributes.join(", ")),
-        DifferenceKind::Content => {
-            let ranges: Vec<String> = found
-                .ranges
-                .iter()
-                .map(|(from, length)| format!("{from}+{length}"))
-                .collect();
-            format!(
-                "differs in content at {} (offset+length in bytes)",
-                ranges.join(", ")
-            )
+        DifferenceKind::Content => format!("differs in content {location}"),
+        DifferenceKind::UnreadableOnPrimary => format!("is unreadable on the primary {location}"),
+        DifferenceKind::UnreadableOnSecondary => {
+            format!("is unreadable on the secondary {location}")
         }
     };
     format!("{}: {description}", found.path)

@@ -390,6 +390,16 @@ pub const VERIFY_SELECTION_BYTES: usize = 768 * 1024;
 /// repairing another directory of the module restarts the replication session, which interrupts the
 /// comparison.
 pub const VERIFY_RECHECKS: usize = 5;
+/// The number of unreadable pages that a verify collects before it rewrites them.
+pub const VERIFY_UNREADABLE_PAGES: usize = 64 * 1024;
+/// The most file data that one query fetches from the secondary.
+pub const FETCH_BYTES: usize = 128 * 1024;
+/// The time for which a request waits for data from a secondary that is still connected.
+pub const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
+/// The number of disk errors of a directory that are all logged. After that, ever fewer are.
+pub const LOGGED_DISK_ERRORS: u64 = 256;
+/// The size of the largest folio in the page cache. An eviction skips those that it covers in part.
+pub const MAX_FOLIO_BYTES: u64 = 2 * 1024 * 1024;
 /// How long a repair waits for the pair to be in sync again.
 pub const VERIFY_REPAIR_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// The time for which an operator's verify waits for an automatic one to stop.

@@ -26,6 +26,8 @@ pub mod kind {
     pub const SYNC_ALL: u8 = 13;
     /// Announces a clean shutdown of the primary. The body is as for [`SYNC_ALL`].
     pub const LEAVE: u8 = 14;
+    /// Overwrites a page that the secondary cannot read. A failure does not end the session.
+    pub const REWRITE: u8 = 15;
     /// Carries the entries of one directory during a resync.
     pub const SYNC_NAMES: u8 = 30;
     /// During a resync, moves an object from an in-sync directory to the temporary parking
@@ -353,6 +355,9 @@ pub enum QueryRequest {
     Data(ObjectId, u64),
     /// Saves the secondary's version of the selected objects as a conflict copy.
     Preserve(Selection),
+    /// Requests file data from the disk: object, offset, and a length of at most
+    /// [`crate::limits::FETCH_BYTES`].
+    Read(ObjectId, u64, u32),
 }
 
 /// The objects of one replica that go into a conflict copy.
@@ -470,6 +475,11 @@ pub enum QueryResult {
     Data(Option<u64>),
     /// Sent after the conflict copy is flushed; `None` if none of the selected objects exists.
     Preserved(Result<Option<Preserved>, PreserveError>),
+    /// The size of the file and the requested data, or `None` if the file does not exist.
+    Read(Option<(u64, Bytes)>),
+    /// The secondary cannot read the object of an `Entries`, `Data` or `Read` query, or the first
+    /// object of a `Details` query.
+    Unreadable,
 }
 
 /// All metadata of one object that must be equal on both replicas.

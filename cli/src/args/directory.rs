@@ -186,16 +186,17 @@ pub struct ResyncArgs {
 const VERIFY_EXAMPLES: &str = "\
 Examples:
   Compare everything:                          understudy verify data
-  Read from the disks, at a limited rate:      understudy verify data --direct --max-rate 50MiB/s
+  Compare at a limited rate:                   understudy verify data --max-rate 50MiB/s
   Save both versions of whatever differs:      understudy verify data --preserve
   Repair, if node2 has the correct data:       understudy verify data --repair --source node2
 
+verify reads both disks, and rewrites data that only one of them can read. If readable data differs,
 verify cannot determine which copy is correct. Inspect both versions before you repair: the
 directory is readable on both nodes. Without --source, --repair copies from the primary. A repair
 first saves everything that it overwrites as a conflict copy; see `understudy conflicts`.
 
-The exit code is 5 if anything differed, even if it was repaired. Without a cluster, run the command
-where the directory is mounted. Ctrl-C stops the comparison.";
+The exit code is 5 if anything differed, even if it was repaired, or is still unreadable. Without a
+cluster, run the command where the directory is mounted. Ctrl-C stops the comparison.";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = VERIFY_EXAMPLES)]
@@ -222,9 +223,6 @@ pub struct VerifyArgs {
     /// Compare and show what would be done, but change nothing
     #[arg(long, conflicts_with = "no_wait")]
     pub dry_run: bool,
-    /// Read from the disks, bypassing the page caches
-    #[arg(long)]
-    pub direct: bool,
     /// Maximum read rate on each server, such as 50MiB/s [default: unlimited]
     #[arg(long, value_name = "SIZE/s", value_parser = parse_rate)]
     pub max_rate: Option<u64>,
@@ -232,7 +230,7 @@ pub struct VerifyArgs {
     #[arg(long, conflicts_with = "stop")]
     pub no_wait: bool,
     /// Stop the running verify
-    #[arg(long, conflicts_with_all = ["repair", "direct", "max_rate", "preserve", "dry_run"])]
+    #[arg(long, conflicts_with_all = ["repair", "max_rate", "preserve", "dry_run"])]
     pub stop: bool,
     /// Stop the comparison after this time
     #[arg(long, value_name = "TIME", default_value = "7d", value_parser = parse_duration)]

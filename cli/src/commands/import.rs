@@ -7,11 +7,11 @@ use crate::output;
 use cluster_config::access::LocalAccess;
 use cluster_config::create::write_module;
 use cluster_config::import::{self, Import, ImportContext, Note, Source, keepalived, safekit};
-use cluster_config::lookup::is_disk_error;
 use cluster_config::templates::RenderedFile;
 use cluster_config::writers::WriterPolicy;
 use cluster_config::{ModuleKind, check, limits, load};
 use fsrepl::engine::options::EngineResult;
+use fsrepl::os::sys::is_media_error;
 use fsrepl_types::report::Failure;
 use globset::Glob;
 use serde_json::json;
@@ -79,7 +79,7 @@ fn import_safekit(
     let scripts = module_dir.join("bin");
     let may_have_scripts = scripts
         .metadata()
-        .map_or_else(|err| is_disk_error(&err), |found| found.is_dir());
+        .map_or_else(|err| is_media_error(&err), |found| found.is_dir());
     let scripts = if may_have_scripts {
         let files = read_scripts(&scripts)?;
         notes.extend(list_skipped_scripts(&scripts, Path::new("")));

@@ -19,11 +19,11 @@ use cluster_api::{ConsoleLink, NodeReplaceResponse, Request, ShutdownResponse};
 use cluster_config::Problem;
 use cluster_config::edit::render_cluster_template;
 use cluster_config::load::{CLUSTER_FILE, load_cluster_file};
-use cluster_config::lookup::is_disk_error;
 use cluster_console::api::SetupComplete;
 use cluster_console::setup;
 use cluster_core::failover::State;
 use fsrepl::engine::options::EngineResult;
+use fsrepl::os::sys::is_media_error;
 use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::{Value, json};
 use std::fs;
@@ -97,7 +97,7 @@ fn check_existing_cluster(
     nodes: &[NewNode],
     text: &str,
 ) -> Result<ExistingCluster, Failure> {
-    if file.metadata().is_err_and(|err| !is_disk_error(&err)) {
+    if file.metadata().is_err_and(|err| !is_media_error(&err)) {
         return Ok(ExistingCluster::None);
     }
     let refuse = |difference: String| {

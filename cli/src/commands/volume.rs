@@ -15,7 +15,6 @@ use cluster_api::status::ModuleStatus;
 use cluster_api::{EngineRequest, EngineResponse};
 use cluster_config::add_volume::{NewVolume, VolumeAddition};
 use cluster_config::load::{MODULE_FILE, MODULES_DIR, list_module_names};
-use cluster_config::lookup::is_disk_error;
 use cluster_core::failover::State;
 use fsrepl::engine::control::call_engine;
 use fsrepl::engine::mount::has_engine_mount;
@@ -25,6 +24,7 @@ use fsrepl::engine::records::registry::{Registry, ReplicaRecord};
 use fsrepl::engine::volume::ensure_space;
 use fsrepl::identity::META_DIR;
 use fsrepl::objects::trees::measure_tree_usage;
+use fsrepl::os::sys::is_media_error;
 use fsrepl_types::report::{Failure, FailureKind};
 use fsrepl_types::volume::{Filesystem, VolumeOptions, align_size, check_size, device_path};
 use serde::Serialize;
@@ -115,7 +115,7 @@ fn create_volume(args: &VolumeCreateArgs, global: &Global) -> EngineResult {
         .map_err(|err| failure(FailureKind::Usage, err.to_string(), ""))?;
     addition.module.resolve_volume_directories(&global.state);
     let image = addition.image_path();
-    if let Some(err) = image.metadata().err().filter(is_disk_error) {
+    if let Some(err) = image.metadata().err().filter(is_media_error) {
         let reason = format!("cannot read {}: {err}", image.display());
         return Err(failure(FailureKind::Failed, reason, "check its disk"));
     }
@@ -353,7 +353,7 @@ fn list_superseded_data(
                 !has_engine_mount(dir)
                     && dir
                         .canonicalize()
-                        .map_or_else(|err| is_disk_error(&err), |other| other == path)
+                        .map_or_else(|err| is_media_error(&err), |other| other == path)
             });
         if is_in_use || !path.exists() {
             return None;

@@ -4,8 +4,8 @@
 //! Invariant: whatever cannot be reproduced on a copy, such as an ACL or an unknown group, reduces
 //! the access to it.
 
-use crate::lookup::is_disk_error;
 use crate::system;
+use fsrepl::os::sys::is_media_error;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -78,7 +78,7 @@ impl LocalAccess {
         // The kernel limits an extended attribute to 64 KiB.
         let mut acl = vec![0; 1 << 16];
         let len = match rustix::fs::getxattr(path, ACCESS_ACL, &mut acl[..]) {
-            Err(err) if is_disk_error(&err.into()) => return Err(err.into()),
+            Err(err) if is_media_error(&err.into()) => return Err(err.into()),
             len => len.unwrap_or(0),
         };
         let sticky = metadata.mode() & if metadata.is_dir() { STICKY } else { 0 };

@@ -15,11 +15,3 @@ pub fn none_if_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 pub fn may_exist(path: &Path) -> bool {
     !matches!(none_if_missing(path.symlink_metadata()), Ok(None))
 }
-
-/// Returns true for an unreadable sector, corrupt metadata or a wrong checksum.
-pub fn is_disk_error(err: &io::Error) -> bool {
-    matches!(
-        err.raw_os_error(),
-        Some(libc::EIO | libc::EUCLEAN | libc::EBADMSG)
-    )
-}

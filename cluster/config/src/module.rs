@@ -2,9 +2,9 @@
 
 use super::accounts::Account;
 use super::cluster::Cluster;
-use crate::lookup::is_disk_error;
 use cluster_core::NodeId;
 use fsrepl::engine::options::{Ack, DirectoryOptions};
+use fsrepl::os::sys::is_media_error;
 use fsrepl_types::volume::{IMAGE_FILE, VolumeOptions, device_path};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -285,7 +285,7 @@ impl ReplicateConfig {
     pub fn is_image_missing(&self) -> bool {
         !fsrepl::engine::mount::has_engine_mount(&self.directory)
             && std::fs::metadata(self.directory.join(IMAGE_FILE))
-                .is_err_and(|err| !is_disk_error(&err))
+                .is_err_and(|err| !is_media_error(&err))
     }
 }
 

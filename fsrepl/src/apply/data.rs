@@ -1,4 +1,4 @@
-//! Operations on file content: read, write, fallocate and seek.
+//! Operations on file content: write, fallocate and seek.
 
 use super::flush::{LocalFlush, SynchronousWrite};
 use super::replicated_dir::{Caller, Completion, ReplicatedDir, TrackedOp};
@@ -236,18 +236,33 @@ impl ReplicatedDir {
         let data = &data[..self.peer_limits.limit_write(offset, data.len())?];
         let range = offset..offset + data.len() as u64;
         tracked.mark_write(id, range, options.plan.mark_ahead)?;
-        let write = || {
-            self.objects.retry_on_no_space(|| {
-                rustix::io::retry_on_intr(|| rustix::io::pwrite(fd, data, offset))
-            })
-        };
+        let write_from =
+            |start: usize| {
+                let (rest, position) = (&data[start..], offset + start as u64);
+                let write = || {
+                    self.objects.retry_on_no_space(|| {
+                        rustix::io::retry_on_intr(|| rustix::io::pwrite(fd, rest, position))
+                    })
+                };
+                self.retry_after_repair(&file, position..position + rest.len() as u64, || {
+                    match caller {
+                        Some(caller) => credentials::with_caller_credentials(
+                            caller.uid, caller.gid, caller.pid, &file, write,
+                        ),
+                        None => credentials::with_writeback_credentials(&file, write),
+                    }
+                })
+            };
         let ticket = file.flush_errors.take_ticket();
-        let length = match caller {
-            Some(caller) => credentials::with_caller_credentials(
-                caller.uid, caller.gid, caller.pid, &file, write,
-            ),
-            None => credentials::with_writeback_credentials(&file, write),
-        }?;
+        let mut length = write_from(0)?;
+        // An unreadable last page makes a write short. If the rest fails, the written part must
+        // still be replicated, and the application gets the error when it continues.
+        if length < data.len() {
+            match write_from(length) {
+                Ok(rest) => length += rest,
+                Err(err) => tracked.report_failure(err),
+            }
+        }
         if options.plan.initializes_ahead {
             self.objects.initialize_ahead(fd, offset + length as u64);
         }
@@ -346,16 +361,14 @@ impl ReplicatedDir {
             }
             tracked.mark_extent_dirty(id, offset, length.max(touched.saturating_sub(offset)))?;
             let had_set_id = caller.uid != 0 && file.has_set_id_bits();
-            credentials::with_caller_credentials(
-                caller.uid,
-                caller.gid,
-                caller.pid,
-                &file,
-                || {
-                    self.objects
-                        .retry_on_no_space(|| self.objects.fallocate(fd, mode, offset, length))
-                },
-            )?;
+            let allocate = || {
+                self.objects
+                    .retry_on_no_space(|| self.objects.fallocate(fd, mode, offset, length))
+            };
+            self.retry_after_repair(&file, offset..offset.saturating_add(length), || {
+                let Caller { uid, gid, pid } = caller;
+                credentials::with_caller_credentials(uid, gid, pid, &file, allocate)
+            })?;
             let stat = rustix::fs::fstat(fd)?;
             self.objects.times.take_pending_mtime(id);
             Ok((file, stat, had_set_id))

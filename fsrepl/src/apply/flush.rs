@@ -178,7 +178,7 @@ impl ReplicatedDir {
             }
             let id = local.file.id;
             tracing::error!(object_id = %id, %err, "failed to flush a file to the local disk");
-            self.report_disk_error();
+            self.report_failed_flush(err);
         }
         (local.done)(flushed);
     }
@@ -204,6 +204,9 @@ impl ReplicatedDir {
         // for both disks anyway.
         let ticket = file.flush_errors.take_ticket();
         let flushed = file.flush(&FlushTarget::Object(FlushKind::Full), ticket);
+        if let Err(err) = flushed {
+            self.report_failed_flush(err);
+        }
         Box::new(move |result| done(result.and(flushed)))
     }
 }

@@ -180,6 +180,13 @@ impl ReplicatedDir {
                 self.peer_limits.check_file_size(size)?;
             }
             tracked.mark_extent_dirty(id, old.min(size), old.abs_diff(size).max(1))?;
+            // The new last page is repaired first. A truncation that fails on it may already have
+            // changed the size, so that the secondary's file no longer matches.
+            let edge = old.min(size);
+            if !edge.is_multiple_of(crate::limits::PAGE_BYTES) && size != old {
+                let read = || sys::read_fully(fd, edge - 1, &mut [0]);
+                self.retry_after_repair(&object, edge..edge, read)?;
+            }
             credentials::with_caller_credentials(
                 caller.uid,
                 caller.gid,

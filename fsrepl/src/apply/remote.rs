@@ -8,10 +8,11 @@ use super::meta::{replace_xattr, update_owner_and_mode};
 use super::names::{NewObject, create_inode, open_path_fd, remove_acl_of_whiteout};
 use crate::id::{ObjectId, Timestamp};
 use crate::objects::{
-    Entry, Kind, MODIFIED_OUT_OF_BAND, Objects, OpenObject, credentials, set_mtime,
+    Entry, Kind, MODIFIED_OUT_OF_BAND, Objects, OpenObject, RewriteTarget, credentials, set_mtime,
 };
 use crate::op::{self, Create, Fallocate, Flags, Name, Rename, SetAttr, Xattr, kind};
 use crate::os::inode_flags;
+use crate::os::media::is_transfer_error;
 use crate::os::sys::{self, Sys, to_cstring};
 use rustix::fd::AsFd;
 use rustix::fs::{AtFlags, RenameFlags, Stat};
@@ -49,6 +50,9 @@ pub enum ApplyError {
         /// The error returned by the kernel.
         err: Errno,
     },
+    /// A write covers a part of the pages at these offsets, which cannot be read.
+    #[error("write failed: the disk cannot read the rest of a partly written page")]
+    UnreadablePages(Vec<u64>),
     /// The operation is invalid.
     #[error("invalid operation: {0}")]
     ProtocolError(#[from] InvalidOperation),
@@ -128,6 +132,7 @@ pub fn apply_incoming_op(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSe
     credentials::switch_to_root();
     match op.kind {
         kind::WRITE => apply_write(objects, op),
+        kind::REWRITE => apply_rewrite(objects, op),
         kind::FALLOCATE => apply_fallocate(objects, op),
         kind::CREATE => apply_create(objects, op),
         kind::LINK => apply_link(objects, op),
@@ -155,6 +160,13 @@ fn apply_write(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyEr
             Ok(0) => return with_context("write", Err(Errno::IO)),
             Ok(written) => done += written,
             Err(Errno::INTR) => {}
+            Err(err) if is_transfer_error(err) => {
+                let range = op.offset..op.offset + op.payload.len() as u64;
+                return match objects.find_unreadable_edges(&open_object, range) {
+                    Ok(pages) if !pages.is_empty() => Err(ApplyError::UnreadablePages(pages)),
+                    _ => with_context("write", Err(Errno::IO)),
+                };
+            }
             Err(err) => return with_context("write", Err(err)),
         }
     }
@@ -166,6 +178,15 @@ fn apply_write(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyEr
         objects.times.set_pending_mtime(op.object, op.mtime);
     }
     Ok(FlushSet::Objects(vec![open_object]))
+}
+
+fn apply_rewrite(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
+    let _guard = objects.locks.lock_one(op.object);
+    let result = objects
+        .get_or_open(op.object)
+        .and_then(|file| objects.rewrite_page(&file, (op.offset, op.payload), RewriteTarget::Disk));
+    objects.log_rewrite(op.object, op.offset, result);
+    Ok(FlushSet::Nothing)
 }
 
 fn apply_fallocate(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {

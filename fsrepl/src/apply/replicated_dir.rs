@@ -5,15 +5,17 @@ use super::peer_limits::PeerLimits;
 use super::scope::{Cursors, ResyncState};
 use super::{Exclude, META_DIR};
 use crate::activity_log::{self, ActivityLog, RegionKey};
-use crate::id::{ObjectId, Seq};
+use crate::id::{IdSet, ObjectId, Seq};
+use crate::limits::PAGE_BYTES;
 use crate::objects::{Kind, Objects};
-use crate::op::Op;
+use crate::op::{Op, QueryRequest, QueryResult};
 use crate::os::sys::{self, Sys};
 use fsrepl_types::report::EngineReason;
 use parking_lot::Mutex;
 use rustix::fd::{AsFd, BorrowedFd};
 use rustix::fs::{AtFlags, Mode, OFlags, Stat};
 use rustix::io::Errno;
+use std::cell::Cell;
 use std::ffi::OsStr;
 use std::ops::Range;
 use std::sync::Arc;
@@ -70,6 +72,13 @@ pub trait ReplicationSink: Send + Sync {
     fn disconnect(&self, reason: &str, code: EngineReason);
 }
 
+/// The secondary's copy of a directory in one session.
+pub trait PeerCopy: Send + Sync {
+    /// Evaluates `request` after all operations sent so far. Returns `None` if the session is not
+    /// in sync, or if it ends or the time limit expires before the response.
+    fn query(&self, request: QueryRequest) -> Option<QueryResult>;
+}
+
 /// A replicated directory on the primary, where the application runs.
 pub struct ReplicatedDir {
     pub objects: Objects,
@@ -95,6 +104,11 @@ pub struct ReplicatedDir {
     /// The first failed writeback of a memory-mapped file that `understudy sync` has not reported
     /// yet.
     pub writeback_error: Mutex<Option<(ObjectId, Errno)>>,
+    /// The secondary of the last session that completed its resync. This is a leaf lock.
+    pub peer_copy: Mutex<Option<Arc<dyn PeerCopy>>>,
+    /// The objects that a verify has found to differ, or `None` if an earlier engine has found
+    /// some, so that any may. This is a leaf lock.
+    pub differing_objects: Mutex<Option<IdSet>>,
 }
 
 /// One operation's entry in the activity log. Regions are marked dirty before the system call and
@@ -105,6 +119,8 @@ pub struct ReplicatedDir {
 pub(super) struct TrackedOp<'a> {
     logged: Option<activity_log::LoggedOp<'a>>,
     objects: &'a Objects,
+    /// True if the log could not be written, whatever the cause. The request then fails with `EIO`.
+    has_log_failed: Cell<bool>,
 }
 
 impl TrackedOp<'_> {
@@ -120,6 +136,11 @@ impl TrackedOp<'_> {
                 %err,
                 "failed to write the activity log, so the application's request fails with EIO"
             );
+            self.has_log_failed.set(true);
+            if let Some(err) = Errno::from_io_error(&err) {
+                self.objects
+                    .record_if_damage("writing the activity log", err);
+            }
             Errno::IO
         })
     }
@@ -132,6 +153,13 @@ impl TrackedOp<'_> {
     pub(super) fn mark_write(&self, id: ObjectId, range: Range<u64>, ahead: u64) -> Sys<()> {
         self.objects.check_ctime_by_id(id)?;
         self.mark_dirty_with(|op| op.mark_write(id, range, ahead))
+    }
+
+    /// Marks a page that is overwritten with its own content. It stays out of the dirty bitmap,
+    /// because a resync would fail on the page if it remains unreadable.
+    pub(super) fn mark_rewrite(&self, id: ObjectId, offset: u64) -> Sys<()> {
+        self.objects.check_ctime_by_id(id)?;
+        self.mark_dirty_with(|op| op.mark_extent_unchanged(id, offset, PAGE_BYTES))
     }
 
     pub(super) fn mark_entries_dirty(&self, directory: ObjectId) -> Sys<()> {
@@ -155,6 +183,9 @@ impl TrackedOp<'_> {
     /// Reports that the system call failed. Most errors mean that nothing changed. After `EIO` the
     /// state is unknown, so all dirty regions stay dirty until the engine restarts.
     pub(super) fn report_failure(&self, err: Errno) {
+        if !self.has_log_failed.get() {
+            self.objects.record_if_damage("a write", err);
+        }
         if err == Errno::IO
             && let Some(op) = &self.logged
         {
@@ -186,6 +217,8 @@ impl ReplicatedDir {
             cursors,
             resync_state,
             writeback_error: Mutex::default(),
+            peer_copy: Mutex::default(),
+            differing_objects: Mutex::new(Some(IdSet::default())),
         }
     }
 
@@ -194,13 +227,17 @@ impl ReplicatedDir {
         TrackedOp {
             logged: self.activity_log.as_deref().map(ActivityLog::begin_op),
             objects: &self.objects,
+            has_log_failed: Cell::new(false),
         }
     }
 
     /// Reports that the disk failed to persist data. All dirty regions stay dirty until the engine
     /// restarts.
-    pub(super) fn report_disk_error(&self) {
-        self.begin_op().report_failure(Errno::IO);
+    pub fn report_failed_flush(&self, err: Errno) {
+        if let Some(log) = &self.activity_log {
+            log.begin_op().report_possibly_partial_write();
+        }
+        self.objects.disk_errors.record_failed_flush(err);
     }
 
     /// Submits the outcome of a local change for replication, unless `is_excluded` is set. The

@@ -1,12 +1,13 @@
 //! Measures whether the disks of a replica work, at the request of the cluster daemon (ADR 72).
 //!
-//! A probe overwrites and flushes one sector of `.understudy/probe`. The application cannot see the
+//! A probe overwrites and flushes one page of `.understudy/probe`. The application cannot see the
 //! file, and it is neither replicated nor tracked in the activity log. Each directory is probed by
 //! a thread of its own, because a hung disk blocks it indefinitely.
 
 use super::control::api::{DiskProblem, HealthResponse, SCHEMA};
 use crate::limits::{DISK_PROBE_MAX_STEP, DISK_PROBE_WAIT};
 use crate::os::block_device::WriteProgress;
+use crate::os::media::is_transfer_error;
 use crate::os::probe_file::write_probe_file;
 use crate::wakeup::align_delay;
 use parking_lot::Mutex;
@@ -169,16 +170,11 @@ fn write_unnamed_file(directory: &OwnedFd) -> Result<(), Errno> {
 /// Returns true if `err` shows a failed device or file system. A lack of space, quota, memory or
 /// descriptors does not, and would probably recur on the peer.
 fn is_disk_failure(err: Errno) -> bool {
-    matches!(
-        err,
-        Errno::IO
-            | Errno::ROFS
-            | Errno::UCLEAN
-            | Errno::BADMSG
-            | Errno::NODEV
-            | Errno::NXIO
-            | Errno::SHUTDOWN
-    )
+    is_transfer_error(err)
+        || matches!(
+            err,
+            Errno::ROFS | Errno::NODEV | Errno::NXIO | Errno::SHUTDOWN
+        )
 }
 
 #[cfg(test)]

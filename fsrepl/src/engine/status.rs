@@ -6,6 +6,7 @@ use fsrepl_types::report::{
     DataState, EngineEvent, EngineNotice, EngineReason, OpenEnum, Reporter, State, StateLine,
 };
 use parking_lot::{Condvar, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 /// The status of one replica on this node.
@@ -16,7 +17,7 @@ pub struct StatusCell {
     notices: Mutex<Vec<EngineNotice>>,
     /// A counter of the changes that are relevant to the cluster, and the condition variable on
     /// which watchers wait.
-    version: (Mutex<u64>, Condvar),
+    version: Arc<(Mutex<u64>, Condvar)>,
 }
 
 impl StatusCell {
@@ -27,7 +28,7 @@ impl StatusCell {
             line: Mutex::new((line, SystemTime::now())),
             report,
             notices: Mutex::default(),
-            version: (Mutex::new(1), Condvar::new()),
+            version: Arc::new((Mutex::new(1), Condvar::new())),
         }
     }
 
@@ -93,8 +94,16 @@ impl StatusCell {
     /// Wakes the watchers. Call it directly for changes outside the state line, such as to the
     /// identity or the session.
     pub fn notify_watchers(&self) {
-        *self.version.0.lock() += 1;
-        self.version.1.notify_all();
+        self.create_notifier()();
+    }
+
+    /// Returns a function that wakes the watchers. It takes only a leaf lock.
+    pub fn create_notifier(&self) -> impl Fn() + use<> {
+        let version = self.version.clone();
+        move || {
+            *version.0.lock() += 1;
+            version.1.notify_all();
+        }
     }
 
     /// Waits up to `timeout` for the version to differ from `seen`. Returns the current version.

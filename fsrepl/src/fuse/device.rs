@@ -17,7 +17,7 @@ use crate::io::page_cache;
 use crate::io::pattern::ReadPlan;
 use crate::limits::{CACHED_READ_TIME, FUSE_MAX_WRITE, IO_THREADS, KERNEL_TTL};
 use crate::objects::{FlushKind, OpenObject};
-use crate::os::sys::{Sys, read_fully};
+use crate::os::sys::Sys;
 use fuser::{
     BsdFileFlags, CopyFileRangeFlags, Errno as FuseErrno, FileHandle, Filesystem, FopenFlags,
     Generation, INodeNo, InitFlags, IoctlFlags, KernelConfig, LockOwner, OpenFlags, Owner,
@@ -27,7 +27,6 @@ use fuser::{
 };
 use std::cell::RefCell;
 use std::ffi::OsStr;
-use std::os::fd::AsFd;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
@@ -326,7 +325,7 @@ impl Filesystem for Device {
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let name = name.to_owned();
         self.dispatch(request, parent, move |bridge| {
-            match bridge.lookup(to_object_id(parent), &name) {
+            match bridge.check_metadata(bridge.lookup(to_object_id(parent), &name)) {
                 Ok(found) => reply.entry(
                     &KERNEL_TTL,
                     &found.map_or_else(negative_entry_attr, |(id, stat)| to_file_attr(id, &stat)),
@@ -352,7 +351,7 @@ impl Filesystem for Device {
         reply: ReplyAttr,
     ) {
         self.dispatch(request, ino, move |bridge| {
-            match bridge.replicated_dir.stat(to_object_id(ino)) {
+            match bridge.check_metadata(bridge.replicated_dir.stat(to_object_id(ino))) {
                 Ok(stat) => reply.attr(&KERNEL_TTL, &to_file_attr(to_object_id(ino), &stat)),
                 Err(err) => reply.error(to_fuse_errno(err)),
             }
@@ -401,7 +400,7 @@ impl Filesystem for Device {
 
     fn readlink(&self, request: &Request, ino: INodeNo, reply: ReplyData) {
         self.dispatch(request, ino, move |bridge| {
-            match bridge.replicated_dir.readlink(to_object_id(ino)) {
+            match bridge.check_metadata(bridge.replicated_dir.readlink(to_object_id(ino))) {
                 Ok(target) => reply.data(&target),
                 Err(err) => reply.error(to_fuse_errno(err)),
             }
@@ -623,7 +622,9 @@ impl Filesystem for Device {
             }
             let mut buffer = READ_BUFFER.take();
             buffer.resize(buffer.len().max(size), 0);
-            if let Some(length) = page_cache::read_cached(&**file, offset, &mut buffer[..size]) {
+            if let Some(length) = page_cache::read_cached(&**file, offset, &mut buffer[..size])
+                && self.bridge.replicated_dir.was_read_reliable(file)
+            {
                 // If this thread was preempted, its own prefetch may have completed meanwhile.
                 let was_cached = began.elapsed() < CACHED_READ_TIME;
                 let (file, plan) = (file.clone(), plan(file, was_cached));
@@ -643,7 +644,12 @@ impl Filesystem for Device {
             let mut buffer = vec![0; size];
             let result = file
                 .map_or_else(|| bridge.open_and_begin_read(target, size), Ok)
-                .and_then(|file| Ok((read_fully(file.as_fd(), offset, &mut buffer)?, file)));
+                .and_then(|file| {
+                    Ok((
+                        bridge.replicated_dir.read(&file, offset, &mut buffer)?,
+                        file,
+                    ))
+                });
             drop(transfer);
             match result {
                 Ok((length, file)) => {
@@ -778,7 +784,7 @@ impl Filesystem for Device {
                 false,
                 |next, id, _, mode, name| reply.add(INodeNo(id.0), next, to_file_type(mode), name),
             );
-            match result {
+            match bridge.check_metadata(result) {
                 Ok(()) => reply.ok(),
                 Err(err) => reply.error(to_fuse_errno(err)),
             }
@@ -810,7 +816,7 @@ impl Filesystem for Device {
                     reply.add(INodeNo(id.0), next, name, &KERNEL_TTL, &attr, Generation(0))
                 },
             );
-            match result {
+            match bridge.check_metadata(result) {
                 Ok(()) => reply.ok(),
                 Err(err) => reply.error(to_fuse_errno(err)),
             }
@@ -878,9 +884,11 @@ impl Filesystem for Device {
         let name = name.to_owned();
         self.dispatch(request, ino, move |bridge| {
             reply_xattr(size, reply, |value| {
-                bridge
-                    .replicated_dir
-                    .getxattr(to_object_id(ino), &name, value)
+                bridge.check_metadata(bridge.replicated_dir.getxattr(
+                    to_object_id(ino),
+                    &name,
+                    value,
+                ))
             });
         });
     }
@@ -889,7 +897,7 @@ impl Filesystem for Device {
         let caller = identify_caller(request);
         self.dispatch(request, ino, move |bridge| {
             reply_xattr(size, reply, |value| {
-                bridge.listxattr(caller, to_object_id(ino), value)
+                bridge.check_metadata(bridge.listxattr(caller, to_object_id(ino), value))
             });
         });
     }
@@ -961,10 +969,11 @@ impl Filesystem for Device {
         reply: ReplyLseek,
     ) {
         self.dispatch(request, ino, move |bridge| {
-            match bridge
-                .replicated_dir
-                .seek(to_object_id(ino), offset, whence)
-            {
+            match bridge.check_metadata(bridge.replicated_dir.seek(
+                to_object_id(ino),
+                offset,
+                whence,
+            )) {
                 Ok(position) => reply.offset(position),
                 Err(err) => reply.error(to_fuse_errno(err)),
             }

@@ -57,6 +57,12 @@ impl Transfer {
 }
 
 impl Bridge {
+    /// Returns the result of reading metadata, and records damage if the disk has made it fail.
+    fn check_metadata<T>(&self, result: Sys<T>) -> Sys<T> {
+        let objects = &self.replicated_dir.objects;
+        result.inspect_err(|err| objects.record_if_damage("reading metadata", *err))
+    }
+
     /// Returns `None` if the name does not exist. The kernel may cache that result, because names
     /// are created only through this mount.
     fn lookup(&self, parent: ObjectId, name: &OsStr) -> Sys<Option<ObjectStat>> {
@@ -223,7 +229,7 @@ impl Bridge {
 
     /// Opens the file of a read, which may wait for the disk, and calls [`Bridge::begin_read`].
     fn open_and_begin_read(&self, transfer: Transfer, length: usize) -> Sys<Arc<OpenObject>> {
-        let file = self.replicated_dir.objects.get_or_open(transfer.id)?;
+        let file = self.check_metadata(self.replicated_dir.objects.get_or_open(transfer.id))?;
         self.begin_read(transfer, &file, length).map(|()| file)
     }
 

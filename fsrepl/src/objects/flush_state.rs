@@ -53,14 +53,25 @@ impl FlushErrors {
         self.reported.fetch_max(self.count.load(SeqCst), SeqCst);
     }
 
+    /// Records the error of `take_error` for later flushes, unless a running flush will take it.
+    pub fn poll(&self, take_error: impl FnOnce() -> Sys<()>) {
+        if let Some(mut latest) = self.latest.try_lock() {
+            self.record(&mut latest, take_error());
+        }
+    }
+
+    fn record(&self, latest: &mut Option<Errno>, result: Sys<()>) {
+        if let Err(err) = result {
+            *latest = Some(err);
+            self.count.fetch_add(1, SeqCst);
+        }
+    }
+
     /// Calls `take_error`, which must return any writeback error that the descriptor has not reported
     /// yet. Also fails if another call has failed since `ticket` was taken.
     pub fn check(&self, ticket: FlushTicket, take_error: impl FnOnce() -> Sys<()>) -> Sys<()> {
         let mut latest = self.latest.lock();
-        if let Err(err) = take_error() {
-            *latest = Some(err);
-            self.count.fetch_add(1, SeqCst);
-        }
+        self.record(&mut latest, take_error());
         let has_failed = self.has_failed_since(ticket);
         latest.filter(|_| has_failed).map_or(Ok(()), Err)
     }

@@ -5,6 +5,7 @@ mod copy_before_write;
 pub mod credentials;
 mod ctime_check;
 pub mod cursor;
+mod disk_errors;
 mod entry;
 mod excluded_names;
 mod fd_cache;
@@ -12,6 +13,7 @@ mod flush;
 mod flush_state;
 pub mod image;
 mod locks;
+mod rewrite;
 mod store;
 mod table;
 mod times;
@@ -20,12 +22,14 @@ mod unnamed;
 
 pub use copy_before_write::{Change, SnapshotWriter};
 pub use ctime_check::MODIFIED_OUT_OF_BAND;
+pub use disk_errors::DiskErrorLog;
 pub use entry::{Entry, Kind};
 pub use excluded_names::ExcludedNames;
 pub use fd_cache::{DirEntry, OpenObject, ReaddirCursor};
 pub use flush::FlushTarget;
 pub use flush_state::{FlushKind, FlushTicket};
 pub use locks::{LockGuard, Locks};
+pub use rewrite::RewriteTarget;
 pub use table::Table;
 pub use times::{Housekeeper, Times, now as times_now};
 
@@ -82,6 +86,8 @@ pub struct Objects {
     volume: RwLock<Option<image::VolumeLayout>>,
     /// The conflict copies that need the blocks of the image before they are overwritten.
     pub image_trackers: ImageTrackers,
+    pub disk_errors: Arc<DiskErrorLog>,
+    padding: rewrite::Padding,
 }
 
 impl Objects {
@@ -129,6 +135,8 @@ impl Objects {
     fn with_table(root: OwnedFd, table: Table, entry: Entry) -> Objects {
         table.insert(ObjectId::ROOT, entry);
         Objects {
+            disk_errors: Arc::new(DiskErrorLog::new(root.as_fd())),
+            padding: Default::default(),
             root: Arc::new(root),
             table,
             locks: Locks::default(),
@@ -396,6 +404,7 @@ impl Objects {
     /// modification time and excludes the metadata directory from the root's link count.
     pub fn convert_backing_stat_to_fuse_stat(&self, id: ObjectId, stat: &mut Stat) {
         self.times.apply_pending_mtime(id, stat);
+        self.remove_padding(id, stat);
         if self.unnamed.contains(id) {
             stat.st_nlink = 0;
         }

@@ -156,13 +156,17 @@ impl Times {
 /// Periodic housekeeping for the objects of a replica.
 pub struct Housekeeper {
     progress: u64,
+    was_table_damaged: bool,
 }
 
 impl Housekeeper {
     /// Creates the housekeeping state. `progress` is the current value of any counter that changes
     /// with activity.
     pub fn new(progress: u64) -> Housekeeper {
-        Housekeeper { progress }
+        Housekeeper {
+            progress,
+            was_table_damaged: false,
+        }
     }
 
     /// Writes the pending modification times that are old enough, and limits the memory use of the
@@ -171,6 +175,9 @@ impl Housekeeper {
     pub fn write_mtimes_and_trim_table(&mut self, objects: &Objects, progress: u64) -> Duration {
         objects.write_pending_mtimes(LAZY_MTIME_DELAY.as_millis() as u64);
         objects.table.write_back_and_evict();
+        if objects.table.is_damaged() && !std::mem::replace(&mut self.was_table_damaged, true) {
+            objects.record_if_damage("reading the object table", rustix::io::Errno::IO);
+        }
         if std::mem::replace(&mut self.progress, progress) == progress {
             crate::wakeup::align_delay(IDLE_MTIME_DELAY)
         } else {

@@ -132,12 +132,31 @@ impl Devices {
 /// Returns the sysfs directories of the request queues below the file system that contains `directory`.
 /// This may block on the disk.
 pub(crate) fn list_request_queues(directory: BorrowedFd<'_>) -> BTreeSet<PathBuf> {
+    find_request_queues(list_devices(directory))
+}
+
+/// Returns the names of the devices of the file system that contains `directory`, for messages.
+pub(crate) fn name_devices(directory: BorrowedFd<'_>) -> String {
+    let name = |device: &PathBuf| {
+        if let Ok(mapped) = fs::read_to_string(device.join("dm/name")) {
+            return Some(format!("/dev/mapper/{}", mapped.trim()));
+        }
+        let path = device.canonicalize().ok()?;
+        Some(format!("/dev/{}", path.file_name()?.display()))
+    };
+    let names = Vec::from_iter(list_devices(directory).iter().filter_map(name));
+    match names.is_empty() {
+        true => "an unknown device".into(),
+        false => names.join(" or "),
+    }
+}
+
+/// Returns the sysfs directories of the devices that hold `directory`, as far as they are known.
+fn list_devices(directory: BorrowedFd<'_>) -> Vec<PathBuf> {
     let devices = Devices::for_directory(directory).ok();
-    find_request_queues(
-        devices
-            .and_then(|devices| devices.list())
-            .unwrap_or_default(),
-    )
+    devices
+        .and_then(|devices| devices.list())
+        .unwrap_or_default()
 }
 
 /// Follows `devices` through partitions, device-mapper and software RAID, and returns all their queues.

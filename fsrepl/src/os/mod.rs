@@ -6,6 +6,7 @@ pub mod durable;
 pub mod free_space;
 pub mod fs_limits;
 pub mod inode_flags;
+pub mod media;
 pub(crate) mod probe_file;
 pub(crate) mod reserve;
 pub mod resolved_dir;

@@ -634,6 +634,9 @@ impl Session {
         let cause = (directory.objects.snapshot_writer())
             .and_then(|writer| writer.failure())
             .unwrap_or_else(|| ended.to_string());
+        if let SessionEnd::Apply(ApplyError::System { err, .. }) = ended {
+            directory.objects.record_if_damage("a write", err);
+        }
         let has_diverged = matches!(&ended, SessionEnd::Apply(error) if is_tree_mismatch(error));
         if has_diverged {
             directory.mark_all_dirty();
@@ -839,6 +842,10 @@ impl Session {
     /// Records a failed flush of `directory`, and returns the error to report.
     fn record_flush_failure(&self, directory: usize, err: Errno) -> FlushError {
         self.has_flush_failed.store(true, SeqCst);
+        self.directories[directory]
+            .objects
+            .disk_errors
+            .record_failed_flush(err);
         self.observer.record_flush_failure();
         match self.directories.as_slice() {
             [_] => FlushError::Disk(err),

@@ -10,12 +10,13 @@ use super::source::{BulkChannel, ResyncError, ResyncSource, Round, StatCheck, na
 use crate::apply::read_xattrs;
 use crate::id::{ObjectId, Timestamp};
 use crate::limits::{
-    COMPARE_BLOCK, COMPARE_FINE, FRAME_BODY, RESYNC_CHUNK, RESYNC_PIPELINE_DEPTH,
+    COMPARE_BLOCK, COMPARE_FINE, FRAME_BODY, PAGE_BYTES, RESYNC_CHUNK, RESYNC_PIPELINE_DEPTH,
     RESYNC_QUERY_BYTES, RESYNC_REQUEST_BYTES, RESYNC_ROUND, RESYNC_ROUND_BYTES,
 };
 use crate::objects::{Kind, OpenObject, credentials, mtime};
 use crate::op::{self, Fallocate, Op, QueryRequest, QueryResult, SyncMeta, Xattr, kind};
 use crate::os::inode_flags;
+use crate::os::media::{is_transfer_error, read_page};
 use crate::os::sys::{find_data_end, find_next_data, read_fully};
 use crate::ranges::Range;
 use rustix::fd::AsFd;
@@ -130,14 +131,14 @@ impl ResyncSource<'_> {
                 let is_current = file.fully_dirty == self.scope.is_fully_dirty(id)
                     && !cursors.is_restart_requested(id);
                 if !is_file || is_current {
-                    match file.next_action(size, cursors.get(id)) {
-                        NextAction::Compare(range) => {
-                            self.compare_chunk_and_send_differences(id, file, &object, range)?
-                        }
-                        NextAction::Send(range) => {
-                            self.send_chunk_without_comparing(id, file, &object, range)?
-                        }
-                        _ => {}
+                    let action = file.next_action(size, cursors.get(id));
+                    if let NextAction::Compare(range) | NextAction::Send(range) = action {
+                        let sent = if action == NextAction::Compare(range) {
+                            self.compare_chunk_and_send_differences(id, file, &object, range)
+                        } else {
+                            self.send_chunk_without_comparing(id, file, &object, range)
+                        };
+                        sent.map_err(|err| self.locate_read_error(&object, range.0, err))?;
                     }
                     cursors.set(id, file.resync_cursor());
                     next = file.next_action(size, cursors.get(id));
@@ -159,6 +160,21 @@ impl ResyncSource<'_> {
             self.throttle()?;
         }
         Ok(NextAction::Finish)
+    }
+
+    /// Returns an error that names the unreadable page, if one has caused `err` in the chunk of
+    /// data after `from`. The secondary cannot supply the page, because its copy may be older.
+    fn locate_read_error(&self, file: &OpenObject, from: u64, err: ResyncError) -> ResyncError {
+        if matches!(err, ResyncError::Local(_, cause) if is_transfer_error(cause))
+            && let Ok(Some(data)) = find_next_data(file, from)
+            && let Some(offset) = (data - data % PAGE_BYTES..data + RESYNC_CHUNK as u64)
+                .step_by(PAGE_BYTES as usize)
+                .find(|offset| read_page(file, *offset) == Ok(None))
+        {
+            self.volume.record_unreadable_page(file, offset);
+            return ResyncError::Unreadable(file.id, offset);
+        }
+        err
     }
 
     /// Opens an object that is not in sync yet. Returns `None` if it is in sync or no longer
@@ -700,12 +716,8 @@ impl ResyncSource<'_> {
     }
 
     fn take_next_file_ranges(&mut self, id: ObjectId, object: &OpenObject, max_bytes: u64) -> Part {
-        let data = |at| {
-            find_next_data(object, at)
-                .ok()
-                .flatten()
-                .unwrap_or(u64::MAX)
-        };
+        // These are only hints. An error recurs when the range is read.
+        let data = |at| find_next_data(object, at).map_or(at, |data| data.unwrap_or(u64::MAX));
         let hole = |at, limit| find_data_end(object, at, limit).unwrap_or(limit);
         let size = rustix::fs::fstat(object).map_or(u64::MAX, |stat| stat.st_size as u64);
         let file = self.contents.files.entry(id.0).or_default();

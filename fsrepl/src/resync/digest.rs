@@ -1,18 +1,19 @@
 //! BLAKE3 digests of file blocks. They let the nodes compare content instead of sending it.
 
 use crate::id::ObjectId;
+use crate::io::page_cache;
 use crate::limits::{
-    COMPARE_BLOCK, COMPARE_FINE, DIRECT_ALIGN, RESYNC_CHUNK, RESYNC_MAX_UNCOMPARED, RESYNC_ROUND,
-    RESYNC_ROUND_BYTES,
+    COMPARE_BLOCK, COMPARE_FINE, MAX_FOLIO_BYTES, RESYNC_CHUNK, RESYNC_MAX_UNCOMPARED,
+    RESYNC_ROUND, RESYNC_ROUND_BYTES,
 };
 use crate::objects::{Kind, Objects, mtime};
 use crate::op::{Bytes, Digests};
-use crate::os::sys::{self, Sys, find_data_end, find_next_data, read_fully};
+use crate::os::media::{align_buffer, is_transfer_error, read_uncached};
+use crate::os::sys::{Sys, find_data_end, find_next_data, read_fully};
 use crate::parallel::map_overlapped;
 use parking_lot::Mutex;
-use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
+use rustix::fd::{AsFd, BorrowedFd};
 use rustix::fs::AtFlags;
-use rustix::io::Errno;
 
 /// The truncated digest of one block. It is long enough to rule out accidental collisions within a
 /// replica.
@@ -24,6 +25,9 @@ pub const UNKNOWN_SIZE: u64 = u64::MAX;
 /// The digest that stands for a block without data. No content hashes to this value.
 pub const HOLE: Digest = [0; 16];
 
+/// The digest that stands for a block that the disk cannot read.
+pub const UNREADABLE: Digest = [0xff; 16];
+
 /// Returns the digest of one block.
 pub fn compute_block_digest(block: &[u8]) -> Digest {
     let mut digest = HOLE;
@@ -31,89 +35,33 @@ pub fn compute_block_digest(block: &[u8]) -> Digest {
     digest
 }
 
-/// A reader of file content.
-pub enum Reader<'a> {
-    /// Reads through the page cache, as applications do.
-    Cached(BorrowedFd<'a>),
-    /// Reads from the disk with `O_DIRECT`.
-    Direct(OwnedFd),
-}
-
-impl<'a> Reader<'a> {
-    /// Creates a reader for `fd`.
-    ///
-    /// # Errors
-    /// `EINVAL` or `EOPNOTSUPP` if `direct` is set and the file system does not support direct I/O.
-    pub fn new(fd: BorrowedFd<'a>, direct: bool) -> Sys<Reader<'a>> {
-        if !direct {
-            return Ok(Reader::Cached(fd));
+/// Returns the digests of the blocks in a range, with [`UNREADABLE`] for each that the disk cannot
+/// read. With `direct`, they are read from the disk instead of the page cache.
+pub fn compute_range_digests(
+    file: BorrowedFd<'_>,
+    (offset, length): (u64, u64),
+    block: usize,
+    direct: bool,
+) -> Sys<Vec<Digest>> {
+    let mut digests = vec![HOLE; length.div_ceil(block as u64) as usize];
+    let result = for_each_block_from(file, (offset, length), block, direct, |at, data| {
+        digests[(at - offset) as usize / block] = compute_block_digest(data)
+    });
+    match result {
+        Err(err) if is_transfer_error(err) && digests.len() == 1 => {
+            // An unreadable block map is an error of the whole file.
+            find_next_data(file, offset)?;
+            digests[0] = UNREADABLE;
         }
-        sys::reopen(fd, libc::O_RDONLY | libc::O_DIRECT).map(Reader::Direct)
-    }
-
-    /// Like [`for_each_block`]. For direct I/O, `offset` and `block` must be multiples of
-    /// [`DIRECT_ALIGN`].
-    pub fn read_blocks(
-        &self,
-        offset: u64,
-        length: u64,
-        block: usize,
-        visit: impl FnMut(u64, &[u8]),
-    ) -> Sys<()> {
-        match self {
-            Reader::Cached(fd) => for_each_block(*fd, offset, length, block, visit),
-            Reader::Direct(fd) => {
-                // Alignment may extend the read past the end of the range. The excess is not passed
-                // on.
-                let end = offset + length;
-                let mut visit = visit;
-                for_each_block_with_reader(
-                    fd.as_fd(),
-                    (offset, length.next_multiple_of(DIRECT_ALIGN as u64)),
-                    block,
-                    read_direct,
-                    |at, data| {
-                        if at < end {
-                            visit(at, &data[..data.len().min((end - at) as usize)]);
-                        }
-                    },
-                )
+        Err(err) if is_transfer_error(err) => {
+            for (digest, at) in digests.iter_mut().zip((offset..).step_by(block)) {
+                let range = (at, (offset + length - at).min(block as u64));
+                *digest = compute_range_digests(file, range, block, true)?[0];
             }
         }
+        other => other?,
     }
-}
-
-impl Reader<'_> {
-    /// Returns the digests of the blocks in a range.
-    pub fn compute_range_digests(
-        &self,
-        offset: u64,
-        length: u64,
-        block: usize,
-    ) -> Sys<Vec<Digest>> {
-        let mut digests = vec![HOLE; length.div_ceil(block as u64) as usize];
-        self.read_blocks(offset, length, block, |at, data| {
-            digests[(at - offset) as usize / block] = compute_block_digest(data)
-        })?;
-        Ok(digests)
-    }
-}
-
-/// Reads until `into` is full or the file ends. An unaligned short read is treated as the end of
-/// the file, because the next read would be unaligned.
-fn read_direct(fd: BorrowedFd<'_>, offset: u64, into: &mut [u8]) -> Sys<usize> {
-    let mut done = 0;
-    while done < into.len() {
-        match rustix::io::pread(fd, &mut into[done..], offset + done as u64) {
-            Ok(bytes_read) if bytes_read == 0 || !bytes_read.is_multiple_of(DIRECT_ALIGN) => {
-                return Ok(done + bytes_read);
-            }
-            Ok(bytes_read) => done += bytes_read,
-            Err(Errno::INTR) => {}
-            Err(err) => return Err(err),
-        }
-    }
-    Ok(done)
+    Ok(digests)
 }
 
 /// Calls `visit` with the offset and data of each block that holds data in the `length` bytes from
@@ -125,20 +73,27 @@ pub fn for_each_block(
     block: usize,
     visit: impl FnMut(u64, &[u8]),
 ) -> Sys<()> {
-    for_each_block_with_reader(file.as_fd(), (offset, length), block, read_fully, visit)
+    for_each_block_from(file.as_fd(), (offset, length), block, false, visit)
 }
 
-/// Like [`for_each_block`], with a custom `read` function. Its buffer is aligned to
-/// [`DIRECT_ALIGN`] bytes.
-pub fn for_each_block_with_reader(
+/// Like [`for_each_block`]. With `direct`, it reads from the disk, and `offset` and `block` should be
+/// multiples of the page size.
+fn for_each_block_from(
     file: BorrowedFd<'_>,
     (offset, length): (u64, u64),
     block: usize,
-    read: impl Fn(BorrowedFd<'_>, u64, &mut [u8]) -> Sys<usize>,
+    direct: bool,
     mut visit: impl FnMut(u64, &[u8]),
 ) -> Sys<()> {
     let mut memory = READ_BUFFER.take();
-    let read = read_in_chunks(file, (offset, length), block, &mut memory, read, &mut visit);
+    let read = read_in_chunks(
+        file,
+        (offset, length),
+        block,
+        &mut memory,
+        direct,
+        &mut visit,
+    );
     READ_BUFFER.set(memory);
     read
 }
@@ -153,7 +108,7 @@ fn read_in_chunks(
     (offset, length): (u64, u64),
     block: usize,
     memory: &mut Vec<u8>,
-    read: impl Fn(BorrowedFd<'_>, u64, &mut [u8]) -> Sys<usize>,
+    direct: bool,
     visit: &mut impl FnMut(u64, &[u8]),
 ) -> Sys<()> {
     let end = offset + length;
@@ -168,17 +123,15 @@ fn read_in_chunks(
         let data_end = find_data_end(file, data, limit)?;
         let until = data_end.next_multiple_of(block as u64).min(limit);
         let read_length = (until - first) as usize;
-        let needed = read_length.next_multiple_of(DIRECT_ALIGN) + DIRECT_ALIGN;
-        if memory.len() < needed {
-            memory.resize(needed, 0);
-        }
-        let pad = memory.as_ptr().align_offset(DIRECT_ALIGN).min(DIRECT_ALIGN);
-        let buffer = &mut memory[pad..pad + read_length];
-        let bytes_read = read(file, first, buffer)?;
+        let buffer = align_buffer(memory, read_length);
+        let bytes_read = match direct {
+            true => read_uncached(file, first, buffer)?.min(read_length),
+            false => read_fully(file, first, &mut buffer[..read_length])?,
+        };
         for (index, block_data) in buffer[..bytes_read].chunks(block).enumerate() {
             visit(first + (index * block) as u64, block_data);
         }
-        if bytes_read < buffer.len() {
+        if bytes_read < read_length {
             return Ok(());
         }
         at = until;
@@ -186,7 +139,7 @@ fn read_in_chunks(
     Ok(())
 }
 
-/// Returns the secondary's digests of these chunks. A chunk that cannot be read is reported as
+/// Returns the secondary's digests of these chunks. A file that cannot be opened is reported as
 /// unknown, and the primary then sends all of it. With `direct`, the blocks are read from the disk
 /// instead of the page cache.
 pub fn compute_digests(objects: &Objects, direct: bool, block: u32, chunks: &[Chunk]) -> Digests {
@@ -202,7 +155,6 @@ pub fn compute_digests(objects: &Objects, direct: bool, block: u32, chunks: &[Ch
     let remaining = Mutex::new(2 * RESYNC_ROUND_BYTES);
     let digest_chunk = |&(id, offset, length): &Chunk| -> Sys<(u64, Bytes)> {
         let file = objects.open_for_reading(id)?;
-        let source = Reader::new(file.as_fd(), direct)?;
         let size = rustix::fs::fstat(&*file)?.st_size as u64;
         let mut remaining = remaining.lock();
         // Limit the requested length in whole blocks: the digest of a partial block is useless.
@@ -211,13 +163,24 @@ pub fn compute_digests(objects: &Objects, direct: bool, block: u32, chunks: &[Ch
             .min(size.saturating_sub(offset));
         *remaining -= length;
         drop(remaining);
-        Ok((
-            size,
-            pack_digests(&source.compute_range_digests(offset, length, block)?),
-        ))
+        let digests = compute_range_digests(file.as_fd(), (offset, length), block, direct)?;
+        if block == COMPARE_FINE && direct {
+            // The block appears to differ. A repair must not find it equal in the page cache.
+            let start = offset - offset % MAX_FOLIO_BYTES;
+            page_cache::evict(&*file, start..start.saturating_add(MAX_FOLIO_BYTES));
+        }
+        // The first comparison of each block uses this size.
+        for (digest, at) in digests.iter().zip((offset..u64::MAX).step_by(block)) {
+            if *digest == UNREADABLE && block == COMPARE_BLOCK {
+                objects.disk_errors.record_read_error(id, at);
+            }
+        }
+        Ok((size, pack_digests(&digests)))
     };
     map_chunks(chunks, direct, |chunk| {
-        digest_chunk(chunk).unwrap_or((UNKNOWN_SIZE, Bytes::new()))
+        digest_chunk(chunk)
+            .inspect_err(|err| objects.record_if_damage("reading metadata", *err))
+            .unwrap_or((UNKNOWN_SIZE, Bytes::new()))
     })
 }
 
@@ -225,7 +188,7 @@ pub fn compute_digests(objects: &Objects, direct: bool, block: u32, chunks: &[Ch
 pub type Chunk = (ObjectId, u64, u32);
 
 /// Returns the ranges of `chunks` for [`Objects::prefetch`], as far as one query may cover them.
-pub fn list_ranges_to_prefetch(chunks: &[Chunk]) -> Vec<(ObjectId, u64, u64)> {
+fn list_ranges_to_prefetch(chunks: &[Chunk]) -> Vec<(ObjectId, u64, u64)> {
     let mut remaining = 2 * RESYNC_ROUND_BYTES;
     let to_range = |&(id, offset, length): &Chunk| {
         remaining = remaining.checked_sub(length.into())?;
@@ -235,7 +198,7 @@ pub fn list_ranges_to_prefetch(chunks: &[Chunk]) -> Vec<(ObjectId, u64, u64)> {
 }
 
 /// Calls `read` for each chunk. Direct reads cannot be prefetched, so they run concurrently instead.
-pub fn map_chunks<R: Send>(
+fn map_chunks<R: Send>(
     chunks: &[Chunk],
     direct: bool,
     read: impl Fn(&Chunk) -> R + Sync,

@@ -32,6 +32,12 @@ pub enum ResyncError {
     /// An error from the local file system.
     #[error("failed to read the file or directory with ID {0} on the primary: {1}")]
     Local(ObjectId, Errno),
+    /// The page of a file at this offset must be sent, but cannot be read.
+    #[error(
+        "the primary's disk cannot read the 4 KiB at offset {1} of the file with ID {0}; see \
+         \"Bad sectors\" in the manual"
+    )]
+    Unreadable(ObjectId, u64),
     /// An error on the bulk connection.
     #[error("comparison with the secondary failed: {0}")]
     Bulk(#[source] BulkError),
@@ -48,6 +54,8 @@ pub enum ResyncError {
 pub enum BulkError {
     #[error("the replication connection was closed")]
     SessionClosed,
+    #[error("the secondary has not responded in time")]
+    TimedOut,
     #[error(transparent)]
     Io(#[from] io::Error),
     #[error(transparent)]

@@ -2,17 +2,18 @@
 //! digests for the next round are requested while the current round is read locally, so both nodes
 //! read at the same time.
 
-use super::{
-    Difference, DifferenceKind, Verifier, VerifyError, differences, ignore_error_if_object_deleted,
-    invalid_response_error,
-};
+use super::{DifferenceKind, Side, Verifier, VerifyError, invalid_response_error};
 use crate::apply::ReplicatedDir;
 use crate::id::ObjectId;
-use crate::limits::{COMPARE_BLOCK, COMPARE_FINE, RESYNC_CHUNK, RESYNC_REQUEST_BYTES, VERIFY_HOLE};
+use crate::limits::{
+    COMPARE_BLOCK, COMPARE_FINE, RESYNC_CHUNK, RESYNC_REQUEST_BYTES, VERIFY_HOLE,
+    VERIFY_UNREADABLE_PAGES,
+};
 use crate::objects::OpenObject;
 use crate::op::{Digests, QueryRequest, QueryResult};
-use crate::os::sys;
-use crate::resync::digest::{self, Chunk, Digest, HOLE, Reader};
+use crate::os::sys::{self, Sys};
+use crate::parallel::map_overlapped;
+use crate::resync::digest::{self, Chunk, Digest, HOLE, UNREADABLE};
 use rustc_hash::FxHashMap;
 use rustix::fd::AsFd;
 use std::collections::VecDeque;
@@ -39,7 +40,8 @@ fn blocks_match(local: &Digest, remote: &Digest, length: usize) -> bool {
     let zeros = |digest: &Digest| {
         *digest == HOLE || *digest == digest::compute_block_digest(&vec![0; length])
     };
-    local == remote || (*local == HOLE || *remote == HOLE) && zeros(local) && zeros(remote)
+    local == remote && *local != UNREADABLE
+        || (*local == HOLE || *remote == HOLE) && zeros(local) && zeros(remote)
 }
 
 impl Verifier<'_> {
@@ -66,15 +68,9 @@ impl Verifier<'_> {
             next = self.request_next_batch_of_digests(&mut chunks)?;
             let mut suspects: Vec<(ObjectId, u64)> = Vec::new();
             let mut bytes = 0;
-            let (replicated_dir, direct) = (self.replicated_dir, self.options.direct);
-            if self.pacer.is_application_busy() {
-                self.prefetch_chunks(&round);
-            }
-            let read =
-                |chunk: &Chunk| read_local_digests(replicated_dir, direct, *chunk, COMPARE_BLOCK);
-            let local_digests = digest::map_chunks(&round, direct, read)
-                .into_iter()
-                .collect::<Result<Vec<_>, _>>()?;
+            let replicated_dir = self.replicated_dir;
+            let read = |chunk: &Chunk| read_local_digests(replicated_dir, *chunk, COMPARE_BLOCK);
+            let local_digests = map_overlapped(&round, read);
             let QueryResult::Blocks(remote) = self.wait_for_response(number)? else {
                 return Err(invalid_response_error());
             };
@@ -85,7 +81,8 @@ impl Verifier<'_> {
                 round.iter().zip(local_digests).zip(remote)
             {
                 bytes += u64::from(chunk.2);
-                let Some((local_size, local_digests)) = local_digests else {
+                let Some((local_size, local_digests)) = self.check_local(chunk.0, local_digests)?
+                else {
                     continue;
                 };
                 let suspect = |position: u64| (chunk.0, position);
@@ -101,16 +98,12 @@ impl Verifier<'_> {
                 );
             }
             self.recheck_blocks(&suspects)?;
+            if self.unreadable_pages.len() >= VERIFY_UNREADABLE_PAGES {
+                self.scrub_unreadable_pages()?;
+            }
             self.throttle(bytes)?;
         }
-        Ok(())
-    }
-
-    fn prefetch_chunks(&self, chunks: &[Chunk]) {
-        if !self.options.direct {
-            let ranges = digest::list_ranges_to_prefetch(chunks);
-            self.replicated_dir.objects.prefetch(&ranges);
-        }
+        self.scrub_unreadable_pages()
     }
 
     /// Requests the secondary's digests for as many chunks as fit into one round. Returns `None` if
@@ -131,14 +124,11 @@ impl Verifier<'_> {
             return Ok(None);
         }
         let request = QueryRequest::Blocks {
-            direct: self.options.direct,
+            direct: true,
             block: COMPARE_BLOCK as u32,
             ranges: round.clone(),
         };
         let number = self.send_query(request)?;
-        if !self.pacer.is_application_busy() {
-            self.prefetch_chunks(&round);
-        }
         Ok(Some((number, round)))
     }
 
@@ -149,17 +139,15 @@ impl Verifier<'_> {
                 let Some(id) = chunks.files.pop_front() else {
                     return Ok(None);
                 };
-                let file = ignore_error_if_object_deleted(
-                    self.replicated_dir,
-                    id,
-                    self.replicated_dir.objects.open_for_reading(id),
-                )?;
-                let sized = |file: Arc<OpenObject>| {
-                    rustix::fs::fstat(&*file)
-                        .ok()
-                        .map(|stat| (file, 0, stat.st_size as u64))
-                };
-                chunks.open = file.and_then(sized);
+                let opened = self
+                    .replicated_dir
+                    .objects
+                    .open_for_reading(id)
+                    .and_then(|file| {
+                        let size = rustix::fs::fstat(&*file)?.st_size as u64;
+                        Ok((file, 0, size))
+                    });
+                chunks.open = self.check_local(id, opened)?;
             }
             let Some((file, position, size)) = &mut chunks.open else {
                 continue;
@@ -169,18 +157,17 @@ impl Verifier<'_> {
                 continue;
             }
             let (id, from) = (file.id, *position);
+            // After an error on either node, nothing is skipped, and the comparison reports it.
             let data = sys::find_next_data(&**file, from)
-                .ok()
-                .flatten()
-                .unwrap_or(*size)
-                .min(*size);
+                .map_or(from, |data| data.unwrap_or(*size).min(*size));
             if data - from >= VERIFY_HOLE {
                 // Find out where the secondary's data begins, which may be inside the local hole.
                 let number = self.send_query(QueryRequest::Data(id, from))?;
-                let QueryResult::Data(remote) = self.wait_for_response(number)? else {
-                    return Err(invalid_response_error());
+                let next = match self.wait_for_response(number)? {
+                    QueryResult::Data(remote) => remote.unwrap_or(u64::MAX).clamp(from, data),
+                    QueryResult::Unreadable => from,
+                    _ => return Err(invalid_response_error()),
                 };
-                let next = remote.unwrap_or(u64::MAX).clamp(from, data);
                 let next = next - next % COMPARE_BLOCK as u64;
                 self.fail_if_stop_requested()?;
                 if next > from {
@@ -225,60 +212,49 @@ impl Verifier<'_> {
             .iter()
             .map(|position| (id, *position, COMPARE_BLOCK as u32))
             .collect();
-        let remote = self.fetch_remote_digests(self.options.direct, &chunks)?;
-        if self.options.direct && remote.iter().any(|(size, _)| *size == digest::UNKNOWN_SIZE) {
-            // Retry through the page cache, to distinguish an unreadable file from missing support
-            // for direct I/O.
-            let cached = self.fetch_remote_digests(false, &chunks)?;
-            if cached.iter().any(|(size, _)| *size != digest::UNKNOWN_SIZE) {
-                return Err(VerifyError::DirectIoUnsupported(
-                    "the secondary's file system",
-                ));
-            }
-        }
-        let mut ranges = Vec::new();
-        for (chunk, (size, remote)) in chunks.iter().zip(remote) {
-            let Some((local_size, local_digests)) =
-                read_local_digests(replicated_dir, self.options.direct, *chunk, COMPARE_FINE)?
-            else {
-                return Ok(());
-            };
-            let fine = find_differing_blocks(
-                chunk.1,
-                (local_size, &local_digests),
-                (size, &remote),
-                COMPARE_FINE,
-            );
-            ranges.extend(
-                fine.into_iter()
-                    .map(|position| (position, (local_size - position).min(COMPARE_FINE as u64))),
-            );
-        }
+        let remote = self.fetch_remote_digests(&chunks)?;
+        let read = |chunk: &Chunk| read_local_digests(replicated_dir, *chunk, COMPARE_FINE);
+        let local: Sys<Vec<_>> = map_overlapped(&chunks, read).into_iter().collect();
         drop(guard);
+        let Some(local) = self.check_local(id, local)? else {
+            return Ok(());
+        };
         // A file that the secondary lacks entirely is reported as a missing name, not as different
         // content.
-        if !ranges.is_empty() && !self.absent.contains(id) && !self.is_excluded(id) {
-            let path = differences::resolve_object_path(replicated_dir, id);
-            self.record_difference(
-                id,
-                Difference {
-                    path,
-                    kind: DifferenceKind::Content,
-                    attributes: Vec::new(),
-                    ranges,
-                },
-            );
+        if self.absent.contains(id) {
+            return Ok(());
+        }
+        let mut ranges = Vec::new();
+        for ((&offset, (local_size, local)), (size, remote)) in blocks.iter().zip(local).zip(remote)
+        {
+            if size == digest::UNKNOWN_SIZE {
+                self.record_unreadable_metadata(id, Side::Secondary);
+                continue;
+            }
+            let digests = [&local, &digest::unpack_digests(&remote)];
+            for at in
+                find_differing_blocks(offset, (local_size, &local), (size, &remote), COMPARE_FINE)
+            {
+                let index = (at - offset) as usize / COMPARE_FINE;
+                if digests
+                    .iter()
+                    .any(|node| node.get(index) == Some(&UNREADABLE))
+                {
+                    self.unreadable_pages.push((id, at));
+                } else {
+                    ranges.push((at, (local_size - at).min(COMPARE_FINE as u64)));
+                }
+            }
+        }
+        if !ranges.is_empty() {
+            self.record_ranges(id, DifferenceKind::Content, ranges);
         }
         Ok(())
     }
 
-    fn fetch_remote_digests(
-        &mut self,
-        direct: bool,
-        chunks: &[Chunk],
-    ) -> Result<Digests, VerifyError> {
+    fn fetch_remote_digests(&mut self, chunks: &[Chunk]) -> Result<Digests, VerifyError> {
         let number = self.send_query(QueryRequest::Blocks {
-            direct,
+            direct: true,
             block: COMPARE_FINE as u32,
             ranges: chunks.to_vec(),
         })?;
@@ -289,27 +265,19 @@ impl Verifier<'_> {
     }
 }
 
-/// Returns the file's size and the local digests of a chunk, or `None` if the file no longer exists.
+/// Returns the file's size, and the digests of a chunk on the local disk.
 fn read_local_digests(
     replicated_dir: &ReplicatedDir,
-    direct: bool,
     (id, offset, length): Chunk,
     block: usize,
-) -> Result<Option<(u64, Vec<Digest>)>, VerifyError> {
-    let opened = replicated_dir.objects.open_for_reading(id);
-    let Some(file) = ignore_error_if_object_deleted(replicated_dir, id, opened)? else {
-        return Ok(None);
-    };
-    let local_error =
-        |err| VerifyError::Local(differences::resolve_object_path(replicated_dir, id), err);
-    let reader = Reader::new(file.as_fd(), direct).map_err(|err| match direct {
-        true => VerifyError::DirectIoUnsupported("the primary's file system"),
-        false => local_error(err),
-    })?;
-    let size = rustix::fs::fstat(&*file).map_err(local_error)?.st_size as u64;
-    let length = u64::from(length).min(size.saturating_sub(offset));
-    let digests = reader.compute_range_digests(offset, length, block);
-    Ok(Some((size, digests.map_err(local_error)?)))
+) -> Sys<(u64, Vec<Digest>)> {
+    let file = replicated_dir.objects.open_for_reading(id)?;
+    let size = rustix::fs::fstat(&*file)?.st_size as u64;
+    let range = (offset, u64::from(length).min(size.saturating_sub(offset)));
+    Ok((
+        size,
+        digest::compute_range_digests(file.as_fd(), range, block, true)?,
+    ))
 }
 
 /// Returns the offsets of the blocks of the local file that differ on the secondary, given each

@@ -3,12 +3,13 @@
 
 use crate::apply::{Exclude, META_DIR, list_xattr_names, read_directory};
 use crate::id::ObjectId;
-use crate::limits::{RESYNC_ROUND, VERIFY_NAMES, VERIFY_RESPONSE_BYTES};
+use crate::limits::{DIRECT_ALIGN, FETCH_BYTES, RESYNC_ROUND, VERIFY_NAMES, VERIFY_RESPONSE_BYTES};
 use crate::objects::{Kind, Objects, OpenObject, credentials, mtime};
-use crate::op::{Bytes, Entries, ObjectDetails};
+use crate::op::{Bytes, Entries, ObjectDetails, QueryResult};
 use crate::os::inode_flags;
+use crate::os::media::{align_buffer, is_transfer_error, read_uncached};
 use crate::os::sys::{self, Sys};
-use crate::resync::digest;
+use crate::resync::digest::{self, Chunk};
 use rustix::fd::{AsFd, BorrowedFd};
 use rustix::fs::AtFlags;
 use rustix::io::Errno;
@@ -46,10 +47,11 @@ pub fn read_object_details(
     let kind = Kind::from_mode(stat.st_mode);
     let mut xattrs = Vec::new();
     for name in list_xattr_names(object.as_fd())? {
-        xattrs.push((
-            Bytes::from(name.to_bytes().to_vec()),
-            compute_xattr_digest(object.as_fd(), &name)?,
-        ));
+        match compute_xattr_digest(object.as_fd(), &name) {
+            // The attribute has just been removed.
+            Err(Errno::NODATA) => {}
+            digest => xattrs.push((Bytes::from(name.to_bytes().to_vec()), digest?)),
+        }
     }
     xattrs.sort_unstable();
     let target = match kind {
@@ -120,7 +122,7 @@ pub fn read_sorted_entries(
             continue;
         }
         let path = CString::new(entry.name.as_bytes()).map_err(|_| Errno::INVAL)?;
-        let id = find_entry_id(objects, dir.as_fd(), &path, entry.inode);
+        let id = find_entry_id(objects, dir.as_fd(), &path, entry.inode)?;
         names.push((Bytes::from(entry.name.as_bytes().to_vec()), id));
     }
     names.sort_unstable();
@@ -129,21 +131,16 @@ pub fn read_sorted_entries(
 
 /// Returns the object ID of an entry, or 0 if it has none. The file handle is compared too, because
 /// inode numbers are reused.
-fn find_entry_id(objects: &Objects, dir: BorrowedFd<'_>, name: &CStr, inode: u64) -> ObjectId {
-    let has_same_handle = |id: &ObjectId| {
-        let handle = sys::name_to_handle(dir, name);
-        handle.is_ok_and(|handle| {
-            objects
-                .table
-                .with_entry(*id, |entry| entry.handle == handle)
-                == Some(true)
-        })
+fn find_entry_id(objects: &Objects, dir: BorrowedFd<'_>, name: &CStr, inode: u64) -> Sys<ObjectId> {
+    let Some(id) = objects.table.find_by_inode(inode) else {
+        return Ok(ObjectId(0));
     };
-    objects
-        .table
-        .find_by_inode(inode)
-        .filter(has_same_handle)
-        .unwrap_or(ObjectId(0))
+    let is_same = match sys::name_to_handle(dir, name) {
+        Ok(handle) => objects.table.with_entry(id, |entry| entry.handle == handle) == Some(true),
+        Err(Errno::NOENT) => false,
+        Err(err) => return Err(err),
+    };
+    Ok(if is_same { id } else { ObjectId(0) })
 }
 
 fn compute_entries_digest(entries: &[(Bytes, ObjectId)]) -> [u8; 16] {
@@ -158,9 +155,30 @@ fn compute_entries_digest(entries: &[(Bytes, ObjectId)]) -> [u8; 16] {
     short
 }
 
-/// Builds the secondary's response to a `Details` query. It covers as many objects as fit, and at
-/// least one.
-pub fn build_details_response(objects: &Objects, ids: &[ObjectId]) -> Vec<Option<ObjectDetails>> {
+/// Returns `None` if the object of a call no longer exists, and records damage for a disk error.
+pub(super) fn check_access<T>(objects: &Objects, result: Sys<T>) -> Sys<Option<T>> {
+    match result {
+        Ok(value) => Ok(Some(value)),
+        // An unreadable inode also gives `ESTALE`, but fails the listing of its directory.
+        Err(Errno::STALE) if objects.table.is_damaged() => Err(Errno::IO),
+        Err(Errno::STALE | Errno::NOENT) => Ok(None),
+        Err(err) => {
+            objects.record_if_damage("reading metadata", err);
+            Err(err)
+        }
+    }
+}
+
+/// Opens an object for a query. An object of another kind counts as missing.
+fn open_kind(objects: &Objects, id: ObjectId, kind: Kind) -> Sys<Arc<OpenObject>> {
+    credentials::switch_to_root();
+    let object = objects.open_for_reading(id)?;
+    (object.kind == kind).then_some(object).ok_or(Errno::STALE)
+}
+
+/// Builds the secondary's response to a `Details` query. It covers as many objects as fit, and ends
+/// before an unreadable one.
+pub fn build_details_response(objects: &Objects, ids: &[ObjectId]) -> QueryResult {
     let (mut results, mut bytes, mut names) = (Vec::new(), 0, 0);
     let ids = &ids[..ids.len().min(RESYNC_ROUND)];
     objects.load_inodes(ids);
@@ -168,8 +186,13 @@ pub fn build_details_response(objects: &Objects, ids: &[ObjectId]) -> Vec<Option
         // Lock the object. Modification times are cached and written to disk later, and during that
         // write the time is briefly neither in the cache nor on disk.
         let guard = objects.locks.lock_one(*id);
-        let found = read_object_details(objects, *id, &Exclude::default()).ok();
+        let found = read_object_details(objects, *id, &Exclude::default());
         drop(guard);
+        let found = match check_access(objects, found) {
+            Ok(found) => found,
+            Err(_) if results.is_empty() => return QueryResult::Unreadable,
+            Err(_) => break,
+        };
         bytes += found
             .as_ref()
             .map_or(1, |(detail, _)| estimate_encoded_size(detail));
@@ -179,7 +202,7 @@ pub fn build_details_response(objects: &Objects, ids: &[ObjectId]) -> Vec<Option
             break;
         }
     }
-    results
+    QueryResult::Details(results)
 }
 
 fn estimate_encoded_size(detail: &ObjectDetails) -> usize {
@@ -188,13 +211,14 @@ fn estimate_encoded_size(detail: &ObjectDetails) -> usize {
 }
 
 /// Builds the secondary's response to an `Entries` query, which lists a directory.
-pub fn build_entries_response(objects: &Objects, dir: ObjectId, after: &[u8]) -> Option<Entries> {
-    credentials::switch_to_root();
-    let object = objects
-        .open_for_reading(dir)
-        .ok()
-        .filter(|object| object.kind == Kind::Directory)?;
-    let all = read_sorted_entries(objects, &object, &Exclude::default()).ok()?;
+pub fn build_entries_response(objects: &Objects, dir: ObjectId, after: &[u8]) -> QueryResult {
+    check_access(objects, list_entries_after(objects, dir, after))
+        .map_or(QueryResult::Unreadable, QueryResult::Entries)
+}
+
+fn list_entries_after(objects: &Objects, dir: ObjectId, after: &[u8]) -> Sys<Entries> {
+    let object = open_kind(objects, dir, Kind::Directory)?;
+    let all = read_sorted_entries(objects, &object, &Exclude::default())?;
     let rest = all
         .into_iter()
         .skip_while(|(name, _)| !after.is_empty() && name[..] <= *after);
@@ -208,18 +232,51 @@ pub fn build_entries_response(objects: &Objects, dir: ObjectId, after: &[u8]) ->
         bytes += name.len() + 16;
         part.entries.push((name, id));
     }
-    Some(part)
+    Ok(part)
 }
 
-/// Returns the offset of the next data (not a hole) at or after `from`. This is the secondary's
-/// response to a `Data` query.
-pub fn find_next_data_offset(objects: &Objects, id: ObjectId, from: u64) -> Option<u64> {
-    credentials::switch_to_root();
-    let object = objects
-        .open_for_reading(id)
-        .ok()
-        .filter(|object| object.kind == Kind::File)?;
-    sys::find_next_data(&*object, from).ok().flatten()
+/// Builds the secondary's response to a `Data` query, which skips a hole.
+pub fn build_data_response(objects: &Objects, id: ObjectId, from: u64) -> QueryResult {
+    let file = open_kind(objects, id, Kind::File);
+    check_access(
+        objects,
+        file.and_then(|file| sys::find_next_data(&*file, from)),
+    )
+    .map_or(QueryResult::Unreadable, |data| {
+        QueryResult::Data(data.flatten())
+    })
+}
+
+/// Builds the secondary's response to a `Read` query.
+pub fn build_read_response(objects: &Objects, (id, offset, length): Chunk) -> QueryResult {
+    // Only a cached descriptor retains a writeback error for the next flush.
+    let opened = open_kind(objects, id, Kind::File).and_then(|_| objects.get_or_open(id));
+    let file = match check_access(objects, opened) {
+        Ok(Some(file)) => file,
+        Ok(None) => return QueryResult::Read(None),
+        Err(_) => return QueryResult::Unreadable,
+    };
+    let ticket = file.flush_errors.take_ticket_for_earlier_writes();
+    let result = read_from_disk(&file, offset, (length as usize).min(FETCH_BYTES));
+    objects.poll_writeback_error(&file);
+    match result {
+        Ok(content) if !file.flush_errors.has_failed_since(ticket) => {
+            return QueryResult::Read(Some(content));
+        }
+        Err(err) if is_transfer_error(err) => objects.disk_errors.record_read_error(id, offset),
+        _ => {}
+    }
+    QueryResult::Unreadable
+}
+
+/// Returns the size of `file`, and its data from `offset`, which need not be aligned.
+fn read_from_disk(file: &OpenObject, offset: u64, length: usize) -> Sys<(u64, Bytes)> {
+    let size = rustix::fs::fstat(file)?.st_size as u64;
+    let skipped = offset as usize % DIRECT_ALIGN;
+    let mut memory = Vec::new();
+    let buffer = align_buffer(&mut memory, skipped + length);
+    let end = read_uncached(file.as_fd(), offset - skipped as u64, buffer)?.min(skipped + length);
+    Ok((size, Bytes::from(&buffer[skipped.min(end)..end])))
 }
 
 /// Returns the names of the attributes that differ between the local and the remote copy of an

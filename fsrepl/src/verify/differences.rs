@@ -3,7 +3,7 @@
 
 use crate::activity_log::{Aspect, Level, RegionKey};
 use crate::apply::{ReplicatedDir, read_directory};
-use crate::id::ObjectId;
+use crate::id::{IdSet, ObjectId};
 use crate::limits::{
     ACTIVITY_LOG_EXTENT, VERIFY_LISTED, VERIFY_LISTED_BYTES, VERIFY_MARKS, VERIFY_RANGES,
     VERIFY_SELECTION_BYTES,
@@ -12,12 +12,12 @@ use crate::objects::{Kind, credentials};
 use crate::op::{Bytes, Selection};
 use rustix::fd::{AsFd, AsRawFd};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use strum::Display;
 
 /// The way in which an object differs on the secondary.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum DifferenceKind {
     /// The name is missing on the secondary.
     Missing,
@@ -29,6 +29,26 @@ pub enum DifferenceKind {
     Attributes,
     /// Content differs.
     Content,
+    /// The primary cannot read the listed ranges or, if there are none, the object's metadata.
+    UnreadableOnPrimary,
+    /// The same for the secondary.
+    UnreadableOnSecondary,
+}
+
+impl DifferenceKind {
+    pub(super) fn unreadable_on(side: Side) -> DifferenceKind {
+        match side {
+            Side::Primary => DifferenceKind::UnreadableOnPrimary,
+            Side::Secondary => DifferenceKind::UnreadableOnSecondary,
+        }
+    }
+
+    pub(super) fn is_unreadable(self) -> bool {
+        matches!(
+            self,
+            Self::UnreadableOnPrimary | Self::UnreadableOnSecondary
+        )
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,7 +60,7 @@ pub struct Difference {
     /// For `Attributes`, the names of the attributes that differ.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub attributes: Vec<String>,
-    /// For `Content`, the offset and length of each differing range, at 4 KiB granularity. Only the
+    /// The offset and length of each differing or unreadable range, at 4 KiB granularity. Only the
     /// first ranges are listed if there are many.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ranges: Vec<(u64, u64)>,
@@ -115,6 +135,10 @@ pub struct Differences {
     pub listed: Vec<Difference>,
     /// The total number of differences.
     pub count: u64,
+    /// The number of those that are objects which a node cannot read.
+    pub unreadable: u64,
+    /// The objects that have a difference of each kind with ranges.
+    with_ranges: BTreeMap<DifferenceKind, IdSet>,
     bytes: usize,
     keys: BTreeSet<RegionKey>,
     has_size_difference: bool,
@@ -134,18 +158,6 @@ impl Differences {
         ) {
             self.select_object_for_conflict_copy(id);
         }
-        let is_same_file = |last: &&mut Difference| {
-            last.kind == DifferenceKind::Content && last.path == difference.path
-        };
-        if difference.kind == DifferenceKind::Content
-            && let Some(last) = self.listed.last_mut().filter(is_same_file)
-        {
-            difference
-                .ranges
-                .iter()
-                .for_each(|range| append_range(&mut last.ranges, *range));
-            return self.mark_content_for_repair(id, &difference.ranges);
-        }
         match difference.kind {
             DifferenceKind::Missing | DifferenceKind::Extra | DifferenceKind::Replaced => {
                 self.mark_region_for_repair(RegionKey::for_object(Aspect::Entries, id))
@@ -153,8 +165,22 @@ impl Differences {
             DifferenceKind::Attributes => {
                 self.mark_region_for_repair(RegionKey::for_object(Aspect::Attrs, id))
             }
-            DifferenceKind::Content => self.mark_content_for_repair(id, &difference.ranges.clone()),
+            DifferenceKind::Content => self.mark_content_for_repair(id, &difference.ranges),
+            DifferenceKind::UnreadableOnPrimary | DifferenceKind::UnreadableOnSecondary => {}
         }
+        let kind = difference.kind;
+        let has_ranges = kind == DifferenceKind::Content || kind.is_unreadable();
+        if has_ranges && !self.with_ranges.entry(kind).or_default().insert(id) {
+            let mut listed = self.listed.iter_mut();
+            if let Some(first) = listed.rfind(|one| one.kind == kind && one.path == difference.path)
+            {
+                for range in difference.ranges {
+                    append_range(&mut first.ranges, range);
+                }
+            }
+            return;
+        }
+        self.unreadable += u64::from(kind.is_unreadable());
         self.count += 1;
         self.objects.insert(id);
         while self.objects.len() > VERIFY_MARKS {
@@ -177,6 +203,11 @@ impl Differences {
             self.bytes += bytes;
             self.listed.push(difference);
         }
+    }
+
+    /// Returns the objects that the node on `side` cannot read, or `None` if there are none.
+    pub fn list_unreadable(&self, side: Side) -> Option<&IdSet> {
+        self.with_ranges.get(&DifferenceKind::unreadable_on(side))
     }
 
     /// Selects both nodes' versions of an object for the conflict copy that precedes a repair.

@@ -1,5 +1,6 @@
 //! Online verification: compares both replicas while the application writes. It covers names,
-//! attributes, extended attributes and content (by block digests), and modifies nothing.
+//! attributes, extended attributes and content (by block digests). Content is read from the disks,
+//! and the only change is to rewrite a page that just one node can read (`scrub.rs`).
 //!
 //! The first pass takes no locks, so an apparent difference may be a change that is still in
 //! flight. Each suspect object is therefore rechecked under its lock, and the secondary responds
@@ -13,10 +14,13 @@
 mod content;
 mod detail;
 mod differences;
+mod scrub;
 #[cfg(test)]
 mod tests;
 
-pub use detail::{build_details_response, build_entries_response, find_next_data_offset};
+pub use detail::{
+    build_data_response, build_details_response, build_entries_response, build_read_response,
+};
 pub(crate) use differences::resolve_object_path as place_of;
 pub use differences::{Difference, DifferenceKind, Differences, Side};
 
@@ -29,9 +33,9 @@ use crate::objects::Kind;
 use crate::op::{
     Bytes, ObjectDetails, PreserveError, Preserved, Query, QueryRequest, QueryResult, Selection,
 };
-use crate::os::sys::Sys;
+use crate::os::sys::{self, Sys};
 use crate::resync::{BulkChannel, BulkError, ResyncStream};
-use detail::{read_object_details, read_sorted_entries};
+use detail::{check_access, read_object_details, read_sorted_entries};
 use rustix::fd::AsFd;
 use rustix::io::Errno;
 use std::cmp::Ordering;
@@ -45,8 +49,8 @@ use std::time::{Duration, Instant};
 /// The options of a verification.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct VerifyOptions {
-    /// Read content with `O_DIRECT`, bypassing the page cache on both nodes.
-    pub direct: bool,
+    /// The node whose data the operator has declared correct, if any.
+    pub source: Option<Side>,
     /// The maximum rate at which each node reads content, in bytes per second. 0 means unlimited.
     pub max_rate: u64,
 }
@@ -60,6 +64,10 @@ pub struct VerifyProgress {
     pub bytes: AtomicU64,
     /// The number of differences found.
     pub differences: AtomicU64,
+    /// The number of objects that a node cannot read. `differences` does not include them.
+    pub unreadable: AtomicU64,
+    /// The number of unreadable pages that were restored from the other node.
+    pub rewritten_pages: AtomicU64,
     /// The number of suspected differences that were rechecked under the object's lock.
     pub rechecked: AtomicU64,
     began: Instant,
@@ -72,6 +80,8 @@ impl Default for VerifyProgress {
             objects: (zero(), zero()),
             bytes: zero(),
             differences: zero(),
+            unreadable: zero(),
+            rewritten_pages: zero(),
             rechecked: zero(),
             began: Instant::now(),
         }
@@ -102,9 +112,6 @@ impl VerifyProgress {
 pub enum PeerError {
     #[error("a request to the secondary failed: {0}")]
     Bulk(#[from] BulkError),
-    /// An earlier verification has not yet returned the session's bulk connection.
-    #[error("the connection to the secondary for resync and verify is still in use")]
-    NoBulkConnection,
     #[error("the nodes are no longer in sync")]
     NotInSync,
     #[error("timed out waiting for the secondary to finish its resync")]
@@ -117,12 +124,15 @@ pub enum VerifyError {
     /// The secondary disconnected or sent an invalid response.
     #[error(transparent)]
     Peer(#[from] PeerError),
-    /// Reading from the local file system failed.
+    /// Reading from the local file system failed, for another reason than an error of the disk.
     #[error("cannot read {0} on the primary: {1}")]
     Local(String, Errno),
-    /// The file system does not support `O_DIRECT`.
-    #[error("{0} does not support direct I/O (omit --direct)")]
-    DirectIoUnsupported(&'static str),
+    /// The resync of a repair would fail, and leave the secondary inconsistent.
+    #[error(
+        "the primary cannot read all of its data, so it cannot be the source; nothing was \
+         overwritten"
+    )]
+    SourceUnreadable,
     /// A conflict copy could not be created, so the repair did not start.
     #[error("cannot save the {0}'s data as a conflict copy: {1}; nothing was overwritten")]
     Preserve(Side, PreserveError),
@@ -130,11 +140,6 @@ pub enum VerifyError {
     #[error("the verification was stopped on request")]
     Stopped,
 }
-
-/// The next query number. It is shared by all verifications in this process, so that late responses
-/// to a stopped verification cannot be mistaken for those of the next. It starts above any number
-/// that a resync uses on the same connection.
-static NEXT_QUERY_NUMBER: AtomicU64 = AtomicU64::new(1 << 40);
 
 /// A batch of objects that has been queried but not compared yet.
 struct PendingDetails {
@@ -158,8 +163,11 @@ pub struct Verifier<'a> {
     absent: IdSet,
     /// Objects for which a missing or replaced name has been reported.
     reported_by_name: IdSet,
-    /// The first and last query number of this verification.
-    first: u64,
+    /// Objects that differ in a part that both nodes can read.
+    differing: IdSet,
+    /// The objects and offsets that await [`Verifier::scrub_unreadable_pages`].
+    unreadable_pages: Vec<(ObjectId, u64)>,
+    /// The number of the last query.
     last: u64,
     responses: BTreeMap<u64, QueryResult>,
     pacer: Pacer,
@@ -175,7 +183,6 @@ impl<'a> Verifier<'a> {
         progress: &'a VerifyProgress,
         stop: &'a AtomicBool,
     ) -> Verifier<'a> {
-        let first = NEXT_QUERY_NUMBER.load(Relaxed);
         let (absent, reported_by_name) = (IdSet::default(), IdSet::default());
         let (found, responses) = (Differences::default(), BTreeMap::new());
         Verifier {
@@ -188,8 +195,9 @@ impl<'a> Verifier<'a> {
             found,
             absent,
             reported_by_name,
-            first,
-            last: first,
+            differing: IdSet::default(),
+            unreadable_pages: Vec::new(),
+            last: 0,
             responses,
             pacer: Pacer::new(Instant::now()),
         }
@@ -198,7 +206,7 @@ impl<'a> Verifier<'a> {
     /// Compares all objects.
     pub fn run(mut self) -> Result<Differences, VerifyError> {
         let table = &self.replicated_dir.objects.table;
-        let end = table.next_id();
+        let (end, table_failures) = (table.next_id(), table.read_failure_count());
         self.progress.objects.0.store(table.len() as u64, Relaxed);
         let mut pending = None;
         let mut next_id = ObjectId::ROOT;
@@ -215,6 +223,12 @@ impl<'a> Verifier<'a> {
         }
         self.finish_batch_comparison(pending)?;
         self.report_objects_unknown_to_secondary();
+        if table.read_failure_count() == table_failures {
+            *self.replicated_dir.differing_objects.lock() = Some(self.differing);
+        } else {
+            // Any object may have been skipped.
+            self.record_unreadable_metadata(ObjectId::ROOT, Side::Primary);
+        }
         Ok(self.found)
     }
 
@@ -237,6 +251,11 @@ impl<'a> Verifier<'a> {
         }
         self.finish_batch_comparison(pending)?;
         self.report_objects_unknown_to_secondary();
+        if let Some(known) = &mut *self.replicated_dir.differing_objects.lock() {
+            for id in ids.iter().filter(|id| !self.differing.contains(**id)) {
+                known.remove(*id);
+            }
+        }
         Ok(self.found)
     }
 
@@ -318,8 +337,11 @@ impl<'a> Verifier<'a> {
                 .iter()
                 .map(|id| self.read_local_details(*id))
                 .collect();
-            let QueryResult::Details(remote) = self.wait_for_response(query_number)? else {
-                return Err(invalid_response_error());
+            let remote = match self.wait_for_response(query_number)? {
+                QueryResult::Details(remote) => remote,
+                // The recheck reports the error.
+                QueryResult::Unreadable => vec![None],
+                _ => return Err(invalid_response_error()),
             };
             if remote.is_empty() || remote.len() > remaining.len() {
                 return Err(invalid_response_error());
@@ -338,8 +360,8 @@ impl<'a> Verifier<'a> {
         Ok(())
     }
 
-    /// Returns the local details of an object, or `None` if it no longer exists.
-    fn read_local_details(&self, id: ObjectId) -> Result<Option<ObjectDetails>, VerifyError> {
+    /// Returns the local details of an object, or `None` as for [`Verifier::check_local`].
+    fn read_local_details(&mut self, id: ObjectId) -> Result<Option<ObjectDetails>, VerifyError> {
         let replicated_dir = self.replicated_dir;
         match read_object_details(&replicated_dir.objects, id, &replicated_dir.exclude) {
             // Equal digests of a directory's entries prove nothing about entries that have no
@@ -349,7 +371,7 @@ impl<'a> Verifier<'a> {
                 ..detail
             })),
             Ok((detail, _)) => Ok(Some(detail)),
-            Err(err) => ignore_error_if_object_deleted(self.replicated_dir, id, Err(err)),
+            Err(err) => self.check_local(id, Err(err)),
         }
     }
 
@@ -366,8 +388,13 @@ impl<'a> Verifier<'a> {
             return Ok(());
         };
         let number = self.send_query(QueryRequest::Details(vec![id]))?;
-        let QueryResult::Details(remote) = self.wait_for_response(number)? else {
-            return Err(invalid_response_error());
+        let remote = match self.wait_for_response(number)? {
+            QueryResult::Details(remote) => remote,
+            QueryResult::Unreadable => {
+                self.record_unreadable_metadata(id, Side::Secondary);
+                return Ok(());
+            }
+            _ => return Err(invalid_response_error()),
         };
         let remote = remote
             .into_iter()
@@ -416,8 +443,24 @@ impl<'a> Verifier<'a> {
         for id in std::mem::take(&mut self.absent).to_sorted_vec() {
             if self.reported_by_name.contains(id)
                 || self.replicated_dir.objects.is_orphan(id)
-                || self.replicated_dir.objects.stat(id).is_err()
+                || matches!(
+                    self.replicated_dir.objects.stat(id),
+                    Err(Errno::STALE | Errno::NOENT)
+                )
             {
+                continue;
+            }
+            let parent = self
+                .replicated_dir
+                .objects
+                .table
+                .with_entry(id, |entry| entry.parent);
+            let unreadable = self.found.list_unreadable(Side::Secondary);
+            if unreadable
+                .zip(parent)
+                .is_some_and(|(ids, parent)| ids.contains(parent))
+            {
+                self.record_unreadable_metadata(id, Side::Secondary);
                 continue;
             }
             self.found.mark_for_resend(id);
@@ -428,8 +471,50 @@ impl<'a> Verifier<'a> {
     }
 
     fn record_difference(&mut self, id: ObjectId, difference: Difference) {
+        if !difference.kind.is_unreadable() {
+            self.differing.insert(id);
+            if let Some(known) = &mut *self.replicated_dir.differing_objects.lock() {
+                known.insert(id);
+            }
+        }
         self.found.record(id, difference);
-        self.progress.differences.store(self.found.count, Relaxed);
+        let Differences {
+            count, unreadable, ..
+        } = self.found;
+        self.progress.differences.store(count - unreadable, Relaxed);
+        self.progress.unreadable.store(unreadable, Relaxed);
+    }
+
+    /// Records differing or unreadable ranges of an object, unless it is excluded.
+    fn record_ranges(&mut self, id: ObjectId, kind: DifferenceKind, ranges: Vec<(u64, u64)>) {
+        if !self.is_excluded(id) {
+            let path = differences::resolve_object_path(self.replicated_dir, id);
+            self.record_difference(
+                id,
+                Difference {
+                    ranges,
+                    ..Difference::new(&path, kind)
+                },
+            );
+        }
+    }
+
+    fn record_unreadable_metadata(&mut self, id: ObjectId, side: Side) {
+        self.record_ranges(id, DifferenceKind::unreadable_on(side), Vec::new());
+    }
+
+    /// Returns the result of an access to the local object `id`, or `None` if the object no longer
+    /// exists or is unreadable. The latter is recorded.
+    fn check_local<T>(&mut self, id: ObjectId, result: Sys<T>) -> Result<Option<T>, VerifyError> {
+        match check_access(&self.replicated_dir.objects, result) {
+            Err(err) if sys::is_media_error(&err.into()) => {
+                self.record_unreadable_metadata(id, Side::Primary);
+                Ok(None)
+            }
+            other => {
+                other.map_err(|err| VerifyError::Local(place_of(self.replicated_dir, id), err))
+            }
+        }
     }
 
     /// Sends a query and returns its number. The secondary evaluates it after applying everything
@@ -438,7 +523,7 @@ impl<'a> Verifier<'a> {
         if !self.stream.flush_pending() {
             return Err(PeerError::Bulk(BulkError::SessionClosed).into());
         }
-        self.last = NEXT_QUERY_NUMBER.fetch_add(1, Relaxed);
+        self.last += 1;
         let query = Query {
             number: self.last,
             request,
@@ -460,10 +545,7 @@ impl<'a> Verifier<'a> {
             if response.number > self.last {
                 return Err(invalid_response_error());
             }
-            // Discard responses to an earlier verification that was stopped.
-            if response.number >= self.first {
-                self.responses.insert(response.number, response.result);
-            }
+            self.responses.insert(response.number, response.result);
         }
     }
 
@@ -499,21 +581,6 @@ impl<'a> Verifier<'a> {
     }
 }
 
-fn ignore_error_if_object_deleted<T>(
-    replicated_dir: &ReplicatedDir,
-    id: ObjectId,
-    result: Sys<T>,
-) -> Result<Option<T>, VerifyError> {
-    match result {
-        Ok(value) => Ok(Some(value)),
-        Err(Errno::STALE | Errno::NOENT) => Ok(None),
-        Err(err) => Err(VerifyError::Local(
-            differences::resolve_object_path(replicated_dir, id),
-            err,
-        )),
-    }
-}
-
 fn invalid_response_error() -> VerifyError {
     PeerError::Bulk(BulkError::UnexpectedResponse).into()
 }
@@ -524,23 +591,21 @@ impl Verifier<'_> {
     /// Reports the entries that differ in a directory. The caller holds its lock.
     fn compare_entries(&mut self, dir: ObjectId) -> Result<(), VerifyError> {
         let replicated_dir = self.replicated_dir;
-        let Some(open_dir) = ignore_error_if_object_deleted(
-            self.replicated_dir,
-            dir,
-            replicated_dir.objects.open_for_reading(dir),
-        )?
+        let Some(open_dir) = self.check_local(dir, replicated_dir.objects.open_for_reading(dir))?
         else {
             return Ok(());
         };
-        let Some(local) = ignore_error_if_object_deleted(
-            self.replicated_dir,
+        let Some(local) = self.check_local(
             dir,
             read_sorted_entries(&replicated_dir.objects, &open_dir, &replicated_dir.exclude),
         )?
         else {
             return Ok(());
         };
-        let remote = self.fetch_remote_entries(dir)?;
+        let Some(remote) = self.fetch_remote_entries(dir)? else {
+            self.record_unreadable_metadata(dir, Side::Secondary);
+            return Ok(());
+        };
         let (mut ours, mut theirs) = (local.iter().peekable(), remote.iter().peekable());
         loop {
             let order = match (ours.peek(), theirs.peek()) {
@@ -591,20 +656,22 @@ impl Verifier<'_> {
         self.record_difference(dir, Difference::new(&path, kind));
     }
 
+    /// Returns the secondary's entries of `dir`, or `None` if it cannot read them.
     fn fetch_remote_entries(
         &mut self,
         dir: ObjectId,
-    ) -> Result<Vec<(Bytes, ObjectId)>, VerifyError> {
+    ) -> Result<Option<Vec<(Bytes, ObjectId)>>, VerifyError> {
         let mut all: Vec<(Bytes, ObjectId)> = Vec::new();
         loop {
             let after = all
                 .last()
                 .map_or_else(Bytes::default, |(name, _)| name.clone());
             let number = self.send_query(QueryRequest::Entries { dir, after })?;
-            let QueryResult::Entries(batch) = self.wait_for_response(number)? else {
-                return Err(invalid_response_error());
+            let batch = match self.wait_for_response(number)? {
+                QueryResult::Entries(batch) => batch.unwrap_or_default(),
+                QueryResult::Unreadable => return Ok(None),
+                _ => return Err(invalid_response_error()),
             };
-            let Some(batch) = batch else { return Ok(all) };
             let more = batch.more && !batch.entries.is_empty();
             // Require strictly ascending names, or a faulty peer could keep this loop running
             // forever.
@@ -618,7 +685,7 @@ impl Verifier<'_> {
             }
             all.extend(batch.entries);
             if !more {
-                return Ok(all);
+                return Ok(Some(all));
             }
         }
     }

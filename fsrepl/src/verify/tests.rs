@@ -108,59 +108,17 @@ fn corrupt_byte_is_reported_with_its_range() {
 }
 
 #[test]
-fn direct_io_finds_a_corrupt_byte() {
+fn differing_file_is_no_source_for_read_repair_until_it_is_equal_again() {
     let pair = create_synced_pair();
-    let path = pair.secondary_root.join("d/large");
-    if rustix::fs::open(
-        &path,
-        rustix::fs::OFlags::RDONLY | rustix::fs::OFlags::DIRECT,
-        rustix::fs::Mode::empty(),
-    )
-    .is_err()
-    {
-        // If the file system does not support O_DIRECT, `verify` must report that instead of a
-        // result.
-        assert!(matches!(
-            run_verify(
-                &pair,
-                VerifyOptions {
-                    direct: true,
-                    ..VerifyOptions::default()
-                }
-            ),
-            Err(VerifyError::DirectIoUnsupported(_))
-        ));
-        return testbed::skip("the temporary directory does not support O_DIRECT; set TMPDIR");
+    let count_differing = || {
+        run_verify(&pair, VerifyOptions::default()).unwrap();
+        let known = pair.primary.differing_objects.lock();
+        known.as_ref().unwrap().to_sorted_vec().len()
+    };
+    for expected in [1, 0] {
+        flip_bit_preserving_mtime(&pair.secondary_root.join("d/large"), 10);
+        assert_eq!(count_differing(), expected);
     }
-    assert_eq!(
-        run_verify(
-            &pair,
-            VerifyOptions {
-                direct: true,
-                ..VerifyOptions::default()
-            }
-        )
-        .unwrap()
-        .count,
-        0
-    );
-    flip_bit_preserving_mtime(&path, 10);
-    let direct = expect_single_difference(
-        &pair,
-        VerifyOptions {
-            direct: true,
-            ..VerifyOptions::default()
-        },
-    );
-    assert_eq!(
-        direct,
-        (
-            DifferenceKind::Content,
-            "/d/large".into(),
-            vec![],
-            vec![(0, 4096)]
-        )
-    );
 }
 
 #[test]

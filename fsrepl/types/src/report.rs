@@ -507,6 +507,24 @@ pub struct VerifyOutcome {
     pub differences: u64,
     /// The start of the comparison on the primary's clock, in milliseconds since the Unix epoch.
     pub started_at_ms: u64,
+    /// The number of objects that a node still cannot read. They do not count as `differences`.
+    pub unreadable: u64,
+}
+
+/// The errors that one engine process has had on the disk of one directory. No count decreases.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DiskErrors {
+    /// Identifies this series of counts. Each engine starts a new one for each directory.
+    pub series: uuid::Uuid,
+    /// The device that holds the directory, such as `/dev/sda1`.
+    pub device: String,
+    /// The number of failed reads of file data, whether or not they were repaired.
+    pub read_errors: u64,
+    /// The number of failed writes, flushes and accesses to metadata.
+    pub damage: u64,
+    /// The last of these as a clause without file names, such as "a flush failed: I/O error".
+    pub damage_cause: String,
 }
 
 #[cfg(test)]

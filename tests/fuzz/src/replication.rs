@@ -330,7 +330,10 @@ fn run_query(objects: &Objects, request: &QueryRequest) {
         QueryRequest::Entries { dir, after } => {
             drop(verify::build_entries_response(objects, *dir, after))
         }
-        QueryRequest::Data(id, from) => drop(verify::find_next_data_offset(objects, *id, *from)),
+        QueryRequest::Data(id, from) => drop(verify::build_data_response(objects, *id, *from)),
+        &QueryRequest::Read(id, offset, length) => {
+            drop(verify::build_read_response(objects, (id, offset, length)))
+        }
         QueryRequest::Marks(_) | QueryRequest::Created | QueryRequest::Preserve(_) => {}
     }
 }

@@ -151,23 +151,21 @@ fn verify_finds_and_repairs_out_of_band_changes() {
             "extra /d/stranger",
             "missing /d/gone",
         ];
-        for arguments in [&[][..], &["--direct"]] {
-            let (code, report) = run_verify(&pair.a, arguments);
-            assert_eq!(
-                (code, list_reported_differences(&report)),
-                (Some(5), expected.map(String::from).to_vec()),
-                "{report}"
-            );
-            let bytes = report["differences"]
-                .as_array()
-                .and_then(|entries| entries.iter().find(|entry| entry["kind"] == "content"))
-                .expect("found");
-            assert_eq!(
-                bytes["ranges"],
-                serde_json::json!([[147_456, 4096]]),
-                "{report}"
-            );
-        }
+        let (code, report) = run_verify(&pair.a, &[]);
+        assert_eq!(
+            (code, list_reported_differences(&report)),
+            (Some(5), expected.map(String::from).to_vec()),
+            "{report}"
+        );
+        let bytes = report["differences"]
+            .as_array()
+            .and_then(|entries| entries.iter().find(|entry| entry["kind"] == "content"))
+            .expect("found");
+        assert_eq!(
+            bytes["ranges"],
+            serde_json::json!([[147_456, 4096]]),
+            "{report}"
+        );
         let (code, _) = run_verify(&pair.b, &[]);
         assert_eq!(code, Some(3), "verify must be run on the primary");
         // A repair reports the differences that it found, and `remaining_count` is the number that

@@ -169,6 +169,7 @@ pub fn build_incomplete_verify_error(operation: String, status: &VerifyStatus) -
         Some(PreserveFailure::Interrupted) => "check the secondary's log, make sure that both \
             nodes are in sync and have the same version, and run the command again"
             .to_owned(),
+        None if status.unreadable_count > 0 => "see \"Bad sectors\" in the manual".to_owned(),
         None => "see `understudy status`, and run the command again".to_owned(),
     };
     let cause = status
@@ -194,6 +195,15 @@ pub fn verify_status_to_result(
     }
     if count == 0 {
         return Ok(());
+    }
+    if count == status.unreadable_count && status.remaining_count != Some(0) {
+        return Err(Failure::new(
+            FailureKind::Differs,
+            format!("the copies of {name} are not both readable"),
+            "the listed data could not be rewritten from the other node",
+            "replace the disk that cannot read it, and restore from a backup what neither node \
+             can read; see \"Bad sectors\" in the manual",
+        ));
     }
     let source = subject
         .node_name(source)

@@ -316,7 +316,10 @@ impl Verification<'_> {
     fn print_comparison(&self, status: &VerifyStatus) {
         self.print_text(&render::render_verify_report(status));
         self.print_text(&messages::format_conflict_copies(&self.subject, status));
-        if status.phase == VerifyPhase::Done && status.difference_count > 0 && !self.args.repair {
+        if status.phase == VerifyPhase::Done
+            && status.difference_count > status.unreadable_count
+            && !self.args.repair
+        {
             self.print_text(&messages::describe_next_steps(&self.subject, status));
         }
     }
@@ -364,7 +367,6 @@ impl Verification<'_> {
     fn build_repair_request(&self) -> VerifyRequest {
         VerifyRequest {
             repair: true,
-            direct: self.args.direct,
             max_rate: self.args.max_rate.unwrap_or(0),
             preserve: if self.args.no_preserve {
                 Preserve::Nothing
@@ -483,7 +485,7 @@ fn merge_verify_and_repair_status(mut before: VerifyStatus, after: VerifyStatus)
         reason: after.reason,
         reason_code: after.reason_code,
         repair: true,
-        remaining_count: is_done.then_some(after.remaining_count.unwrap_or(0)),
+        remaining_count: is_done.then_some(after.remaining_count.unwrap_or(after.difference_count)),
         seconds: before.seconds + after.seconds,
         ..before
     }

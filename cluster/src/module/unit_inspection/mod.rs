@@ -19,8 +19,8 @@ use cluster_config::import::unit::{
     ApplicationFacts, Evidence, PROPERTIES, PathClass, Unit, classify_path, find_matching_template,
     is_printable_path, is_system_unit, may_be_replicated,
 };
-use cluster_config::lookup::is_disk_error;
 use files::Credentials;
+use fsrepl::os::sys::is_media_error;
 use procfs::FromRead;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -286,7 +286,7 @@ fn resolve_directory(path: &Path) -> Option<PathBuf> {
         let Some(link) = ancestors.into_iter().rev().find(|one| one.is_symlink()) else {
             return match fs::canonicalize(&path) {
                 // It may hold data, so the plan must not omit it.
-                Err(err) if is_disk_error(&err) => Some(path.clone()),
+                Err(err) if is_media_error(&err) => Some(path.clone()),
                 real => real.ok().filter(|path| path.is_dir()),
             };
         };

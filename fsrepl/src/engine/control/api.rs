@@ -13,7 +13,8 @@ use crate::verify::{Difference, Side};
 use fsrepl_net::transport::TransportStatus;
 use fsrepl_types::identity::{Identity, IdentityChange, Role};
 use fsrepl_types::report::{
-    Cause, DataState, EngineNotice, EngineReason, Failure, OpenEnum, State, VerifyOutcome,
+    Cause, DataState, DiskErrors, EngineNotice, EngineReason, Failure, OpenEnum, State,
+    VerifyOutcome,
 };
 use fsrepl_types::volume::{Filesystem, VolumeOptions};
 use schemars::JsonSchema;
@@ -230,7 +231,7 @@ impl VolumeStatus {
 pub struct VerifyRequest {
     /// Overwrites the differing objects on the secondary with the primary's version.
     pub repair: bool,
-    /// Reads from the disks instead of the page caches.
+    /// Has no effect, because every verify reads from the disks.
     pub direct: bool,
     /// Maximum bytes that each node reads per second; 0 for no limit.
     pub max_rate: u64,
@@ -252,6 +253,20 @@ impl VerifyRequest {
         }
     }
 
+    /// Returns false for a full resync that no comparison precedes.
+    pub fn compares_copies(&self) -> bool {
+        !(self.full && self.repair && self.preserve == Preserve::Nothing)
+    }
+
+    /// Returns the source of the repair to which this request belongs, if it is known.
+    pub fn source(&self) -> Option<Side> {
+        match self.preserve {
+            _ if self.repair => Some(Side::Primary),
+            Preserve::Primary => Some(Side::Secondary),
+            _ => None,
+        }
+    }
+
     /// Returns true if the version on `side` is saved as a conflict copy.
     pub fn needs_conflict_copy_on(&self, side: Side) -> bool {
         match (self.preserve, side) {
@@ -269,7 +284,7 @@ pub enum Preserve {
     /// The version that a repair overwrites.
     #[default]
     Overwritten,
-    /// The primary's version as well.
+    /// The primary's version as well, before a repair from the secondary.
     Primary,
     /// Both versions, even without a repair.
     Both,
@@ -345,6 +360,9 @@ pub struct EngineView {
     /// A flush of the primary's file system has failed, so its disk may lack acknowledged writes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub flush_failed: bool,
+    /// The disk errors of each directory that has had any, by name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub disk_errors: BTreeMap<String, DiskErrors>,
     /// The outcome of the last verify of each directory, by name, if it is conclusive.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub verified: BTreeMap<String, VerifyOutcome>,
@@ -831,6 +849,10 @@ pub struct VerifyStatus {
     /// The number of objects that appeared to differ and were compared again.
     pub rechecked: u64,
     pub difference_count: u64,
+    /// The number of those differences that are objects which a node cannot read.
+    pub unreadable_count: u64,
+    /// The number of unreadable pages of 4 KiB that were restored from the other node.
+    pub rewritten_pages: u64,
     /// The number of differences that remain after a repair.
     pub remaining_count: Option<u64>,
     pub conflict_copies: Vec<ConflictCopy>,
@@ -973,9 +995,10 @@ impl MergeResponses for VerifyStatus {
         .clone();
         let sum =
             |count: fn(&VerifyStatus) -> u64| responses.iter().map(|(_, item)| count(item)).sum();
-        let remaining = responses
+        let is_repaired = responses
             .iter()
-            .filter_map(|(_, item)| item.remaining_count);
+            .any(|(_, item)| item.remaining_count.is_some());
+        let remaining = sum(|item| item.remaining_count.unwrap_or(item.difference_count));
         let found = |(name, item): &(String, VerifyStatus)| {
             let named = |found: &DirectoryDifference| DirectoryDifference {
                 directory: Some(name.clone()),
@@ -991,7 +1014,9 @@ impl MergeResponses for VerifyStatus {
             rate_bytes_per_second: sum(|item| item.rate_bytes_per_second),
             rechecked: sum(|item| item.rechecked),
             difference_count: sum(|item| item.difference_count),
-            remaining_count: remaining.clone().next().map(|_| remaining.sum()),
+            unreadable_count: sum(|item| item.unreadable_count),
+            rewritten_pages: sum(|item| item.rewritten_pages),
+            remaining_count: is_repaired.then_some(remaining),
             eta_seconds: responses
                 .iter()
                 .filter_map(|(_, item)| item.eta_seconds)

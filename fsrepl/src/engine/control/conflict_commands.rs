@@ -42,7 +42,7 @@ pub(crate) fn access_failure(err: &io::Error) -> Failure {
 
 /// Returns the conflict copies of a replica, with their paths.
 pub(crate) fn list_copies(meta_dir: &OwnedFd, dir: &Path) -> Vec<ConflictCopyInfo> {
-    let copies = conflict_copy::list_copies(meta_dir).unwrap_or_else(|err| {
+    let copies = conflict_copy::list_copies_for_display(meta_dir).unwrap_or_else(|err| {
         tracing::warn!(%err, "failed to list the conflict copies");
         Vec::new()
     });

@@ -2,26 +2,30 @@
 //! own handshake.
 
 use crate::activity_log::DirtySet;
+use crate::apply::PeerCopy;
 use crate::engine::options::MountOptions;
 use crate::faults;
 use crate::id::Seq;
 use crate::limits::{
     ACTIVITY_LOG_SLOTS_MAX, CONNECT_TIMEOUT, DRAIN_POLL_INTERVAL, FAILURE_REPORT_TIMEOUT,
-    HANDSHAKE_TIMEOUT,
+    FETCH_TIMEOUT, HANDSHAKE_TIMEOUT,
 };
 use crate::op::{self, Query, QueryRequest, QueryResponse, QueryResult, kind};
-use crate::replica::primary::Primary;
+use crate::replica::primary::{Mode, Primary};
 use crate::replica::{DirectoryHello, Hello, Refusal, Welcome};
 use crate::resync::space::Space;
 use crate::resync::{BulkChannel, BulkError};
+use crossbeam::channel::{self, Sender};
 use fsrepl_net::transport::{self, Link, ReaderThread, Receiver};
 use fsrepl_net::wire::{self, Channel, Established, FrameReader, HandshakeError, Header, Sealer};
 use fsrepl_types::identity::Identity;
 use fsrepl_types::report::{EngineReason, Failure};
+use parking_lot::Mutex;
+use std::collections::VecDeque;
 use std::fmt::Display;
 use std::io;
 use std::net::TcpStream;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use uuid::Uuid;
 
@@ -179,18 +183,18 @@ pub fn connect_to_secondary(
 
     let ordered = build_framed_link(options, stream, established, ReaderThread::Fixed)?;
     let (stream, established) = open_channel(options, Channel::Bulk, &Hello::Bulk { session })?;
-    // The bulk connection is read by the resync, and later by each verify thread.
+    // The bulk connection is read by the resync, and later by verify and by read repairs.
     let (link, sealer, reader) =
         build_framed_link(options, stream, established, ReaderThread::Any)?;
     Ok(SessionConnections {
         ordered,
-        bulk: BulkClient {
+        bulk: BulkClient::new(Arc::new(BulkConnection {
             link,
-            sealer,
-            reader,
-            primary: None,
-            directory: 0,
-        },
+            sealer: Mutex::new(sealer),
+            reader: Mutex::new(reader),
+            recipients: Mutex::default(),
+            session: OnceLock::new(),
+        })),
         welcome,
         timeout,
     })
@@ -248,19 +252,49 @@ fn build_framed_link(
 }
 
 /// The primary's end of the bulk connection, which carries queries to the secondary.
-pub struct BulkClient {
+struct BulkConnection {
     link: Arc<Link>,
-    sealer: Sealer,
-    reader: FrameReader<Receiver>,
-    primary: Option<(Arc<Primary>, u32)>,
+    sealer: Mutex<Sealer>,
+    /// Any client that waits for a response reads for all of them.
+    reader: Mutex<FrameReader<Receiver>>,
+    /// The client of each unanswered query. The secondary responds in the same order.
+    recipients: Mutex<VecDeque<Sender<QueryResponse>>>,
+    /// The stream and the epoch of the session.
+    session: OnceLock<(Arc<Primary>, u32)>,
+}
+
+/// One user of the bulk connection. It receives only the responses to its own queries.
+pub struct BulkClient {
+    connection: Arc<BulkConnection>,
+    /// Holds at most one response for each query of this client.
+    inbox: (Sender<QueryResponse>, channel::Receiver<QueryResponse>),
     /// The index of the directory that queries refer to.
     directory: u16,
+    /// The time after which this client stops waiting for a response.
+    deadline: Option<Instant>,
 }
 
 impl BulkClient {
+    fn new(connection: Arc<BulkConnection>) -> BulkClient {
+        BulkClient {
+            connection,
+            inbox: channel::unbounded(),
+            directory: 0,
+            deadline: None,
+        }
+    }
+
+    /// Returns another client of the same connection, for the directory with this index.
+    pub fn share(&self, directory: u16) -> BulkClient {
+        BulkClient {
+            directory,
+            ..BulkClient::new(self.connection.clone())
+        }
+    }
+
     /// Ties the connection to a session, so that pending queries fail when that session ends.
-    pub fn bind_to_session(&mut self, primary: Arc<Primary>, epoch: u32) {
-        self.primary = Some((primary, epoch));
+    pub fn bind_to_session(&self, primary: Arc<Primary>, epoch: u32) {
+        self.connection.session.get_or_init(|| (primary, epoch));
     }
 
     /// Directs the following queries to the directory with this index.
@@ -270,12 +304,12 @@ impl BulkClient {
 
     /// Returns the underlying link.
     pub fn link(&self) -> Arc<Link> {
-        self.link.clone()
+        self.connection.link.clone()
     }
 
     /// Ends the session after this connection has failed, because only a new session opens another.
     pub fn end_session(self, reason: String) {
-        if let Some((primary, epoch)) = &self.primary {
+        if let Some((primary, epoch)) = self.connection.session.get() {
             primary.disconnect_session(*epoch, (reason, EngineReason::ConnectionLost));
         }
     }
@@ -284,7 +318,7 @@ impl BulkClient {
     /// reports the cause only on the ordered one.
     fn wait_for_cause_of_failure(&self) {
         let deadline = Instant::now() + FAILURE_REPORT_TIMEOUT;
-        while let Some((primary, _)) = &self.primary
+        while let Some((primary, _)) = self.connection.session.get()
             && self.is_session_alive()
             && Instant::now() < deadline
         {
@@ -293,19 +327,46 @@ impl BulkClient {
     }
 
     fn is_session_alive(&self) -> bool {
-        self.primary
-            .as_ref()
+        self.connection
+            .session
+            .get()
             .is_none_or(|(primary, epoch)| primary.connected_session_epoch() == Some(*epoch))
     }
 
     /// Returns the epoch (the primary's counter of replication sessions) of the session that the
     /// connection is tied to.
     pub fn epoch(&self) -> Option<u32> {
-        self.primary.as_ref().map(|(_, epoch)| *epoch)
+        self.connection.session.get().map(|(_, epoch)| *epoch)
     }
 }
 
 impl BulkClient {
+    /// Delivers one response to its client, or waits briefly for more data.
+    fn read_for_all_clients(&self, reader: &mut FrameReader<Receiver>) -> Result<(), BulkError> {
+        if let Some(frame) = reader.next_frame()? {
+            if frame.header.kind != kind::ANSWER {
+                return Err(BulkError::UnexpectedFrame {
+                    kind: frame.header.kind,
+                });
+            }
+            let recipient = self.connection.recipients.lock().pop_front();
+            let recipient = recipient.ok_or(BulkError::UnexpectedResponse)?;
+            // The client may have stopped waiting.
+            let _ = recipient.send(op::decode(frame.body)?);
+        } else if self
+            .connection
+            .link
+            .wait_readable(Duration::from_millis(100))?
+        {
+            reader
+                .fill_buffer()
+                .inspect_err(|_| self.wait_for_cause_of_failure())?;
+        } else if !self.is_session_alive() {
+            return Err(BulkError::SessionClosed);
+        }
+        Ok(())
+    }
+
     /// Fetches all dirty regions of the secondary.
     pub fn fetch_dirty_regions(&mut self) -> Result<DirtySet, BulkError> {
         let (mut keys, mut number) = (Vec::new(), 0);
@@ -334,7 +395,7 @@ impl BulkClient {
     }
 }
 
-impl Drop for BulkClient {
+impl Drop for BulkConnection {
     fn drop(&mut self) {
         self.link.shutdown();
     }
@@ -346,30 +407,52 @@ impl BulkChannel for BulkClient {
         let header = &mut Header::new(kind::QUERY)
             .with_directory(self.directory)
             .with_sequence(0, after);
-        self.sealer
-            .seal(header, &op::encode(query), &[], &mut frame)?;
-        Ok((self.link.send_all(&frame)).inspect_err(|_| self.wait_for_cause_of_failure())?)
+        let connection = &self.connection;
+        let mut sealer = connection.sealer.lock();
+        sealer.seal(header, &op::encode(query), &[], &mut frame)?;
+        connection.recipients.lock().push_back(self.inbox.0.clone());
+        let sent = connection.link.send_all(&frame);
+        Ok(sent.inspect_err(|_| self.wait_for_cause_of_failure())?)
     }
 
     fn receive(&mut self) -> Result<QueryResponse, BulkError> {
         loop {
-            if let Some(frame) = self.reader.next_frame()? {
-                if frame.header.kind != kind::ANSWER {
-                    return Err(BulkError::UnexpectedFrame {
-                        kind: frame.header.kind,
-                    });
-                }
-                return Ok(op::decode(frame.body)?);
+            let reader = self.connection.reader.try_lock();
+            let patience = Duration::from_millis(u64::from(reader.is_none()));
+            if let Ok(response) = self.inbox.1.recv_timeout(patience) {
+                return Ok(response);
             }
-            while !self.link.wait_readable(Duration::from_millis(100))? {
-                if !self.is_session_alive() {
-                    return Err(BulkError::SessionClosed);
-                }
+            if self
+                .deadline
+                .is_some_and(|deadline| Instant::now() > deadline)
+            {
+                return Err(BulkError::TimedOut);
             }
-            if let Err(err) = self.reader.fill_buffer() {
-                self.wait_for_cause_of_failure();
-                return Err(err.into());
+            if let Some(mut reader) = reader {
+                self.read_for_all_clients(&mut reader)?;
             }
         }
+    }
+}
+
+impl PeerCopy for BulkClient {
+    fn query(&self, request: QueryRequest) -> Option<QueryResult> {
+        let (primary, _) = self.connection.session.get()?;
+        // The session is checked last, so that the number belongs to it and covers every change.
+        let after = primary.last_seq_of_current_session();
+        if primary.mode() != Mode::Mirror || !self.is_session_alive() || !primary.flush_queue() {
+            return None;
+        }
+        let mut client = self.share(self.directory);
+        client.deadline = Some(Instant::now() + FETCH_TIMEOUT);
+        let sent = client.send(&Query { number: 0, request }, after);
+        match sent.and_then(|()| client.receive()) {
+            Ok(response) => return Some(response.result),
+            Err(err @ (BulkError::TimedOut | BulkError::SessionClosed)) => {
+                tracing::warn!(%err, "failed to read data from the secondary");
+            }
+            Err(err) => client.end_session(format!("a request to the secondary failed: {err}")),
+        }
+        None
     }
 }

@@ -231,18 +231,21 @@ fn wait_for_status_change(shared: &Arc<PrimaryShared>, seen: u64, timeout: Durat
     let congested = line.state == State::Prim && shared.primary.is_congested();
     let all: Vec<usize> = (0..shared.directories.len()).collect();
     let resync_failure = shared.resync_failure.lock().current();
+    let verified = shared.verify.list_outcomes();
     let mut view = EngineView {
         congestion: congested.then_some(Lag {
             bytes: backlog.bytes,
             seconds: age.as_secs_f64(),
         }),
-        flush_failed: shared.has_failed_flush.load(SeqCst),
-        unrepaired_differences: (all
-            .iter()
-            .filter_map(|&index| shared.verify.summary(&[index])))
-        .map(|verify| verify.remaining_count.unwrap_or(verify.difference_count))
-        .sum(),
-        verified: shared.verify.list_outcomes(),
+        flush_failed: shared.has_failed_flush(),
+        disk_errors: BTreeMap::from_iter(shared.directories.iter().filter_map(|directory| {
+            Some((
+                directory.options.name.clone(),
+                directory.objects().disk_errors.report()?,
+            ))
+        })),
+        unrepaired_differences: verified.values().map(|outcome| outcome.differences).sum(),
+        verified,
         verify_failed: shared.verify.has_job(VerifyJob::has_read_error),
         verifying_automatically: shared
             .verify
@@ -331,6 +334,7 @@ fn build_status(shared: &Arc<PrimaryShared>, selected: &[usize]) -> Status {
         let activity_log = directory.activity_log.counters();
         for (key, count) in [
             ("objects", directory.objects().table.len() as u64),
+            ("disk_errors", directory.objects().disk_errors.count()),
             ("activity_log_flushes", activity_log.flushes),
             ("activity_log_hits", activity_log.active_hits),
             ("activity_log_slots", activity_log.slots_used),

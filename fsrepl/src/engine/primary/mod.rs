@@ -29,7 +29,7 @@ use crate::identity::{IdentityStore, boot_id};
 use crate::objects::image::Provisioning;
 use crate::os::resolved_dir::ResolvedDir;
 use fsrepl_types::identity::{Activity, Cache, Identity, Side};
-use supervise::{FirstContact, PrimaryDirectory, PrimaryShared, flush_directory};
+use supervise::{FirstContact, PrimaryDirectory, PrimaryShared, log_failed_flush};
 
 use crate::arbiter::AlwaysConsents;
 use crate::event_flag::EventFlag;
@@ -121,12 +121,10 @@ fn run_replicated(
     let mut identity = ensure_data_is_usable_as_primary(options, &identity_store, found)?;
     // An engine that was killed may have left writes in the page cache. Flush them now to find out
     // whether the disks reject them.
+    let mut first_flushes = Vec::new();
     if identity.state.page_cache_state() == Some(Cache::Intact) {
-        let directories: Vec<_> = options.directories.iter().zip(trees).collect();
-        let results = map_in_parallel(&directories, |(directory, tree)| {
-            flush_directory(directory, tree)
-        });
-        if results.iter().any(Result::is_err) {
+        first_flushes = map_in_parallel(trees, |tree| crate::io::flush_file_system(tree));
+        if first_flushes.iter().any(Result::is_err) {
             identity_store.record_failed_flush(&mut identity);
         }
     }
@@ -187,7 +185,6 @@ fn run_replicated(
         lost_power: AtomicBool::new(lost_power),
         has_flushed: AtomicBool::new(false),
         degraded_flush: Mutex::default(),
-        has_failed_flush: AtomicBool::new(false),
         checkpoint_due: EventFlag::default(),
         mounted: AtomicBool::new(false),
         unmounted: OnceLock::new(),
@@ -197,6 +194,14 @@ fn run_replicated(
         bulk: Mutex::default(),
         verify: Default::default(),
     });
+    for (index, directory) in shared.directories.iter().enumerate() {
+        let errors = &directory.objects().disk_errors;
+        errors.set_listener(shared.status.create_notifier());
+        if let Some(&Err(err)) = first_flushes.get(index) {
+            log_failed_flush(&directory.options, err);
+            directory.replicated_dir.report_failed_flush(err);
+        }
+    }
     match &options.clustered {
         // Update the sync state and the generation in a single write, so that an outdated or
         // inconsistent copy is never recorded as up to date in its old generation.
@@ -360,6 +365,13 @@ fn open_directory(
     replicated_dir.activity_log = Some(activity_log.clone());
     replicated_dir.has_loop_device = directory.volume.is_some();
     replicated_dir.sink = Some(stream.clone());
+    if options
+        .clustered
+        .as_ref()
+        .is_some_and(|cluster| cluster.promotion.copies_differ)
+    {
+        *replicated_dir.differing_objects.get_mut() = None;
+    }
     let limits = FsLimits::measure(&meta_dir);
     if let Some(peer) = load_peer_limits(&meta_dir).or(limits) {
         replicated_dir.peer_limits.set(limits, peer);

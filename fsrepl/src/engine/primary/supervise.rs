@@ -31,6 +31,7 @@ use crate::faults;
 use crate::id::ObjectId;
 use crate::identity::{IdentityStore, boot_id};
 use crate::io::activity::LOCAL_FLUSHES;
+use crate::io::flush_file_system;
 use crate::limits::{
     BUSY_TIMEOUT, FLUSH_STALL_TIMEOUT, HELLO_DIRTY_REGIONS, HELLO_DIRTY_REGIONS_EXACT,
     RECONNECT_MAX_DELAY, RECONNECT_MIN_DELAY, RECONNECT_UNREACHABLE_DELAY, RESYNC_STALL_BACKOFF,
@@ -51,7 +52,7 @@ use fsrepl_types::report::{
 use parking_lot::Mutex;
 use resync_checkpoint::ResyncCheckpoint;
 use resync_failure::{LastResyncFailure, LocalFailure};
-use rustix::fd::{AsFd, OwnedFd};
+use rustix::fd::OwnedFd;
 use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
@@ -264,9 +265,6 @@ pub(crate) struct PrimaryShared {
     /// True if this machine crashed or lost power while the pair was in sync, and the pair has not
     /// been in sync since.
     pub lost_power: AtomicBool,
-    /// True if a flush has failed, so the page cache may hold data that is not on disk. A resync
-    /// sends that data to the secondary, but does not write it locally.
-    pub has_failed_flush: AtomicBool,
     /// True once a flush has covered the data that an earlier run left in the page cache.
     pub has_flushed: AtomicBool,
     /// Held during the first flush in degraded mode, so that a resync does not wait for a second one.
@@ -284,8 +282,7 @@ pub(crate) struct PrimaryShared {
     pub serving: AtomicBool,
     /// Set to retry the connection immediately, and when this node stops.
     pub retry: EventFlag,
-    /// The idle bulk (query) connection, kept for `verify` from the end of the resync until the end
-    /// of the session. It is `None` while in use.
+    /// The bulk connection, from the end of a resync until the next session.
     pub bulk: Mutex<Option<BulkClient>>,
     /// The running or most recent `verify` job.
     pub verify: super::verify_job::VerifySlot,
@@ -303,10 +300,15 @@ impl PrimaryShared {
     pub fn store_identity(&self, change: impl FnOnce(&mut Identity)) -> Result<(), Failure> {
         let mut identity = self.identity.lock();
         let mut next = identity.clone();
+        // A transition may both depend on the mark and remove it.
+        let mark_failed_flush = |identity: &mut Identity| {
+            if self.has_failed_flush() {
+                identity.state = identity.state.mark_page_cache_lost();
+            }
+        };
+        mark_failed_flush(&mut next);
         change(&mut next);
-        if self.has_failed_flush.load(SeqCst) {
-            next.state = next.state.mark_page_cache_lost();
-        }
+        mark_failed_flush(&mut next);
         self.identity_store.store(&next)?;
         *identity = next;
         drop(identity);
@@ -314,10 +316,26 @@ impl PrimaryShared {
         Ok(())
     }
 
+    /// Returns true if a flush has failed, so the page cache may hold data that is not on disk. A
+    /// resync sends that data to the secondary, but does not write it locally.
+    pub fn has_failed_flush(&self) -> bool {
+        let mut directories = self.directories.iter();
+        directories.any(|directory| directory.objects().disk_errors.has_failed_flush())
+    }
+
+    /// Makes the bulk connection available to verify and read repair, or withdraws it.
+    fn set_bulk_connection(&self, bulk: Option<BulkClient>) {
+        for directory in &self.directories {
+            let share = |bulk: &BulkClient| Arc::new(bulk.share(directory.stream.index())) as _;
+            *directory.replicated_dir.peer_copy.lock() = bulk.as_ref().map(share);
+        }
+        *self.bulk.lock() = bulk;
+    }
+
     /// Flushes the backing file systems concurrently.
     ///
     /// The kernel reports a writeback error once and may drop the affected pages, so a later
-    /// success proves nothing. After a failure, and until this engine exits, the replica's identity
+    /// success proves nothing. After a failure, and until a clean verify, the replica's identity
     /// therefore records that unflushed writes were lost, even after a resync, and the activity log
     /// keeps its entries.
     pub fn flush_backing_fs(&self) -> Result<(), Failure> {
@@ -355,18 +373,15 @@ impl PrimaryShared {
         let results = map_in_parallel(&self.directories, |directory| {
             let _pending = LOCAL_FLUSHES.begin_request();
             directory.objects().write_pending_mtimes(0);
-            flush_directory(&directory.options, directory.objects().root()).inspect_err(|_| {
-                directory
-                    .activity_log
-                    .begin_op()
-                    .report_possibly_partial_write()
+            flush_file_system(directory.objects().root()).map_err(|err| {
+                directory.replicated_dir.report_failed_flush(err);
+                log_failed_flush(&directory.options, err)
             })
         });
         results
             .into_iter()
             .collect::<Result<(), _>>()
             .inspect_err(|_| {
-                self.has_failed_flush.store(true, SeqCst);
                 self.identity_store
                     .record_failed_flush(&mut self.identity.lock());
                 self.status.notify_watchers();
@@ -526,25 +541,20 @@ impl PrimaryShared {
     }
 }
 
-/// Flushes the file system of `directory`, of which `root` is a descriptor, and logs a failure.
-pub(crate) fn flush_directory(
-    directory: &DirectoryOptions,
-    root: impl AsFd,
-) -> Result<(), Failure> {
-    crate::io::flush_file_system(root).map_err(|err| {
-        tracing::error!(
-            %err,
-            directory = %directory.path.display(),
-            "cannot flush the replicated directory; its unflushed writes may be lost"
-        );
-        Failure::new(
-            FailureKind::Failed,
-            format!("cannot flush {}", directory.path.display()),
-            err.to_string(),
-            "unflushed writes may be missing on this node; repair the file system and make the \
-             other node the primary",
-        )
-    })
+/// Logs that the file system of `directory` could not be flushed, and returns the failure.
+pub(crate) fn log_failed_flush(directory: &DirectoryOptions, err: rustix::io::Errno) -> Failure {
+    tracing::error!(
+        %err,
+        directory = %directory.path.display(),
+        "cannot flush the replicated directory; its unflushed writes may be lost"
+    );
+    Failure::new(
+        FailureKind::Failed,
+        format!("cannot flush {}", directory.path.display()),
+        err.to_string(),
+        "unflushed writes may be missing on this node; repair the file system and make the \
+         other node the primary",
+    )
 }
 
 fn spawn_named_thread(
@@ -737,7 +747,7 @@ impl Supervisor {
     fn run_session(&mut self, connected: SessionConnections) -> Result<(), Failure> {
         self.epoch += 1;
         let shared = self.shared.clone();
-        *shared.bulk.lock() = None;
+        shared.set_bulk_connection(None);
         let (link, sealer, reader) = connected.ordered;
         let links = [link.clone(), connected.bulk.link()];
         let primary = &shared.primary;
@@ -853,6 +863,11 @@ impl Supervisor {
                 })
             });
         if let Err((directory, err)) = resynced {
+            if let ResyncStepError::Transfer(ResyncError::Local(_, cause)) = err {
+                directory
+                    .objects()
+                    .record_if_damage("reading metadata", cause);
+            }
             let reason = match shared.directories.len() {
                 1 => err.to_string(),
                 _ => format!("{err} (directory {})", directory.options.name),
@@ -863,11 +878,8 @@ impl Supervisor {
                 .disconnect_peer(reason, EngineReason::ResyncFailed);
             return Err(LocalFailure::from_step_error(&err));
         }
-        let Some(in_sync) = self.finish_resync() else {
-            return Err(None);
-        };
-        *shared.bulk.lock() = Some(bulk);
-        Ok(in_sync)
+        shared.set_bulk_connection(Some(bulk));
+        self.finish_resync().ok_or(None)
     }
 
     /// Runs one step of the resync for each directory in turn, starting with index `first`, with

@@ -6,14 +6,11 @@
 //! secondary is not modified until the conflict copies of all selected directories are durable or
 //! have been waived (ADR 62).
 
-use super::connect::BulkClient;
 use super::supervise::{PrimaryDirectory, PrimaryShared};
 use super::verify_job::{VerifyJob, build_cannot_verify_error};
-use crate::engine::control::api::{
-    self, ConflictCopy, Preserve, VerifyPhase as Phase, VerifyRequest,
-};
+use crate::engine::control::api::{self, ConflictCopy, VerifyPhase as Phase, VerifyRequest};
 use crate::faults;
-use crate::limits::{HANDSHAKE_TIMEOUT, VERIFY_RECHECKS, VERIFY_REPAIR_TIMEOUT};
+use crate::limits::{VERIFY_RECHECKS, VERIFY_REPAIR_TIMEOUT};
 use crate::op::{PreserveError, PreserveFailure, Preserved, Selection};
 use crate::preserve::conflict_copy;
 use crate::verify::{
@@ -69,11 +66,20 @@ pub(crate) fn start_verify_job(
         // Publish the status change, because the daemon postpones failback while a verify is
         // running.
         shared.status.notify_watchers();
+        let errors = |job: &VerifyJob| &shared.directories[job.directory].objects().disk_errors;
+        let earlier_failures = Vec::from_iter(
+            thread_jobs
+                .iter()
+                .map(|job| errors(job).count_failed_flushes()),
+        );
         let outcome = run_verify_jobs(&shared, request, &thread_jobs);
         if let Err(cause) = &outcome {
             tracing::warn!(%cause, "the verify did not complete");
         }
-        for job in &thread_jobs {
+        for (job, failures) in thread_jobs.iter().zip(earlier_failures) {
+            if outcome.is_ok() && request.compares_copies() && job.count_problems() == (0, 0) {
+                errors(job).clear_failed_flushes(failures);
+            }
             job.finish(&outcome);
         }
         shared.status.notify_watchers();
@@ -104,7 +110,7 @@ fn run_verify_jobs(
     request: VerifyRequest,
     jobs: &[Arc<VerifyJob>],
 ) -> Result<(), VerifyError> {
-    if request.full && request.repair && request.preserve == Preserve::Nothing {
+    if !request.compares_copies() {
         let findings: Vec<Finding<'_>> = jobs
             .iter()
             .map(|job| (&**job, Differences::default()))
@@ -119,12 +125,12 @@ fn run_verify_jobs(
             wait_until_in_sync(shared, job)?;
         }
         let differences = with_verifier(shared, job, &job.progress, |verify| verify.run())?;
-        {
-            let mut state = job.state.lock();
-            (state.listed, state.count) = (differences.listed.clone(), differences.count);
-        }
+        job.state.lock().listed.clone_from(&differences.listed);
         log_result(job, &differences);
-        if differences.count > 0 || request.full {
+        if differences.count > differences.unreadable || request.full {
+            if request.repair && differences.list_unreadable(Side::Primary).is_some() {
+                return Err(VerifyError::SourceUnreadable);
+            }
             findings.push((&**job, differences));
         }
     }
@@ -137,13 +143,15 @@ fn run_verify_jobs(
     faults::inject_fault_at("repair-preserved");
     overwrite_secondary_by_resync(shared, &findings)?;
     for (job, differences) in &findings {
-        let remaining = count_remaining_differences(shared, job, differences)?;
+        let Differences {
+            count, unreadable, ..
+        } = compare_repaired_objects(shared, job, differences)?;
         tracing::info!(
-            repaired = differences.count.saturating_sub(remaining),
-            remaining,
+            repaired = differences.count.saturating_sub(count),
+            remaining = count,
             "verify: repaired the secondary from the primary"
         );
-        job.state.lock().remaining = Some(remaining);
+        job.state.lock().remaining = Some((count - unreadable, unreadable));
     }
     Ok(())
 }
@@ -163,6 +171,7 @@ fn log_result(job: &VerifyJob, differences: &Differences) {
         .collect();
     tracing::error!(
         differences = differences.count,
+        unreadable = differences.unreadable,
         examples = first.join(", "),
         "verify: the copies differ; either one may be the damaged one"
     );
@@ -246,12 +255,12 @@ fn create_conflict_copy_on_secondary(
     })
 }
 
-/// Compares the repaired objects again and returns the number of remaining differences.
-fn count_remaining_differences(
+/// Compares the repaired objects again and returns the remaining differences.
+fn compare_repaired_objects(
     shared: &Arc<PrimaryShared>,
     job: &VerifyJob,
     differences: &Differences,
-) -> Result<u64, VerifyError> {
+) -> Result<Differences, VerifyError> {
     let (objects, progress) = (differences.objects_to_recheck(), VerifyProgress::default());
     let mut attempts = 1;
     loop {
@@ -259,24 +268,30 @@ fn count_remaining_differences(
             verify.verify_only_objects(&objects)
         }) {
             Err(VerifyError::Peer(_)) if attempts < VERIFY_RECHECKS => attempts += 1,
-            result => return result.map(|recheck| recheck.count),
+            result => return result,
         }
         wait_until_in_sync(shared, job)?;
     }
 }
 
-/// Runs `operation` with exclusive use of the session's bulk connection.
+/// Runs `operation` on the session's bulk connection.
 fn with_verifier<T>(
     shared: &Arc<PrimaryShared>,
     job: &VerifyJob,
     progress: &VerifyProgress,
     operation: impl FnOnce(Verifier<'_>) -> Result<T, VerifyError>,
 ) -> Result<T, VerifyError> {
-    let mut bulk = take_resync_connection(shared)?;
     let directory = &shared.directories[job.directory];
-    bulk.select_directory(directory.stream.index());
+    let bulk = shared
+        .bulk
+        .lock()
+        .as_ref()
+        .map(|bulk| bulk.share(directory.stream.index()));
+    let mut bulk = bulk
+        .filter(|bulk| bulk.epoch() == shared.in_sync_session_epoch())
+        .ok_or(PeerError::NotInSync)?;
     let options = VerifyOptions {
-        direct: job.request.direct,
+        source: job.request.source(),
         max_rate: job.request.max_rate,
     };
     let result = operation(Verifier::new(
@@ -287,36 +302,10 @@ fn with_verifier<T>(
         progress,
         &job.stop,
     ));
-    match &result {
-        Err(VerifyError::Peer(err)) => bulk.end_session(err.to_string()),
-        _ => return_resync_connection(shared, bulk),
+    if let Err(VerifyError::Peer(err)) = &result {
+        bulk.end_session(err.to_string());
     }
     result
-}
-
-/// Takes the bulk connection for exclusive use. Waits briefly, because a session whose resync has
-/// just completed may not have made it available yet.
-fn take_resync_connection(shared: &Arc<PrimaryShared>) -> Result<BulkClient, VerifyError> {
-    let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
-    while shared.in_sync_session_epoch().is_some() {
-        if Instant::now() > deadline {
-            return Err(PeerError::NoBulkConnection.into());
-        }
-        let bulk = shared.bulk.lock().take();
-        if let Some(bulk) = bulk.filter(|bulk| bulk.epoch() == shared.in_sync_session_epoch()) {
-            return Ok(bulk);
-        }
-        std::thread::sleep(Duration::from_millis(5));
-    }
-    Err(PeerError::NotInSync.into())
-}
-
-/// Returns the bulk connection for reuse, unless its session has ended.
-fn return_resync_connection(shared: &Arc<PrimaryShared>, bulk: BulkClient) {
-    let mut slot = shared.bulk.lock();
-    if slot.is_none() && shared.in_sync_session_epoch() == bulk.epoch() {
-        *slot = Some(bulk);
-    }
 }
 
 /// Restarts the session and waits until its resync has overwritten the differing objects.

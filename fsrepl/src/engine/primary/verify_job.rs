@@ -27,9 +27,8 @@ pub(crate) struct VerifyState {
     has_read_error: bool,
     pub(crate) conflict_copies: Vec<api::ConflictCopy>,
     pub(crate) listed: Vec<Difference>,
-    pub(crate) count: u64,
-    /// The number of differences that remain after a repair.
-    pub(crate) remaining: Option<u64>,
+    /// The numbers of differences and of unreadable objects that remain after a repair.
+    pub(crate) remaining: Option<(u64, u64)>,
     pub(crate) seconds: Option<f64>,
 }
 
@@ -58,7 +57,6 @@ impl VerifyJob {
             has_read_error: false,
             conflict_copies: Vec::new(),
             listed: Vec::new(),
-            count: 0,
             remaining: None,
             seconds: None,
         };
@@ -98,13 +96,26 @@ impl VerifyJob {
         }
     }
 
-    /// Returns `None` unless the job has completed or has found differences. Those count even if the job is
-    /// interrupted.
+    /// Returns the numbers of differences and of unreadable objects that are not repaired.
+    pub(crate) fn count_problems(&self) -> (u64, u64) {
+        let VerifyProgress {
+            differences,
+            unreadable,
+            ..
+        } = &self.progress;
+        let found = (differences.load(Relaxed), unreadable.load(Relaxed));
+        self.state.lock().remaining.unwrap_or(found)
+    }
+
+    /// Returns `None` unless the job has completed or has found differences. Those count even if
+    /// the job is interrupted.
     fn outcome(&self) -> Option<VerifyOutcome> {
-        let (state, found) = (self.state.lock(), self.progress.differences.load(Relaxed));
+        let is_done = self.state.lock().phase == Phase::Done;
+        let (differences, unreadable) = self.count_problems();
         let started_at = self.started_at.duration_since(UNIX_EPOCH);
-        (state.phase == Phase::Done || found > 0).then(|| VerifyOutcome {
-            differences: state.remaining.unwrap_or(found),
+        (is_done || differences > 0).then(|| VerifyOutcome {
+            differences,
+            unreadable,
             started_at_ms: started_at.unwrap_or_default().as_millis() as u64,
         })
     }
@@ -113,6 +124,7 @@ impl VerifyJob {
     pub(crate) fn summary(&self) -> api::VerifyStatus {
         let (progress, state) = (&self.progress, self.state.lock());
         let running = state.phase.is_running();
+        let unreadable_count = progress.unreadable.load(Relaxed);
         api::VerifyStatus {
             schema: api::SCHEMA,
             phase: state.phase,
@@ -120,7 +132,7 @@ impl VerifyJob {
             reason: state.reason.clone(),
             reason_code: state.reason_code,
             conflict_copies: state.conflict_copies.clone(),
-            direct: self.request.direct,
+            direct: true,
             repair: self.request.repair,
             objects_total: progress.objects.0.load(Relaxed),
             objects_done: progress.objects.1.load(Relaxed),
@@ -132,12 +144,12 @@ impl VerifyJob {
                 None
             },
             rechecked: progress.rechecked.load(Relaxed),
-            difference_count: if running {
-                progress.differences.load(Relaxed)
-            } else {
-                state.count
-            },
-            remaining_count: state.remaining,
+            difference_count: progress.differences.load(Relaxed) + unreadable_count,
+            unreadable_count,
+            rewritten_pages: progress.rewritten_pages.load(Relaxed),
+            remaining_count: state
+                .remaining
+                .map(|(differences, unreadable)| differences + unreadable),
             seconds: state.seconds.unwrap_or_else(|| progress.elapsed_seconds()),
             ..api::VerifyStatus::default()
         }

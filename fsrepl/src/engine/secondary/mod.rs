@@ -80,6 +80,9 @@ pub fn run(options: ReceiveOptions, report: Reporter) -> EngineResult {
         report.clone(),
     );
     for (directory, guard) in secondary.directories.iter().zip(&guards) {
+        directory
+            .disk_errors
+            .set_listener(secondary.status.create_notifier());
         (secondary.start_out_of_band_scan(directory))
             .and_then(|()| spawn_read_only_mount_watchdog(guard, directory, &secondary, &stop))
             .map_err(|err| build_receive_failure(&directory.path, err))?;
@@ -378,6 +381,7 @@ fn build_status(secondary: &Arc<Secondary>, selected: &[usize]) -> Status {
         &secondary.options.directories,
         list_conflict_copies(secondary, selected),
     );
+    let count_errors = |&index: &usize| secondary.directories[index].disk_errors.count();
     Status {
         name: secondary.options.name.clone(),
         role: Role::Secondary.into(),
@@ -394,6 +398,10 @@ fn build_status(secondary: &Arc<Secondary>, selected: &[usize]) -> Status {
         counters: [
             ("applied".to_owned(), applied),
             ("objects".to_owned(), objects as u64),
+            (
+                "disk_errors".to_owned(),
+                selected.iter().map(count_errors).sum(),
+            ),
         ]
         .into(),
         ..responses::build_role_independent_status(line, since)
@@ -416,6 +424,11 @@ fn wait_for_status_change(secondary: &Arc<Secondary>, seen: u64, timeout: Durati
     });
     let copies = ConflictCopies::merge_if_several(copies.collect()).conflict_copies;
     let mut view = EngineView {
+        disk_errors: secondary
+            .directories
+            .iter()
+            .filter_map(|one| Some((one.options.name.clone(), one.disk_errors.report()?)))
+            .collect(),
         role: Role::Secondary.into(),
         serving: true,
         session,

@@ -220,10 +220,12 @@ impl Secondary {
     fn flush_replica_after_disconnect(&self) -> Result<(), QuiesceError> {
         let results = map_in_parallel(&self.directories, |directory| {
             directory.persist_object_ids();
-            crate::io::flush_file_system(&directory.root).map_err(|err| QuiesceError::Flush {
-                path: directory.path.clone(),
-                err,
-            })
+            crate::io::flush_file_system(&directory.root)
+                .inspect_err(|err| directory.disk_errors.record_failed_flush(*err))
+                .map_err(|err| QuiesceError::Flush {
+                    path: directory.path.clone(),
+                    err,
+                })
         });
         results
             .into_iter()
@@ -717,11 +719,9 @@ impl Secondary {
                         )
                         .map_err(|err| err.to_string()),
                     ),
-                    QueryRequest::Details(ids) => {
-                        QueryResult::Details(verify::build_details_response(objects, ids))
-                    }
+                    QueryRequest::Details(ids) => verify::build_details_response(objects, ids),
                     QueryRequest::Entries { dir, after } => {
-                        QueryResult::Entries(verify::build_entries_response(objects, *dir, after))
+                        verify::build_entries_response(objects, *dir, after)
                     }
                     QueryRequest::Blocks {
                         direct,
@@ -731,7 +731,10 @@ impl Secondary {
                         objects, *direct, *block, chunks,
                     )),
                     QueryRequest::Data(id, from) => {
-                        QueryResult::Data(verify::find_next_data_offset(objects, *id, *from))
+                        verify::build_data_response(objects, *id, *from)
+                    }
+                    &QueryRequest::Read(id, offset, length) => {
+                        verify::build_read_response(objects, (id, offset, length))
                     }
                     QueryRequest::Preserve(selection) => {
                         let copy = crate::preserve::conflict_copy::save_selection_as_conflict_copy(

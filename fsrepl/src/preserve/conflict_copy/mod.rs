@@ -434,15 +434,28 @@ pub fn resume_image_copies(objects: &Objects, meta_dir: &OwnedFd) -> io::Result<
 /// Returns the conflict copies of a replica, oldest first. A copy without a manifest is unfinished
 /// and is not listed.
 pub fn list_copies(meta_dir: impl AsFd) -> io::Result<Vec<Manifest>> {
+    list_copies_with(meta_dir, |_, err| Err(err))
+}
+
+/// Like [`list_copies`], but includes those whose manifest is unreadable. Such an entry does not
+/// say which blocks a resync must still save.
+pub fn list_copies_for_display(meta_dir: impl AsFd) -> io::Result<Vec<Manifest>> {
+    list_copies_with(meta_dir, |id, err| {
+        Ok(Some(describe_damaged_copy(id, err.to_string())))
+    })
+}
+
+fn list_copies_with(
+    meta_dir: impl AsFd,
+    on_error: fn(&CStr, io::Error) -> io::Result<Option<Manifest>>,
+) -> io::Result<Vec<Manifest>> {
     let copies_dir = match copy::open_directory(meta_dir.as_fd(), COPIES_DIR) {
         Err(Errno::NOENT) => return Ok(Vec::new()),
         other => other?,
     };
     let mut manifests = Vec::new();
     for id in copy::list_names(copies_dir.as_fd())? {
-        if let Some(manifest) = read_manifest(&copies_dir, &id)? {
-            manifests.push(manifest);
-        }
+        manifests.extend(read_manifest(&copies_dir, &id).or_else(|err| on_error(&id, err))?);
     }
     manifests.sort_by(|manifest_a: &Manifest, other| {
         (&manifest_a.time, &manifest_a.id).cmp(&(&other.time, &other.id))
@@ -470,25 +483,32 @@ fn read_manifest(copies_dir: &OwnedFd, id: &CStr) -> io::Result<Option<Manifest>
     }
     // The tree may be the only copy of its data, so it is listed even if its manifest is corrupt.
     Ok(Some(serde_json::from_slice(&bytes).unwrap_or_else(|err| {
-        Manifest {
-            schema: SCHEMA,
-            id: id.to_string_lossy().into_owned(),
-            time: String::new(),
-            reason: format!("the manifest of the conflict copy is invalid: {err}"),
-            generation: Uuid::nil(),
-            session: None,
-            files: 0,
-            directories: 0,
-            bytes: 0,
-            newest_files: Vec::new(),
-            renamed_in: Vec::new(),
-            whole: false,
-            moving: None,
-            image_size: None,
-            large_files: None,
-            after_power_cut: false,
-        }
+        describe_damaged_copy(
+            id,
+            format!("the manifest of the conflict copy is invalid: {err}"),
+        )
     })))
+}
+
+fn describe_damaged_copy(id: &CStr, reason: String) -> Manifest {
+    Manifest {
+        schema: SCHEMA,
+        id: id.to_string_lossy().into_owned(),
+        time: String::new(),
+        reason,
+        generation: Uuid::nil(),
+        session: None,
+        files: 0,
+        directories: 0,
+        bytes: 0,
+        newest_files: Vec::new(),
+        renamed_in: Vec::new(),
+        whole: false,
+        moving: None,
+        image_size: None,
+        large_files: None,
+        after_power_cut: false,
+    }
 }
 
 /// The result of exporting a conflict copy.

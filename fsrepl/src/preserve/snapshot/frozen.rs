@@ -366,6 +366,8 @@ impl FrozenTree {
             // Everything up to this offset has been read from the live file or from the log.
             let mut complete =
                 offset + sys::read_fully(file.live.as_fd(), offset, &mut data)? as u64;
+            // After a failed writeback, the disk returns older data.
+            sys::take_writeback_error(&file.live)?;
             let saved: Vec<_> = (self.update_index()?.ranges_from(file.inode, offset))
                 .take_while(|(start, _)| *start < end)
                 .collect();

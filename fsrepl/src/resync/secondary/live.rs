@@ -11,11 +11,12 @@ use crate::apply::remote::{
     ApplyError, FlushSet, Incoming, apply_incoming_op, validate_name_in, with_context,
 };
 use crate::id::ObjectId;
+use crate::limits::PAGE_BYTES;
 use crate::objects::trees::open_file_or_dir;
 use crate::objects::{Kind, Objects, OpenObject};
 use crate::op::{Create, Name, Rename, kind};
 use crate::os::inode_flags;
-use crate::os::sys::Sys;
+use crate::os::sys::{Sys, to_errno};
 use rustix::fd::AsFd;
 use rustix::fs::{AtFlags, fstat, fstatfs};
 use rustix::io::Errno;
@@ -129,6 +130,12 @@ impl ResyncTarget {
                         self.clear_immutable_and_append_flags(objects, op.object)?;
                         apply_incoming_op(objects, op)
                     }
+                    Err(ApplyError::UnreadablePages(pages)) => {
+                        self.clear_immutable_and_append_flags(objects, op.object)?;
+                        let discarded = self.discard_pages(objects, op.object, &pages);
+                        with_context("discarding an unreadable page", discarded)?;
+                        Err(ApplyError::UnreadablePages(pages))
+                    }
                     other => other,
                 }
             }
@@ -159,6 +166,22 @@ impl ResyncTarget {
             }
             _ => apply_incoming_op(objects, op),
         }
+    }
+
+    /// Replaces unreadable pages with holes, on which the next resync does not fail. That resync
+    /// restores their content, so the caller must end this session.
+    fn discard_pages(&self, objects: &Objects, id: ObjectId, pages: &[u64]) -> Sys<()> {
+        let file = objects.get_or_open(id)?;
+        for &offset in pages {
+            if let Some(log) = &self.activity_log {
+                let marked = log.begin_op().mark_extent_dirty(id, offset, PAGE_BYTES);
+                marked.map_err(|err| to_errno(&err))?;
+            }
+            objects.snapshot_before_content_change(&*file, offset, offset + PAGE_BYTES)?;
+            let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
+            objects.fallocate(file.writable_fd()?, mode, offset, PAGE_BYTES)?;
+        }
+        Ok(())
     }
 
     /// Applies UNLINK. A directory that is empty on the primary but not on this node is moved to

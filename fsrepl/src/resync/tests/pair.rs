@@ -263,19 +263,18 @@ impl BulkChannel for TestBulkChannel<'_> {
                     io::Error::other("this query is not supported by the test pair").into(),
                 );
             }
-            QueryRequest::Details(ids) => {
-                QueryResult::Details(verify::build_details_response(objects, ids))
-            }
+            QueryRequest::Details(ids) => verify::build_details_response(objects, ids),
             QueryRequest::Entries { dir, after } => {
-                QueryResult::Entries(verify::build_entries_response(objects, *dir, after))
+                verify::build_entries_response(objects, *dir, after)
             }
             QueryRequest::Blocks {
                 direct,
                 block,
                 ranges,
             } => QueryResult::Blocks(digest::compute_digests(objects, *direct, *block, ranges)),
-            QueryRequest::Data(id, from) => {
-                QueryResult::Data(verify::find_next_data_offset(objects, *id, *from))
+            QueryRequest::Data(id, from) => verify::build_data_response(objects, *id, *from),
+            &QueryRequest::Read(id, offset, length) => {
+                verify::build_read_response(objects, (id, offset, length))
             }
         };
         self.responses.push_back(QueryResponse {
@@ -356,6 +355,8 @@ fn create_replica(
     Arc::new(ReplicatedDir {
         has_loop_device: false,
         writeback_error: Default::default(),
+        peer_copy: Default::default(),
+        differing_objects: Mutex::new(Some(Default::default())),
         peer_limits: Default::default(),
         objects,
         exclude: exclude.clone(),
@@ -616,6 +617,8 @@ impl Pair {
         let secondary = Arc::new(ReplicatedDir {
             has_loop_device: false,
             writeback_error: Default::default(),
+            peer_copy: Default::default(),
+            differing_objects: Mutex::new(Some(Default::default())),
             peer_limits: Default::default(),
             objects,
             exclude: Exclude::default(),

@@ -13,11 +13,12 @@ use cluster_api::{
     DataSummary, DirectoryUsage, FirstStartReport, NodeDataSummary, Request, SCHEMA, SourceWarning,
 };
 use cluster_config::ModuleKind;
-use cluster_config::lookup::{is_disk_error, none_if_missing};
+use cluster_config::lookup::none_if_missing;
 use cluster_core::NodeId;
 use fsrepl::apply::Exclude;
 use fsrepl::engine::mount::private::DetachedView;
 use fsrepl::os::free_space::count_free_bytes;
+use fsrepl::os::sys::is_media_error;
 use fsrepl::preserve::conflict_copy::NewestFiles;
 use fsrepl_types::report::Failure;
 use std::cmp::Ordering;
@@ -132,7 +133,7 @@ fn build_unreadable_failure(path: &Path, err: &io::Error) -> Failure {
 /// Ignores the errors that a running application can cause below `root`, but not those of the disk.
 fn skip_unless_disk_error<T>(root: &Path, result: io::Result<T>) -> Result<Option<T>, Failure> {
     match result {
-        Err(err) if is_disk_error(&err) => Err(build_unreadable_failure(root, &err)),
+        Err(err) if is_media_error(&err) => Err(build_unreadable_failure(root, &err)),
         result => Ok(result.ok()),
     }
 }
@@ -226,7 +227,7 @@ fn open_detached_view(directory: &Path) -> Result<Option<DetachedView>, Failure>
                  use",
                 "see `understudy status`",
             )),
-            _ if is_disk_error(&err) => Err(build_unreadable_failure(directory, &err)),
+            _ if is_media_error(&err) => Err(build_unreadable_failure(directory, &err)),
             _ => Err(Failure::from_io(operation, &err, "")),
         },
     }

@@ -4,7 +4,6 @@
 use super::build_unusable_config_failure;
 use crate::daemon::node::Node;
 use cluster_api::apply::{AddedStorage, RemovedStorage, StorageSpace};
-use cluster_config::lookup::is_disk_error;
 use cluster_config::{Module, ReplicateConfig};
 use fsrepl::engine::mount::has_engine_mount;
 use fsrepl::engine::mount::private::DetachedView;
@@ -13,6 +12,7 @@ use fsrepl::engine::volume::has_user_files;
 use fsrepl::identity::{Location, META_DIR};
 use fsrepl::objects::trees::measure_tree_usage;
 use fsrepl::os::free_space::measure_free_bytes;
+use fsrepl::os::sys::is_media_error;
 use fsrepl_types::report::Failure;
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
@@ -46,7 +46,7 @@ fn may_be_replicated(node: &Node, dir: &Path) -> bool {
     has_engine_mount(dir)
         || match dir.canonicalize() {
             Ok(path) => !matches!(registry.lookup(&path), Ok(None)),
-            Err(err) => is_disk_error(&err),
+            Err(err) => is_media_error(&err),
         }
 }
 

@@ -19,13 +19,16 @@ pub(super) fn run_housekeeping(shared: &PrimaryShared) {
         .map(|_| Housekeeper::new(0))
         .collect();
     let (mut last_checkpoint, mut last_seq) = (Instant::now(), 0);
-    let mut delay = LAZY_MTIME_DELAY;
+    let (mut delay, mut has_failed_flush) = (LAZY_MTIME_DELAY, false);
     crate::os::sys::set_timer_slack(LAZY_MTIME_DELAY / 10);
     while !shared.is_stopping() {
         let due = shared.checkpoint_due.wait(delay);
         if due {
             shared.checkpoint_due.clear();
         }
+        // A checkpoint records the failed flush of a single file in the identity.
+        let had_failed_flush = std::mem::replace(&mut has_failed_flush, shared.has_failed_flush());
+        let due = due || has_failed_flush && !had_failed_flush;
         let (seq, _) = shared.primary.assigned_and_acked_seq();
         delay = (housekeepers.iter_mut().zip(&shared.directories))
             .map(|(housekeeper, directory)| {

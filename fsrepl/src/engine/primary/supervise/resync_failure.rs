@@ -24,7 +24,9 @@ impl LocalFailure {
     pub(super) fn from_step_error(err: &ResyncStepError) -> Option<LocalFailure> {
         let object = match err {
             ResyncStepError::Transfer(
-                ResyncError::Local(id, _) | ResyncError::PersistentMismatch(id),
+                ResyncError::Local(id, _)
+                | ResyncError::Unreadable(id, _)
+                | ResyncError::PersistentMismatch(id),
             ) => Some(*id),
             ResyncStepError::ActivityLog(_)
             | ResyncStepError::ConflictCopy(CopyRequestError::ReadDirectory(_)) => None,

@@ -13,14 +13,14 @@ use crate::engine::{out_of_band, rollback};
 use crate::id::{ObjectId, Timestamp};
 use crate::identity::create_meta_dir;
 use crate::limits::RESYNC_MARKS;
-use crate::objects::Objects;
+use crate::objects::{DiskErrorLog, Objects};
 use crate::op::QueryResult;
 use crate::os::fs_limits::FsLimits;
 use crate::preserve::conflict_copy;
 use crate::replica::Compare;
 use fsrepl_types::identity::Identity;
 use parking_lot::Mutex;
-use rustix::fd::OwnedFd;
+use rustix::fd::{AsFd, OwnedFd};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
@@ -52,6 +52,8 @@ pub(crate) struct SecondaryDirectory {
     /// The canonical path.
     pub path: PathBuf,
     pub meta_dir: OwnedFd,
+    /// Shared with `objects`, once those are open.
+    pub disk_errors: Arc<DiskErrorLog>,
     pub(super) root: OwnedFd,
     /// The limits of the backing file system, or `None` if they could not be determined.
     pub(super) limits: Option<FsLimits>,
@@ -99,6 +101,7 @@ impl SecondaryDirectory {
             options: all[index].clone(),
             path: tree.path().to_owned(),
             limits: FsLimits::measure(&meta_dir),
+            disk_errors: Arc::new(DiskErrorLog::new(root.as_fd())),
             meta_dir,
             root,
             count: all.len(),
@@ -116,10 +119,9 @@ impl SecondaryDirectory {
         if let Some(objects) = &*cached {
             return Ok(objects.clone());
         }
-        let objects = Arc::new(
-            Objects::open(self.root.try_clone()?, &self.meta_dir)?
-                .with_share_of_open_file_limit(self.count),
-        );
+        let mut objects = Objects::open(self.root.try_clone()?, &self.meta_dir)?;
+        objects.disk_errors = self.disk_errors.clone();
+        let objects = Arc::new(objects.with_share_of_open_file_limit(self.count));
         // On a secondary, this only removes the unlinked files that a killed primary engine left
         // behind.
         objects.init_unlinked_files_dir(&self.meta_dir)?;
