@@ -321,8 +321,6 @@ fn read_mirror_settings(
     let resync_max_rate = root
         .get("resync_max_rate")
         .map(|value| value.parse_with(parse::RATE, parse::parse_rate));
-    // Only root can open the image of a volume, so no user can make its copies differ.
-    let has_directories = !is_dataless && replicate.iter().any(|entry| entry.volume.is_none());
     let read_threshold = |key, expected, parse_amount: fn(&str) -> Option<u64>| {
         root.get(key)?
             .parse_with(expected, |text| match text.strip_suffix('%') {
@@ -367,7 +365,7 @@ fn read_mirror_settings(
         Some(value) => value
             .parse_duration(true)
             .filter(|interval| !interval.is_zero()),
-        None => has_directories.then_some(DEFAULT_VERIFY_INTERVAL),
+        None => (!is_dataless).then_some(DEFAULT_VERIFY_INTERVAL),
     };
     let snapshot_budget = root
         .get("snapshot_budget")

@@ -35,6 +35,8 @@ fn mounted_volume_defaults_to_thick_ext4_in_the_state_directory() {
     );
     assert_eq!(module.application_directories(), [Path::new("/srv/v")]);
     assert_eq!(module.ack, Ack::Fsync);
+    let week = std::time::Duration::from_secs(7 * 86_400);
+    assert_eq!(module.verify_interval, Some(week));
 }
 
 #[test]
