@@ -1,5 +1,6 @@
 //! The health of the parts of a node that a module needs, as an input to failover (ADR 72).
 
+use crate::Moment;
 use crate::heartbeat::Profile;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -16,6 +17,8 @@ const ENGINE_SUSPECT_AFTER: u32 = 2;
 const ENGINE_FAILED_AFTER: u32 = 4;
 /// The time allowed for a node to take a measurement and to advertise its result.
 const REPORT_MARGIN: Duration = Duration::from_secs(1);
+/// The time after which a damaged primary repeats a handover that did not complete.
+pub const DAMAGE_HANDOVER_RETRY: Duration = Duration::from_secs(300);
 
 /// Returns the time within which a daemon that starts during a fault reports it as suspect. A
 /// silent client network takes four probes, at intervals of a third of `promote`.
@@ -120,6 +123,27 @@ pub enum HealthLevel {
 impl HealthLevel {
     pub fn is_healthy(&self) -> bool {
         *self == HealthLevel::Healthy
+    }
+}
+
+/// A failed write, flush or access to metadata on a disk that otherwise works. Unlike a failed
+/// component, it leaves the node usable, and only makes an undamaged peer preferable.
+#[derive(Clone, Copy, Debug)]
+pub struct Damage {
+    /// The earliest time of a handover.
+    pub handover_at: Moment,
+    /// True if the module has since failed on the peer, so that a handover would be reversed.
+    pub has_peer_failed: bool,
+}
+
+impl Damage {
+    /// Delays the handover until the probes have shown whether the whole disk has failed, which
+    /// rules out an orderly switchover, and whether the peer is affected too.
+    pub fn new(now: Moment, profile: &Profile) -> Damage {
+        Damage {
+            handover_at: now + time_to_detect_existing_fault(profile),
+            has_peer_failed: false,
+        }
     }
 }
 

@@ -144,6 +144,7 @@ impl World {
         self.notify_controller_of_arbiter(node);
         self.read_replica_at_daemon_start(node);
         self.notify_controller_of_disk_state(node);
+        self.report_damage(node);
         self.apply_hold(node);
         if self.hosts[node].disk.started {
             self.hosts[node].app.must_stay_stopped = false;
@@ -259,6 +260,7 @@ impl World {
         self.follow_hold_of_peer(node);
         self.advance_restore(node);
         self.poll_unavailable_replica(node);
+        self.report_damage(node);
         self.measure_health(node);
         self.advance_arbiter_change(node);
     }

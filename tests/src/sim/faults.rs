@@ -151,6 +151,7 @@ impl World {
                 length,
             } => self.fail_disk(node, failure, length),
             Fault::EngineHangs { node, length } => self.hang_engine(node, length),
+            Fault::DiskDamage { node, is_damaged } => self.hosts[node].is_damaged = is_damaged,
             Fault::ClientNetworkFails { node, length } => {
                 self.hosts[node].client_network_failed_until = self.now + length
             }
@@ -374,6 +375,10 @@ fn describe_fault(fault: Fault) -> String {
             format!("the disk of {} {symptom}{extent}", node_name(node))
         }
         Fault::EngineHangs { node, .. } => format!("the engine of {} hangs", node_name(node)),
+        Fault::DiskDamage { node, is_damaged } => {
+            let state = if is_damaged { "damaged" } else { "verified" };
+            format!("the disk of {} is {state}", node_name(node))
+        }
         Fault::ClientNetworkFails { node, .. } => {
             format!("the client network of {} fails", node_name(node))
         }

@@ -158,6 +158,19 @@ impl World {
         None
     }
 
+    /// Reports the recorded damage, unless the controller knows it.
+    pub(super) fn report_damage(&mut self, node: usize) {
+        let host = &self.hosts[node];
+        let Some(daemon) = &host.daemon else {
+            return;
+        };
+        let known = daemon.controller.failover_state_machine().decision_inputs();
+        if known.damage.is_some() != host.is_damaged {
+            let event = Event::Damaged(host.is_damaged);
+            self.run_controller(node, Input::Event(event));
+        }
+    }
+
     /// Reports each component whose condition differs from the one that the controller knows.
     pub(super) fn measure_health(&mut self, node: usize) {
         let (now, request_timeout) = (self.now, self.request_timeout());

@@ -144,6 +144,8 @@ pub(super) struct Host {
     pub disk_fault: Option<DiskFault>,
     pub deferred_outdate: Option<DeferredOutdate>,
     pub client_network_failed_until: Ms,
+    /// True if the state directory records damage of the disk.
+    pub is_damaged: bool,
     /// The latest run of the fence agent in this boot.
     pub fence: Option<Attempt>,
     pub arbiter: ArbiterChoice,
@@ -179,6 +181,7 @@ impl Host {
             disk_fault: None,
             deferred_outdate: None,
             client_network_failed_until: 0,
+            is_damaged: false,
             fence: None,
             arbiter: ArbiterChoice::default(),
         }

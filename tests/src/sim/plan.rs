@@ -153,6 +153,13 @@ pub enum Fault {
         /// The time after which the engine continues, unless it has been killed.
         length: Ms,
     },
+    /// Single sectors are damaged, or a verify ends that. The node remembers it across restarts.
+    DiskDamage {
+        /// The affected node.
+        node: usize,
+        /// False if the damage ends.
+        is_damaged: bool,
+    },
     /// The client network fails while the networks between the nodes keep working.
     ClientNetworkFails {
         /// The affected node.

@@ -154,3 +154,39 @@ fn simulator_detects_forgotten_deferred_record() {
         faulty.render_text("the record is forgotten")
     );
 }
+
+fn damage(node: usize, is_damaged: bool) -> Fault {
+    Fault::DiskDamage { node, is_damaged }
+}
+
+/// Asserts that the nodes reach the `expected` phases, and keep them for longer than a failback
+/// takes.
+#[track_caller]
+fn assert_stable_phases(run: &mut Transcript, expected: [Phase; 2]) {
+    run.advance_time(30_000);
+    for _ in 0..300 {
+        assert_phases(run.advance_time(500), expected);
+    }
+}
+
+#[test]
+fn module_avoids_a_damaged_disk_without_moving_back_and_forth() {
+    let reboot = |node| Fault::PowerOff {
+        node,
+        loses_unflushed: true,
+        roll_back: false,
+        downtime: 10_000,
+    };
+    for kind in QUORUM_KINDS {
+        let mut run = Transcript::with_failback(kind);
+        assert_stable_phases(run.inject_fault(damage(0, true)), [Second, Prim]);
+        assert_stable_phases(run.inject_fault(reboot(0)), [Second, Prim]);
+        run.inject_fault(reboot(1)).advance_time(8_000);
+        assert_eq!(run.phases(), [Some(Alone), None]);
+        assert_stable_phases(&mut run, [Second, Prim]);
+        assert_stable_phases(run.inject_fault(damage(1, true)), [Second, Prim]);
+        run.inject_fault(damage(1, false)).advance_time(1_000);
+        run.inject_fault(damage(0, false)).advance_time(60_000);
+        assert_stable_phases(&mut run, [Prim, Second]);
+    }
+}

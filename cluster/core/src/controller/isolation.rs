@@ -230,6 +230,7 @@ mod tests {
             stops_all: false,
             health: HealthLevel::Healthy,
             failovers: 0,
+            is_damaged: false,
         };
         controller.apply_input(Moment::ZERO, Input::Event(Event::Peer(peer)));
         let reachable = Input::Event(Event::Presence(Presence::Reachable));

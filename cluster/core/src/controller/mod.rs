@@ -261,6 +261,7 @@ impl Refusal {
                 step.reason_code,
                 ReasonCode::OtherConfiguration
                     | ReasonCode::PeerIneligible
+                    | ReasonCode::DiskDamaged
                     | ReasonCode::PeerServing
                     | ReasonCode::AlreadySecondary
                     | ReasonCode::Stopped
@@ -911,6 +912,7 @@ fn script_action_for_transition_reason(from: Phase, code: ReasonCode) -> ScriptA
         | ReasonCode::CheckFailover
         | ReasonCode::StartFailed
         | ReasonCode::DiskFailed
+        | ReasonCode::DiskDamaged
         | ReasonCode::ClientNetworkFailed
         | ReasonCode::Unmounted
         | ReasonCode::EngineDied => ScriptAction::Failover,

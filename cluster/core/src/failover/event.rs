@@ -27,6 +27,9 @@ pub struct AdvertisedState {
     /// module failed there.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub failovers: u32,
+    /// True if a disk of the node has [`crate::node_health::Damage`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_damaged: bool,
 }
 
 fn is_zero<T: Default + PartialEq>(value: &T) -> bool {
@@ -44,6 +47,8 @@ pub enum Event {
     DirectoryUnavailable(Option<String>),
     /// The condition of one of this node's components has changed.
     Health(Component, ComponentHealth),
+    /// Whether a disk of this node has [`crate::node_health::Damage`].
+    Damaged(bool),
     /// The state that the peer advertises.
     Peer(AdvertisedState),
     /// The reachability of the peer.

@@ -9,6 +9,7 @@ use super::view::{FailedComponent, LastFailure, View};
 use super::{FailoverHistory, Policy, ReasonCode};
 use super::{Phase, State};
 use crate::heartbeat::Presence;
+use crate::node_health::{DAMAGE_HANDOVER_RETRY, Damage};
 use crate::quorum::QuorumKind;
 use crate::replica::DataState;
 use crate::{Moment, NodeId};
@@ -307,6 +308,11 @@ impl Machine {
                 view.health.set(component, condition);
                 None
             }
+            Event::Damaged(is_damaged) => {
+                let new = Damage::new(view.now, &view.policy.profile);
+                view.damage = is_damaged.then_some(view.damage.unwrap_or(new));
+                None
+            }
             Event::PeerStale(stale) => {
                 view.peer_config_differs = stale;
                 None
@@ -326,7 +332,7 @@ impl Machine {
             Event::SecondaryProbed => Some(Trigger::SecondaryProbed),
             Event::PeerReplaced => {
                 view.peer = None;
-                view.peer_failovers = FailoverHistory::default();
+                view.reset_peer_failovers();
                 None
             }
             Event::Maintenance(is_on) => {
@@ -443,7 +449,7 @@ impl Machine {
             Command::Reset => {
                 view.restart_budget.reset();
                 view.local_failovers = FailoverHistory::default();
-                view.peer_failovers = FailoverHistory::default();
+                view.reset_peer_failovers();
                 view.avoid_peer_until = Moment::ZERO;
                 Some(Trigger::Reset)
             }
@@ -540,6 +546,14 @@ impl Machine {
         if to == Phase::Stopped || to == Phase::Waiting {
             view.was_handed_over = false;
             view.witness_record = None;
+        }
+        // Each attempt to hand over interrupts the service, so one that fails is rarely repeated.
+        match (&mut view.damage, to) {
+            (Some(damage), Phase::SwitchoverStop) => {
+                damage.handover_at = view.now + DAMAGE_HANDOVER_RETRY
+            }
+            (Some(damage), Phase::Second) => damage.handover_at = view.now,
+            _ => {}
         }
         view.phase = to;
         view.overridden_generation = None;

@@ -53,6 +53,7 @@ pub enum ReasonCode {
     ApplicationFailed,
     CheckFailover,
     DiskFailed,
+    DiskDamaged,
     ClientNetworkFailed,
     Unmounted,
     StartFailed,
@@ -165,10 +166,10 @@ impl ReasonCode {
             | PeerElected | PeerServing | PeerIdle | Yielded | Backoff | Swap | Failback
             | HandingOver | Quiescing | Offered | HandedOver | HandingBack | Stopping | Leaving
             | Restart | RestartPause | Killing | ApplicationFailed | CheckFailover | DiskFailed
-            | ClientNetworkFailed | Unmounted | StartFailed | Returning | HandoverAborted
-            | EngineFailed | EngineDied | EngineExited | ReplicationLost | ReplicationRefused
-            | PeerLost | Suspended | SuspendTimeout | Fenced | Superseded | SplitLost
-            | QuorumQueryFailed | SwapNotReady | AcceptRequired | AlreadySecondary
+            | DiskDamaged | ClientNetworkFailed | Unmounted | StartFailed | Returning
+            | HandoverAborted | EngineFailed | EngineDied | EngineExited | ReplicationLost
+            | ReplicationRefused | PeerLost | Suspended | SuspendTimeout | Fenced | Superseded
+            | SplitLost | QuorumQueryFailed | SwapNotReady | AcceptRequired | AlreadySecondary
             | AlreadyPrimary | AlreadyAwaitingGrant | AddressFailed | AddressLost
             | AddressRestored | AddressConflict | ResetFailed | Application | Output
             | CheckFailed | CheckPassed | NodeHealth | DirectoryInUse | DirectoryCutOff

@@ -146,6 +146,9 @@ const HEALTH_ROWS: &[Row] = rows_of![
     SECONDARY_PHASES, Evaluate, DISK_FAILED => Some(Waiting), [AbandonEngine, Backoff], "{health}", DiskFailed;
     &[Prim, RestartDelay], Evaluate, NETWORK_FAILED_PEER_HEALTHY => Some(SwitchoverStop), [StopApplication, StartTimer(Timer::Stop)],
         "{health}; {peer} is taking over", ClientNetworkFailed;
+    &[Starting, Prim, Restarting, RestartDelay], Evaluate, DAMAGED_PEER_HEALTHY
+        => Some(SwitchoverStop), [StopApplication, StartTimer(Timer::Stop)],
+        "a disk is damaged; {peer} is taking over", DiskDamaged;
 ];
 
 /// Rows for a primary whose directory or volume another program has unmounted. That program may go
@@ -187,6 +190,9 @@ const COMMAND_ROWS: &[Row] = rows_of![
         OtherConfiguration;
     &[Prim, RestartDelay], Swap, PEER_UNHEALTHY => None, [Refuse],
         "{peer} is not healthy: its disk, replication engine or client network is suspect or has failed; see `understudy status`", SwapNotReady;
+    &[Prim, RestartDelay], Swap, ONLY_PEER_DAMAGED => None, [Refuse],
+        "a disk of {peer} is damaged, so the module would move back; run `understudy verify` \
+         first, or `understudy failover off` to move it regardless", DiskDamaged;
     &[Prim, RestartDelay], Swap, PEER_READY => Some(SwitchoverStop), [StopApplication, StartTimer(Timer::Stop)], "switchover: stopping the application", Swap;
     &[Stopped, Waiting, AwaitingGrant, Promoting, Starting, Alone, Prim, Restarting, RestartDelay, Joining, Second, SwitchoverStop, SwitchoverDrain, SwitchoverOffer, Returning, Fencing,
         StoppingApplication, StoppingEngine, Leaving],
@@ -255,6 +261,10 @@ const PRIMARY_ROWS: &[Row] = rows_of![
     // Without an engine nothing can write, so the peer may take over immediately.
     SERVING_PHASES, EngineDied, FAILOVER_READY => Some(SwitchoverOffer), [RecordFailure, RecordFailover, RemoveAddresses, KillApplication, Offer, StartTimer(Timer::Offer)],
         "the replication engine died ({why}); {peer} is taking over", EngineDied;
+    // The last flush may fail on a damaged disk, but the peer has every acknowledged write.
+    &[SwitchoverStop, SwitchoverDrain], EngineDied, DAMAGED_PEER_READY => Some(SwitchoverOffer),
+        [RemoveAddresses, KillApplication, Offer, StartTimer(Timer::Offer)],
+        "the replication engine did not stop cleanly ({why}); {peer} is taking over", DiskDamaged;
     PRIMARY_PHASES, EngineDied, ALWAYS => Some(Fencing), [RecordFailure, Backoff, StopAcknowledging, RemoveAddresses, KillApplication, StartTimer(Timer::Stop)],
         "the replication engine died: {why}", EngineDied;
 

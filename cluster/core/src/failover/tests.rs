@@ -9,6 +9,7 @@ use std::time::Duration;
 use uuid::Uuid;
 
 mod backoff;
+mod damage;
 mod dataless;
 mod maintenance;
 mod stop;
@@ -43,6 +44,7 @@ fn make_advertised_state(node: u16, replica: &Replica, state: State) -> Advertis
         stops_all: false,
         health: Default::default(),
         failovers: 0,
+        is_damaged: false,
     }
 }
 

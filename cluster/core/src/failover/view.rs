@@ -4,7 +4,7 @@
 use super::event::{Accept, AdvertisedState};
 use super::{FailoverHistory, Phase, Policy, RestartBudget, State};
 use crate::heartbeat::Presence;
-use crate::node_health::{HealthLevel, NodeHealth, time_to_detect_existing_fault};
+use crate::node_health::{Damage, HealthLevel, NodeHealth, time_to_detect_existing_fault};
 use crate::quorum::QuorumKind;
 use crate::quorum::fence::{Requirement, precondition_for_running_without_peer};
 use crate::quorum::witness::Record;
@@ -119,6 +119,8 @@ pub struct View {
     pub unmounted: Option<String>,
     /// The measured health of this node.
     pub health: NodeHealth,
+    /// Set while a disk of this node is damaged.
+    pub damage: Option<Damage>,
     /// The end of the current retry backoff. The node attempts neither promotion nor replication
     /// before then.
     pub backoff_until: Moment,
@@ -164,6 +166,7 @@ impl View {
             unavailable: None,
             unmounted: None,
             health: NodeHealth::default(),
+            damage: None,
             backoff_until: Moment::ZERO,
             witness_record: None,
         }
@@ -207,6 +210,7 @@ impl View {
             failovers: self
                 .local_failovers
                 .count(self.now, self.policy.profile.settle),
+            is_damaged: self.damage.is_some(),
         }
     }
 
@@ -301,6 +305,9 @@ impl View {
         if count > previous.unwrap_or(0) {
             self.peer_failovers
                 .record(self.now, self.policy.profile.settle, count);
+            if let Some(damage) = &mut self.damage {
+                damage.has_peer_failed = true;
+            }
             // After a restart of this daemon, the age of the peer's failure is unknown. It may
             // delay a failback, but must not prolong an outage.
             if previous.is_some() {
@@ -309,6 +316,14 @@ impl View {
         } else if count == 0 {
             self.avoid_peer_until = Moment::ZERO;
         }
+    }
+
+    /// Forgets that the module has failed on the peer.
+    pub(super) fn reset_peer_failovers(&mut self) {
+        self.peer_failovers = FailoverHistory::default();
+        self.damage = self
+            .damage
+            .map(|_| Damage::new(self.now, &self.policy.profile));
     }
 
     /// Disregards a healthy state of the peer for as long as a restarted daemon needs to detect a
@@ -576,6 +591,10 @@ fn is_peer_unhealthy(view: &View) -> bool {
         .is_some_and(|peer| !peer.health.is_healthy())
 }
 
+fn is_peer_damaged(view: &View) -> bool {
+    view.reachable_peer().is_some_and(|peer| peer.is_damaged)
+}
+
 fn has_peer_failed_recently(view: &View) -> bool {
     view.now < view.avoid_peer_until
 }
@@ -589,6 +608,19 @@ fn may_hand_over_to_healthier_peer(view: &View) -> bool {
         && is_secondary_ready(view)
         && view.reachable_peer().is_some_and(is_healthy)
         && view.now >= view.peer_health_unconfirmed_until
+}
+
+/// Returns true if a damaged primary should begin a switchover. It does not interrupt an operator's
+/// verify or repair, which may end the damage or be rewriting the peer's copy.
+fn is_damage_handover_due(view: &View) -> bool {
+    let is_due = |damage: Damage| view.now >= damage.handover_at && !damage.has_peer_failed;
+    view.damage.is_some_and(is_due)
+        && view.health.is_storage_healthy()
+        && !view.is_in_maintenance
+        && !view.is_verifying
+        && !is_peer_damaged(view)
+        && !has_peer_failed_recently(view)
+        && may_hand_over_to_healthier_peer(view)
 }
 
 guards! {
@@ -605,6 +637,14 @@ guards! {
     DISK_FAILED "a disk has failed" |view| view.health.disk.has_failed();
     DISK_FAILED_PEER_HEALTHY "a disk has failed; secondary ready and healthy, failover on" |view| {
         view.health.disk.has_failed() && may_hand_over_to_healthier_peer(view)
+    };
+    DAMAGED_PEER_HEALTHY "a disk is damaged; secondary ready, healthy, undamaged and has not \
+        failed, failover on, no maintenance or verify" is_damage_handover_due;
+    DAMAGED_PEER_READY "a disk is damaged; peer ready, replication is not asynchronous" |view| {
+        view.damage.is_some() && !view.policy.is_async && view.is_peer_ready_for_promotion()
+    };
+    ONLY_PEER_DAMAGED "only the peer has a damaged disk, failover on" |view| {
+        is_peer_damaged(view) && view.damage.is_none() && view.policy.failover
     };
     NETWORK_FAILED_PEER_HEALTHY "the client network has failed; secondary ready and healthy, failover on, no maintenance" |view| {
         view.health.client_network.has_failed() && !view.is_in_maintenance && may_hand_over_to_healthier_peer(view)
@@ -700,10 +740,11 @@ guards! {
     };
     STOP_REQUESTED "stop requested" |view| view.stop_requested;
     HANDOVER_ABORTED "secondary not ready, no stop requested" |view| !is_secondary_ready(view) && !view.stop_requested;
-    PREFERRED_READY "preferred node ready, healthy and stable, with the same configuration; no verify is running; no maintenance; the failback backoff has ended" |view| {
+    PREFERRED_READY "preferred node ready, healthy, undamaged and stable, with the same configuration; no verify is running; no maintenance; the failback backoff has ended" |view| {
         let preferred = view.policy.preferred.is_some_and(|node| node != view.node);
         preferred && view.policy.failback && view.policy.failover && view.peer_is_stable && is_secondary_ready(view) && !view.peer_config_differs && !view.is_verifying
             && view.failback_delayed_until().is_none() && !is_peer_unhealthy(view) && !view.is_in_maintenance
+            && !is_peer_damaged(view)
     };
     NO_DATA_PEER_UNREADABLE "no data on this node, the peer cannot read its replica" |view| {
         view.replica.current.is_none() && view.reachable_peer().is_some_and(|peer| peer.candidate.replica.is_unreadable)
