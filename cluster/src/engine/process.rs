@@ -16,6 +16,7 @@ use fsrepl_types::report::{Cause, Failure, FailureKind};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Write};
 
@@ -35,6 +36,9 @@ const PROGRESS_POLL: Duration = Duration::from_secs(1);
 /// The minimum and maximum delay between polls of an unresponsive engine. The delay grows while the
 /// engine stays unresponsive.
 const POLL_BACKOFF: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(50));
+/// The delay of the next poll after a new disk error. Each report of one is stored and sent to the
+/// peer, and an application may repeat a failing read in a loop.
+const DISK_ERROR_POLL_DELAY: Duration = Duration::from_millis(50);
 /// The size in bytes above which an engine's log is rotated. One previous log is kept. The run
 /// directory is usually in memory, so both files use RAM.
 const MAX_LOG_SIZE: u64 = 1 << 20;
@@ -326,6 +330,7 @@ impl Engine {
         on_event: &impl Fn(ProcessEvent),
     ) -> EngineExit {
         let (mut seen_version, mut silent_since, mut wait) = (0, None, LONG_POLL);
+        let mut disk_errors = BTreeMap::new();
         let mut client = ControlClient::new(&self.run, &self.module);
         loop {
             if let Some(exit) = self.poll_exit(&mut child) {
@@ -347,7 +352,11 @@ impl Engine {
                     } else {
                         LONG_POLL
                     };
+                    let previous = std::mem::replace(&mut disk_errors, view.disk_errors.clone());
                     on_event(ProcessEvent::Status(Box::new(view)));
+                    if disk_errors != previous {
+                        std::thread::sleep(DISK_ERROR_POLL_DELAY);
+                    }
                 }
                 // The engine is starting, exiting or paused.
                 None => {

@@ -179,6 +179,7 @@ fn status_warns_after_a_failed_flush_on_the_primary() {
         let (code, text) = secondary.try_run_cli(["status", "--check"]);
         assert_ne!(code, Some(0), "{text}");
         let (_, text) = secondary.try_run_cli(["status"]);
-        assert!(text.contains("[flush_failed]"), "{text}");
+        assert!(text.contains("[disk_damaged]"), "{text}");
+        assert!(!text.contains("[flush_failed]"), "{text}");
     });
 }

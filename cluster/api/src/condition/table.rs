@@ -166,6 +166,12 @@ conditions! {
         "A replicated directory, a volume, or the state or run directory has [little space or few \
          inodes](monitoring.md#free-space) left.",
         "Free some space, or grow the file system or the volume.";
+    DiskErrors: Advisory, Prompt,
+        "a disk has had read errors",
+        "A node could not read file data from its disk, which may have [bad \
+         sectors](bad-sectors.md). An acknowledgement lasts until the next error.",
+        "Run `understudy verify {module}` to find and rewrite other bad sectors, check the disk \
+         on {node}, and then run `understudy acknowledge disk_errors`.";
     NetworkFailed: Advisory, Prompt,
         "a network between the nodes has failed",
         "A network is down, is one-way, loses packets, or has never carried a heartbeat.",
@@ -389,11 +395,18 @@ conditions! {
         "The last `verify` has found differences.",
         "List them with `understudy verify {module}`, and then choose the source with `understudy \
          verify {module} --repair --source NODE`.";
+    DiskDamaged: Warning, Prompt,
+        "a disk is damaged",
+        "A write, a flush or an access to metadata has [failed](node-health.md#damaged-disks), \
+         and no `verify` has found both copies readable and equal since.",
+        "If {node} is still primary and the other disk is intact, run `understudy swap {module}`. \
+         Check or replace the disk, run `understudy verify {module}`, and repair any differences \
+         from the intact copy.";
     CopiesUnverified: Warning, Prompt,
         "the copies are not known to be equal",
         "The copies have not been [compared](repair.md#automatic-verification) since a container \
-         could bypass replication, or for twice the `verify_interval`, or the primary cannot read \
-         its data.",
+         could bypass replication, or for twice the `verify_interval`, or a node cannot read \
+         some of its data.",
         "Run `understudy verify {module}`.";
     UnreplicatedData: Warning, Prompt,
         "some of the data is not replicated",

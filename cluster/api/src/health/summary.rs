@@ -15,9 +15,10 @@ use fsrepl_types::report::{DataState, OpenEnum};
 use std::time::{Duration, SystemTime};
 
 /// The conditions with which a summary must not state that no data is lost.
-const DOUBTS_ABOUT_DATA: [ConditionCode; 7] = [
+const DOUBTS_ABOUT_DATA: [ConditionCode; 8] = [
     ConditionCode::DataLeftBehind,
     ConditionCode::FlushFailed,
+    ConditionCode::DiskDamaged,
     ConditionCode::CopiesDiffer,
     ConditionCode::CopiesUnverified,
     ConditionCode::UnreplicatedData,

@@ -563,6 +563,16 @@ fn write_engine_metrics(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) -
         "1 while the module's replication engine on this node responds",
         up,
     )?;
+    let disk_errors = filter_mirror_modules(modules).map(|module| {
+        let disks = module.snapshot.verify_record.disks().values();
+        let errors = disks.map(|disk| disk.errors).fold(0, u64::saturating_add);
+        (build_module_labels(module), errors)
+    });
+    out.write_counter(
+        "disk_errors",
+        "Failed reads, writes and flushes on this node's replicated disks",
+        disk_errors,
+    )?;
     let counters = [
         (
             "engine_operations_sent",

@@ -163,6 +163,7 @@ fn every_metric_is_exported() {
         r#"understudy_resync_done_bytes{module="pg"} 40"#,
         r#"understudy_resync_rate_bytes_per_second{module="pg"} 12"#,
         r#"understudy_engine_up{module="pg"} 1"#,
+        r#"understudy_disk_errors_total{module="pg"} 0"#,
         r#"understudy_engine_sent_bytes_total{module="pg"} 4096"#,
         r#"understudy_engine_operations_unacknowledged{module="pg"} 2"#,
         r#"understudy_engine_activity_log_flushes_total{module="pg"} 3"#,

@@ -15,7 +15,7 @@ impl Mirror {
         let mut found = self.list_address_conflicts();
         found.extend(self.find_unreachable_application());
         found.extend(self.find_data_left_behind().filter(|_| status.serves));
-        if status.flush_failed {
+        if status.flush_failed && !self.verification.record.is_damaged() {
             let text = format!(
                 "Flushing the data of {name} to disk failed on {node}, so that disk may lack \
                  acknowledged writes."

@@ -55,6 +55,9 @@ impl Mirror {
         if let Some(reason) = self.disk.unavailable.clone() {
             return Err(EngineStartError::Unavailable(reason));
         }
+        if !self.disk.is_replica() {
+            self.verification.record.forget_disks();
+        }
         if matches!(role, RoleSpec::Primary(_)) {
             self.disk.mark_primary_engine_running();
         }
@@ -185,6 +188,7 @@ impl Mirror {
         self.register_engine_pid(engine.pid());
         self.engine = Some((id, engine));
         self.view = Some(view.clone());
+        self.record_disk_errors(&view);
         if view.is_primary() {
             self.disk.mark_primary_engine_running();
         }
@@ -257,6 +261,10 @@ impl Mirror {
     }
 
     pub(super) fn handle_engine_event(&mut self, id: u64, event: ProcessEvent) {
+        // The last reports of a stopped engine count too. They precede those of its successor.
+        if let ProcessEvent::Status(view) = &event {
+            self.record_disk_errors(view);
+        }
         if self
             .engine
             .as_ref()

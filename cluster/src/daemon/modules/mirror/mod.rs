@@ -27,7 +27,7 @@
 //! - `state_probe` detects that the state directory hangs together with a replicated disk.
 //! - `stray` removes virtual IPs that belong on the peer.
 //! - `takeover` records the obstacles to running the application on either node.
-//! - `verification` compares the copies periodically, and remembers the results.
+//! - `verification` compares the copies periodically, and remembers the results and disk errors.
 //! - `volumes` stops the processes that use a block volume.
 //! - `withdrawal` gives up the virtual IPs while a suspended primary may have been superseded.
 
@@ -313,6 +313,7 @@ impl Mirror {
         // The module's maintenance must be known first, so that no application is started.
         self.update_module_maintenance();
         self.reattach_engine_and_application();
+        self.report_damage();
         self.update_node_maintenance();
         fsrepl::os::sys::set_timer_slack(TICK / 10);
         let mut due = Instant::now() + align_delay(self.tick_interval());
@@ -350,7 +351,10 @@ impl Mirror {
     /// Returns true if the message only repeats the peer's known state.
     fn is_unchanged_peer_state(&self, message: &ModuleMessage) -> bool {
         match message {
-            ModuleMessage::Peer(advertised) => {
+            // The peer's record, which arrives with its state, may renew or end the damage.
+            ModuleMessage::Peer(advertised)
+                if !advertised.is_damaged && !self.verification.record.is_damaged() =>
+            {
                 self.controller
                     .failover_state_machine()
                     .decision_inputs()
@@ -464,6 +468,7 @@ impl Mirror {
     fn publish_status(&mut self) {
         self.update_evidence();
         self.update_verify_record();
+        self.report_damage();
         let machine = self.controller.failover_state_machine();
         let serves = machine
             .decision_inputs()

@@ -7,9 +7,9 @@ use super::mount_problems::MAX_LISTED_PATHS;
 use crate::daemon::mailbox::{ModuleSnapshot, format_rfc3339};
 use cluster_api::health::{Condition, ConditionCode, EXPOSURE_ITEM};
 use cluster_api::status::VerifyState;
-use cluster_core::failover::{Phase, ReasonCode};
-use cluster_core::verification::VerifyRecord;
-use fsrepl::engine::control::api::{Request, VerifyRequest, VerifyStatus};
+use cluster_core::failover::{Event, Phase, ReasonCode};
+use cluster_core::verification::{DiskRecord, KnownDamage, VerifyRecord};
+use fsrepl::engine::control::api::{EngineView, Request, VerifyRequest, VerifyStatus};
 use fsrepl_types::report::{OpenEnum, VerifyOutcome};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -24,7 +24,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_millis(200);
 const MAX_TIME_MS: u64 = 253_402_300_800_000;
 
 pub(super) struct Verification {
-    record: VerifyRecord,
+    pub(super) record: VerifyRecord,
+    /// The damage that a clean verify ends, by directory.
+    known_damage: BTreeMap<String, KnownDamage>,
     /// The containers that expose this node.
     writable_views: Vec<String>,
     /// The time since which neither node is known to have been exposed. `None` while one is.
@@ -41,6 +43,7 @@ impl Verification {
     pub(super) fn new(record: VerifyRecord) -> Verification {
         Verification {
             record,
+            known_damage: BTreeMap::new(),
             writable_views: Vec::new(),
             protected_since_ms: None,
             recorded: BTreeMap::new(),
@@ -72,6 +75,55 @@ impl Mirror {
         self.record_verify_results();
     }
 
+    /// Informs the controller when the damage of this node's disks begins or ends.
+    pub(super) fn report_damage(&mut self) {
+        let is_damaged = self.verification.record.is_damaged();
+        let inputs = self.controller.failover_state_machine().decision_inputs();
+        if inputs.damage.is_some() != is_damaged {
+            self.feed_event_to_controller(Event::Damaged(is_damaged));
+        }
+    }
+
+    /// Records an engine's new disk errors. Read errors are logged whenever their number doubles.
+    pub(super) fn record_disk_errors(&mut self, view: &EngineView) {
+        if self.module.is_dataless {
+            return;
+        }
+        for entry in &self.module.replicate {
+            let Some(report) = view.disk_errors.get(&entry.name) else {
+                continue;
+            };
+            let record = &mut self.verification.record;
+            let old = record.disks().get(&entry.name).cloned().unwrap_or_default();
+            record.record_disk_errors(&entry.name, report);
+            let new = &self.verification.record.disks()[&entry.name];
+            let has_doubled = new.read_errors.checked_ilog2() > old.read_errors.checked_ilog2();
+            let [errors, damage] = self.describe_disk(&entry.name, new);
+            if let Some(condition) = errors.filter(|_| has_doubled) {
+                self.log_condition(ConditionCode::DiskErrors, &condition.text);
+            }
+            if let Some(condition) = damage.filter(|_| old.damage.is_none()) {
+                self.log_condition(ConditionCode::DiskDamaged, &condition.text);
+            }
+        }
+    }
+
+    /// Returns the conditions for the read errors and for the damage of a directory's disk.
+    fn describe_disk(&self, directory: &str, disk: &DiskRecord) -> [Option<Condition>; 2] {
+        let (name, node, device) = (&self.module.name, self.node.name(), &disk.device);
+        let describe = |code, problem: String| {
+            let text = format!("On {node}, the disk {device} of {name} {problem}.");
+            self.build_condition(code, text).with_item(directory)
+        };
+        let errors = format!("has had read errors ({} in total)", disk.read_errors);
+        let damage = format!("is damaged: {}", disk.damage_cause);
+        [
+            (disk.read_errors > 0).then(|| describe(ConditionCode::DiskErrors, errors)),
+            disk.damage
+                .map(|_| describe(ConditionCode::DiskDamaged, damage)),
+        ]
+    }
+
     fn log_condition(&self, code: ConditionCode, text: &str) {
         let code = OpenEnum::<ReasonCode>::from_name(code.into());
         self.status_store.log_notice(&self.module.name, text, code);
@@ -83,13 +135,17 @@ impl Mirror {
         let known_exposures = state.record.count_exposures();
         let remote = self.status_store.remote_status(self.peer);
         let peer = (remote.as_ref()).and_then(|remote| remote.modules.get(name));
+        let empty = VerifyRecord::default();
+        let peer = peer.map_or(&empty, |peer| &peer.snapshot.verify_record);
         state.record.merge(
-            peer.map_or(&VerifyRecord::default(), |peer| {
-                &peer.snapshot.verify_record
-            }),
+            peer,
             &[config.node_name(), config.cluster.node_name(self.peer)],
             &Vec::from_iter(self.module.replicate.iter().map(|entry| &*entry.name)),
         );
+        for entry in &self.module.replicate {
+            let known = state.known_damage.entry(entry.name.clone()).or_default();
+            known.update(&entry.name, [&state.record, peer], read_clock_ms());
+        }
         let views = self.node.writable_views.lock().get(name).cloned();
         let has_begun = views.is_some() && state.writable_views.is_empty();
         if has_begun {
@@ -144,7 +200,12 @@ impl Mirror {
         let were_equal = state.record.count_differences() == 0;
         for (directory, &outcome) in &view.verified {
             if state.recorded.insert(directory.clone(), outcome) != Some(outcome) {
-                (state.record).record_outcome(directory, outcome, state.protected_since_ms);
+                let known = state
+                    .known_damage
+                    .get(directory)
+                    .copied()
+                    .unwrap_or_default();
+                (state.record).record_outcome(directory, outcome, state.protected_since_ms, known);
                 state.postpone(RESULT_LIFETIME, self.module.verify_interval);
             }
         }
@@ -201,6 +262,10 @@ impl Mirror {
         if !state.writable_views.is_empty() {
             status.conditions.push(self.describe_exposure());
         }
+        for (directory, disk) in record.disks() {
+            let conditions = self.describe_disk(directory, disk);
+            status.conditions.extend(conditions.into_iter().flatten());
+        }
         status.verify_record = record.clone();
         // Only the primary draws conclusions, because the secondary learns of a new result later.
         let Some(view) = self.view.as_ref().filter(|view| view.is_primary()) else {
@@ -219,9 +284,16 @@ impl Mirror {
             let text = format!("The copies of {name} have not been compared {cause}.");
             Condition::new(ConditionCode::CopiesUnverified, name, "", text)
         };
+        let unreadable = record.count_unreadable();
         let unverified = if state.has_failed {
             Some(describe(&format!(
                 "because the data on {node} cannot be read"
+            )))
+        } else if unreadable > 0 {
+            let cause = format!("in full (objects that a node cannot read: {unreadable})");
+            Some(describe(&cause).with_next_step(format!(
+                "List them with `understudy verify {name}`. Replace the disk that cannot read \
+                 them, or restore them from a backup if neither can. Then verify again."
             )))
         } else if record.has_unverified_exposure() {
             // This is published during the exposure too. The peer's condition ends before this thread

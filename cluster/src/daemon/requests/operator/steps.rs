@@ -345,6 +345,16 @@ fn build_module_report(node: &Node, module: &Module, status: PeerStatus) -> Modu
         })
     });
     let is_resync_stuck = snapshot.resync_stalled || snapshot.resync_failure.is_some();
+    let is_damaged = |&id: &cluster_core::NodeId| {
+        let remote = node.status_store.remote_status(id);
+        let peer = remote
+            .as_ref()
+            .and_then(|remote| remote.modules.get(&module.name));
+        peer.is_some_and(|peer| peer.snapshot.verify_record.is_damaged())
+    };
+    let would_peer_hand_back = snapshot.failover_on
+        && !snapshot.verify_record.is_damaged()
+        && module.nodes.iter().any(is_damaged);
     ModuleReport {
         kind: module.kind.into(),
         nodes: (module.nodes.iter())
@@ -355,7 +365,8 @@ fn build_module_report(node: &Node, module: &Module, status: PeerStatus) -> Modu
         has_outdated_session: snapshot.state == State::Prim
             && !has_current_session(node, &module.name),
         is_resyncing: snapshot.resync.is_some() && !is_resync_stuck,
-        fails_back_here: module.failback && module.preferred == Some(node.config.local_id),
+        fails_back_here: would_peer_hand_back
+            || module.failback && module.preferred == Some(node.config.local_id),
         depends_on: module.depends_on.clone(),
         is_arbiter_suspended: snapshot.is_arbiter_suspended,
         is_in_maintenance: snapshot.maintenance,
