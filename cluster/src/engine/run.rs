@@ -51,6 +51,7 @@ fn run_engine_as_primary_or_secondary(
                 generation: begin.generation,
                 superseded: begin.superseded.clone(),
                 accepted: begin.accepted,
+                copies_differ: begin.copies_differ,
             };
             let options = build_primary_options(spec, settings, auth, dirs, begin)?;
             primary::run(options, report)

@@ -217,4 +217,7 @@ pub struct GenerationSpec {
     pub superseded: Vec<Uuid>,
     /// True if an operator has accepted the possible data loss.
     pub accepted: bool,
+    /// True if the last verify has left differences, so that neither copy may repair the other.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub copies_differ: bool,
 }

@@ -136,6 +136,8 @@ pub struct Promotion {
     pub superseded: Vec<Uuid>,
     /// True if an operator has accepted that the data may be outdated or inconsistent.
     pub accepted: bool,
+    /// True if the last verify has left differences, so that neither copy may repair the other.
+    pub copies_differ: bool,
 }
 
 /// Reports to the cluster's code in the engine's process that the primary may no longer serve.

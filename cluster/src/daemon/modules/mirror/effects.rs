@@ -317,11 +317,13 @@ impl Mirror {
         } else {
             self.stale.fail_if_application_runs_before_first_mount()?;
         }
+        self.update_verify_record();
         self.start_engine(RoleSpec::Primary(GenerationSpec {
             generation,
             superseded,
             // An unfinished resync of nothing needs no confirmation.
             accepted: accepted || self.module.is_dataless,
+            copies_differ: self.verification.record.count_differences() > 0,
         }))
     }
 
