@@ -740,7 +740,9 @@ guards! {
     };
     STOP_REQUESTED "stop requested" |view| view.stop_requested;
     HANDOVER_ABORTED "secondary not ready, no stop requested" |view| !is_secondary_ready(view) && !view.stop_requested;
-    PREFERRED_READY "preferred node ready, healthy, undamaged and stable, with the same configuration; no verify is running; no maintenance; the failback backoff has ended" |view| {
+    PREFERRED_READY "preferred node ready, healthy, undamaged and stable, with the same \
+        configuration; no verify is running; no maintenance; the failback backoff has \
+        ended" |view| {
         let preferred = view.policy.preferred.is_some_and(|node| node != view.node);
         preferred && view.policy.failback && view.policy.failover && view.peer_is_stable && is_secondary_ready(view) && !view.peer_config_differs && !view.is_verifying
             && view.failback_delayed_until().is_none() && !is_peer_unhealthy(view) && !view.is_in_maintenance

@@ -351,10 +351,7 @@ impl Mirror {
     /// Returns true if the message only repeats the peer's known state.
     fn is_unchanged_peer_state(&self, message: &ModuleMessage) -> bool {
         match message {
-            // The peer's record, which arrives with its state, may renew or end the damage.
-            ModuleMessage::Peer(advertised)
-                if !advertised.is_damaged && !self.verification.record.is_damaged() =>
-            {
+            ModuleMessage::Peer(advertised) => {
                 self.controller
                     .failover_state_machine()
                     .decision_inputs()
@@ -369,7 +366,10 @@ impl Mirror {
     /// Returns the time until the next tick. It is short while a timer is pending. An idle module
     /// is woken by messages.
     fn tick_interval(&self) -> std::time::Duration {
-        if !self.controller.has_no_pending_timer() {
+        // No message announces a change of the peer's record, which may renew or end damage.
+        let inputs = self.controller.failover_state_machine().decision_inputs();
+        let is_peer_damaged = inputs.reachable_peer().is_some_and(|peer| peer.is_damaged);
+        if !self.controller.has_no_pending_timer() || inputs.damage.is_some() || is_peer_damaged {
             return TICK;
         }
         // A primary wakes earlier, so that a short stall does not count as a pause, which would take it
