@@ -586,6 +586,7 @@ pub(crate) fn start_supervisor(
             last_failure: None,
             stalled_resyncs: 0,
             resync_checkpoint: Cell::new(None),
+            unreadable_page: Cell::new(None),
             tree_sizes: TreeSizeMeter::default(),
         };
         if let Err(failure) = supervisor.run() {
@@ -607,6 +608,8 @@ struct Supervisor {
     stalled_resyncs: u32,
     /// The checkpoint at the end of the last session's resync, if that resync completed.
     resync_checkpoint: Cell<Option<ResyncCheckpoint>>,
+    /// The directory, file and offset of the page on which the last resync failed.
+    unreadable_page: Cell<Option<(u16, ObjectId, u64)>>,
     tree_sizes: TreeSizeMeter,
 }
 
@@ -614,6 +617,12 @@ impl Supervisor {
     fn run(&mut self) -> Result<(), Failure> {
         let mut delay = RECONNECT_MIN_DELAY;
         while !self.shared.is_stopping() {
+            // Each attempt would add the application's writes to the secondary's snapshot, until
+            // that last consistent copy is abandoned.
+            if self.is_page_still_unreadable() {
+                self.wait_for_retry(RECONNECT_MAX_DELAY);
+                continue;
+            }
             // This must precede the handshake, which reports the dirty regions.
             if let Some(checkpoint) = self.resync_checkpoint.take() {
                 checkpoint.complete(&self.shared);
@@ -683,6 +692,18 @@ impl Supervisor {
             };
         }
         Ok(())
+    }
+
+    /// Returns true if a resync would fail again on the same page.
+    fn is_page_still_unreadable(&self) -> bool {
+        let page = self.unreadable_page.take().filter(|&(index, id, offset)| {
+            let dir = &self.shared.directories[usize::from(index)].replicated_dir;
+            let file = dir.objects.open_for_reading(id);
+            let read = file.and_then(|file| rustix::io::pread(&*file, &mut [0], offset));
+            !dir.is_unreplicated(id) && read.is_err_and(crate::os::media::is_transfer_error)
+        });
+        self.unreadable_page.set(page);
+        page.is_some()
     }
 
     /// Sleeps for `delay` or until a retry is requested. Returns true if one was requested.
@@ -863,7 +884,10 @@ impl Supervisor {
                 })
             });
         if let Err((directory, err)) = resynced {
-            if let ResyncStepError::Transfer(ResyncError::Local(_, cause)) = err {
+            if let ResyncStepError::Transfer(ResyncError::Unreadable(id, offset)) = err {
+                self.unreadable_page
+                    .set(Some((directory.stream.index(), id, offset)));
+            } else if let ResyncStepError::Transfer(ResyncError::Local(_, cause)) = err {
                 directory
                     .objects()
                     .record_if_damage("reading metadata", cause);
