@@ -48,7 +48,16 @@ fn control_ticket_is_taken_after_the_write() {
 /// Regression test: a write that was flushed in a volume took the error of an earlier, cached one.
 #[test]
 fn fsync_reports_an_error_that_a_synchronous_write_has_taken() {
-    check(3, || {
+    model_error_taken_by_another_request(false);
+}
+
+#[test]
+fn fsync_reports_an_error_that_a_read_has_taken() {
+    model_error_taken_by_another_request(true);
+}
+
+fn model_error_taken_by_another_request(is_read: bool) {
+    check(3, move || {
         let (errors, has_error) = (FlushErrors::default(), AtomicBool::new(true));
         run_in_two_threads(move |thread| {
             let take_error = || {
@@ -56,6 +65,9 @@ fn fsync_reports_an_error_that_a_synchronous_write_has_taken() {
                     .then_some(())
                     .ok_or(Errno::IO)
             };
+            if thread == 0 && is_read {
+                return errors.poll(take_error);
+            }
             if thread == 0 {
                 let _ = errors.check(errors.take_ticket(), take_error);
                 return;

@@ -10,7 +10,8 @@ pub const OUTAGE_LIMIT: Duration = Duration::from_secs(10);
 /// The time after the last fault was healed at which the status must be OK.
 pub const LIVENESS_LIMIT: Duration = Duration::from_secs(60);
 /// The reason codes with which the product waits for an operator in order to protect data.
-pub const OPERATOR_DECISION_CODES: [&str; 5] = [
+pub const OPERATOR_DECISION_CODES: [&str; 6] = [
+    "disk_damaged",
     "flush_failed",
     "conflict_copies",
     "peer_split",

@@ -111,6 +111,12 @@ fn forced_promotion_of_damaged_copy_saves_lost_files_as_conflict_copy() {
         rig.boot(1);
         rig.run_operator_command(1, &["start", MODULE, "--no-wait"]);
         rig.site.nodes[0].wait_phase("Prim", REACTION_TIMEOUT);
+        // The failed flush counts as damage until a clean verify.
+        rig.site.nodes[0].run_cli(["verify", MODULE]);
+        rig.site.nodes[1].wait_for_status("the end of the damage", REACTION_TIMEOUT, |_| {
+            let (_, text) = rig.site.nodes[1].try_run_cli(["status", MODULE, "--json"]);
+            !text.contains("disk_damaged")
+        });
         rig.site.nodes[0].run_cli(["failover", "on", MODULE]);
         rig.site.wait_in_sync_with_primary(0);
         let (code, text) = rig.site.nodes[1].try_run_cli(["status", "--check"]);
