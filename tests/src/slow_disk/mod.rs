@@ -1,4 +1,4 @@
-//! A simulated block device with latency, a bandwidth limit and a queue depth.
+//! A simulated block device with latency, a bandwidth limit, a queue depth and bad sectors.
 //!
 //! It is a loop device over a FUSE file, which a helper process serves from memory. A completed
 //! write is durable and a flush is free, as on a cloud disk or an SSD with power-loss protection.
@@ -7,11 +7,14 @@
 //! the FUSE mount is in no mount table, and the loop device is detached at its last close. Mount the
 //! device only in a private mount namespace, such as that of a host.
 
+mod bad_sectors;
+pub mod blocks;
 mod content;
 mod loop_device;
 mod profile;
 mod server;
 
+pub use bad_sectors::{Defect, SECTOR};
 pub use profile::Profile;
 pub use server::{Counters, serve_disk};
 
@@ -20,7 +23,7 @@ use rustix::mount::{
     FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsconfig_set_flag,
     fsconfig_set_string, fsmount, fsopen,
 };
-use server::Control;
+use server::{Control, Report};
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::Shutdown;
@@ -29,6 +32,7 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command};
+use std::sync::{Mutex, MutexGuard};
 
 /// A job file for fio. Random reads and commits compete with a copy, and with random writes that
 /// are flushed only at their end. A hard disk needs longer for that flush than any single request may take.
@@ -102,8 +106,30 @@ impl SlowDisk {
     pub fn read_counters(&mut self) -> io::Result<Counters> {
         Ok(Counters {
             flushes: self.device.count_flushes()? - self.earlier_flushes,
-            ..self.server.send(&Control::ReadCounters)?
+            ..self.server.send(&Control::Report)?.counters
         })
+    }
+
+    /// Gives the sector that contains byte `offset` a defect. [`blocks`] finds such offsets.
+    pub fn add_bad_sector(&self, offset: u64, defect: Defect) -> io::Result<()> {
+        self.server
+            .send(&Control::AddBadSector(offset, defect))
+            .map(drop)
+    }
+
+    /// Removes all defects. Each sector has the content of its last successful write.
+    pub fn heal(&self) -> io::Result<()> {
+        self.server.send(&Control::Heal).map(drop)
+    }
+
+    /// Returns the offsets of the sectors that are still bad.
+    pub fn list_bad_sectors(&self) -> io::Result<Vec<u64>> {
+        Ok(self.server.send(&Control::Report)?.bad_sectors)
+    }
+
+    /// Returns the number of requests that have failed at a bad sector.
+    pub fn count_hits(&self) -> io::Result<u64> {
+        Ok(self.server.send(&Control::Report)?.hits)
     }
 }
 
@@ -131,7 +157,7 @@ fn mount_detached(connection: &File) -> io::Result<OwnedFd> {
 #[derive(Debug)]
 struct ServerProcess {
     child: Child,
-    control: UnixStream,
+    control: Mutex<UnixStream>,
 }
 
 impl ServerProcess {
@@ -145,13 +171,21 @@ impl ServerProcess {
             .stdout(connection)
             .process_group(0) // Ctrl-C and Ctrl-Z must not stop the disk before its users.
             .spawn()?;
-        Ok(ServerProcess { child, control })
+        Ok(ServerProcess {
+            child,
+            control: Mutex::new(control),
+        })
     }
 
-    fn send(&mut self, message: &Control) -> io::Result<Counters> {
-        writeln!(self.control, "{}", serde_json::to_string(message)?)?;
+    fn lock_control(&self) -> MutexGuard<'_, UnixStream> {
+        self.control.lock().expect("no holder panics")
+    }
+
+    fn send(&self, message: &Control) -> io::Result<Report> {
+        let mut control = self.lock_control();
+        writeln!(control, "{}", serde_json::to_string(message)?)?;
         let mut line = String::new();
-        BufReader::new(&self.control).read_line(&mut line)?;
+        BufReader::new(&*control).read_line(&mut line)?;
         Ok(serde_json::from_str(&line)?)
     }
 }
@@ -159,7 +193,7 @@ impl ServerProcess {
 impl Drop for ServerProcess {
     fn drop(&mut self) {
         // It is not an error if the server has already exited.
-        let _ = self.control.shutdown(Shutdown::Both);
+        let _ = self.lock_control().shutdown(Shutdown::Both);
         let _ = self.child.wait();
     }
 }

@@ -4,10 +4,11 @@
 //! occupies no thread. **This process must never wait for its own disk.** It opens neither the image
 //! nor the loop device, and its exit aborts the FUSE connection, which fails all requests.
 
+use super::bad_sectors::{BadSectors, Defect, SECTOR};
 use super::content::Content;
 use super::profile::{Profile, Schedule};
 use fuser::{
-    Config, FileAttr, FileHandle, FileType, Filesystem, INodeNo, InitFlags, KernelConfig,
+    Config, Errno, FileAttr, FileHandle, FileType, Filesystem, INodeNo, InitFlags, KernelConfig,
     LockOwner, OpenFlags, ReplyAttr, ReplyData, ReplyWrite, Request, Session, SessionACL,
     WriteFlags,
 };
@@ -28,11 +29,21 @@ const MAX_REQUEST_BYTES: u32 = 1 << 20;
 /// A real disk does not compete with its users for a CPU.
 const NICE: i32 = -10;
 
-/// A message on the control socket: one line of JSON, which is answered with [`Counters`].
+/// A message on the control socket: one line of JSON, which is answered with a [`Report`].
 #[derive(Serialize, Deserialize)]
 pub(super) enum Control {
     SetProfile(Option<Profile>),
-    ReadCounters,
+    AddBadSector(u64, Defect),
+    Heal,
+    Report,
+}
+
+/// The state of the disk after a control message.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Report {
+    pub counters: Counters,
+    pub bad_sectors: Vec<u64>,
+    pub hits: u64,
 }
 
 /// The requests that a disk has received since its creation.
@@ -64,6 +75,9 @@ struct State {
     /// `None` while requests complete at once.
     schedule: Option<Schedule>,
     counters: Counters,
+    bad_sectors: BadSectors,
+    /// The number of requests that have failed at a bad sector.
+    hits: u64,
 }
 
 fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
@@ -167,6 +181,13 @@ impl Filesystem for ImageFile {
         let mut state = lock(&self.state);
         state.counters.reads += 1;
         state.counters.bytes_read += u64::from(size);
+        if !state
+            .bad_sectors
+            .is_readable(offset..offset + u64::from(size))
+        {
+            state.hits += 1;
+            return reply.error(Errno::EIO);
+        }
         self.schedule_reply(
             state,
             size,
@@ -192,9 +213,22 @@ impl Filesystem for ImageFile {
     ) {
         let size = data.len() as u32;
         let mut state = lock(&self.state);
-        state.content.write(offset, data);
+        let end = offset + u64::from(size);
+        let failed = state.bad_sectors.record_write(offset..end);
+        let mut start = offset;
+        for &stop in failed.iter().chain([&end]) {
+            if start < stop {
+                let part = &data[(start - offset) as usize..(stop - offset) as usize];
+                state.content.write(start, part);
+            }
+            start = stop + SECTOR;
+        }
         state.counters.writes += 1;
         state.counters.bytes_written += u64::from(size);
+        if !failed.is_empty() {
+            state.hits += 1;
+            return reply.error(Errno::EIO);
+        }
         self.schedule_reply(state, size, Reply::Write { reply, size });
     }
 }
@@ -220,6 +254,8 @@ pub fn serve_disk(bytes: u64) -> io::Result<()> {
         content: Content::new(bytes),
         schedule: None,
         counters: Counters::default(),
+        bad_sectors: BadSectors::default(),
+        hits: 0,
     }));
     let (timer, replies) = channel();
     let image = ImageFile {
@@ -248,11 +284,22 @@ fn send_replies_when_due(replies: &Receiver<(Instant, Reply)>, state: &Mutex<Sta
 
 fn serve_control(mut socket: &UnixStream, state: &Mutex<State>) -> io::Result<()> {
     for line in BufReader::new(socket).lines() {
-        if let Control::SetProfile(profile) = serde_json::from_str(&line?)? {
-            lock(state).schedule = profile.map(|profile| Schedule::new(profile, Instant::now()));
+        let mut state = lock(state);
+        match serde_json::from_str(&line?)? {
+            Control::SetProfile(profile) => {
+                state.schedule = profile.map(|profile| Schedule::new(profile, Instant::now()));
+            }
+            Control::AddBadSector(offset, defect) => state.bad_sectors.add(offset, defect),
+            Control::Heal => state.bad_sectors = BadSectors::default(),
+            Control::Report => {}
         }
-        let counters = lock(state).counters;
-        writeln!(socket, "{}", serde_json::to_string(&counters)?)?;
+        let report = Report {
+            counters: state.counters,
+            bad_sectors: state.bad_sectors.list(),
+            hits: state.hits,
+        };
+        drop(state);
+        writeln!(socket, "{}", serde_json::to_string(&report)?)?;
     }
     Ok(())
 }
