@@ -117,6 +117,11 @@ impl SlowDisk {
             .map(drop)
     }
 
+    /// Replaces the sector at `offset` with zeros, which only a checksum can detect.
+    pub fn erase_sector(&self, offset: u64) -> io::Result<()> {
+        self.server.send(&Control::EraseSector(offset)).map(drop)
+    }
+
     /// Removes all defects. Each sector has the content of its last successful write.
     pub fn heal(&self) -> io::Result<()> {
         self.server.send(&Control::Heal).map(drop)

@@ -34,6 +34,7 @@ const NICE: i32 = -10;
 pub(super) enum Control {
     SetProfile(Option<Profile>),
     AddBadSector(u64, Defect),
+    EraseSector(u64),
     Heal,
     Report,
 }
@@ -290,6 +291,7 @@ fn serve_control(mut socket: &UnixStream, state: &Mutex<State>) -> io::Result<()
                 state.schedule = profile.map(|profile| Schedule::new(profile, Instant::now()));
             }
             Control::AddBadSector(offset, defect) => state.bad_sectors.add(offset, defect),
+            Control::EraseSector(offset) => state.content.write(offset, &[0; SECTOR as usize]),
             Control::Heal => state.bad_sectors = BadSectors::default(),
             Control::Report => {}
         }
