@@ -37,8 +37,8 @@ impl NodeDisk {
         Ok(node)
     }
 
-    /// Sets the read latency in microseconds above which the kernel throttles writeback. `None` selects
-    /// the default.
+    /// Sets the read latency in microseconds above which the kernel throttles writeback. `None`
+    /// selects the default.
     pub fn set_throttling_threshold(&self, microseconds: Option<u32>) -> Result<()> {
         let name = self.disk.device_path().file_name().unwrap_or_default();
         let path = Path::new("/sys/block")
@@ -85,7 +85,8 @@ impl NodeDisk {
         let deadline = Instant::now() + RELEASE_TIMEOUT;
         while rustix::fs::open(self.disk.device_path(), OFlags::EXCL, Mode::empty()).is_err() {
             ensure!(Instant::now() < deadline, "the disk is still in use");
-            std::thread::sleep(Duration::from_millis(50)); // The kernel offers no event to wait for.
+            // The kernel offers no event to wait for.
+            std::thread::sleep(Duration::from_millis(50));
         }
         self.mount()
     }

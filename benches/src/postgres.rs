@@ -254,7 +254,8 @@ impl Database {
             &self.server.pid().to_string(),
         ]))?;
         while self.server.ensure_running().is_ok() {
-            std::thread::sleep(Duration::from_millis(10)); // This wait ends, because the postmaster kills its remaining children after 5 s.
+            // This wait ends, because the postmaster kills its remaining children after 5 s.
+            std::thread::sleep(Duration::from_millis(10));
         }
         Ok(())
     }
@@ -330,7 +331,8 @@ impl Database {
             if Instant::now() > deadline {
                 return self.check_standby_is_synchronous();
             }
-            std::thread::sleep(Duration::from_millis(100)); // PostgreSQL offers no event to wait for.
+            // PostgreSQL offers no event to wait for.
+            std::thread::sleep(Duration::from_millis(100));
         }
         Ok(())
     }

@@ -268,8 +268,15 @@ fn target_to_json(target: &Target, series: &Series) -> Value {
         Reference::Itself => Value::Null,
     };
     json!({
-        "metric": target.metric, "column": target.configuration, "reference": reference, "comparison": comparison,
-        "bound": bound, "ratio": ratio, "statistic": if target.uses_p95 { "p95" } else { "median" }, "reached": ratio.map(|summary| target.bound.is_met_by(target.select_median_or_p95(summary))),
+        "metric": target.metric,
+        "column": target.configuration,
+        "reference": reference,
+        "comparison": comparison,
+        "bound": bound,
+        "ratio": ratio,
+        "statistic": if target.uses_p95 { "p95" } else { "median" },
+        "reached": ratio
+            .map(|summary| target.bound.is_met_by(target.select_median_or_p95(summary))),
     })
 }
 

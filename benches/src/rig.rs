@@ -268,8 +268,9 @@ impl Rig {
         simulate_reboot(&self.root.join("boot-id"))
     }
 
-    /// Cuts the power of the primary's simulated disk, calls `stop_application`, and makes the data of the
-    /// secondary the primary's. The former primary returns with [`Pair::measure_return_of_secondary`].
+    /// Cuts the power of the primary's simulated disk, calls `stop_application`, and makes the data
+    /// of the secondary the primary's. The former primary returns with
+    /// [`Pair::measure_return_of_secondary`].
     pub fn cut_power_and_fail_over(
         &mut self,
         configuration: BenchConfig,
@@ -470,7 +471,8 @@ impl Rig {
         Ok(())
     }
 
-    /// Returns an ID and the counters of each simulated disk of `configuration`, beginning with the primary's.
+    /// Returns an ID and the counters of each simulated disk of `configuration`,
+    /// beginning with the primary's.
     pub fn read_disk_counters(
         &mut self,
         configuration: BenchConfig,
@@ -1038,7 +1040,8 @@ impl Pair {
                 Instant::now() < deadline,
                 "timed out waiting for dirty regions to clear: {estimate}"
             );
-            std::thread::sleep(Duration::from_millis(50)); // The engine offers no event to wait for.
+            // The engine offers no event to wait for.
+            std::thread::sleep(Duration::from_millis(50));
         }
     }
 
@@ -1094,7 +1097,8 @@ impl Pair {
             file.sync_data()?;
         }
         if self.config.ack == ASYNC.ack {
-            std::thread::sleep(Duration::from_secs(1)); // With `ack = async`, allow for the maximum replication lag.
+            // With `ack = async`, allow for the maximum replication lag.
+            std::thread::sleep(Duration::from_secs(1));
         }
         let found = fs::read_to_string(self.replica.join(PROBE_FILE))
             .context("the secondary lacks a file that was written")?;

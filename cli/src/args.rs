@@ -51,13 +51,31 @@ const DEFAULT_RUN_DIR: &str = "/run/understudy";
 #[derive(Clone, Debug, Args)]
 pub struct Global {
     /// Configuration directory of this node
-    #[arg(long, global = true, help_heading = "Global options", value_name = "DIR", default_value = DEFAULT_CONFIG_DIR)]
+    #[arg(
+        long,
+        global = true,
+        help_heading = "Global options",
+        value_name = "DIR",
+        default_value = DEFAULT_CONFIG_DIR
+    )]
     pub config: PathBuf,
     /// Directory for state that persists across reboots
-    #[arg(long, global = true, help_heading = "Global options", value_name = "DIR", default_value = DEFAULT_STATE_DIR)]
+    #[arg(
+        long,
+        global = true,
+        help_heading = "Global options",
+        value_name = "DIR",
+        default_value = DEFAULT_STATE_DIR
+    )]
     pub state: PathBuf,
     /// Directory for control sockets
-    #[arg(long, global = true, help_heading = "Global options", value_name = "DIR", default_value = DEFAULT_RUN_DIR)]
+    #[arg(
+        long,
+        global = true,
+        help_heading = "Global options",
+        value_name = "DIR",
+        default_value = DEFAULT_RUN_DIR
+    )]
     pub run: PathBuf,
     /// Print JSON instead of text
     #[arg(long, global = true, help_heading = "Global options")]
@@ -65,8 +83,8 @@ pub struct Global {
 }
 
 impl Global {
-    /// Changes the working directory to `/`. Processes inside a replicated directory are killed when
-    /// it is unmounted, and this command must survive to report the result.
+    /// Changes the working directory to `/`. Processes inside a replicated directory are killed
+    /// when it is unmounted, and this command must survive to report the result.
     pub fn leave_working_directory(&self) {
         if [&self.config, &self.state, &self.run]
             .iter()

@@ -88,9 +88,10 @@ fn mount_has_expected_defaults() {
 
 #[test]
 fn unreplicated_mount_needs_no_peer_address() {
-    assert!(
-        matches!(parse_valid_args(&["mount", "d", "--passthrough"]).command, Command::Mount(args) if args.passthrough)
-    );
+    assert!(matches!(
+        parse_valid_args(&["mount", "d", "--passthrough"]).command,
+        Command::Mount(args) if args.passthrough
+    ));
 }
 
 #[test]

@@ -551,11 +551,26 @@ mod tests {
     #[test]
     fn replica_status_shows_state_and_reason_first() {
         let status = json!({
-            "name": "data", "role": "primary", "directory": "/srv/data", "peer": "10.0.0.2:7400", "state": "ALONE",
-            "data": "uptodate", "reason": "the secondary is being brought up to date", "reason_code": "resync",
-            "since": "2026-11-23T20:56:40.5Z", "generation": "01234567-89ab-cdef-0123-456789abcdef", "ack": "memory",
-            "resync": {"phase": "content", "bytes_total": 4_294_967_296_u64, "bytes_done": 1_073_741_824, "files_total": 10,
-                       "files_done": 3, "rate_bytes_per_second": 52_428_800, "eta_seconds": 61.2},
+            "name": "data",
+            "role": "primary",
+            "directory": "/srv/data",
+            "peer": "10.0.0.2:7400",
+            "state": "ALONE",
+            "data": "uptodate",
+            "reason": "the secondary is being brought up to date",
+            "reason_code": "resync",
+            "since": "2026-11-23T20:56:40.5Z",
+            "generation": "01234567-89ab-cdef-0123-456789abcdef",
+            "ack": "memory",
+            "resync": {
+                "phase": "content",
+                "bytes_total": 4_294_967_296_u64,
+                "bytes_done": 1_073_741_824,
+                "files_total": 10,
+                "files_done": 3,
+                "rate_bytes_per_second": 52_428_800,
+                "eta_seconds": 61.2,
+            },
             "counters": {"operations_sent": 12},
         });
         assert_eq!(
@@ -588,7 +603,12 @@ mod tests {
     #[test]
     fn verify_report_lists_differing_paths_and_ranges() {
         let result = json!({
-            "phase": "done", "running": false, "objects_done": 12, "bytes_done": 2048, "seconds": 1.25, "difference_count": 3,
+            "phase": "done",
+            "running": false,
+            "objects_done": 12,
+            "bytes_done": 2048,
+            "seconds": 1.25,
+            "difference_count": 3,
             "differences": [
                 {"path": "/a\nb", "kind": "content", "ranges": [[4096, 8192], [1_048_576, 100]]},
                 {"path": "/c", "kind": "attributes", "attributes": ["mode", "xattr user.x"]},

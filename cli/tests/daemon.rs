@@ -64,13 +64,41 @@ impl FakeDaemon {
             .iter()
             .zip(&self.states)
             .map(|(node, (state, readiness, code))| {
-                json!({ "node": node, "state": state, "readiness": readiness, "reason": format!("because {code}"), "reason_code": code,
-                        "since": self.since.to_string(), "reachable": true, "data": "uptodate" })
+                json!({
+                    "node": node,
+                    "state": state,
+                    "readiness": readiness,
+                    "reason": format!("because {code}"),
+                    "reason_code": code,
+                    "since": self.since.to_string(),
+                    "reachable": true,
+                    "data": "uptodate",
+                })
             })
             .collect();
-        let status = json!({ "schema": 1, "cluster": "c", "node": "a", "version": "1", "config_digest": "d", "nodes": [],
-                "modules": [{ "name": "db", "kind": "mirror", "node": "a", "nodes": nodes, "failover": true, "checks_on": true,
-                              "can_fail_over": { "now": self.states[0].0 == "PRIM", "reason": "r", "reason_code": "c" } }] });
+        let status = json!({
+            "schema": 1,
+            "cluster": "c",
+            "node": "a",
+            "version": "1",
+            "config_digest": "d",
+            "nodes": [],
+            "modules": [
+                {
+                    "name": "db",
+                    "kind": "mirror",
+                    "node": "a",
+                    "nodes": nodes,
+                    "failover": true,
+                    "checks_on": true,
+                    "can_fail_over": {
+                        "now": self.states[0].0 == "PRIM",
+                        "reason": "r",
+                        "reason_code": "c",
+                    },
+                },
+            ],
+        });
         let mut status = serde_json::from_value(status).expect("a status");
         Assessor::default().assess(&mut status, Vec::new(), SystemTime::UNIX_EPOCH);
         json!(status)
@@ -86,9 +114,11 @@ impl FakeDaemon {
                 }
                 Ok(status)
             }
-            "log" => Ok(
-                json!({ "schema": 1, "position": u64::from(self.commanded), "events": self.build_log_events(args) }),
-            ),
+            "log" => Ok(json!({
+                "schema": 1,
+                "position": u64::from(self.commanded),
+                "events": self.build_log_events(args),
+            })),
             "engine" => {
                 Ok(json!({ "schema": 1, "node": "b", "answer": { "schema": 1, "nodes": 2 } }))
             }
@@ -100,8 +130,19 @@ impl FakeDaemon {
         if !self.commanded || args["after"] != 0 || args["node"] != "a" {
             return json!([]);
         }
-        json!([{ "schema": 1, "seq": 1, "time": "t", "node": "a", "module": "db", "kind": "state", "state": "WAIT",
-                 "reason": "it happens", "reason_code": "happens" }])
+        json!([
+            {
+                "schema": 1,
+                "seq": 1,
+                "time": "t",
+                "node": "a",
+                "module": "db",
+                "kind": "state",
+                "state": "WAIT",
+                "reason": "it happens",
+                "reason_code": "happens",
+            },
+        ])
     }
 
     fn simulate_module_command(&mut self, args: &Value) -> Result<Value, Failure> {
@@ -273,9 +314,10 @@ fn error_names_the_node_that_missed_the_command() {
             ("STOP", "not_ready", "stopped"),
         ],
     );
-    one.lock().expect("not poisoned").response = Ok(
-        json!({ "nodes": [{ "node": "a" }], "failed": { "node": "b", "error": "cannot query b: not reachable", "verb": "start" } }),
-    );
+    one.lock().expect("not poisoned").response = Ok(json!({
+        "nodes": [{ "node": "a" }],
+        "failed": { "node": "b", "error": "cannot query b: not reachable", "verb": "start" },
+    }));
     let stdout = run_and_assert_output(
         &one,
         &["start", "db"],

@@ -2,8 +2,8 @@
 //! 64).
 //!
 //! Engines can fence the peer without involving their daemon, so the processes of a node share the
-//! fencing state through files in the run directory (docs/formats.md). [`cluster_core::quorum::fence`]
-//! makes the decisions.
+//! fencing state through files in the run directory (docs/formats.md).
+//! [`cluster_core::quorum::fence`] makes the decisions.
 
 use crate::module::process::{CommandError, CommandSpec};
 use cluster_config::Fence;

@@ -35,7 +35,8 @@ pub fn notify_systemd_ready() -> std::io::Result<()> {
     sd_notify::notify(false, &[sd_notify::NotifyState::Ready])
 }
 
-/// Waits until systemd has processed all notifications of this process, like `sd_notify_barrier(3)`.
+/// Waits until systemd has processed all notifications of this process, like
+/// `sd_notify_barrier(3)`.
 ///
 /// # Errors
 /// The notification cannot be sent, or systemd does not respond in time.

@@ -56,8 +56,8 @@ pub fn inject_fault_at(name: &str) {
 /// Marks a step that changes or flushes the disk. Call it directly before the system call, and
 /// handle its error like that call's.
 ///
-/// `UNDERSTUDY_TEST_STEP=NAME:COUNT:FAULT` fails the COUNTth step called NAME, once. A COUNT such as
-/// `3,4` fails several steps. FAULT is `crash`, `enospc` or `eio`. With any value, every step is
+/// `UNDERSTUDY_TEST_STEP=NAME:COUNT:FAULT` fails the COUNTth step called NAME, once. A COUNT such
+/// as `3,4` fails several steps. FAULT is `crash`, `enospc` or `eio`. With any value, every step is
 /// printed to standard error, so a test can list the steps of a procedure with
 /// `UNDERSTUDY_TEST_STEP=trace`.
 ///

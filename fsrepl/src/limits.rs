@@ -54,7 +54,8 @@ pub const DISK_PROBE_MAX_STEP: Duration = Duration::from_millis(1500);
 /// acknowledged early.
 pub const RETIRE_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// Replaces [`FLUSH_STALL_TIMEOUT`] while the primary's own flush is slow too, and for a checkpoint
-/// while the secondary completes other work. In both cases, no application waits for the secondary alone.
+/// while the secondary completes other work. In both cases, no application waits for the
+/// secondary alone.
 pub const LONG_FLUSH_STALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// A flush on the primary counts as slow once it has taken this long.
 pub const SLOW_LOCAL_FLUSH: Duration = Duration::from_secs(2);
@@ -122,8 +123,8 @@ pub const XATTR_LIST: usize = 64 * 1024;
 /// The part of [`XATTR_LIST`] that applications may use. The rest is for the names that a file
 /// system adds by itself, such as inherited ACLs and security labels.
 pub const XATTR_NAMES_BYTES: usize = XATTR_LIST - 1024;
-/// Maximum bytes of all extended attributes of an object. They are held in memory together, and must
-/// fit in one record of the pre-resync snapshot.
+/// Maximum bytes of all extended attributes of an object. They are held in memory together, and
+/// must fit in one record of the pre-resync snapshot.
 pub const XATTR_TOTAL_BYTES: u64 = SNAPSHOT_RECORD_BYTES as u64 / 2;
 
 /// Maximum dirty regions in a handshake hello if the secondary makes a conflict copy of them. The
@@ -145,8 +146,8 @@ pub const CACHED_READ_TIME: Duration = Duration::from_millis(1);
 pub const BLOCKED_CALL: Duration = Duration::from_micros(150);
 /// The number of threads that each such call adds to a batch.
 pub const OVERLAP_GROWTH: usize = 3;
-/// Maximum frames for which the secondary reads and saves old data at once. It applies nothing meanwhile,
-/// and a hard disk needs about a tenth of [`APPLY_STALL_TIMEOUT`] for them.
+/// Maximum frames for which the secondary reads and saves old data at once. It applies nothing
+/// meanwhile, and a hard disk needs about a tenth of [`APPLY_STALL_TIMEOUT`] for them.
 pub const PREPARED_FRAMES: usize = 128;
 /// Maximum jobs that are queued or running in a pool. A write holds up to [`FUSE_MAX_WRITE`] bytes.
 pub const POOL_JOBS: usize = 2 * IO_THREADS;
@@ -154,8 +155,8 @@ pub const POOL_JOBS: usize = 2 * IO_THREADS;
 pub const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The size of a page in the kernel's cache.
 pub const PAGE_BYTES: u64 = 4096;
-/// The bytes that one `POSIX_FADV_WILLNEED` call is certain to cover. The kernel ignores what exceeds both
-/// the largest request of the device and its readahead size, whose default this is.
+/// The bytes that one `POSIX_FADV_WILLNEED` call is certain to cover. The kernel ignores what
+/// exceeds both the largest request of the device and its readahead size, whose default this is.
 pub const PREFETCH_STEP: usize = 128 * 1024;
 /// The bytes that are prefetched with one request, if the device allows it.
 pub const PREFETCH_WINDOW: u64 = 1024 * 1024;
@@ -174,8 +175,8 @@ pub const ACTIVITY_LOG_EXTENT: u64 = 4 * 1024 * 1024;
 pub const ACTIVITY_LOG_REGIONS_PER_MARK: u64 = 64;
 /// A change that covers more of the largest spans than this marks the whole content as dirty.
 pub const ACTIVITY_LOG_SPANS_PER_MARK: u64 = 1024;
-/// Maximum pages in the dirty bitmap of a directory. A page takes about 200 bytes, and covers 4 MiB of one
-/// file at the finest level.
+/// Maximum pages in the dirty bitmap of a directory. A page takes about 200 bytes, and covers 4 MiB
+/// of one file at the finest level.
 pub const BLOCK_MAP_PAGES: usize = 128 * 1024;
 /// A change that covers more pages than this is recorded at a coarser level.
 pub const BLOCK_MAP_PAGES_PER_CHANGE: u64 = 64;
@@ -205,8 +206,8 @@ pub const ACTIVITY_LOG_BURST_GROUP: u32 = 4;
 /// During a burst (see [`ACTIVITY_LOG_BURST_AFTER`]), a large group of 4096 objects is marked dirty
 /// as a whole once this many of its 256-object groups have been.
 pub const ACTIVITY_LOG_BURST_REGION: u32 = 4;
-/// During a burst (see [`ACTIVITY_LOG_BURST_AFTER`]), 256 consecutive extents of a file are marked dirty
-/// as a whole once this many of them have been.
+/// During a burst (see [`ACTIVITY_LOG_BURST_AFTER`]), 256 consecutive extents of a file are marked
+/// dirty as a whole once this many of them have been.
 pub const ACTIVITY_LOG_BURST_LARGE_SPAN: u32 = 16;
 /// Writes to the start of one file after another count as a sequential walk through the files if
 /// each object ID is at most this far above the previous one.
@@ -291,16 +292,17 @@ pub const RESYNC_CHUNK: usize = 1024 * 1024;
 /// Maximum unchanged bytes that a resync sends to join two changed ranges. An SSD or a cloud disk
 /// transfers about as much in the time that another request would take.
 pub const RESYNC_MAX_GAP: u64 = 16 * 1024;
-/// A shorter range or file counts as this many bytes of a resync's work, because it costs a request.
+/// A shorter range or file counts as this many bytes of a resync's work,
+/// because it costs a request.
 pub const RESYNC_REQUEST_BYTES: u64 = RESYNC_ROUND_BYTES / RESYNC_ROUND as u64;
-/// During a resync, the secondary starts writeback after this many bytes. The kernel would otherwise
-/// wait until a tenth of memory is dirty.
+/// During a resync, the secondary starts writeback after this many bytes. The kernel would
+/// otherwise wait until a tenth of memory is dirty.
 pub const RESYNC_WRITEBACK_BYTES: u64 = 8 * 1024 * 1024;
-/// Both nodes start writeback of a volume's image or a sequentially written file after this many bytes
-/// of unflushed writes.
+/// Both nodes start writeback of a volume's image or a sequentially written file after this many
+/// bytes of unflushed writes.
 pub const WRITEBACK_BYTES: u64 = 8 * 1024 * 1024;
-/// A smaller write that follows a seek does not count towards [`WRITEBACK_BYTES`]. Writing such data
-/// back early would fill the disk's queue ahead of the activity log.
+/// A smaller write that follows a seek does not count towards [`WRITEBACK_BYTES`]. Writing such
+/// data back early would fill the disk's queue ahead of the activity log.
 pub const WRITEBACK_MIN_WRITE: u64 = 64 * 1024;
 /// The number of writes that a volume flushes individually after a contended flush. It is the queue
 /// depth of a loop device.
@@ -309,19 +311,20 @@ pub const WRITE_THROUGH_WRITES: u32 = 128;
 pub const SCATTERED_BACKLOG_TIME: Duration = Duration::from_secs(4);
 /// The number of such writes that may be unflushed until the speed of the disks is known.
 pub const SCATTERED_BACKLOG_INITIAL: u64 = 4096;
-/// The bounds of that number. A hard disk needs about two seconds for the lower one, and two minutes
-/// for the upper one.
+/// The bounds of that number. A hard disk needs about two seconds for the lower one, and two
+/// minutes for the upper one.
 pub const SCATTERED_BACKLOG_MIN: u64 = 512;
 pub const SCATTERED_BACKLOG_MAX: u64 = 32_768;
-/// An image is initialised ahead of a log up to the next multiple of this size. It divides the size of
-/// an extent of the activity log.
+/// An image is initialised ahead of a log up to the next multiple of this size. It divides the size
+/// of an extent of the activity log.
 pub const INITIALIZE_BYTES: u64 = 1 << 20;
-/// A larger write to an image causes no initialisation, because few such writes fill the same range.
+/// A larger write to an image causes no initialisation, because few such writes fill
+/// the same range.
 pub const INITIALIZE_MAX_WRITE: u64 = INITIALIZE_BYTES / 8;
 /// The number of ranges of [`INITIALIZE_BYTES`] in which an image's logs are looked for.
 pub const OBSERVED_LOG_RANGES: usize = 1024;
-/// The number of opens after which a mount stops receiving OPEN requests, unless a file has been opened
-/// for synchronous direct writes. Together they take about a tenth of a second.
+/// The number of opens after which a mount stops receiving OPEN requests, unless a file has been
+/// opened for synchronous direct writes. Together they take about a tenth of a second.
 pub const OBSERVED_OPENS: u32 = 4096;
 /// Writes count as sequential after this many bytes without a seek.
 pub const SEQUENTIAL_WRITES_AFTER: u64 = 2 * ACTIVITY_LOG_EXTENT;
@@ -363,7 +366,8 @@ pub const RESYNC_STALL_BACKOFF: Duration = Duration::from_secs(60);
 /// The data produced under one lock acquisition (a chunk of content, or all names of a directory)
 /// may exceed the window.
 pub const RESYNC_WINDOW: usize = 2 * RESYNC_BATCH;
-/// Replaces [`RESYNC_WINDOW`] while the application is busy, because its operations queue behind the window.
+/// Replaces [`RESYNC_WINDOW`] while the application is busy, because its operations queue behind
+/// the window.
 pub const BUSY_RESYNC_WINDOW: usize = 4 * 1024 * 1024;
 /// Maximum bytes that the secondary receives and applies at once during a resync.
 pub const RESYNC_BATCH: usize = 8 * 1024 * 1024;
@@ -419,8 +423,8 @@ pub const MAX_UNAUTHENTICATED_PER_SOURCE: usize = 8;
 pub const RECONNECT_MIN_DELAY: Duration = Duration::from_millis(100);
 /// Maximum delay before reconnecting to the secondary.
 pub const RECONNECT_MAX_DELAY: Duration = Duration::from_secs(5);
-/// Replaces [`RECONNECT_MAX_DELAY`] while the secondary does not listen. Such an attempt is cheap, and the
-/// data has only one copy until it succeeds.
+/// Replaces [`RECONNECT_MAX_DELAY`] while the secondary does not listen. Such an attempt is cheap,
+/// and the data has only one copy until it succeeds.
 pub const RECONNECT_UNREACHABLE_DELAY: Duration = Duration::from_millis(500);
 /// A resync that is retried after a failure is reported only once it has run this long.
 pub const RETRY_REPORT_DELAY: Duration = Duration::from_secs(2);
@@ -456,8 +460,8 @@ pub const FORCED_WRITEBACK_TIMEOUT: Duration = Duration::from_secs(2);
 pub const FAILED_MOUNT_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause between two probes of a volume.
 pub const VOLUME_PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// A volume may have as much dirty data as its device writes in this time. A commit consists of several
-/// requests, each of which waits for all that data.
+/// A volume may have as much dirty data as its device writes in this time. A commit consists of
+/// several requests, each of which waits for all that data.
 pub const VOLUME_BACKLOG_TIME: Duration = Duration::from_millis(500);
 /// At this many bytes per second, a device drains even a full queue quickly enough for a commit.
 pub const VOLUME_FAST_RATE: u64 = 100_000_000;
@@ -469,9 +473,9 @@ pub const VOLUME_BACKLOG_INITIAL_BYTES: u64 = 8 << 20;
 pub const VOLUME_BACKLOG_MIN_BYTES: u64 = 2 << 20;
 /// A volume's device counts as saturated if its writes take this long on average.
 pub const VOLUME_SATURATED_LATENCY: Duration = Duration::from_millis(250);
-/// The kernel throttles the writeback of a volume, or of a disk during a slow flush, while its reads take
-/// longer than this. It is the default for rotating disks. The default of 2 ms would let an ordinary disk
-/// write only one request at a time.
+/// The kernel throttles the writeback of a volume, or of a disk during a slow flush, while its
+/// reads take longer than this. It is the default for rotating disks. The default of 2 ms would let
+/// an ordinary disk write only one request at a time.
 pub const RELAXED_READ_LATENCY_TARGET: Duration = Duration::from_millis(75);
 /// The flush of a backing file system relaxes the throttling of its disks after this time.
 pub const THROTTLED_FLUSH_DELAY: Duration = Duration::from_secs(2);
@@ -481,7 +485,8 @@ pub const BLOCK_DEVICE_DEPTH: usize = 8;
 pub const VOLUME_REQUEST_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
 /// The interval at which such a request is checked for progress or cancellation.
 pub const VOLUME_WAIT_INTERVAL: Duration = Duration::from_millis(100);
-/// The time without progress of its device or of the engine after which the unmount of a volume is abandoned.
+/// The time without progress of its device or of the engine after which the unmount of a volume
+/// is abandoned.
 pub const VOLUME_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time that a volume helper has to release its volume after its engine has exited.
 pub const VOLUME_HELPER_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -538,7 +543,8 @@ pub const IMAGE_COPY_STATE_BYTES: u64 = 8 << 20;
 /// The size in bytes from which a volume's growing conflict copy causes a warning, even if it was
 /// made after a power cut.
 pub const IMAGE_COPY_WARNING_BYTES: u64 = 1 << 30;
-/// Maximum large files, of which only overwritten blocks are saved, per conflict copy and directory.
+/// Maximum large files, of which only overwritten blocks are saved,
+/// per conflict copy and directory.
 pub const LARGE_FILE_COUNT: usize = 1024;
 /// Maximum recorded names of a large file. Further names get a whole copy.
 pub const LARGE_FILE_LINKS: usize = 64;
@@ -589,7 +595,8 @@ pub const RESYNC_SPACE_MAX_AGE: Duration = Duration::from_secs(5);
 pub const SNAPSHOT_BLOCK: u64 = 4096;
 /// The undo log is flushed once this many bytes have been appended.
 pub const SNAPSHOT_BATCH_BYTES: u64 = 8 * 1024 * 1024;
-/// The pre-resync snapshot copies the data of smaller files, because a reflink needs its own flushes.
+/// The pre-resync snapshot copies the data of smaller files, because a reflink needs its
+/// own flushes.
 pub const SNAPSHOT_CLONE_MIN_BYTES: u64 = 256 * 1024;
 /// Maximum bytes at the end of the pre-resync snapshot's undo log that a crash can leave partially
 /// written.
@@ -667,9 +674,11 @@ pub const BACKUP_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long root keeps killing the processes of other users that obstruct the access to a replica.
 pub const EVICTION_TIMEOUT: Duration = Duration::from_millis(600);
-/// The pause between two searches for such processes, and the time that they get to release a lease.
+/// The pause between two searches for such processes, and the time that they get to
+/// release a lease.
 pub const EVICTION_INTERVAL: Duration = Duration::from_millis(100);
-/// If a lease outlasts this many searches for its holders, all processes of the file's owner are killed.
+/// If a lease outlasts this many searches for its holders, all processes of the file's
+/// owner are killed.
 pub const LEASE_HOLDER_SEARCHES: u32 = 3;
 /// The number of directory levels that a restore merges with excluded files.
 pub const RESTORE_MERGE_DEPTH: usize = 256;

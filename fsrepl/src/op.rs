@@ -96,7 +96,8 @@ pub const INITIALIZE: u8 = 64;
 pub struct Op<'a> {
     /// One of [`kind`].
     pub kind: u8,
-    /// [`VARIANT`], [`STABLE`], [`WRITEBACK`], [`INITIALIZE`], and for SYNC_NAMES [`FIRST`] and [`MORE`].
+    /// [`VARIANT`], [`STABLE`], [`WRITEBACK`], [`INITIALIZE`], and for SYNC_NAMES [`FIRST`]
+    /// and [`MORE`].
     pub flags: u8,
     /// The object that is changed, or the new object for CREATE.
     pub object: ObjectId,
@@ -127,8 +128,8 @@ impl<'a> Op<'a> {
         }
     }
 
-    /// Creates an FSYNC without [`STABLE`]. It flushes nothing, and completes once the secondary has
-    /// applied all earlier operations.
+    /// Creates an FSYNC without [`STABLE`]. It flushes nothing, and completes once the secondary
+    /// has applied all earlier operations.
     pub fn barrier(object: ObjectId) -> Op<'a> {
         Op {
             flags: VARIANT,

@@ -567,7 +567,8 @@ pub fn poll_until_some<T>(timeout: Duration, mut poll: impl FnMut() -> Option<T>
     }
 }
 
-/// Sleeps for `interval`, or longer in a guest, where frequent polls would use most of the CPU time.
+/// Sleeps for `interval`, or longer in a guest, where frequent polls would use most of
+/// the CPU time.
 pub fn pause_between_polls(interval: Duration) {
     let is_guest = std::env::var_os("UNDERSTUDY_IN_GUEST").is_some();
     let longer = (interval * 25).min(Duration::from_secs(1));

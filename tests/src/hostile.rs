@@ -1,7 +1,7 @@
 //! A workload in which an unprivileged user tries to create something that cannot be replicated.
 //!
-//! Its arguments lie at and beyond the limits of the file systems, so the mount may reject any call.
-//! What it has accepted must afterwards be on both nodes.
+//! Its arguments lie at and beyond the limits of the file systems, so the mount may reject any
+//! call. What it has accepted must afterwards be on both nodes.
 
 use crate::rng::Rng;
 use rustix::fs::{

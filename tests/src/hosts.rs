@@ -133,8 +133,8 @@ impl Host {
 
     /// Returns the PID of a process whose command line is accepted by `is_wanted`.
     ///
-    /// A child has its parent's command line until it calls `exec`, and is ignored. It has the lower
-    /// PID of the two if the numbers have wrapped around.
+    /// A child has its parent's command line until it calls `exec`, and is ignored. It has the
+    /// lower PID of the two if the numbers have wrapped around.
     pub fn find_process(&self, is_wanted: impl Fn(&str) -> bool) -> Option<i32> {
         let mut found = self.processes();
         found.retain(|(_, line)| is_wanted(line));
@@ -243,7 +243,8 @@ impl Host {
         self.run([OsStr::new("nft"), OsStr::new("-f"), file.as_os_str()]);
     }
 
-    /// Gives this host its own directory for the device nodes of volumes, because all hosts share `/dev`.
+    /// Gives this host its own directory for the device nodes of volumes,
+    /// because all hosts share `/dev`.
     pub fn isolate_volume_devices(&self) {
         self.run("mount --mkdir -t tmpfs tmpfs /dev/understudy".split(' '));
     }

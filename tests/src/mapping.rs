@@ -10,8 +10,8 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-/// Number of records that [`MappedWriter::fill_mapped_records_with_byte`] writes. Writing them back takes several
-/// times as many FUSE requests as the kernel sends at once.
+/// Number of records that [`MappedWriter::fill_mapped_records_with_byte`] writes. Writing them back
+/// takes several times as many FUSE requests as the kernel sends at once.
 pub const RECORDS: usize = FILES * RECORDS_PER_FILE;
 const FILES: usize = 3;
 const RECORDS_PER_FILE: usize = 100;

@@ -1,6 +1,6 @@
 //! Checks the structure of the code. The modules within each directory have no cyclic dependencies,
-//! the decision core uses no disks, sockets, processes or clocks, and the tests that the manual cites
-//! exist.
+//! the decision core uses no disks, sockets, processes or clocks, and the tests that the manual
+//! cites exist.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

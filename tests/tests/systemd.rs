@@ -409,7 +409,8 @@ fn run_console_setup(lab: &Arc<Lab>, image: &Path) {
     let group = second.run_shell_command(
         "systemctl stop postgresql postgresql@15-main; id -g postgres; groupmod -g 4242 postgres",
     );
-    // As on a server in use, only the first node listens for clients, and that file is not replicated.
+    // As on a server in use, only the first node listens for clients,
+    // and that file is not replicated.
     first.run_shell_command("pg_conftool 15 main set listen_addresses '*'");
     // Sends a POST request, or a GET request if `body` is null.
     let call = |path: &str, token: &Value, body: &Value| {
@@ -442,7 +443,12 @@ fn run_console_setup(lab: &Arc<Lab>, image: &Path) {
         .cloned()
     };
     let token = poll_until_some(REACTION_TIMEOUT, log_in).expect("a login");
-    let mut new = json!({ "name": "pg", "template": "postgresql", "values": { "address": "10.0.0.100/24" }, "dry_run": true });
+    let mut new = json!({
+        "name": "pg",
+        "template": "postgresql",
+        "values": { "address": "10.0.0.100/24" },
+        "dry_run": true,
+    });
     let checked = poll_until_some(REACTION_TIMEOUT, || {
         Some(call("modules", &token, &new)).filter(|checked| checked["services"].is_array())
     })

@@ -299,7 +299,8 @@ fn address_is_restored_when_interface_returns() {
         net.client
             .wait_reachable(V6, "node1", std::time::Instant::now());
 
-        support::run_command(&["ip", "link", "set", "node1", "down"]); // Take down the node's port on the switch.
+        // Take down the node's port on the switch.
+        support::run_command(&["ip", "link", "set", "node1", "down"]);
         expect_address_lost_event(&mut manager, V4, LossReason::NoCarrier);
         support::run_command(&["ip", "link", "set", "node1", "up"]);
         expect_address_restored_event(&mut manager, V4);
@@ -428,7 +429,8 @@ fn addresses_of_dead_daemon_are_removed() {
                 "the kernel must keep {ip} after the daemon dies"
             );
         }
-        node.run_ip("address del 10.0.0.102/32 dev eth0"); // This address is already gone at cleanup.
+        // This address is already gone at cleanup.
+        node.run_ip("address del 10.0.0.102/32 dev eth0");
         let mut removed: Vec<String> = node
             .run_in_namespace(|| {
                 Manager::clean_stale_addresses(&node.held_addresses_file_path()).unwrap()
@@ -487,7 +489,8 @@ fn connections_to_released_address_are_reset() {
             .manager
             .acquire_addresses("other", &[parse_desired_address("10.0.0.101/24")])
             .unwrap();
-        let listener = node.run_in_namespace(|| TcpListener::bind("[::]:7001").unwrap()); // The listener accepts IPv4 too.
+        // The listener accepts IPv4 too.
+        let listener = node.run_in_namespace(|| TcpListener::bind("[::]:7001").unwrap());
         let connect = |ip: &str| {
             let to = SocketAddr::new(ip.parse().unwrap(), 7001);
             let stream = net

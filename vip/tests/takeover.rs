@@ -194,7 +194,8 @@ fn announcements_override_recent_neighbour_entries() {
     run_test_in_network_namespace("announcements_override_recent_neighbour_entries", || {
         let net = Net::new(2);
         let (old, new) = (net.nodes[0].mac(), net.nodes[1].mac());
-        net.client.set_sysctl("ipv4/neigh/eth0/locktime", "1000000"); // Makes every entry count as recent.
+        // Makes every entry count as recent.
+        net.client.set_sysctl("ipv4/neigh/eth0/locktime", "1000000");
         for ip in [V4, V6] {
             net.client.run_ip(&format!(
                 "neighbour replace {ip} lladdr {old} dev eth0 nud reachable"

@@ -23,8 +23,8 @@ const PAUSE_SMALL: &str = "longest write, 1,000 files";
 const PAUSE_LARGE: &str = "longest write, 1,000,000 files";
 const RESTORE: &str = "restore of 100,000 files";
 
-/// Starts a backup on the secondary `node` that runs the shell command `script`. It has printed a line
-/// when this returns.
+/// Starts a backup on the secondary `node` that runs the shell command `script`. It has printed a
+/// line when this returns.
 fn start_backup(node: &Node, script: &str) -> Result<Child> {
     let mut command = node.host.command(understudy_binary());
     command.arg("--run").arg(node.host.dir.join("run"));
@@ -177,7 +177,8 @@ impl FileCluster {
         })
     }
 
-    /// Backs the tree up twice, deletes it, fails over, and returns the seconds that its restore takes.
+    /// Backs the tree up twice, deletes it, fails over, and returns the seconds that its
+    /// restore takes.
     fn measure_restore(mut self, files: u32) -> Result<f64> {
         let (lab, data) = (
             self.lab.dir.display(),
@@ -190,7 +191,8 @@ impl FileCluster {
         };
         let list = || {
             format!(
-                "cd {data}; find tree -printf '%p %y %m %T@\\n' -type f -exec md5sum {{}} + | sort | md5sum"
+                "cd {data}; find tree -printf '%p %y %m %T@\\n' -type f -exec md5sum {{}} + | \
+                 sort | md5sum"
             )
         };
         let before = run(&self.site.nodes[0], list())?;
@@ -239,7 +241,8 @@ impl FileCluster {
 
 impl Load for ManyFiles {
     fn description(&self) -> &'static str {
-        "the pause of writes when a backup begins, and a restore with restic after `rm -rf` and a failover"
+        "the pause of writes when a backup begins, and a restore with restic after `rm -rf` \
+         and a failover"
     }
 
     fn metrics(&self) -> &'static [Metric] {

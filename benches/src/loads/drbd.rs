@@ -31,7 +31,8 @@ const COMMIT_BESIDE_READERS: &str = "commits beside 16 readers";
 const CONCURRENT_COMMITS: &str = "16 committing clients";
 const CONCURRENT_WRITES: &str = "16 O_DIRECT|O_DSYNC writers";
 
-/// The jobs of the first four `disk-*` benchmarks, with smaller files. The first job of each is measured.
+/// The jobs of the first four `disk-*` benchmarks, with smaller files.
+/// The first job of each is measured.
 const FIO_JOBS: [(&str, &[&str]); 4] = [
     (
         RANDOM_READS,
@@ -258,8 +259,8 @@ fn disk_and_directory(config: BenchConfig) -> (&'static str, &'static str) {
 struct Guests {
     primary: Machine,
     secondary: Machine,
-    /// The disks of both guests; empty if they use files. Declared after the guests, which must stop
-    /// first.
+    /// The disks of both guests; empty if they use files. Declared after the guests, which must
+    /// stop first.
     slow_disks: Vec<SlowDisk>,
     /// The number of files in the archive.
     file_count: u64,
@@ -431,7 +432,8 @@ impl Guests {
         Ok(sectors.parse::<u64>()? * 512)
     }
 
-    /// Fails if DRBD is not in sync and flushing, or if an engine has been degraded since its start.
+    /// Fails if DRBD is not in sync and flushing, or if an engine has been degraded
+    /// since its start.
     fn check_in_sync(&self, config: BenchConfig) -> Result<()> {
         if config == BenchConfig::Peer {
             let status = self.primary.run_script("cat /proc/drbd");

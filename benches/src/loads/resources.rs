@@ -95,7 +95,8 @@ impl Load for Resources {
         let file = open_read_write(&rig.working_dir(config).join("file"))?;
         let before = read_engine_usage(rig, primary, secondary)?;
         write_random_blocks(&file, SIZE, count, &mut XorShift::new(5))?;
-        file.sync_all()?; // Include writeback, which is accounted to the process that dirtied the pages.
+        // Include writeback, which is accounted to the process that dirtied the pages.
+        file.sync_all()?;
         let after = read_engine_usage(rig, primary, secondary)?;
         Ok(after
             .into_iter()

@@ -18,16 +18,31 @@ pub struct DemoArgs {
     #[arg(long, value_enum, value_name = "APP", default_value_t = DemoApp::Ledger)]
     pub app: DemoApp,
     /// Failure detection profile; use `virtual` on a heavily loaded machine
-    #[arg(long, value_name = "PROFILE", default_value = "lan", value_parser = ["fast", "lan", "virtual", "wan"])]
+    #[arg(
+        long,
+        value_name = "PROFILE",
+        default_value = "lan",
+        value_parser = ["fast", "lan", "virtual", "wan"]
+    )]
     pub profile: String,
     /// Leave the demo running, and print how to explore and remove it
     #[arg(long)]
     pub keep: bool,
     /// Number of files in the replicated tree
-    #[arg(long, value_name = "N", default_value_t = 100_000, value_parser = clap::value_parser!(u32).range(1..=5_000_000))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 100_000,
+        value_parser = clap::value_parser!(u32).range(1..=5_000_000)
+    )]
     pub files: u32,
     /// Number of seconds for which the application runs before its host is killed
-    #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=300))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 5,
+        value_parser = clap::value_parser!(u64).range(1..=300)
+    )]
     pub seconds: u64,
 }
 

@@ -215,7 +215,14 @@ pub fn format_milliseconds(time: Duration) -> String {
 pub fn latencies_to_json(latencies: &Latencies) -> Value {
     let kinds = latencies.iter().map(|(kind, histogram)| {
         let seconds = |part| histogram.quantile(part).map(|micros| micros / 1e6);
-        (kind.clone(), json!({"count": histogram.total(), "p50_seconds": seconds(0.5), "p99_seconds": seconds(0.99)}))
+        (
+            kind.clone(),
+            json!({
+                "count": histogram.total(),
+                "p50_seconds": seconds(0.5),
+                "p99_seconds": seconds(0.99),
+            }),
+        )
     });
     Value::Object(kinds.collect())
 }

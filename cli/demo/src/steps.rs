@@ -371,8 +371,14 @@ pub fn rejoin_node(
     );
     out.add_result(
         "comeback",
-        json!({ "everything_scanned": everything, "objects": examined, "bytes_sent": sent, "bytes_changed": estimate.bytes_at_most,
-                "seconds": elapsed.as_secs_f64(), "longest_pause_seconds": served.gap.as_secs_f64() }),
+        json!({
+            "everything_scanned": everything,
+            "objects": examined,
+            "bytes_sent": sent,
+            "bytes_changed": estimate.bytes_at_most,
+            "seconds": elapsed.as_secs_f64(),
+            "longest_pause_seconds": served.gap.as_secs_f64(),
+        }),
     );
     env.interrupt.fail_if_interrupted()
 }

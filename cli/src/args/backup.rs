@@ -12,7 +12,8 @@ Examples:
   Run the command of [backup]:   understudy backup db
 
 The command runs on the secondary, with your environment and working directory. It sees the module's
-directories and volumes at their usual paths, read-only and frozen at one instant. Its output and exit
+directories and volumes at their usual paths, read-only and frozen at one instant. \
+Its output and exit
 status are passed on. If the view is lost, the command is terminated and the backup fails.";
 
 #[derive(Clone, Debug, Args)]
@@ -50,7 +51,13 @@ preserved on both nodes until you run the command with --discard.";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = RESTORE_EXAMPLES)]
-#[command(group(ArgGroup::new("action").required(true).args(["from", "resume", "undo", "redo", "discard"])))]
+#[command(
+    group(
+        ArgGroup::new("action")
+            .required(true)
+            .args(["from", "resume", "undo", "redo", "discard"])
+    )
+)]
 pub struct RestoreArgs {
     /// Name of the module, as shown by `understudy status`
     #[arg(value_name = "MODULE")]

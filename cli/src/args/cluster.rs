@@ -313,7 +313,13 @@ pub struct LogArgs {
     #[arg(long, value_name = "NODE")]
     pub node: Option<String>,
     /// Number of recent events to show
-    #[arg(long, short = 'n', value_name = "COUNT", default_value_t = 50, value_parser = clap::value_parser!(u32).range(0..=1000))]
+    #[arg(
+        long,
+        short = 'n',
+        value_name = "COUNT",
+        default_value_t = 50,
+        value_parser = clap::value_parser!(u32).range(0..=1000)
+    )]
     pub lines: u32,
 }
 

@@ -32,7 +32,8 @@ Examples:
     understudy receive /srv/data --listen 10.0.0.2:7400 --key /etc/understudy/pair.key
 
   Replace the existing content of DIR with the primary's data:
-    understudy receive /srv/data --listen 10.0.0.2:7400 --key /etc/understudy/pair.key --discard-local
+    understudy receive /srv/data --listen 10.0.0.2:7400 --key /etc/understudy/pair.key \
+        --discard-local
 
 The command prints `ready` on standard output once the port is open. On SIGTERM, it shuts down
 cleanly and exits with 0.";
@@ -56,7 +57,12 @@ pub struct MountArgs {
     #[arg(value_name = "DIR")]
     pub dir: PathBuf,
     /// Address on which `understudy receive` listens on the secondary
-    #[arg(long, value_name = "IP:PORT", value_parser = parse_socket_address, required_unless_present = "passthrough")]
+    #[arg(
+        long,
+        value_name = "IP:PORT",
+        value_parser = parse_socket_address,
+        required_unless_present = "passthrough"
+    )]
     pub to: Option<SocketAddr>,
     #[command(flatten)]
     pub protection: Protection,
@@ -282,7 +288,8 @@ const CONFLICTS_EXAMPLES: &str = "\
 Examples:
   List all conflict copies:         understudy conflicts
   List those of one module:         understudy conflicts data
-  Export a conflict copy:           understudy conflicts data export 20260102T030405Z-0a1b2c3d /srv/old
+  Export a conflict copy:           understudy conflicts data export \
+      20260102T030405Z-0a1b2c3d /srv/old
   Delete a conflict copy:           understudy conflicts data remove 20260102T030405Z-0a1b2c3d
 
 A conflict copy holds data that was replaced by the other node's: changes made during a split

@@ -31,7 +31,8 @@ Examples:
   In a script, allow an interruption:            understudy config apply --yes
 
 The files are validated on every node before anything changes. If a step fails, or if a module works
-less well than before, the previous configuration is restored. An unreachable node catches up when it
+less well than before, the previous configuration is restored. An unreachable node \
+catches up when it
 returns. The daemon performs the change, so it continues if the terminal is lost. Ctrl-C or
 `understudy cancel` rolls it back.";
 
@@ -107,7 +108,8 @@ const MODULE_MOVE_EXAMPLES: &str = "\
 Examples:
   Replace node2 with the new server node3:   understudy module move db --from node2 --to node3
 
-The application of a mirror restarts once, after a switchover if it runs on the node that leaves. The
+The application of a mirror restarts once, after a switchover if it runs on the node \
+that leaves. The
 module is unprotected until the new node has a full copy. The old node keeps its data until you run
 `understudy release` there.";
 
@@ -209,8 +211,8 @@ pub struct ProtectArgs {
     /// Neither replicate nor compare this file or directory; may be repeated
     #[arg(long, value_name = "PATH")]
     pub local: Vec<PathBuf>,
-    /// Host name that the application has on both nodes, or `none` [default: that of this server, if the
-    /// data contains it]
+    /// Host name that the application has on both nodes, or `none` [default: that of this server,
+    /// if the data contains it]
     #[arg(long, value_name = "NAME")]
     pub hostname: Option<String>,
     /// Value for a setting of the application's template; may be repeated
@@ -272,7 +274,8 @@ Examples:
   Choose the node name, and use two networks:
     understudy init --name shop --node alpha=10.0.0.1,10.1.0.1
 
-Run this on one machine only. To add others, run `understudy invite` here and `understudy join` there.";
+Run this on one machine only. To add others, run `understudy invite` here and \
+`understudy join` there.";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = INIT_EXAMPLES)]
@@ -329,7 +332,8 @@ pub struct InviteArgs {
 const JOIN_EXAMPLES: &str = "\
 Examples:
   As printed by `understudy invite`:   understudy join 10.0.0.1 4821-7093
-  With several networks:               understudy join 10.0.0.1 4821-7093 --address 10.0.0.2,10.1.0.2";
+  With several networks:               understudy join 10.0.0.1 4821-7093 --address \
+      10.0.0.2,10.1.0.2";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = JOIN_EXAMPLES)]

@@ -227,7 +227,8 @@ fn describe_interruption(interruption: &Interruption) -> String {
             format!("{module}: one restart; the application stops and starts again on {nodes}")
         }
         InterruptionKind::RollingRestart => format!(
-            "{module}: the application restarts on {nodes}, one node at a time, while the others serve"
+            "{module}: the application restarts on {nodes}, one node at a time, \
+             while the others serve"
         ),
         InterruptionKind::Dependency => {
             format!("{module}: the application stops on {nodes} while a module that it needs does")

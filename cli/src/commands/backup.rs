@@ -173,7 +173,8 @@ impl Client<'_> {
         is_cancelled: &AtomicBool,
     ) -> Result<ExitCode, Failure> {
         let fail = |err| Failure::from_io("cannot write the output", &err, "");
-        // Another thread writes, because the daemon must be polled even while the reader is stalled.
+        // Another thread writes, because the daemon must be polled even while the
+        // reader is stalled.
         let (chunks, queued) = mpsc::channel::<BackupOutput>();
         let (results, written) = mpsc::channel();
         let write_all = move || {

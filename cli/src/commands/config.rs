@@ -364,8 +364,13 @@ pub fn run_notify_test(args: &NotifyArgs, global: &Global) -> EngineResult {
     for (channel, outcome) in &results {
         let error = outcome.as_ref().err().map(ToString::to_string);
         output::print_line(&if global.json {
-            json!({ "schema": output::SCHEMA, "event": "notified", "channel": channel, "error": error })
-                .to_string()
+            json!({
+                "schema": output::SCHEMA,
+                "event": "notified",
+                "channel": channel,
+                "error": error,
+            })
+            .to_string()
         } else {
             output::to_single_line(&format!(
                 "{channel}: {}",

@@ -51,8 +51,8 @@ pub fn run_conflict_copy_command(args: &ConflictsArgs, global: &Global) -> Engin
         _ => Err(Failure::new(
             FailureKind::Usage,
             "invalid arguments",
-            "`conflicts` takes a replica name, followed by `remove ID`, `export ID DIR`, `restore` or \
-             `waive`",
+            "`conflicts` takes a replica name, followed by `remove ID`, `export ID DIR`, \
+             `restore` or `waive`",
             "see `understudy conflicts --help`",
         )),
     }
@@ -202,8 +202,8 @@ fn select_replicas(
         return Err(match name {
             Some(name) => {
                 let hint = format!(
-                    "start the module, or look in .understudy/conflicts in its replicated directories; \
-                     `understudy status {name}` shows its state"
+                    "start the module, or look in .understudy/conflicts in its replicated \
+                     directories; `understudy status {name}` shows its state"
                 );
                 Failure::new(
                     FailureKind::Refused,
@@ -479,11 +479,18 @@ fn print_conflict_copies_and_snapshots(name: Option<&str>, global: &Global) -> E
             snapshot
         };
         let pending = pending.iter().map(|(holder, copy)| {
-            json!({ "module": holder.name(), "node": holder.node(), "path": copy.path, "error": copy.error })
+            json!({
+                "module": holder.name(),
+                "node": holder.node(),
+                "path": copy.path,
+                "error": copy.error,
+            })
         });
-        output::print_json(
-            &json!({ "conflict_copies": all, "pending": Vec::from_iter(pending), "snapshot": snapshots.iter().map(with_origin).collect::<Vec<_>>() }),
-        );
+        output::print_json(&json!({
+            "conflict_copies": all,
+            "pending": Vec::from_iter(pending),
+            "snapshot": snapshots.iter().map(with_origin).collect::<Vec<_>>(),
+        }));
         return Ok(());
     }
     snapshots.iter().for_each(|(name, snapshot)| {

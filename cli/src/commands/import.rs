@@ -116,8 +116,8 @@ fn list_skipped_scripts(dir: &Path, relative: &Path) -> Vec<Note> {
                 file: "bin".into(),
                 line: 0,
                 about: path.display().to_string(),
-                text: "hidden files and backups are neither imported nor copied to other nodes: if a script \
-                       needs it, copy it on each node"
+                text: "hidden files and backups are neither imported nor copied to other nodes: \
+                       if a script needs it, copy it on each node"
                     .into(),
             });
         } else if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
@@ -353,10 +353,14 @@ fn write_module_and_report(
     let checked = validate_module(&global.config, &name);
     if global.json {
         let paths: Vec<&str> = files.iter().map(|file| file.path.as_str()).collect();
-        output::print_json(
-            &json!({ "module": name, "folder": dir, "files": paths, "notes": notes, "checked": checked.is_some(),
-                                "problems": checked.as_deref().unwrap_or_default() }),
-        );
+        output::print_json(&json!({
+            "module": name,
+            "folder": dir,
+            "files": paths,
+            "notes": notes,
+            "checked": checked.is_some(),
+            "problems": checked.as_deref().unwrap_or_default(),
+        }));
     } else {
         output::print_line(&format!("created {}", dir.display()));
         print_import_notes(&notes, global);

@@ -391,7 +391,13 @@ fn keepalived_import_follows_includes() {
     fs::create_dir(dir.path().join("k.d")).expect("made");
     file(
         "k.d/db.conf",
-        b"\xef\xbb\xbf# f\xc3\xbcr die Datenbank\r\nvrrp_instance db {\r\nvirtual_ipaddress {\r\n10.0.0.60/24\r\n}\r\nodd on\r\n}\r\n",
+        b"\xef\xbb\xbf# f\xc3\xbcr die Datenbank\r\n\
+          vrrp_instance db {\r\n\
+          virtual_ipaddress {\r\n\
+          10.0.0.60/24\r\n\
+          }\r\n\
+          odd on\r\n\
+          }\r\n",
     );
     file("k.d/no.txt", b"{");
     let path = dir.path().join("k.conf").display().to_string();
@@ -464,7 +470,8 @@ fn macro_expansion_is_bounded() {
         let previous = number - 1;
         text += &format!("<macro name=\"m{number}\" value=\"%m{previous}%%m{previous}%\"/>");
     }
-    text += "<service mode=\"mirror\"><rfs><replicated dir=\"/srv/%m59%%nobody%\"/></rfs><user/></service></safe>";
+    text += "<service mode=\"mirror\"><rfs><replicated \
+             dir=\"/srv/%m59%%nobody%\"/></rfs><user/></service></safe>";
     let path = dir.path().join("userconfig.xml");
     fs::write(&path, text).expect("written");
     run_import(

@@ -196,8 +196,15 @@ fn print_wait_result(
 ) -> EngineResult {
     if global.json {
         let seconds = started.elapsed().as_secs_f64();
-        let value = json!({ "module": args.module, "node": name, "state": node_status.state, "readiness": node_status.readiness,
-                            "reason": node_status.reason, "reason_code": node_status.reason_code, "seconds": seconds });
+        let value = json!({
+            "module": args.module,
+            "node": name,
+            "state": node_status.state,
+            "readiness": node_status.readiness,
+            "reason": node_status.reason,
+            "reason_code": node_status.reason_code,
+            "seconds": seconds,
+        });
         output::print_json(&value);
     }
     Ok(())

@@ -104,16 +104,21 @@ fn switch_module(name: &str, args: &MaintenanceArgs, global: &Global) -> EngineR
         } else {
             "done"
         };
-        output::print_json(
-            &json!({ "event": event, "module": name, "verb": verb, "nodes": nodes, "changed": changed }),
-        );
+        output::print_json(&json!({
+            "event": event,
+            "module": name,
+            "verb": verb,
+            "nodes": nodes,
+            "changed": changed,
+        }));
     } else {
         print_result(name, is_on, changed);
     }
     check_all_nodes_accepted(name, &response)
 }
 
-/// Describes what `nodes` have yet to do. After maintenance, that includes starting the application.
+/// Describes what `nodes` have yet to do. After maintenance, that includes starting
+/// the application.
 fn find_pending_module_step(
     module: &ModuleStatus,
     nodes: &[&str],
@@ -178,11 +183,21 @@ fn switch_node(args: &MaintenanceArgs, global: &Global) -> EngineResult {
             (false, true) => "accepted",
             (false, false) => "done",
         };
-        let effect = |one: &ModuleMaintenance| json!({ "module": one.module, "impact": is_on.then_some(one.impact), "effect": describe_effect(one, is_on) });
+        let effect = |one: &ModuleMaintenance| {
+            json!({
+                "module": one.module,
+                "impact": is_on.then_some(one.impact),
+                "effect": describe_effect(one, is_on),
+            })
+        };
         let modules: Vec<Value> = first.modules.iter().map(effect).collect();
-        output::print_json(
-            &json!({ "event": event, "node": first.node, "verb": verb, "changed": changed, "modules": modules }),
-        );
+        output::print_json(&json!({
+            "event": event,
+            "node": first.node,
+            "verb": verb,
+            "changed": changed,
+            "modules": modules,
+        }));
     } else if changed && args.pace.dry_run {
         output::print_line("This was a dry run; nothing was changed.");
     } else if changed && args.pace.no_wait {
@@ -205,7 +220,8 @@ fn describe_effect(module: &ModuleMaintenance, is_on: bool) -> &'static str {
     }
 }
 
-/// Describes a module that has yet to stop, move or recover. `first` is the response to the command.
+/// Describes a module that has yet to stop, move or recover. `first` is the response to
+/// the command.
 fn find_pending_node_step(
     first: &NodeMaintenance,
     now: &NodeMaintenance,

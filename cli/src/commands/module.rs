@@ -84,10 +84,24 @@ fn template_to_json(template: &Template) -> Value {
     let keys: Vec<Value> = template
         .keys
         .iter()
-        .map(|key| json!({ "name": key.name, "description": key.description, "default": key.default, "required": key.required, "example": key.example }))
+        .map(|key| {
+            json!({
+                "name": key.name,
+                "description": key.description,
+                "default": key.default,
+                "required": key.required,
+                "example": key.example,
+            })
+        })
         .collect();
-    json!({ "name": template.name, "kind": template.kind, "summary": template.summary, "proven": template.proven,
-            "proven_on": template.proven_on, "keys": keys })
+    json!({
+        "name": template.name,
+        "kind": template.kind,
+        "summary": template.summary,
+        "proven": template.proven,
+        "proven_on": template.proven_on,
+        "keys": keys,
+    })
 }
 
 fn format_template_settings(template: &Template) -> String {
@@ -222,7 +236,13 @@ pub(super) fn print_files(files: &[RenderedFile], global: &Global) {
     if global.json {
         let all: Vec<Value> = files
             .iter()
-            .map(|file| json!({ "path": file.path, "executable": file.executable, "text": String::from_utf8_lossy(&file.bytes) }))
+            .map(|file| {
+                json!({
+                    "path": file.path,
+                    "executable": file.executable,
+                    "text": String::from_utf8_lossy(&file.bytes),
+                })
+            })
             .collect();
         return output::print_line(
             &json!({ "schema": output::SCHEMA, "event": "dry_run", "files": all }).to_string(),
@@ -248,8 +268,15 @@ fn print_created_module(
 ) {
     if global.json {
         let paths: Vec<&str> = files.iter().map(|file| file.path.as_str()).collect();
-        let value = json!({ "schema": output::SCHEMA, "module": args.name, "folder": module_dir.display().to_string(), "files": paths,
-                            "checked": checked.is_some(), "problems": checked.unwrap_or_default(), "changed": changed });
+        let value = json!({
+            "schema": output::SCHEMA,
+            "module": args.name,
+            "folder": module_dir.display().to_string(),
+            "files": paths,
+            "checked": checked.is_some(),
+            "problems": checked.unwrap_or_default(),
+            "changed": changed,
+        });
         return output::print_line(&value.to_string());
     }
     if !changed {

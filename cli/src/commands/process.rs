@@ -145,7 +145,12 @@ pub fn run_daemon(args: &DaemonArgs, global: &Global) -> EngineResult {
         // Has an effect only if systemd is waiting for the notification.
         let _ = cluster::notify_systemd_ready();
         output::print_line(&if json {
-            json!({ "schema": output::SCHEMA, "event": "ready", "time": output::format_timestamp(SystemTime::now()) }).to_string()
+            json!({
+                "schema": output::SCHEMA,
+                "event": "ready",
+                "time": output::format_timestamp(SystemTime::now()),
+            })
+            .to_string()
         } else {
             "ready".to_owned()
         });

@@ -77,7 +77,8 @@ pub fn run_protect(args: &ProtectArgs, global: &Global) -> EngineResult {
     } = &plan.task;
     let text = match args.no_test {
         true => format!(
-            "{module} is running on {node}, and {peer} is in sync; test it with `understudy swap {module}`"
+            "{module} is running on {node}, and {peer} is in sync; test it with \
+             `understudy swap {module}`"
         ),
         false => {
             format!("{module} is protected: it is running on {node}, and has worked on {peer}")
@@ -202,8 +203,8 @@ pub fn run_unprotect(args: &UnprotectArgs, global: &Global) -> EngineResult {
         output::print_json(&json!({ "event": "plan", "changed": true, "task": task }));
     } else {
         output::print_line(&format!(
-            "The module {module} is stopped and removed, with any virtual IP. Its data stays. systemd then runs {units} on \
-             {node}, without replication."
+            "The module {module} is stopped and removed, with any virtual IP. Its data stays. \
+             systemd then runs {units} on {node}, without replication."
         ));
     }
     if args.options.dry_run {

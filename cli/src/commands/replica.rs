@@ -31,9 +31,12 @@ pub fn run_sync_command(args: &SyncArgs, global: &Global) -> EngineResult {
     let SyncResponse { nodes, .. } =
         replica.send_request(Request::Sync {}, args.timeout, global)?;
     if global.json {
-        output::print_json(
-            &json!({ "name": replica.name(), "synced": true, "nodes": nodes, "seconds": start.elapsed().as_secs_f64() }),
-        );
+        output::print_json(&json!({
+            "name": replica.name(),
+            "synced": true,
+            "nodes": nodes,
+            "seconds": start.elapsed().as_secs_f64(),
+        }));
     } else if nodes < 2 {
         crate::stream::write_log_line(
             "understudy: warning: only this node was flushed, because no secondary is in sync; \
@@ -251,8 +254,8 @@ pub fn run_release_command(args: &ReleaseArgs, global: &Global) -> EngineResult 
     })
 }
 
-/// Removes the write protection from the mount points of the volumes of module `name`. If the module
-/// is no longer configured, the daemon has done that.
+/// Removes the write protection from the mount points of the volumes of module `name`. If the
+/// module is no longer configured, the daemon has done that.
 fn uncover_mount_points(name: &str, global: &Global) -> EngineResult {
     let module = load_cluster(&global.config)
         .and_then(|cluster| load_module(&global.config, name, &cluster));
@@ -416,7 +419,13 @@ fn data_state(offline: &ReleasableDirectory) -> Option<DataState> {
 
 fn print_release_result(event: &str, message: &str, record: &ReplicaRecord, global: &Global) {
     output::print_line(&if global.json {
-        json!({ "schema": output::SCHEMA, "event": event, "name": record.name, "directory": record.dir }).to_string()
+        json!({
+            "schema": output::SCHEMA,
+            "event": event,
+            "name": record.name,
+            "directory": record.dir,
+        })
+        .to_string()
     } else {
         output::to_single_line(&format!("{} {message}", record.dir))
     });

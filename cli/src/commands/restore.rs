@@ -1,5 +1,5 @@
-//! `understudy restore` and `understudy volume check`: show the plan, ask for confirmation, and report
-//! the progress.
+//! `understudy restore` and `understudy volume check`: show the plan, ask for confirmation, and
+//! report the progress.
 
 use super::apply::confirm;
 use super::operation;
@@ -57,9 +57,12 @@ fn perform(
     let plan =
         cluster_ops::restore::plan(global, &operation::list_directories(global), name, &action)?;
     if global.json {
-        output::print_json(
-            &json!({ "event": "plan", "module": name, "dry_run": options.dry_run, "steps": plan.steps }),
-        );
+        output::print_json(&json!({
+            "event": "plan",
+            "module": name,
+            "dry_run": options.dry_run,
+            "steps": plan.steps,
+        }));
     } else if !plan.steps.is_empty() {
         output::print_line(&format!("Steps:\n  {}", plan.steps.join("\n  ")));
     }

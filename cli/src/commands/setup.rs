@@ -236,8 +236,14 @@ fn print_created_cluster(
     let (file, key) = (file.display().to_string(), key.display().to_string());
     if global.json {
         return output::print_line(
-            &json!({ "schema": output::SCHEMA, "file": file, "key_file": key, "key_made": key_created, "changed": true })
-                .to_string(),
+            &json!({
+                "schema": output::SCHEMA,
+                "file": file,
+                "key_file": key,
+                "key_made": key_created,
+                "changed": true,
+            })
+            .to_string(),
         );
     }
     let nodes: Vec<String> = nodes
@@ -273,7 +279,11 @@ pub fn run_invite_command(args: &InviteArgs, global: &Global) -> EngineResult {
     let command = format!("understudy join {address} {}", host.invitation_code());
     print_as_json_or_text(
         global,
-        &json!({ "event": "invited", "command": command, "code": host.invitation_code().to_string() }),
+        &json!({
+            "event": "invited",
+            "command": command,
+            "code": host.invitation_code().to_string(),
+        }),
         || {
             let machine = if args.witness {
                 "third machine (the witness)"
@@ -361,13 +371,15 @@ fn format_next_step_hint(
         format!("{daemon}run `understudy invite` to add the second node")
     } else if node_count > 2 {
         format!(
-            "{daemon}run `understudy config apply` here, so that the other nodes learn of the new one"
+            "{daemon}run `understudy config apply` here, so that the other nodes learn \
+             of the new one"
         )
     } else if has_modules {
         format!("{daemon}see `understudy status` for the modules that wait for the new node")
     } else {
         format!(
-            "{daemon}run `understudy protect UNIT --address IP` on the node that runs your application"
+            "{daemon}run `understudy protect UNIT --address IP` on the node that runs \
+             your application"
         )
     }
 }
@@ -395,7 +407,13 @@ pub fn run_join(args: &JoinArgs, global: &Global) -> EngineResult {
                 global.config.display()
             );
             (
-                json!({ "schema": output::SCHEMA, "event": "joined", "role": "node", "cluster": cluster, "node": name }),
+                json!({
+                    "schema": output::SCHEMA,
+                    "event": "joined",
+                    "role": "node",
+                    "cluster": cluster,
+                    "node": name,
+                }),
                 text,
                 daemon_start.map(drop),
             )
@@ -417,7 +435,13 @@ pub fn run_join(args: &JoinArgs, global: &Global) -> EngineResult {
             };
             let text = format!("this machine is the witness of the cluster {cluster}{next}");
             (
-                json!({ "schema": output::SCHEMA, "event": "joined", "role": "witness", "cluster": cluster, "command": command }),
+                json!({
+                    "schema": output::SCHEMA,
+                    "event": "joined",
+                    "role": "witness",
+                    "cluster": cluster,
+                    "command": command,
+                }),
                 text,
                 started.map(drop),
             )
@@ -666,7 +690,13 @@ fn print_shutdown_dry_run(global: &Global) -> EngineResult {
         .map(|module| module.name.as_str())
         .collect();
     output::print_line(&if global.json {
-        json!({ "schema": output::SCHEMA, "event": "dry_run", "verb": "shutdown", "modules": names }).to_string()
+        json!({
+            "schema": output::SCHEMA,
+            "event": "dry_run",
+            "verb": "shutdown",
+            "modules": names,
+        })
+        .to_string()
     } else {
         format!(
             "would stop on {}: {}",

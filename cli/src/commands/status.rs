@@ -159,7 +159,11 @@ impl Status {
                 json!({ "schema": output::SCHEMA, "modules": self.replicas })
             }
             None => {
-                json!({ "schema": output::SCHEMA, "modules": self.replicas, "summaries": self.unsupervised })
+                json!({
+                    "schema": output::SCHEMA,
+                    "modules": self.replicas,
+                    "summaries": self.unsupervised,
+                })
             }
             Some(cluster) => {
                 let mut value = json!(cluster);

@@ -57,7 +57,13 @@ pub fn create_support_bundle(args: &SupportArgs, global: &Global) -> EngineResul
         }
     }
     let time = output::format_timestamp(SystemTime::now());
-    let bundle = json!({ "schema": output::SCHEMA, "time": time, "version": env!("CARGO_PKG_VERSION"), "nodes": nodes, "missing": missing });
+    let bundle = json!({
+        "schema": output::SCHEMA,
+        "time": time,
+        "version": env!("CARGO_PKG_VERSION"),
+        "nodes": nodes,
+        "missing": missing,
+    });
     file.write_all(to_pretty_json(&bundle).as_bytes())
         .and_then(|()| file.sync_all())
         .map_err(|err| build_write_error(&args.file, &err))?;
@@ -83,7 +89,12 @@ fn print_support_bundle_summary(path: &Path, nodes: &[Value], missing: &[Value],
     let field = |value: &Value, key: &str| value[key].as_str().unwrap_or("?").to_owned();
     if global.json {
         let names: Vec<String> = nodes.iter().map(|node| field(node, "node")).collect();
-        let value = json!({ "schema": output::SCHEMA, "file": path.display().to_string(), "nodes": names, "missing": missing });
+        let value = json!({
+            "schema": output::SCHEMA,
+            "file": path.display().to_string(),
+            "nodes": names,
+            "missing": missing,
+        });
         return output::print_line(&value.to_string());
     }
     let names: Vec<String> = nodes.iter().map(|node| field(node, "node")).collect();

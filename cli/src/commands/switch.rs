@@ -237,9 +237,12 @@ impl SettingCommand<'_> {
         let name = &self.args.module;
         let nodes: Vec<&str> = response.nodes.iter().map(|one| one.node.as_str()).collect();
         if global.json {
-            output::print_json(
-                &json!({ "event": "done", "module": name, "verb": self.command_line, "nodes": nodes }),
-            );
+            output::print_json(&json!({
+                "event": "done",
+                "module": name,
+                "verb": self.command_line,
+                "nodes": nodes,
+            }));
         } else {
             output::print_line(&format!("{name} on {}: {}", nodes.join(", "), self.effect));
         }

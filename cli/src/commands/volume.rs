@@ -327,8 +327,8 @@ struct SupersededData {
     allocated_bytes: Option<u64>,
 }
 
-/// Returns the former directories of `modules`, except those whose files have been deleted. The operator
-/// may delete what is listed, so a change that has not taken effect supersedes nothing.
+/// Returns the former directories of `modules`, except those whose files have been deleted. The
+/// operator may delete what is listed, so a change that has not taken effect supersedes nothing.
 fn list_superseded_data(
     modules: &[String],
     statuses: &[ModuleStatus],

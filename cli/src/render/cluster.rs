@@ -46,8 +46,8 @@ fn render_operations(status: &ClusterStatus) -> impl Iterator<Item = String> {
     status.operations.iter().map(render)
 }
 
-/// Renders the modules of `status` in detail, followed by the conditions that their summaries do not
-/// describe.
+/// Renders the modules of `status` in detail, followed by the conditions that their summaries do
+/// not describe.
 pub fn render_module_details(status: &ClusterStatus, now: SystemTime, colours: bool) -> String {
     let mut text = render_heading(status) + "\n";
     text.extend(render_operations(status).map(|line| line + "\n"));

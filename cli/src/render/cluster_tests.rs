@@ -11,25 +11,81 @@ fn fixed_test_time() -> SystemTime {
 
 fn healthy_status_json() -> Value {
     json!({
-        "schema": 1, "cluster": "shop", "node": "alpha", "version": "0.1.0", "config_digest": "d",
+        "schema": 1,
+        "cluster": "shop",
+        "node": "alpha",
+        "version": "0.1.0",
+        "config_digest": "d",
         "quorum": { "kind": "Witness", "description": "the witness" },
         "nodes": [
-            { "node": "alpha", "reachable": true, "version": "0.1.0", "config_digest": "d", "networks": [] },
-            { "node": "beta", "reachable": true, "version": "0.1.0", "config_digest": "d",
-              "networks": [{ "network": 0, "state": "up", "silence_seconds": 0.1 }, { "network": 1, "state": "up", "silence_seconds": 0.1 }] },
+            {
+                "node": "alpha",
+                "reachable": true,
+                "version": "0.1.0",
+                "config_digest": "d",
+                "networks": [],
+            },
+            {
+                "node": "beta",
+                "reachable": true,
+                "version": "0.1.0",
+                "config_digest": "d",
+                "networks": [
+                    { "network": 0, "state": "up", "silence_seconds": 0.1 },
+                    { "network": 1, "state": "up", "silence_seconds": 0.1 },
+                ],
+            },
         ],
-        "modules": [{
-            "name": "db", "kind": "mirror", "node": "alpha", "state": "PRIM", "failover": true, "checks_on": true,
-            "nodes": [
-                { "node": "alpha", "state": "PRIM", "readiness": "ready", "reason": "in sync with beta", "reason_code": "in_sync",
-                  "since": "2026-11-23T17:58:00Z", "data": "uptodate", "reachable": true, "config_digest": "m" },
-                { "node": "beta", "state": "SECOND", "readiness": "ready", "reason": "in sync with alpha", "reason_code": "in_sync",
-                  "since": "2026-11-23T20:59:30Z", "data": "uptodate", "reachable": true, "config_digest": "m" },
-            ],
-            "resync": null, "can_fail_over": { "now": true, "reason": "the secondary is in sync", "reason_code": "in_sync" },
-            "virtual_ips": [{ "name": "service", "address": "10.0.0.100/24", "interface": "eth0", "node": "alpha" }],
-            "conflict_copies": [], "checks": [{ "name": "sql", "ok": true, "output": "" }],
-        }],
+        "modules": [
+            {
+                "name": "db",
+                "kind": "mirror",
+                "node": "alpha",
+                "state": "PRIM",
+                "failover": true,
+                "checks_on": true,
+                "nodes": [
+                    {
+                        "node": "alpha",
+                        "state": "PRIM",
+                        "readiness": "ready",
+                        "reason": "in sync with beta",
+                        "reason_code": "in_sync",
+                        "since": "2026-11-23T17:58:00Z",
+                        "data": "uptodate",
+                        "reachable": true,
+                        "config_digest": "m",
+                    },
+                    {
+                        "node": "beta",
+                        "state": "SECOND",
+                        "readiness": "ready",
+                        "reason": "in sync with alpha",
+                        "reason_code": "in_sync",
+                        "since": "2026-11-23T20:59:30Z",
+                        "data": "uptodate",
+                        "reachable": true,
+                        "config_digest": "m",
+                    },
+                ],
+                "resync": null,
+                "can_fail_over": {
+                    "now": true,
+                    "reason": "the secondary is in sync",
+                    "reason_code": "in_sync",
+                },
+                "virtual_ips": [
+                    {
+                        "name": "service",
+                        "address": "10.0.0.100/24",
+                        "interface": "eth0",
+                        "node": "alpha",
+                    },
+                ],
+                "conflict_copies": [],
+                "checks": [{ "name": "sql", "ok": true, "output": "" }],
+            },
+        ],
     })
 }
 
@@ -106,7 +162,15 @@ fn unhealthy_status_json() -> Value {
         json!({ "now": false, "reason": "there is no in-sync secondary", "reason_code": "alone" });
     module["virtual_ips"][0]["node"] = Value::Null;
     module["checks"][0] = json!({ "name": "sql", "ok": false, "output": "refused" });
-    module["conflict_copies"] = json!([{ "id": "20260102T030405Z-0a1b2c3d", "time": "2026-01-02T03:04:05Z", "bytes": 2048, "path": "/srv/db/x", "node": "beta" }]);
+    module["conflict_copies"] = json!([
+        {
+            "id": "20260102T030405Z-0a1b2c3d",
+            "time": "2026-01-02T03:04:05Z",
+            "bytes": 2048,
+            "path": "/srv/db/x",
+            "node": "beta",
+        },
+    ]);
     status
 }
 
@@ -237,9 +301,22 @@ fn command_is_never_wrapped() {
 #[test]
 fn status_shows_resync_progress_load_distribution_and_colours() {
     let mut status = healthy_status_json();
-    status["modules"][0]["resync"] = json!({ "phase": "content", "bytes_total": 100, "bytes_done": 50, "files_total": 2, "files_done": 1 });
+    status["modules"][0]["resync"] = json!({
+        "phase": "content",
+        "bytes_total": 100,
+        "bytes_done": 50,
+        "files_total": 2,
+        "files_done": 1,
+    });
     status["modules"][0]["kind"] = json!("farm");
-    status["modules"][0]["farm"] = json!({ "map": { "servers": [{ "name": "alpha", "serving": true, "share": 1.0 }, { "name": "beta", "serving": false, "drained": true, "share": 0.0 }] } });
+    status["modules"][0]["farm"] = json!({
+        "map": {
+            "servers": [
+                { "name": "alpha", "serving": true, "share": 1.0 },
+                { "name": "beta", "serving": false, "drained": true, "share": 0.0 },
+            ],
+        },
+    });
     let text = render_module_details(&parse_status(&status), fixed_test_time(), true);
     assert!(
         text.contains("  resync    copying data: 1 of 2 files, 50 B of 100 B (50 %)\n"),
@@ -265,7 +342,17 @@ fn empty_or_malformed_status_is_tolerated() {
         render_cluster_status(&parse_status(&json!({})), fixed_test_time(), false)
             .contains("no modules")
     );
-    let malformed = json!({ "modules": [{ "name": "a\nb", "conflict_copies": null, "checks": null, "nodes": [{ "node": "n", "since": "yesterday" }] }], "more": 1 });
+    let malformed = json!({
+        "modules": [
+            {
+                "name": "a\nb",
+                "conflict_copies": null,
+                "checks": null,
+                "nodes": [{ "node": "n", "since": "yesterday" }],
+            },
+        ],
+        "more": 1,
+    });
     let text = render_module_details(&parse_status(&malformed), fixed_test_time(), false);
     assert!(
         text.contains("a b  ") && text.contains("yesterday"),
@@ -298,8 +385,16 @@ fn watch_prints_only_changes() {
 #[test]
 fn events_are_rendered_as_single_lines() {
     let entry: Entry = serde_json::from_value(json!({
-        "schema": 1, "seq": 7, "time": "2026-11-23T21:00:00.5Z", "node": "alpha", "module": "db", "kind": "state", "state": "ALONE",
-        "reason": "continuing without beta:\nlost", "reason_code": "degraded", "consequence": "running degraded",
+        "schema": 1,
+        "seq": 7,
+        "time": "2026-11-23T21:00:00.5Z",
+        "node": "alpha",
+        "module": "db",
+        "kind": "state",
+        "state": "ALONE",
+        "reason": "continuing without beta:\nlost",
+        "reason_code": "degraded",
+        "consequence": "running degraded",
     }))
     .expect("an event");
     assert_eq!(

@@ -39,8 +39,8 @@ pub enum SourceProblem {
     Unreadable,
 }
 
-/// The reason code of a failed command or console request, if it is more specific than its exit code
-/// and is not a refusal by the failover state machine.
+/// The reason code of a failed command or console request, if it is more specific than its exit
+/// code and is not a refusal by the failover state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Display, EnumString, IntoStaticStr, VariantNames)]
 #[strum(serialize_all = "snake_case")]
 pub enum FailureCode {

@@ -51,7 +51,8 @@ pub struct KeyUpdate {
 }
 
 impl KeyUpdate {
-    /// Returns the ring that this update makes of `ring`, or `None` if it does not apply to that ring.
+    /// Returns the ring that this update makes of `ring`, or `None` if it does not apply
+    /// to that ring.
     pub fn apply(&self, ring: &KeyRing) -> Option<KeyRing> {
         if compute_ring_fingerprints(ring) != self.expected {
             return None;

@@ -1,6 +1,6 @@
 //! The requests that a daemon accepts from its local command line and from other daemons, their
-//! responses, and the rules by which the status judges the cluster's [`health`]. This crate performs
-//! no I/O and reads no clock; it uses only the types of the crates on which it depends.
+//! responses, and the rules by which the status judges the cluster's [`health`]. This crate
+//! performs no I/O and reads no clock; it uses only the types of the crates on which it depends.
 //!
 //! All requests are dispatched in `cluster/src/daemon/requests/operator/mod.rs`.
 //! Requests to engines
@@ -64,7 +64,8 @@ pub enum Request {
     Guard(ModuleCommand),
     /// Begins or ends the maintenance of a module, according to `on`.
     Maintenance(ModuleCommand),
-    /// Begins, ends or inspects the maintenance of a node. Returns [`maintenance::NodeMaintenance`].
+    /// Begins, ends or inspects the maintenance of a node. Returns
+    /// [`maintenance::NodeMaintenance`].
     NodeMaintenance(maintenance::NodeMaintenanceRequest),
     /// Reports that the package manager with this PID is about to run package scripts on this node,
     /// or has finished.
@@ -81,7 +82,8 @@ pub enum Request {
         #[serde(default)]
         module: Option<String>,
     },
-    /// Acknowledges warnings on all nodes. Returns [`health::acknowledgements::AcknowledgeResponse`].
+    /// Acknowledges warnings on all nodes. Returns
+    /// [`health::acknowledgements::AcknowledgeResponse`].
     Acknowledge(health::acknowledgements::AcknowledgeRequest),
     /// Records or withdraws the acknowledgement of these warnings. Sent between daemons.
     StoreAcknowledgements {
@@ -223,8 +225,8 @@ pub struct ModuleCommand {
     /// For a switchover, true if the operator accepts that unreplicated data stays behind.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub confirmed: bool,
-    /// For `failover` and `checks`, the [`settings::Setting::sequence`]. The daemon that receives the
-    /// operator's command sets it.
+    /// For `failover` and `checks`, the [`settings::Setting::sequence`]. The daemon that receives
+    /// the operator's command sets it.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(skip)]
     pub sequence: Option<u64>,
@@ -632,7 +634,17 @@ mod tests {
             ),
             (&json!("promote"), &json!("pg"), &json!("first"))
         );
-        let line = json!({ "schema": 1, "verb": "engine", "args": { "module": "pg", "node": null, "directory": null, "verb": "sync", "args": null } });
+        let line = json!({
+            "schema": 1,
+            "verb": "engine",
+            "args": {
+                "module": "pg",
+                "node": null,
+                "directory": null,
+                "verb": "sync",
+                "args": null,
+            },
+        });
         let Request::Engine(to) = fsrepl::engine::control::parse_request(line).unwrap() else {
             panic!("expected an engine request")
         };

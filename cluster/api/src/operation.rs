@@ -27,8 +27,8 @@ pub enum OperationKind {
     Protect,
     /// A backup. It takes no lock.
     Backup,
-    /// A single request to a module, such as a switchover. It takes no lock. An operation of a newer
-    /// version is treated in the same way.
+    /// A single request to a module, such as a switchover. It takes no lock. An operation of a
+    /// newer version is treated in the same way.
     #[serde(other)]
     Command,
 }
@@ -58,8 +58,8 @@ impl Scope {
         }
     }
 
-    /// Returns true if the operation rewrites a module's data, and then starts the module even if it
-    /// was stopped.
+    /// Returns true if the operation rewrites a module's data, and then starts the module even if
+    /// it was stopped.
     pub fn rewrites_data(&self) -> bool {
         matches!(
             self.kind,

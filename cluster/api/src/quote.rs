@@ -1,7 +1,7 @@
 //! Delimits a program's output within a message, so that it can be hidden from viewers.
 //!
-//! Such output may name replicated files. Messages pass through logs and other nodes as plain text, so the
-//! delimiters are part of it. No other message may use these quotation marks.
+//! Such output may name replicated files. Messages pass through logs and other nodes as plain text,
+//! so the delimiters are part of it. No other message may use these quotation marks.
 
 const OPEN: char = '“';
 const CLOSE: char = '”';

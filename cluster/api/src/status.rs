@@ -196,7 +196,8 @@ pub struct ModuleStatus {
     /// The state of each directory, if the module has several.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub directory_states: Vec<Directory>,
-    /// The space of the directories and volumes on the responding node, while its engine is running.
+    /// The space of the directories and volumes on the responding node,
+    /// while its engine is running.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub space: Vec<Space>,
     /// The replication lag with `ack = "fsync"` or `"async"`. Only an in-sync primary reports it,
@@ -269,8 +270,8 @@ pub struct ModuleState {
     pub may_lack_writes: bool,
     /// When and how the service started on this node.
     pub service: Option<Service>,
-    /// The last time at which a mirror's application was known to run on this node (RFC 3339). While it
-    /// is running, this is updated once an hour.
+    /// The last time at which a mirror's application was known to run on this node (RFC 3339).
+    /// While it is running, this is updated once an hour.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_ran_at: Option<String>,
     /// For each virtual IP, true if the default route uses its interface, and false if there is no

@@ -48,8 +48,8 @@ impl StepRequest {
     }
 }
 
-/// A step of an operation. Each but `CallWitness` can be repeated. Those from `Install` on need the lock, and all
-/// return a [`NodeReport`] unless stated otherwise.
+/// A step of an operation. Each but `CallWitness` can be repeated. Those from `Install` on need the
+/// lock, and all return a [`NodeReport`] unless stated otherwise.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "action", rename_all = "snake_case")]
 pub enum NodeStep {
@@ -72,15 +72,16 @@ pub enum NodeStep {
     },
     /// Releases the lock, and starts the modules that it has kept stopped.
     Unlock,
-    /// Replaces the files, without loading them. Returns a note for each file that is not copied exactly.
+    /// Replaces the files, without loading them. Returns a note for each file that is not
+    /// copied exactly.
     Install { target: Target },
     /// Stops a module until `Start`, or until the lock ends. With `is_everywhere`, the other node
     /// does not take over.
     Stop { module: String, is_everywhere: bool },
     /// Starts a module, unless an operator has stopped it during the operation.
     Start { module: String },
-    /// Like `Start`, for a mirror without a replica. This node provides the initial data. `replace` names a
-    /// peer whose files are replaced even if they look like the better copy.
+    /// Like `Start`, for a mirror without a replica. This node provides the initial data. `replace`
+    /// names a peer whose files are replaced even if they look like the better copy.
     StartFirst {
         module: String,
         #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -111,7 +112,8 @@ pub enum NodeStep {
     UpdateKeys { kind: KeyKind, update: KeyUpdate },
     /// Forwards a request to the witness, and returns its [`crate::keys::WitnessKeys`].
     CallWitness { request: KeyRequest },
-    /// Begins or ends the node's maintenance, and returns its [`crate::maintenance::NodeMaintenance`].
+    /// Begins or ends the node's maintenance, and returns its
+    /// [`crate::maintenance::NodeMaintenance`].
     SwitchMaintenance { request: NodeMaintenanceRequest },
 }
 

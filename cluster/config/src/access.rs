@@ -20,8 +20,8 @@ const ACCESS_ACL: &str = "system.posix_acl_access";
 const DEFAULT_ACL: &str = "system.posix_acl_default";
 /// The mode bit that keeps users from replacing each other's files in a directory.
 pub(crate) const STICKY: u32 = 0o1000;
-/// The mode of a new `module.toml`. Its commands, URLs and variables may contain passwords, also after
-/// a later edit by hand, and only understudy reads it.
+/// The mode of a new `module.toml`. Its commands, URLs and variables may contain passwords, also
+/// after a later edit by hand, and only understudy reads it.
 pub(crate) const MODULE_FILE_MODE: u32 = 0o600;
 
 /// The user and group of a file, by name, because IDs may differ between nodes. An ID that has no

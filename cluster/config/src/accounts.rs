@@ -6,9 +6,9 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// The definition of `reown TEST OLD_ID NEW_OWNER`, which changes the owner of all local files except those of
-/// containers. `chown` clears the set-ID bits. They are restored only in /usr, because elsewhere a user could
-/// replace the file with a link before `chmod` runs.
+/// The definition of `reown TEST OLD_ID NEW_OWNER`, which changes the owner of all local files
+/// except those of containers. `chown` clears the set-ID bits. They are restored only in /usr,
+/// because elsewhere a user could replace the file with a link before `chmod` runs.
 const REOWN_FUNCTION: &str = concat!(
     "reown() { find /usr -xdev -type f -perm /6000 $1 $2 -exec ",
     r#"sh -c 'm=$(stat -c %a "$1"); chown "$0" "$1"; chmod $m "$1"' $3 {} \; ; "#,
@@ -66,8 +66,8 @@ impl Account {
         })
     }
 
-    /// Returns the account that has `id` on this machine. The ID of root is the same everywhere, and
-    /// that of a `DynamicUser=` is corrected by systemd, so neither has a result.
+    /// Returns the account that has `id` on this machine. The ID of root is the same everywhere,
+    /// and that of a `DynamicUser=` is corrected by systemd, so neither has a result.
     pub fn find_by_id(kind: AccountKind, id: u32) -> Option<Account> {
         if id == 0 || system::is_dynamic_id(id) {
             return None;

@@ -160,7 +160,8 @@ pub fn check_module(module: &Module) -> Vec<ConfigFinding> {
         findings.add(
             Severity::Warning,
             format!("the program {program} in [backup] {reason}"),
-            "install it, or correct `command`, which lists the program and each argument separately",
+            "install it, or correct `command`, which lists the program and each \
+             argument separately",
         );
     }
     for file in crate::push::list_private_keys(&module.dir) {
@@ -397,7 +398,8 @@ fn check_fence_timing(cluster: &Cluster, findings: &mut ConfigFindings<'_>) {
                 "fencing may take {needed:?}, but suspended writes fail with EIO after {:?}",
                 cluster.profile.suspend_timeout
             ),
-            "in cluster.toml, raise `suspend_timeout` in [times], or lower `timeout` or `delay` in [fence]",
+            "in cluster.toml, raise `suspend_timeout` in [times], or lower `timeout` or \
+             `delay` in [fence]",
         );
     }
 }
@@ -553,7 +555,8 @@ fn check_directory(directory: &Path, findings: &mut ConfigFindings<'_>) {
     }
 }
 
-/// The time for which the SELinux labels of a directory are read. Its first start reads all of them.
+/// The time for which the SELinux labels of a directory are read.
+/// Its first start reads all of them.
 const LABEL_SCAN_TIME: Duration = Duration::from_secs(2);
 
 fn check_labels(directory: &Path, findings: &mut ConfigFindings<'_>) {

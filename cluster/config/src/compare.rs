@@ -43,15 +43,15 @@ pub struct NodeFacts {
 pub struct DataOwners {
     /// The module's `owners`, and the owners of its directories.
     pub accounts: BTreeSet<Account>,
-    /// True if a directory belongs to an account that `owners` does not list. The data then probably
-    /// has the IDs of the other node.
+    /// True if a directory belongs to an account that `owners` does not list. The data then
+    /// probably has the IDs of the other node.
     pub has_unexpected_owner: bool,
 }
 
 impl NodeFacts {
     /// Returns the differences from `other` in the IDs of the owners of `module`, with the commands
-    /// that correct them on `other`. Accounts that come from a directory service are compared only if
-    /// `owners` lists them.
+    /// that correct them on `other`. Accounts that come from a directory service are compared only
+    /// if `owners` lists them.
     pub fn compare_owners(&self, module: &str, other: &NodeFacts) -> Option<Misalignment> {
         let accounts = &self.data_owners.get(module)?.accounts;
         let is_complete = other.users.len().max(other.groups.len()) < limits::MAX_ACCOUNTS;

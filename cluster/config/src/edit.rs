@@ -174,7 +174,12 @@ pub fn add_witness(dir: &Path, address: SocketAddr, key_file: &str) -> Result<Cl
         "\n[quorum]\nkind = \"witness\"\naddress = \"{address}\"\nkey_file = {}\n",
         quote_toml_string(key_file)
     );
-    let is_applied = |cluster: &Cluster| matches!(&cluster.quorum, Some(Quorum::Witness { address: found, .. }) if *found == address);
+    let is_applied = |cluster: &Cluster| {
+        matches!(
+            &cluster.quorum,
+            Some(Quorum::Witness { address: found, .. }) if *found == address
+        )
+    };
     edit_file(
         dir,
         |text| Some(format!("{}\n{table}", text.trim_end_matches('\n'))),
@@ -221,7 +226,8 @@ const TEMPLATE_HEADER: &str = "# Cluster configuration. This file must be identi
 schema = 1
 ";
 
-const TEMPLATE_SETTINGS: &str = "# The cluster key, relative to this directory. Keep it secret: it grants root access to every node.
+const TEMPLATE_SETTINGS: &str = "\
+# The cluster key, relative to this directory. Keep it secret: it grants root access to every node.
 # `understudy invite` copies it to the other nodes.
 key_file = \"cluster.key\"
 
@@ -236,7 +242,8 @@ profile = \"lan\"
 
 # The nodes. List the IP addresses of each node in the same order of networks. With two networks,
 # the cluster tolerates the loss of one. An address can also be a table:
-#   { bind = \"192.168.0.1\", advertise = \"203.0.113.1\", roles = [\"heartbeat\", \"replication\"] }
+#   { bind = \"192.168.0.1\", advertise = \"203.0.113.1\", roles = [\"heartbeat\", \
+\"replication\"] }
 ";
 
 const TEMPLATE_OPTIONAL_TABLES: &str = "

@@ -256,8 +256,8 @@ impl ReplicateConfig {
         std::iter::once(("directory", &*self.directory)).chain(mount.map(|path| ("mount", path)))
     }
 
-    /// Returns the attributes of the volume's local image. Returns `None` if there is none, or if an
-    /// engine has mounted the directory, because reading through its mount could block.
+    /// Returns the attributes of the volume's local image. Returns `None` if there is none, or if
+    /// an engine has mounted the directory, because reading through its mount could block.
     pub fn read_image_metadata(&self) -> Option<std::fs::Metadata> {
         if fsrepl::engine::mount::has_engine_mount(&self.directory) {
             return None;

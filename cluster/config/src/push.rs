@@ -263,8 +263,8 @@ pub fn install_config_with_keys(
     install(dir, images, keys, QuorumCheck::Enforced)
 }
 
-/// Like [`install_config_with_keys`], for files that the caller has validated with a [`Candidate`] or that
-/// were in use before. They may lack the current `[quorum]`.
+/// Like [`install_config_with_keys`], for files that the caller has validated with a [`Candidate`]
+/// or that were in use before. They may lack the current `[quorum]`.
 pub fn install_validated_config(dir: &Path, images: &[FileImage]) -> Result<(), PushError> {
     install(dir, images, &[], QuorumCheck::Skipped)
 }
@@ -333,8 +333,8 @@ fn install(
     flush_dir(parent)
 }
 
-/// Completes an installation in a mount point that a crash has interrupted. Call this before loading
-/// the configuration at startup.
+/// Completes an installation in a mount point that a crash has interrupted. Call this before
+/// loading the configuration at startup.
 pub fn finish_interrupted_install(dir: &Path) -> Result<(), PushError> {
     let _guard = INSTALL_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
     in_place::finish_commit(dir)

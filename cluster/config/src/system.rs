@@ -12,15 +12,18 @@ use vip::host::{AssignedAddress, Snapshot, is_in_network};
 
 /// Returns true if this host has the address.
 pub(super) fn is_local_address(address: IpAddr) -> bool {
-    !matches!(UdpSocket::bind((address, 0)), Err(error) if error.kind() == std::io::ErrorKind::AddrNotAvailable)
+    !matches!(
+        UdpSocket::bind((address, 0)),
+        Err(error) if error.kind() == std::io::ErrorKind::AddrNotAvailable
+    )
 }
 
 /// Returns true if `address` is the one that this host itself uses in its network, as opposed to an
 /// additional one.
 pub fn is_own_address_in_network(address: IpAddr) -> bool {
     match address {
-        // Connecting selects a source address without sending anything. One of the two neighbours may
-        // be the broadcast address.
+        // Connecting selects a source address without sending anything. One of the two neighbours
+        // may be the broadcast address.
         IpAddr::V4(own) => [1, 2].into_iter().any(|bit| {
             let neighbor = Ipv4Addr::from_bits(own.to_bits() ^ bit);
             let source = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))
@@ -88,8 +91,9 @@ pub fn find_executable_problem(path: &Path) -> Option<String> {
     }
 }
 
-/// Returns true if systemd allocates this UID or GID for `DynamicUser=`. Such an account exists only while its
-/// service runs, and systemd corrects the owner of the service's directories at each start.
+/// Returns true if systemd allocates this UID or GID for `DynamicUser=`. Such an account exists
+/// only while its service runs, and systemd corrects the owner of the service's directories
+/// at each start.
 pub(super) fn is_dynamic_id(id: u32) -> bool {
     (61184..=65519).contains(&id)
 }

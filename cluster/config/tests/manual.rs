@@ -50,7 +50,8 @@ fn insert(file: &str, header: &str, line: &str) -> String {
     file.replacen(header, &format!("{header}\n{line}"), 1)
 }
 
-/// Returns the table's first heading, the key and the cell for each row of `text` that has `column`.
+/// Returns the table's first heading, the key and the cell for each row of `text` that
+/// has `column`.
 fn read_column<'a>(text: &'a str, column: &str) -> Vec<(&'a str, &'a str, &'a str)> {
     let mut cells = Vec::new();
     for table in text.split("\n\n").filter(|block| block.starts_with('|')) {

@@ -1,8 +1,8 @@
 //! The key of the console's certificate authority, which is the same on all nodes.
 //!
 //! It is random, so that it outlives a rotation of the cluster key. A node that has no key creates
-//! one, and all nodes adopt the oldest. See docs/adr/0090. The first rotation after the removal of a
-//! node creates a key that supersedes all earlier ones (ADR 132).
+//! one, and all nodes adopt the oldest. See docs/adr/0090. The first rotation after the removal of
+//! a node creates a key that supersedes all earlier ones (ADR 132).
 
 use cluster_config::load::CONSOLE_AUTHORITY_FILE;
 use cluster_core::NodeId;
@@ -129,8 +129,8 @@ struct State {
 }
 
 impl State {
-    /// Returns `key` without the removals that this node does not know. They are forged, or the node's table
-    /// has been deleted, and must not count when a node with that ID is removed later.
+    /// Returns `key` without the removals that this node does not know. They are forged, or the
+    /// node's table has been deleted, and must not count when a node with that ID is removed later.
     fn restrict(&self, key: &AuthorityKey) -> AuthorityKey {
         AuthorityKey {
             revoked_nodes: &key.revoked_nodes & &self.removed_nodes,
@@ -206,8 +206,8 @@ impl AuthorityStore {
         Ok(state.restrict(&key))
     }
 
-    /// Adopts another node's key if it sorts first, or if this node has no usable one. Returns true if
-    /// the keys have differed. [`AuthorityStore::flush`] then stores the result.
+    /// Adopts another node's key if it sorts first, or if this node has no usable one. Returns true
+    /// if the keys have differed. [`AuthorityStore::flush`] then stores the result.
     pub fn merge(&self, config: &Path, received: &AuthorityKey) -> bool {
         let mut state = self.state.lock();
         self.load(&mut state, config);
@@ -238,8 +238,8 @@ mod tests {
     use super::*;
     use std::os::unix::fs::MetadataExt;
 
-    /// Regression test: the key recorded only a count, which a compromised node could raise, and which
-    /// remained after the table of a removed node was deleted.
+    /// Regression test: the key recorded only a count, which a compromised node could raise, and
+    /// which remained after the table of a removed node was deleted.
     #[test]
     fn only_a_renewal_after_the_removal_revokes_a_node() {
         let dir = tempfile::tempdir().unwrap();

@@ -98,9 +98,9 @@ impl Drop for ReadGuard<'_> {
     }
 }
 
-/// Serialises password checks, which also slows down guessing. The client with the fewest failed and
-/// pending attempts goes first, and among equals the newest, so that no backlog of guesses delays a
-/// user. The connection limit bounds its length.
+/// Serialises password checks, which also slows down guessing. The client with the fewest failed
+/// and pending attempts goes first, and among equals the newest, so that no backlog of guesses
+/// delays a user. The connection limit bounds its length.
 pub struct LoginQueue {
     permit: Arc<Semaphore>,
     /// In the order of arrival. An entry lapses when its request stops waiting.

@@ -1,5 +1,6 @@
 //! The console's TLS certificates. The cluster has one certificate authority, so a browser needs to
-//! import only that. It can sign only server certificates for the cluster's own names and addresses.
+//! import only that. It can sign only server certificates for the cluster's own names
+//! and addresses.
 
 use crate::authority::AuthorityKey;
 use crate::limits;
@@ -97,8 +98,8 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// Creates the authority. Its certificate depends only on the arguments, so it is the same on all
-    /// nodes.
+    /// Creates the authority. Its certificate depends only on the arguments, so it is the same on
+    /// all nodes.
     pub fn new(key: &AuthorityKey, scope: &Scope) -> CertResult<Authority> {
         let key = key.to_key_pair()?;
         let mut params = CertificateParams::default();
@@ -142,7 +143,10 @@ impl Authority {
         }
         let pem = generate_pem(Some(self), node, names)?;
         if let Err(err) = store_privately(dir, &file, &pem) {
-            tracing::warn!(%err, "failed to store a console certificate: a restart will replace it");
+            tracing::warn!(
+                %err,
+                "failed to store a console certificate: a restart will replace it"
+            );
         }
         parse_pem(&pem)
     }
@@ -282,7 +286,8 @@ pub struct CertificateStore {
 }
 
 impl CertificateStore {
-    /// Returns the certificates for a connection to `virtual_ip`, or else to an address of the node.
+    /// Returns the certificates for a connection to `virtual_ip`,
+    /// or else to an address of the node.
     fn select(&self, virtual_ip: Option<IpAddr>) -> CertificateChoice {
         if let Some(custom) = self.custom.read().as_deref() {
             return CertificateChoice {

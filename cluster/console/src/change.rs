@@ -31,7 +31,8 @@ static PLANNING: Mutex<Option<PendingProtection>> = Mutex::new(None);
 /// The time for which a plan to protect an application can be confirmed.
 const PLAN_LIFETIME: Duration = Duration::from_secs(600);
 
-/// The latest plan to protect an application. It is kept, because another inspection could find other evidence.
+/// The latest plan to protect an application. It is kept, because another inspection could find
+/// other evidence.
 struct PendingProtection {
     id: String,
     planned_at: Instant,

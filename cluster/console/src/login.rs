@@ -93,7 +93,9 @@ impl Authenticator {
     /// takes equally long for an unknown name.
     pub fn verify_password(users: &Users, name: &str, password: &str) -> Option<AuthenticatedUser> {
         // A hash that matches no password.
-        const DUMMY_HASH: &str = "$argon2id$v=19$m=19456,t=2,p=1$c29tZXNhbHRzb21lc2FsdA$GIMCZ6JPnYUgIWyFJoMfRPTgGHQgW1dDRvjpRLoXVZ4";
+        const DUMMY_HASH: &str = "$argon2id$v=19$m=19456,t=2,\
+                                  p=1$c29tZXNhbHRzb21lc2FsdA$GIMCZ6JPnYUgIWyFJoMfRPTgGHQgW1\
+                                  dDRvjpRLoXVZ4";
         let user = users.find_user(name);
         let hash = PasswordHash::new(user.map_or(DUMMY_HASH, |user| &user.password)).ok()?;
         let is_valid = Argon2::default()

@@ -60,7 +60,12 @@ impl OpenApi {
             "summary": summary,
             "operationId": format!("{verb}-{name}"),
             "responses": {
-                "200": { "description": "Success.", "content": { "application/json": { "schema": self.output_schemas.subschema_for::<A>() } } },
+                "200": {
+                    "description": "Success.",
+                    "content": {
+                        "application/json": { "schema": self.output_schemas.subschema_for::<A>() },
+                    },
+                },
                 "default": { "$ref": "#/components/responses/Refused" },
             },
         });
@@ -94,19 +99,33 @@ impl OpenApi {
         let description = json!({
             "openapi": "3.1.0",
             "info": { "title": "understudy", "version": "1", "description": summary },
-            "servers": [{ "url": "https://{node}:7482", "variables": { "node": { "default": "localhost" } } }],
+            "servers": [
+                {
+                    "url": "https://{node}:7482",
+                    "variables": { "node": { "default": "localhost" } },
+                },
+            ],
             "paths": self.paths,
             "components": {
                 "schemas": schemas,
-                "responses": { "Refused": {
-                    "description": "400: invalid request or unknown object. 401: not logged in. \
-                         403: insufficient role. 404: unknown resource. 405: method not allowed. \
-                         409: refused in the current state. 413: request too large. 429: too \
-                         many failed logins. 500: failed. 502: a node is unreachable. 503: busy. \
-                         504: timed out.",
-                    "content": { "application/json": { "schema": refused } },
-                } },
-                "securitySchemes": { "login": { "type": "http", "scheme": "bearer", "description": "The `token` returned by a login." } },
+                "responses": {
+                    "Refused": {
+                        "description": "400: invalid request or unknown object. 401: not logged \
+                                        in. 403: insufficient role. 404: unknown resource. 405: \
+                                        method not allowed. 409: refused in the current state. \
+                                        413: request too large. 429: too many failed logins. 500: \
+                                        failed. 502: a node is unreachable. 503: busy. \
+                                        504: timed out.",
+                        "content": { "application/json": { "schema": refused } },
+                    },
+                },
+                "securitySchemes": {
+                    "login": {
+                        "type": "http",
+                        "scheme": "bearer",
+                        "description": "The `token` returned by a login.",
+                    },
+                },
             },
         });
         // Remove rustdoc links, which do not work in this document.
@@ -128,7 +147,14 @@ fn schema_fields(schema: &schemars::Schema) -> impl Iterator<Item = (&String, &V
 
 /// Converts the fields of a schema to OpenAPI parameters.
 fn to_openapi_parameters(schema: &schemars::Schema, location: &str) -> Vec<Value> {
-    let one = |(name, schema): (&String, &Value)| json!({ "name": name, "in": location, "required": location == "path", "schema": schema });
+    let one = |(name, schema): (&String, &Value)| {
+        json!({
+            "name": name,
+            "in": location,
+            "required": location == "path",
+            "schema": schema,
+        })
+    };
     schema_fields(schema).map(one).collect()
 }
 

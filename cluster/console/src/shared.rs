@@ -30,8 +30,8 @@ pub struct SharedStore {
     pub authority: AuthorityStore,
     /// True if another node may lack a change.
     needs_push: AtomicBool,
-    /// Triggers an immediate attempt to update the other nodes. Until then, a new node has no users,
-    /// and a node that was offline still accepts removed users and revoked sessions.
+    /// Triggers an immediate attempt to update the other nodes. Until then, a new node has no
+    /// users, and a node that was offline still accepts removed users and revoked sessions.
     pub push_now: Notify,
 }
 

@@ -186,7 +186,8 @@ impl CertificateIssuer {
     }
 }
 
-/// Returns the names and addresses of all consoles of the cluster. `modules` are those of this node.
+/// Returns the names and addresses of all consoles of the cluster.
+/// `modules` are those of this node.
 fn build_scope(daemon: &DaemonHandle, mut modules: Vec<Arc<Module>>) -> Scope {
     let (cluster, config) = (daemon.cluster(), daemon.config_dir());
     // Add the modules of other nodes, so that the result is the same everywhere.

@@ -46,8 +46,8 @@ impl UserStore {
     /// Applies `change` and stores the result durably.
     ///
     /// # Errors
-    /// Returns the error of `change`, or the cause if the file cannot be written. Nothing is changed
-    /// in either case.
+    /// Returns the error of `change`, or the cause if the file cannot be written. Nothing is
+    /// changed in either case.
     pub fn update(
         &self,
         config: &Path,

@@ -1,8 +1,8 @@
-//! The reasons for which a module's application is not started, and how they spread between the nodes
-//! (ADR 98, ADR 127).
+//! The reasons for which a module's application is not started, and how they spread between the
+//! nodes (ADR 98, ADR 127).
 //!
-//! Each node stores its [`Hold`]. The invariant is that a node whose files may be partly restored has a
-//! hold that neither the operator nor the peer can end before the files are complete.
+//! Each node stores its [`Hold`]. The invariant is that a node whose files may be partly restored
+//! has a hold that neither the operator nor the peer can end before the files are complete.
 
 use crate::failover::{Phase, State, View};
 use crate::heartbeat::Presence;
@@ -22,7 +22,8 @@ pub enum RestoreState {
     Unmounted,
     /// Like `Unmounted`, but a volume may have lost its content.
     Formatting,
-    /// The application is kept stopped, because data was deleted and has not been restored completely.
+    /// The application is kept stopped, because data was deleted and has not been
+    /// restored completely.
     Emptied,
     /// Replaced files are preserved.
     Undoable,
@@ -41,8 +42,8 @@ impl RestoreState {
         self == RestoreState::Preparing || self.may_be_incomplete()
     }
 
-    /// Returns true if the files may be incomplete. A secondary leaves such a state only when it has
-    /// received the whole restore.
+    /// Returns true if the files may be incomplete. A secondary leaves such a state only when it
+    /// has received the whole restore.
     pub fn may_be_incomplete(self) -> bool {
         self == RestoreState::Replacing || self.is_unmounted() || self.is_emptied()
     }
@@ -69,11 +70,12 @@ pub struct RestoreParticipant {
 }
 
 impl RestoreParticipant {
-    /// Returns true if the node must record `wanted` before the restore continues. The other nodes adopt it
-    /// from the primary.
+    /// Returns true if the node must record `wanted` before the restore continues. The other nodes
+    /// adopt it from the primary.
     pub fn must_record(self, wanted: RestoreState) -> bool {
         let has_other_files = match (self.state, wanted) {
-            // These states are stricter than any that they replace. A stopped node receives no deletion.
+            // These states are stricter than any that they replace. A stopped node receives
+            // no deletion.
             (_, RestoreState::Formatting) => false,
             (current, RestoreState::Unmounted) => current.is_emptied(),
             (current, RestoreState::Emptied) if !current.is_emptied() => self.is_stopped,
@@ -101,8 +103,8 @@ impl Hold {
         self.maintenance || self.restore.is_in_progress()
     }
 
-    /// Returns the hold after `maintenance on` or `off`, or `None` if that must be refused. The latter also
-    /// ends a restore that has not changed any file.
+    /// Returns the hold after `maintenance on` or `off`, or `None` if that must be refused. The
+    /// latter also ends a restore that has not changed any file.
     pub fn switch_maintenance(self, is_on: bool) -> Option<Hold> {
         let restore = match self.restore {
             state if is_on => state,
@@ -117,9 +119,9 @@ impl Hold {
         })
     }
 
-    /// Returns the hold of a node that has learned the `state` and the `hold` of its peer. A secondary
-    /// follows its primary, so that it does not start the application after a failover if it has missed
-    /// a command.
+    /// Returns the hold of a node that has learned the `state` and the `hold` of its peer. A
+    /// secondary follows its primary, so that it does not start the application after a failover if
+    /// it has missed a command.
     pub fn follow_peer(self, view: &View, state: State, hold: Hold) -> Hold {
         // The last status of an unreachable primary would undo a later command.
         if !matches!(view.phase, Phase::Joining | Phase::Second)

@@ -1,7 +1,8 @@
 //! The failover decisions of the cluster.
 //!
 //! All decisions are pure functions of state and event, with time and new generations passed in.
-//! This crate performs no I/O and reads no clock, so the simulator and the daemon run the same code.
+//! This crate performs no I/O and reads no clock, so the simulator and the daemon run
+//! the same code.
 //!
 //! - [`replica`]: the state of a node's data, and which of two nodes becomes primary;
 //! - [`heartbeat`]: whether a node is reachable;

@@ -90,7 +90,8 @@ enum ServicePhase {
     Stopping(AfterStop, u8),
 }
 
-/// The keys of `[application]` that the state machine uses. The default is for a module without that table.
+/// The keys of `[application]` that the state machine uses. The default is for a module without
+/// that table.
 #[derive(Clone, Copy, Debug)]
 pub struct ServiceLimits {
     pub start_timeout: Duration,

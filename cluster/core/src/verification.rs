@@ -1,8 +1,10 @@
-//! Records when the copies of a mirror were last compared, and decides when that is due again (ADR 125).
+//! Records when the copies of a mirror were last compared, and decides when that is due
+//! again (ADR 125).
 //!
-//! Only a comparison finds a write that has bypassed replication. Both nodes store the record and merge it with
-//! the peer's, so that neither a role change nor a restart loses a result. Times are milliseconds since the
-//! Unix epoch. Those of different nodes affect only the schedule, and never decide which result is newer.
+//! Only a comparison finds a write that has bypassed replication. Both nodes store the record and
+//! merge it with the peer's, so that neither a role change nor a restart loses a result. Times are
+//! milliseconds since the Unix epoch. Those of different nodes affect only the schedule, and never
+//! decide which result is newer.
 //!
 //! The record also holds the errors of the node's own disks. They are published but never merged.
 //! A clean comparison names the damage that preceded it, and each node then clears its own.
@@ -22,7 +24,8 @@ const MIN_OVERDUE_AGE: Duration = Duration::from_secs(2 * 3600);
 pub struct VerifyRecord {
     /// The replica set that the record describes.
     set: Option<Uuid>,
-    /// For each node, the number of times that it has found its replica writable without replication.
+    /// For each node, the number of times that it has found its replica writable
+    /// without replication.
     exposures: BTreeMap<String, u64>,
     /// The last comparison of each directory. The first copy counts as one.
     directories: BTreeMap<String, Comparison>,
@@ -80,7 +83,8 @@ impl VerifyRecord {
         is_new
     }
 
-    /// Merges the peer's entries for the module's `nodes` and `directories`, and removes all other entries.
+    /// Merges the peer's entries for the module's `nodes` and `directories`,
+    /// and removes all other entries.
     pub fn merge(&mut self, peer: &VerifyRecord, nodes: &[&str], directories: &[&str]) {
         if self.set == peer.set {
             merge_maxima(&mut self.exposures, &peer.exposures, nodes);
@@ -159,7 +163,8 @@ impl VerifyRecord {
         (self.directories.entry(directory.to_owned())).or_insert(first_copy);
     }
 
-    /// Records a verify. `protected_since_ms` is the time since which no node has been exposed, if none is.
+    /// Records a verify. `protected_since_ms` is the time since which no node has been exposed, if
+    /// none is.
     pub fn record_outcome(
         &mut self,
         directory: &str,

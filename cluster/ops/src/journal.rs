@@ -42,7 +42,8 @@ impl Event {
     }
 }
 
-/// Returns the directory with the intents and journals of the operations that this node coordinates.
+/// Returns the directory with the intents and journals of the operations that this
+/// node coordinates.
 pub fn locate_directory(run: &Path) -> PathBuf {
     run.join("node/operations")
 }

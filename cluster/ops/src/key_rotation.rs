@@ -1,8 +1,8 @@
 //! Implements `understudy key rotate` (ADR 93) and `understudy key rotate --witness` (ADR 96).
 //!
-//! The new key is first accepted everywhere, then used, and finally the others are dropped. After each
-//! step, every party accepts the key with which any node opens connections. An interrupted rotation
-//! therefore needs neither a record nor a rollback, and the next rotation completes it.
+//! The new key is first accepted everywhere, then used, and finally the others are dropped. After
+//! each step, every party accepts the key with which any node opens connections. An interrupted
+//! rotation therefore needs neither a record nor a rollback, and the next rotation completes it.
 
 use crate::operation::Operation;
 use crate::wait::Progress;
@@ -121,8 +121,8 @@ impl Rotation<'_> {
 
     /// Lets the witness generate a key, gives it to the nodes, and retires the others.
     ///
-    /// A concurrent rotation can change a node only after it has added its own key to the witness. The
-    /// last step of this rotation then fails, so it never retires a key that a node uses.
+    /// A concurrent rotation can change a node only after it has added its own key to the witness.
+    /// The last step of this rotation then fails, so it never retires a key that a node uses.
     fn distribute_witness_key(
         &self,
         before: Vec<NodeKeys>,
@@ -181,8 +181,8 @@ impl Rotation<'_> {
         self.nodes.iter().zip(reports).find_map(|(node, report)| {
             let module = report.unsettled_module.as_ref()?;
             Some(format!(
-                "module {module} is not in sync on {node}, or its replication connection still uses \
-                 earlier settings"
+                "module {module} is not in sync on {node}, or its replication connection still \
+                 uses earlier settings"
             ))
         })
     }

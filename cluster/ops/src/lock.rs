@@ -44,8 +44,8 @@ pub struct Lock {
     pub held: BTreeSet<String>,
     /// The modules that an operator has stopped meanwhile. The operation must not start them.
     pub stopped: BTreeSet<String>,
-    /// True after `shutdown`, whose effect ends with the daemon. The operation must therefore restart
-    /// neither a module nor the daemon.
+    /// True after `shutdown`, whose effect ends with the daemon. The operation must therefore
+    /// restart neither a module nor the daemon.
     #[serde(skip)]
     pub is_shutting_down: bool,
     /// The time of the operation's last request. After a restart of the daemon, it is the start.

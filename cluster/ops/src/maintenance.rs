@@ -9,8 +9,8 @@ use std::slice::from_ref;
 /// Performs `request`. No attempt is made to lock the `lost` nodes, unless one is the target.
 ///
 /// # Errors
-/// The target is unreachable, another operation is running, or a service would go down and the request
-/// does not accept that.
+/// The target is unreachable, another operation is running, or a service would go down and the
+/// request does not accept that.
 pub fn switch(
     operation: &Operation<'_>,
     mut request: NodeMaintenanceRequest,

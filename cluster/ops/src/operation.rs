@@ -30,8 +30,9 @@ pub trait Daemon: Sync {
     /// Sends a request, and waits for a bounded time for its response.
     fn call(&self, request: Request) -> Result<Value, Failure>;
 
-    /// Flushes all writes to `module` on both nodes. It fails unless this node is the primary. The request
-    /// goes to the engine in the run directory `run`, because the daemon would not wait that long.
+    /// Flushes all writes to `module` on both nodes. It fails unless this node is the primary. The
+    /// request goes to the engine in the run directory `run`, because the daemon would not wait
+    /// that long.
     fn flush(&self, run: &Path, module: &str) -> Result<(), Failure> {
         call_engine::<Value>(run, module, &engine::Request::Sync {}, FLUSH_TIMEOUT).map(drop)
     }
@@ -49,8 +50,8 @@ pub struct Directories {
     pub run: PathBuf,
 }
 
-/// An operation that this node coordinates. Until it locks a node, it can only inspect, which is how
-/// a command makes its plan.
+/// An operation that this node coordinates. Until it locks a node, it can only inspect, which is
+/// how a command makes its plan.
 pub struct Operation<'a> {
     pub(crate) daemon: &'a dyn Daemon,
     id: Uuid,
@@ -154,8 +155,8 @@ impl<'a> Operation<'a> {
             if self.check_interruption().is_ok() {
                 responsive_at = Instant::now();
             } else if responsive_at.elapsed() >= SAFE_POINT_TIMEOUT {
-                // A source on a dead file server must not keep the service down. The daemon replaces
-                // a worker, and otherwise the locks expire.
+                // A source on a dead file server must not keep the service down. The daemon
+                // replaces a worker, and otherwise the locks expire.
                 if self.journal.is_some() {
                     std::process::exit(1);
                 }
@@ -293,7 +294,8 @@ impl<'a> Operation<'a> {
         Ok(report)
     }
 
-    /// Returns the reports of `nodes`. Every node is queried even if one fails, which renews its lock.
+    /// Returns the reports of `nodes`. Every node is queried even if one fails,
+    /// which renews its lock.
     pub fn inspect(&self, nodes: &[String]) -> Result<Vec<NodeReport>, Failure> {
         let inspect = |node: &String| self.send_step(node, NodeStep::Inspect);
         Vec::from_iter(nodes.iter().map(inspect))
@@ -336,7 +338,8 @@ impl<'a> Operation<'a> {
         self.state.lock().ignores_interruption = false;
     }
 
-    /// Appends to the journal. An operation must not fail halfway because its progress cannot be shown.
+    /// Appends to the journal. An operation must not fail halfway because its progress
+    /// cannot be shown.
     pub fn report(&self, event: &Event) {
         if let Some(journal) = &self.journal {
             let _ = journal.append(event);

@@ -48,8 +48,8 @@ impl Steps<'_> {
         })
     }
 
-    /// Stops `module` on `nodes` until it is started or the operation ends. With `is_everywhere`, no
-    /// node takes over.
+    /// Stops `module` on `nodes` until it is started or the operation ends. With `is_everywhere`,
+    /// no node takes over.
     pub fn stop_module(
         &self,
         module: &str,
@@ -109,17 +109,26 @@ impl Steps<'_> {
         let mut was_moved = false;
         self.wait_for_nodes(STABLE_TIME, |reports| {
             let states = select(reports, module);
-            let is = |node, test: fn(&ModuleReport) -> bool| states.get(node).is_some_and(|report| test(report));
+            let is = |node, test: fn(&ModuleReport) -> bool| {
+                states.get(node).is_some_and(|report| test(report))
+            };
             let is_moved = is(to, ModuleReport::is_primary);
-            let is_in_sync = is(from, ModuleReport::is_standing_by) && is(to, |report| report.state == State::Prim);
+            let is_in_sync = is(from, ModuleReport::is_standing_by)
+                && is(to, |report| report.state == State::Prim);
             was_moved |= is_moved;
             match accept_resync(assess(reports)) {
-                Progress::Done if !is_moved && was_moved && is(from, ModuleReport::is_primary) => Progress::Failed(format!(
-                    "{module} returned to the previous primary, because of `failback` or because \
-                     the application failed"
-                )),
-                Progress::Done if !is_moved => Progress::Settling(format!("{module} has not moved to {to}")),
-                Progress::Done if needs_sync && !is_in_sync => Progress::Working(format!("{from} is not in sync yet")),
+                Progress::Done if !is_moved && was_moved && is(from, ModuleReport::is_primary) => {
+                    Progress::Failed(format!(
+                        "{module} returned to the previous primary, because of `failback` or \
+                         because the application failed"
+                    ))
+                }
+                Progress::Done if !is_moved => {
+                    Progress::Settling(format!("{module} has not moved to {to}"))
+                }
+                Progress::Done if needs_sync && !is_in_sync => {
+                    Progress::Working(format!("{from} is not in sync yet"))
+                }
                 progress => progress,
             }
         })

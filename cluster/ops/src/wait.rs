@@ -23,7 +23,8 @@ pub enum Progress {
     Settling(String),
     /// Waiting for an application, which may be slow.
     Working(String),
-    /// A module waits for an operator. This also occurs briefly while the nodes exchange their state.
+    /// A module waits for an operator. This also occurs briefly while the nodes exchange
+    /// their state.
     Blocked(String),
     Failed(String),
 }
@@ -67,7 +68,8 @@ impl<'a> Wait<'a> {
         }
     }
 
-    /// Calls `assess` until it has returned `Done` or `Resyncing` for long enough, and returns that.
+    /// Calls `assess` until it has returned `Done` or `Resyncing` for long enough,
+    /// and returns that.
     ///
     /// # Errors
     /// Those of `assess`. Otherwise the kind is `Failed`, `Refused` if an operator is needed, or

@@ -299,7 +299,8 @@ impl DaemonHandle {
     }
 }
 
-/// Returns the module and the nodes that a request names, or `None` if the console must not send it.
+/// Returns the module and the nodes that a request names, or `None` if the console must
+/// not send it.
 ///
 /// The patterns list every field, so that a new one has to be classified here. Only administrators
 /// can choose the text in the request to an engine.

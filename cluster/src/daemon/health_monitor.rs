@@ -26,8 +26,8 @@ struct IncidentFileContent {
     incidents: OpenIncidents,
 }
 
-/// Keeps the open incidents in the run directory. Many problems end with `config apply`, which restarts
-/// the daemon.
+/// Keeps the open incidents in the run directory. Many problems end with `config apply`, which
+/// restarts the daemon.
 struct IncidentFile {
     saved: OpenIncidents,
     writer: IoQueue<IncidentFileContent>,

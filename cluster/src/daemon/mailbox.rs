@@ -224,8 +224,8 @@ pub struct ModuleSnapshot {
     /// The reason why a scratch layer is missing. It is known only for the local node.
     #[serde(skip)]
     pub scratch_error: Option<String>,
-    /// The problems that the module's thread has detected. The status store moves them to the node's
-    /// other conditions.
+    /// The problems that the module's thread has detected. The status store moves them to the
+    /// node's other conditions.
     #[serde(skip)]
     pub conditions: Vec<Condition>,
     /// True on an in-sync secondary that lacks only other mirrors, which would fail over with it.
@@ -257,7 +257,8 @@ pub struct ModuleSnapshot {
     pub checks: Vec<CheckStatus>,
     /// The values printed by this node's audit script, which must be equal on both nodes.
     pub drift_values: DriftValues,
-    /// The facts that affect this node's ability to run a mirror's application, once they are known.
+    /// The facts that affect this node's ability to run a mirror's application,
+    /// once they are known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub installation: Option<Installation>,
     /// The digest of the configuration with which this node runs, or would run, the module.
@@ -287,8 +288,8 @@ pub fn format_rfc3339(time: SystemTime) -> String {
 }
 
 impl ModuleSnapshot {
-    /// Returns true if the module is serving and not in maintenance, during which its application may
-    /// be stopped.
+    /// Returns true if the module is serving and not in maintenance, during which its application
+    /// may be stopped.
     pub fn runs_managed_application(&self) -> bool {
         self.serves && !self.maintenance
     }

@@ -229,7 +229,10 @@ pub fn run(
 /// Loads `cluster.toml`, without the tables of auxiliary features that are invalid.
 fn load_config(directory: &Path, faults: &AuxiliaryFaults) -> Result<Cluster, Failure> {
     if let Err(err) = cluster_config::push::finish_interrupted_install(directory) {
-        tracing::error!(%err, "failed to complete an interrupted installation of the configuration");
+        tracing::error!(
+            %err,
+            "failed to complete an interrupted installation of the configuration"
+        );
     }
     let (cluster, skipped) = load_cluster_for_startup(directory).map_err(|problems| {
         let hint = "correct the configuration; `understudy config check` lists all problems";

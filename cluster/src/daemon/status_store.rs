@@ -424,8 +424,8 @@ impl StatusStore {
         }
     }
 
-    /// Stores the current snapshot of a module's status, and its conditions. Returns the new version
-    /// number of this node's advertised state if anything changed.
+    /// Stores the current snapshot of a module's status, and its conditions. Returns the new
+    /// version number of this node's advertised state if anything changed.
     pub fn publish_module_status(
         &self,
         module: &str,
@@ -490,8 +490,8 @@ impl StatusStore {
         Some(inner.version)
     }
 
-    /// Stores the state of a module's scheduled backups. Returns the new version number of this node's
-    /// advertised state if it has changed.
+    /// Stores the state of a module's scheduled backups. Returns the new version number of this
+    /// node's advertised state if it has changed.
     pub fn set_backup_status(&self, module: &str, status: Option<BackupStatus>) -> Option<u64> {
         let mut inner = self.inner.lock();
         let stored = &mut inner.local.get_mut(module)?.status.snapshot.backup;
@@ -549,8 +549,8 @@ impl StatusStore {
         }
     }
 
-    /// Replaces the conditions of `monitor`, which take effect with the next update or publication of
-    /// a module. `module` is empty for a monitor of the node.
+    /// Replaces the conditions of `monitor`, which take effect with the next update or publication
+    /// of a module. `module` is empty for a monitor of the node.
     pub fn publish_conditions(
         &self,
         monitor: Monitor,
@@ -565,8 +565,8 @@ impl StatusStore {
         }
     }
 
-    /// Applies the new and the expired reports. Returns the new version number of this node's advertised
-    /// state if its conditions have changed.
+    /// Applies the new and the expired reports. Returns the new version number of this node's
+    /// advertised state if its conditions have changed.
     pub fn update_conditions(&self) -> Option<u64> {
         let mut inner = self.inner.lock();
         if !(inner.conditions).update(&self.node, Instant::now(), SystemTime::now()) {
@@ -607,7 +607,8 @@ impl StatusStore {
     /// Returns true if the module is serving on this node. This is the result of the health
     /// endpoint.
     ///
-    /// `has_paused_since` tells whether the other nodes may have declared this one lost since a time.
+    /// `has_paused_since` tells whether the other nodes may have declared this one lost
+    /// since a time.
     pub fn is_serving(&self, module: &str, has_paused_since: impl Fn(Instant) -> bool) -> bool {
         let is_valid = |period: &Range<Instant>| {
             Instant::now() < period.end && !has_paused_since(period.start)
@@ -618,7 +619,8 @@ impl StatusStore {
         })
     }
 
-    /// Sets the period after which [`StatusStore::is_serving`] is false, whatever has been published.
+    /// Sets the period after which [`StatusStore::is_serving`] is false,
+    /// whatever has been published.
     pub fn set_role_validity(&self, module: &str, period: Range<Instant>) {
         if let Some(entry) = self.inner.lock().local.get_mut(module) {
             entry.role_validity = Some(period);
@@ -716,8 +718,9 @@ impl StatusStore {
         }
     }
 
-    /// Stores the records of a mirror with its desired state, without waiting for the disk. A missing or
-    /// damaged file is not written, because it would then record a stop ([`StatusStore::is_stop_recorded`]).
+    /// Stores the records of a mirror with its desired state, without waiting for the disk. A
+    /// missing or damaged file is not written, because it would then record a stop
+    /// ([`StatusStore::is_stop_recorded`]).
     pub fn save_records(&self, module: &str, verify: &VerifyRecord, takeover: &TakeoverRecord) {
         if let Some(entry) = self.inner.lock().local.get_mut(module)
             && (&entry.desired.verify_record, &entry.desired.takeover_record) != (verify, takeover)
@@ -755,7 +758,8 @@ impl StatusStore {
         (self.inner.lock().local.get(module)).is_some_and(|entry| !entry.has_published)
     }
 
-    /// Waits until the threads of `modules` have reported. Returns one that has not within `timeout`.
+    /// Waits until the threads of `modules` have reported. Returns one that has not
+    /// within `timeout`.
     pub fn wait_for_first_reports<'a>(
         &self,
         modules: &'a [String],
@@ -879,8 +883,8 @@ impl StatusStore {
         self.changed.notify_all();
     }
 
-    /// Returns the conditions `unreplicated_data` that the peer had when it last served `module`. After
-    /// a move, no node could detect that data again.
+    /// Returns the conditions `unreplicated_data` that the peer had when it last served `module`.
+    /// After a move, no node could detect that data again.
     pub fn list_unreplicated_data_of_peer(&self, module: &str) -> Vec<Condition> {
         let inner = self.inner.lock();
         (inner.local.get(module))

@@ -31,7 +31,8 @@ use std::time::{Duration, Instant};
 /// The duration of one long poll for status changes. It is long so that idle modules cause little
 /// work. An engine's exit is still detected immediately because its socket closes.
 const LONG_POLL: Duration = Duration::from_secs(20);
-/// Replaces [`LONG_POLL`] during a resync or congestion, whose figures change without a notification.
+/// Replaces [`LONG_POLL`] during a resync or congestion, whose figures change without
+/// a notification.
 const PROGRESS_POLL: Duration = Duration::from_secs(1);
 /// The minimum and maximum delay between polls of an unresponsive engine. The delay grows while the
 /// engine stays unresponsive.
@@ -753,8 +754,8 @@ mod tests {
         assert_eq!(read_exit_reason_file(run.path(), "m", me), None);
     }
 
-    /// Returns the exit that is reported for a reattached engine which has left a record in `state`,
-    /// after the daemon has called `signal`.
+    /// Returns the exit that is reported for a reattached engine which has left a record in
+    /// `state`, after the daemon has called `signal`.
     fn simulate_exit_of_reattached_engine(
         state: Option<RecordedState>,
         signal: fn(&Engine),

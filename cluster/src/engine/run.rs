@@ -1,6 +1,6 @@
 //! The entry point of an engine process. It converts the specification into options for
-//! `fsrepl::engine`, and connects to the peer's engine over any of several networks, through the port
-//! that all modules share.
+//! `fsrepl::engine`, and connects to the peer's engine over any of several networks, through the
+//! port that all modules share.
 
 use super::arbitration::EngineArbiter;
 use super::link_choice::{LinkAdvice, SwitchPolicy};
@@ -188,8 +188,9 @@ impl Dial for PeerDialer {
         let addresses: Vec<SocketAddr> = routes.iter().map(|route| route.peer).collect();
         let preferred = LinkAdvice::load(&self.advice_file).sort_by_preference(&addresses);
         routes.sort_by_key(|route| preferred.iter().position(|peer| *peer == route.peer));
-        // The kernel must not give up during a pause that the session tolerates. On an idle connection,
-        // its timeout may begin one keepalive interval before the pause, and be checked one after it.
+        // The kernel must not give up during a pause that the session tolerates. On an idle
+        // connection, its timeout may begin one keepalive interval before the pause, and be checked
+        // one after it.
         let timeout = self.settings.session_timeout() + 2 * KEEPALIVE;
         connect_replication_over(&routes, &self.engine, timeout)
     }

@@ -102,7 +102,8 @@ fn kill_application(spec: &EngineSpec, run: &Path) {
     if let Some(systemd) = Systemd::detect() {
         let names = list_units_and_members(&systemd, &spec.application_units);
         let names = Vec::from_iter(names.iter().map(String::as_str));
-        // Nothing checks the result, so the stop job must first keep systemd from restarting a unit.
+        // Nothing checks the result, so the stop job must first keep systemd from
+        // restarting a unit.
         for verb in [["stop", "--no-block"], ["kill", "--signal=SIGKILL"]] {
             let _ = systemd.control_units(&verb, &names);
         }

@@ -67,7 +67,8 @@ pub struct EngineSpec {
     /// Those of `leased_ips` whose TCP connections are reset when the address is removed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub reset_ips: Vec<IpAddr>,
-    /// The application's systemd units, which a fenced primary kills if the daemon does not respond.
+    /// The application's systemd units, which a fenced primary kills if the daemon does
+    /// not respond.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub application_units: Vec<String>,
 }

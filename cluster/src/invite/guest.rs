@@ -170,7 +170,11 @@ fn connect_with_invitation_code(
 /// Returns true if the inviting node closed the connection without a response.
 fn is_closed_without_response(err: &ExchangeError) -> bool {
     use ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
-    matches!(err, ExchangeError::Io(error) if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe))
+    matches!(
+        err,
+        ExchangeError::Io(error)
+            if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe)
+    )
 }
 
 fn join_failure_from_handshake_error(err: &ExchangeError, at: SocketAddr) -> Failure {

@@ -1,7 +1,8 @@
 //! Runs a module's `audit` script and parses its output.
 //!
-//! A line `NAME = VALUE` gives a setting that is not replicated but must be equal on both nodes, such
-//! as a file in `/etc`, a user ID or a program version. A line `condition CODE TEXT` reports a problem.
+//! A line `NAME = VALUE` gives a setting that is not replicated but must be equal on both nodes,
+//! such as a file in `/etc`, a user ID or a program version. A line `condition CODE TEXT`
+//! reports a problem.
 
 use super::limits;
 use super::process::{CommandError, CommandSpec};
@@ -34,8 +35,8 @@ pub enum AuditError {
     )]
     TooLong,
     #[error(
-        "the audit script printed \"condition {0}\"; give it the code of a warning or of a critical \
-         condition, and then a text"
+        "the audit script printed \"condition {0}\"; give it the code of a warning or of a \
+         critical condition, and then a text"
     )]
     InvalidCondition(String),
 }
@@ -103,8 +104,9 @@ fn parse_problem(line: &str) -> Option<(ConditionCode, String)> {
     (code.definition().severity != Severity::Info).then_some((code, sentence))
 }
 
-/// Bounds a text that may quote names which the application's user has chosen. The console offers text
-/// in backticks as a command to copy, and bidirectional controls reorder what a terminal shows.
+/// Bounds a text that may quote names which the application's user has chosen. The console offers
+/// text in backticks as a command to copy, and bidirectional controls reorder what a
+/// terminal shows.
 pub fn sanitize(text: &str) -> String {
     let end =
         (0..=limits::MAX_AUDIT_TEXT_BYTES.min(text.len())).rfind(|&at| text.is_char_boundary(at));

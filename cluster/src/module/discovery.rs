@@ -25,8 +25,8 @@ pub struct Application {
     pub can_be_protected: bool,
 }
 
-/// Returns the running services that none of `modules` manages, followed by the data directories that
-/// templates recognise, and that belong neither to one of those services nor to a module.
+/// Returns the running services that none of `modules` manages, followed by the data directories
+/// that templates recognise, and that belong neither to one of those services nor to a module.
 pub fn discover_applications(modules: &[Arc<Module>]) -> Vec<Application> {
     let mut found = parse_services(&list_running_services().unwrap_or_default());
     let is_managed = |one: &Application| {

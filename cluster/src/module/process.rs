@@ -101,8 +101,8 @@ impl ProcessStat {
         matches!(self.state, 'Z' | 'X' | 'x')
     }
 
-    /// Returns true if a signal has stopped the process. A stop for a tracer does not count, because
-    /// `strace` causes one at every system call.
+    /// Returns true if a signal has stopped the process. A stop for a tracer does not count,
+    /// because `strace` causes one at every system call.
     pub fn is_stopped(&self) -> bool {
         self.state == 'T'
     }

@@ -203,8 +203,8 @@ impl Inspector {
         Ok(found)
     }
 
-    /// Kills the processes that use the directories through a read-only mount. This reaches an instance
-    /// that the stop script does not know, such as a daemon that was started by hand.
+    /// Kills the processes that use the directories through a read-only mount. This reaches an
+    /// instance that the stop script does not know, such as a daemon that was started by hand.
     fn kill_readers_of_covers(&self) {
         let environment = &self.context.environment;
         let readers = environment

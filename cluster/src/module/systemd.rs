@@ -28,8 +28,9 @@ const DBUS_MANAGER: &str =
 
 /// The properties that [`UnitState`] contains.
 const UNIT_PROPERTIES: &str = "Id,LoadState,ActiveState,SubState,Result,InvocationID,Job,Type,\
-    RemainAfterExit,ConditionResult,ConditionTimestampMonotonic,ConsistsOf,Accept,Triggers,Wants,Requires,\
-    BindsTo,Upholds";
+                               RemainAfterExit,ConditionResult,ConditionTimestampMonotonic,\
+                               ConsistsOf,Accept,Triggers,Wants,Requires,\
+                               BindsTo,Upholds";
 
 /// The paths of the programs used to control and query systemd.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -94,7 +95,8 @@ impl Systemd {
             .run_and_require_success("systemctl daemon-reload", limits::SYSTEMD_RELOAD_TIMEOUT)
     }
 
-    /// Returns true if systemd starts `unit` at boot, because an administrator or a package has enabled it.
+    /// Returns true if systemd starts `unit` at boot, because an administrator or a package has
+    /// enabled it.
     pub fn is_enabled(&self, unit: &str) -> bool {
         let command = CommandSpec::new(self.build_systemctl_command(&["is-enabled"], &[unit]));
         let result = command.run(None, limits::SYSTEMD_TIMEOUT);
@@ -124,8 +126,8 @@ impl Systemd {
 
     /// Kills `units`, and keeps systemd from restarting them. The caller must check the result.
     pub fn kill_units(&self, units: &[&str]) {
-        // All are killed before any is stopped. Otherwise, the stop of a socket would shut its service
-        // down cleanly and let it write stale data.
+        // All are killed before any is stopped. Otherwise, the stop of a socket would shut its
+        // service down cleanly and let it write stale data.
         for verb in [["kill", "--signal=SIGKILL"], ["stop", "--no-block"]] {
             // A socket, for example, has no process to kill.
             if let Err(err) = self.control_units(&verb, units) {
@@ -307,7 +309,8 @@ pub struct UnitState {
     pub is_condition_unmet: bool,
     /// The units that are `PartOf=` this one.
     pub parts: Vec<String>,
-    /// The units that this socket, timer or path activates, except instances for single connections.
+    /// The units that this socket, timer or path activates, except instances for
+    /// single connections.
     pub activated: Vec<String>,
     /// The units that are started together with this one.
     pub wanted: Vec<String>,

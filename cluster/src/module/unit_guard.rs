@@ -111,7 +111,8 @@ impl DropIns {
     }
 }
 
-/// Returns the module name and path of every drop-in in `directory` whose name begins with `prefix`.
+/// Returns the module name and path of every drop-in in `directory` whose name begins
+/// with `prefix`.
 pub(super) fn list_drop_ins(directory: &Path, prefix: &str) -> io::Result<Vec<(String, PathBuf)>> {
     let mut found = Vec::new();
     for unit in fs::read_dir(directory)? {

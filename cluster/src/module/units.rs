@@ -1,11 +1,12 @@
 //! Starts, monitors and stops the systemd units of an application (ADR 129).
 //!
-//! The *members* of a unit are the units that are `PartOf=` it and those that it activates, and theirs in
-//! turn. systemd neither waits for them at a stop nor reports their failure in the unit's own state, although
-//! they run the application: `postgresql.service` only groups the units of its clusters.
+//! The *members* of a unit are the units that are `PartOf=` it and those that it activates, and
+//! theirs in turn. systemd neither waits for them at a stop nor reports their failure in the unit's
+//! own state, although they run the application: `postgresql.service` only groups the units of
+//! its clusters.
 //!
-//! The functions that wait take a [`Cancellation`]. They set no time limit, because the failover state machine
-//! cancels them when the module's timeouts expire.
+//! The functions that wait take a [`Cancellation`]. They set no time limit, because the failover
+//! state machine cancels them when the module's timeouts expire.
 
 use super::limits;
 use super::output::{OutputLine, OutputSink, OutputSource, log_message};
@@ -98,7 +99,8 @@ impl UnitStates {
         Ok(states)
     }
 
-    /// Sets `started_by` for the members that a listed unit wants, directly or through other members.
+    /// Sets `started_by` for the members that a listed unit wants,
+    /// directly or through other members.
     fn propagate_starts(&mut self) {
         let listed = self
             .units
@@ -130,7 +132,8 @@ impl UnitStates {
         self.iter().filter(|unit| !unit.is_stopped())
     }
 
-    /// Returns a unit without which the application is incomplete, and that systemd is not going to start.
+    /// Returns a unit without which the application is incomplete, and that systemd is not
+    /// going to start.
     pub fn find_failure(&self) -> Option<&UnitState> {
         self.find_failure_up_to(usize::MAX)
     }
@@ -148,7 +151,8 @@ impl UnitStates {
             .map(|entry| &entry.state)
     }
 
-    /// Returns the units on which the application depends once the listed units up to `last` have started.
+    /// Returns the units on which the application depends once the listed units up to `last`
+    /// have started.
     fn list_required(&self, last: usize) -> impl Iterator<Item = &Entry> {
         self.units.iter().filter(move |entry| {
             entry.started_by.is_some_and(|position| position <= last)
@@ -162,7 +166,8 @@ impl UnitStates {
             .any(|other| other.activated.contains(&unit.name))
     }
 
-    /// Returns the listed unit at `position` and its members, together with the units that would start them again.
+    /// Returns the listed unit at `position` and its members, together with the units that would
+    /// start them again.
     fn select_for_stop(&self, position: usize) -> Vec<&UnitState> {
         let is_in_group = |name: &String| {
             self.units
@@ -192,8 +197,9 @@ impl UnitStates {
         wanted.filter(is_unmanaged).collect()
     }
 
-    /// Kills the running units, and keeps systemd from restarting them. A unit that has not been started
-    /// again since the `previous` call is skipped, because another SIGKILL would hit its `ExecStopPost=`.
+    /// Kills the running units, and keeps systemd from restarting them. A unit that has not been
+    /// started again since the `previous` call is skipped, because another SIGKILL would hit
+    /// its `ExecStopPost=`.
     pub fn kill(&self, systemd: &Systemd, previous: &UnitStates) {
         let is_new = |unit: &&UnitState| {
             previous
@@ -220,7 +226,8 @@ impl UnitStates {
 /// Returns those of `units` whose stop must still be awaited.
 fn retain_unstopped<'a>(systemd: &Systemd, mut units: Vec<&'a UnitState>) -> Vec<&'a UnitState> {
     units.retain(|unit| unit.has_job || !unit.is_stopped());
-    // At system shutdown, these units stop only after the daemon. With a pending stop, they activate nothing.
+    // At system shutdown, these units stop only after the daemon. With a pending stop, they
+    // activate nothing.
     let is_passive = |unit: &&UnitState| {
         unit.has_job && (unit.name.ends_with(".socket") || unit.name.ends_with(".path"))
     };
@@ -230,7 +237,8 @@ fn retain_unstopped<'a>(systemd: &Systemd, mut units: Vec<&'a UnitState>) -> Vec
     units
 }
 
-/// Returns the names of the `listed` units and their members, or only the former if systemd does not respond.
+/// Returns the names of the `listed` units and their members, or only the former if systemd does
+/// not respond.
 pub fn list_units_and_members(systemd: &Systemd, listed: &[String]) -> Vec<String> {
     match UnitStates::query(systemd, listed) {
         Ok(states) => states.iter().map(|unit| unit.name.clone()).collect(),
@@ -291,20 +299,22 @@ pub struct Units {
 }
 
 impl Units {
-    /// Starts each unit when the previous one and its members have started, and waits for the ports.
+    /// Starts each unit when the previous one and its members have started,
+    /// and waits for the ports.
     pub fn start(&self) -> Result<(), UnitError> {
         let before = self.poll(limits::PROCESS_POLL_MIN, |states| Ok(Some(states)))?;
         if before.is_truncated {
             return Err(UnitError::Failed(format!(
-                "the application has more than {} units, including their members; divide it into several modules",
+                "the application has more than {} units, including their members; \
+                 divide it into several modules",
                 limits::MAX_UNITS
             )));
         }
         before.reset_failures(&self.systemd);
         for name in before.list_unmanaged_services() {
             let text = format!(
-                "{name} is started by a target, but is neither monitored nor stopped with it; if it belongs \
-                 to the application, add it to `units`"
+                "{name} is started by a target, but is neither monitored nor stopped with it; \
+                 if it belongs to the application, add it to `units`"
             );
             log_message(&self.log, text);
         }
@@ -425,8 +435,9 @@ impl Units {
         })
     }
 
-    /// Queries the units until `assess` returns a result. The interval begins with `pause`, and grows if
-    /// it is short. An unresponsive systemd is not a failure of the application, so it is queried again.
+    /// Queries the units until `assess` returns a result. The interval begins with `pause`, and
+    /// grows if it is short. An unresponsive systemd is not a failure of the application, so it is
+    /// queried again.
     fn poll<T>(
         &self,
         mut pause: Duration,

@@ -445,8 +445,8 @@ fn open_connection(
     if remaining.is_zero() {
         return Err(HandshakeError::Timeout);
     }
-    // A request may allow much time for its execution. It must not spend that on a host that has died
-    // too recently for the heartbeats to show it.
+    // A request may allow much time for its execution. It must not spend that on a host that has
+    // died too recently for the heartbeats to show it.
     let stream = TcpStream::connect_timeout(&address, remaining.min(limits::HANDSHAKE_TIMEOUT))?;
     let deadline = deadline.min(Instant::now() + limits::HANDSHAKE_TIMEOUT);
     match purpose {

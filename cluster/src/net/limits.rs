@@ -44,7 +44,8 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 pub const KEEPALIVE: Duration = Duration::from_secs(5);
 /// The number of TCP keepalive probes.
 pub const KEEPALIVE_COUNT: u32 = 3;
-/// A control connection is closed if sent data stays unacknowledged for this long (`TCP_USER_TIMEOUT`).
+/// A control connection is closed if sent data stays unacknowledged for this long
+/// (`TCP_USER_TIMEOUT`).
 pub const USER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum payload bytes of a farm datagram.
 pub const MAX_FARM_DATAGRAM: usize = 1200;

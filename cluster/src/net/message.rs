@@ -368,7 +368,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_bytes_do_not_panic(mut bytes in proptest::collection::vec(any::<u8>(), 0..400), ours in any::<bool>()) {
+        fn arbitrary_bytes_do_not_panic(
+            mut bytes in proptest::collection::vec(any::<u8>(), 0..400),
+            ours in any::<bool>(),
+        ) {
             if ours && bytes.len() > 2 {
                 bytes[..2].copy_from_slice(&VERSION.to_le_bytes());
             }
@@ -443,7 +446,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn invalid_input_is_not_read_past_the_maximum_preface_length(mut bytes in proptest::collection::vec(any::<u8>(), 0..600), ours in any::<bool>()) {
+        fn invalid_input_is_not_read_past_the_maximum_preface_length(
+            mut bytes in proptest::collection::vec(any::<u8>(), 0..600),
+            ours in any::<bool>(),
+        ) {
             if ours && bytes.len() >= PREFACE_HEADER_LEN {
                 bytes[..6].copy_from_slice(b"USTY\x01\x02");
                 bytes[7] = 0;

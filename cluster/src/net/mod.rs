@@ -132,8 +132,8 @@ impl Serials {
         self.0.read().get(&node).copied().unwrap_or_default()
     }
 
-    /// Records that the machine behind `node` has been replaced at least `serial` times, so that its
-    /// earlier machines are rejected. The value must come from an authenticated peer.
+    /// Records that the machine behind `node` has been replaced at least `serial` times, so that
+    /// its earlier machines are rejected. The value must come from an authenticated peer.
     pub fn record_machine_replacement(&self, node: NodeId, serial: u32) {
         if let Some(known) = self.0.write().get_mut(&node) {
             *known = serial.max(*known);

@@ -247,7 +247,10 @@ impl SecureConnection {
         if self.reader.has_frame() || self.stream.set_nonblocking(true).is_err() {
             return false;
         }
-        let no_data = matches!(self.stream.peek(&mut [0]), Err(error) if error.kind() == io::ErrorKind::WouldBlock);
+        let no_data = matches!(
+            self.stream.peek(&mut [0]),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock
+        );
         no_data && self.stream.set_nonblocking(false).is_ok()
     }
 }

@@ -368,11 +368,25 @@ impl EtcdStore {
         value: &impl Serialize,
         deadline: Instant,
     ) -> Result<bool, CallError> {
-        let unchanged = |stored: &EtcdValue| json!({ "key": BASE64_STANDARD.encode(&stored.key), "target": "MOD", "mod_revision": stored.revision });
+        let unchanged = |stored: &EtcdValue| {
+            json!({
+                "key": BASE64_STANDARD.encode(&stored.key),
+                "target": "MOD",
+                "mod_revision": stored.revision,
+            })
+        };
         let value = serde_json::to_vec(value).expect("plain data should serialize to JSON");
-        let put = json!({ "request_put": { "key": BASE64_STANDARD.encode(&target.key), "value": BASE64_STANDARD.encode(value) } });
+        let put = json!({
+            "request_put": {
+                "key": BASE64_STANDARD.encode(&target.key),
+                "value": BASE64_STANDARD.encode(value),
+            },
+        });
         let response = self.gateway.run_transaction(
-            &json!({ "compare": compared_values.iter().map(unchanged).collect::<Vec<_>>(), "success": [put] }),
+            &json!({
+                "compare": compared_values.iter().map(unchanged).collect::<Vec<_>>(),
+                "success": [put],
+            }),
             deadline,
         )?;
         Ok(response.succeeded)

@@ -1,7 +1,7 @@
 //! The witness server and its client. The server records the grants of many clusters, using
-//! [`cluster_core::quorum::witness`] for the decisions, and responds only after the record is on disk. A
-//! key authorises voting for its own cluster only. Alternatively, etcd stores the records
-//! (`etcd.rs`).
+//! [`cluster_core::quorum::witness`] for the decisions, and responds only after the record is on
+//! disk. A key authorises voting for its own cluster only. Alternatively, etcd stores the
+//! records (`etcd.rs`).
 //!
 //! This file defines the requests and replies, which are carried in the messages of
 //! [`crate::net::secure`]: a two-byte version followed by MessagePack with field names.

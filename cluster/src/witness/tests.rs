@@ -149,9 +149,10 @@ fn witness_remembers_its_decision_after_restart() {
     drop(server);
     let server = dirs.start_witness();
     let client = dirs.create_client(&server, "one");
-    assert!(
-        matches!(send_witness_request(&client, &build_claim_request(1, 1, 3)), Reply::Refused { record } if record.primary == NodeId(2))
-    );
+    assert!(matches!(
+        send_witness_request(&client, &build_claim_request(1, 1, 3)),
+        Reply::Refused { record } if record.primary == NodeId(2)
+    ));
     assert_eq!(
         send_witness_request(&client, &build_claim_request(2, 1, 2)),
         build_granted_reply(2),

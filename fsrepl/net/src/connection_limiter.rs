@@ -377,28 +377,52 @@ mod tests {
         /// Runs arbitrary connects and disconnects. Hosts 0 to 3 are trusted.
         #[test]
         fn limits_hold_and_reserved_slots_are_never_evicted(
-            steps in prop::collection::vec((0_u8..40, any::<bool>()), 0..300), max_total in 1_usize..40, max_per_source in 1_usize..20,
+            steps in prop::collection::vec((0_u8..40, any::<bool>()), 0..300),
+            max_total in 1_usize..40,
+            max_per_source in 1_usize..20,
         ) {
-            let (mut policy, now) = (EvictionPolicy::new(max_total, max_per_source), Instant::now());
+            let (mut policy, now) = (
+                EvictionPolicy::new(max_total, max_per_source),
+                Instant::now(),
+            );
             let of = |host: u8| IpAddr::from([10, 0, 0, host]);
             (0..4).for_each(|host| policy.trust_address(None, of(host), now));
             for (host, leaves) in steps {
                 if leaves {
-                    let first = policy.open.iter().find(|(_, source)| **source == of(host)).map(|(&number, _)| number);
+                    let first = policy
+                        .open
+                        .iter()
+                        .find(|(_, source)| **source == of(host))
+                        .map(|(&number, _)| number);
                     first.map(|number| policy.open.remove(&number));
                     continue;
                 }
                 let before = policy.open.clone();
                 let admitted = policy.admit(of(host), now);
                 prop_assert!(policy.open.len() <= max_total);
-                prop_assert!(policy.open.values().filter(|source| **source == of(host)).count() <= max_per_source);
+                prop_assert!(
+                    policy
+                        .open
+                        .values()
+                        .filter(|source| **source == of(host))
+                        .count()
+                        <= max_per_source
+                );
                 let Some((_, evicted)) = admitted else {
-                    prop_assert!(host >= 4 && before.values().all(|source| *source < of(4)), "a client is rejected only in favour of trusted ones");
+                    prop_assert!(
+                        host >= 4 && before.values().all(|source| *source < of(4)),
+                        "a client is rejected only in favour of trusted ones"
+                    );
                     continue;
                 };
-                let Some(loser) = evicted.map(|evicted| before[&evicted]) else { continue };
+                let Some(loser) = evicted.map(|evicted| before[&evicted]) else {
+                    continue;
+                };
                 let counts = before.values().filter(|source| **source == loser).count();
-                prop_assert!(host < 4 || loser >= of(4) || counts > RESERVED_SLOTS, "{loser} lost one of {counts} slots to an untrusted client");
+                prop_assert!(
+                    host < 4 || loser >= of(4) || counts > RESERVED_SLOTS,
+                    "{loser} lost one of {counts} slots to an untrusted client"
+                );
             }
         }
     }

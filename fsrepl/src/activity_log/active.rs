@@ -49,7 +49,8 @@ impl ActiveIndex {
         std::iter::once(key).chain(coarser.map(move |level| key.at_level(level)))
     }
 
-    /// Returns true if an active region is `key` or contains it. That region may be cleared at any time.
+    /// Returns true if an active region is `key` or contains it. That region may be cleared
+    /// at any time.
     pub fn is_covered(&self, key: RegionKey) -> bool {
         self.list_covering_keys(key)
             .any(|key| self.shard_for(key).lock().regions.contains_key(&key))

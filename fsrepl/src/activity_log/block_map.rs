@@ -1,13 +1,13 @@
-//! The dirty bitmap: the blocks of files and volumes that may differ on the secondary (ADR 123). This
-//! module performs no I/O.
+//! The dirty bitmap: the blocks of files and volumes that may differ on the secondary (ADR 123).
+//! This module performs no I/O.
 //!
-//! The regions of the activity log are large, so that they rarely need a flush. The bitmap narrows them
-//! to the blocks that a resync must visit. Every region that covers part of a file must therefore be
-//! backed by a record here, whatever its origin.
+//! The regions of the activity log are large, so that they rarely need a flush. The bitmap narrows
+//! them to the blocks that a resync must visit. Every region that covers part of a file must
+//! therefore be backed by a record here, whatever its origin.
 //!
-//! The bitmap consists of layers. A layer is dropped as a whole when its epoch is stable, so a file that
-//! is written continuously does not accumulate bits. A layer of level 0 has one bit for 4 KiB, and holds
-//! only writes that no secondary has received. Each further level is 16 times coarser.
+//! The bitmap consists of layers. A layer is dropped as a whole when its epoch is stable, so a file
+//! that is written continuously does not accumulate bits. A layer of level 0 has one bit for 4 KiB,
+//! and holds only writes that no secondary has received. Each further level is 16 times coarser.
 
 use super::key::{Level, RegionKey};
 use super::set::Epoch;
@@ -89,8 +89,8 @@ pub fn split_regions(regions: &[Range]) -> impl Iterator<Item = Range> {
     (regions.iter()).flat_map(|region| split_range(*region, BLOCK_MAP_LIST_BYTES as usize))
 }
 
-/// Returns the number of dirty bytes in `regions` of a file of `size` bytes. `narrow` lists the dirty
-/// blocks of one part.
+/// Returns the number of dirty bytes in `regions` of a file of `size` bytes. `narrow` lists the
+/// dirty blocks of one part.
 pub fn count_dirty_bytes(
     regions: &[Range],
     size: u64,
@@ -232,8 +232,9 @@ impl BlockMap {
             .take_if(|expires| *expires <= stable_epoch);
     }
 
-    /// Appends the dirty parts of a prefix of `start..limit`, which consists of whole extents, to `blocks`.
-    /// Returns the end of that prefix. It is longer than one extent only if that takes no longer.
+    /// Appends the dirty parts of a prefix of `start..limit`, which consists of whole extents, to
+    /// `blocks`. Returns the end of that prefix. It is longer than one extent only if that
+    /// takes no longer.
     pub fn list_dirty_blocks(
         &self,
         object: ObjectId,
@@ -334,8 +335,8 @@ struct SavedPage {
 }
 
 impl BlockMap {
-    /// Encodes the map as the companion of the activity log with the ID `log`. Returns `None` if the map
-    /// narrows nothing.
+    /// Encodes the map as the companion of the activity log with the ID `log`. Returns `None` if
+    /// the map narrows nothing.
     pub fn encode(&self, log: Uuid) -> Option<Vec<u8>> {
         if self.overflow_expires.is_some() {
             return None;
@@ -357,8 +358,8 @@ impl BlockMap {
         Some(bytes)
     }
 
-    /// Decodes a map whose blocks stay dirty until `epoch` is stable. Returns `None` if it is damaged, or
-    /// belongs to another activity log than `log`.
+    /// Decodes a map whose blocks stay dirty until `epoch` is stable. Returns `None` if it is
+    /// damaged, or belongs to another activity log than `log`.
     pub fn decode(bytes: &[u8], log: Uuid, epoch: Epoch) -> Option<BlockMap> {
         let (content, digest) = bytes.split_last_chunk()?;
         let pages = content.strip_prefix(MAGIC)?.strip_prefix(log.as_bytes())?;

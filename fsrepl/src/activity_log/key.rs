@@ -235,8 +235,8 @@ impl RegionKey {
     }
 }
 
-/// Returns the regions that cover `len` bytes at `offset`: the affected extents, spans of extents if the
-/// range is long, or the entire content if it is huge.
+/// Returns the regions that cover `len` bytes at `offset`: the affected extents, spans of extents
+/// if the range is long, or the entire content if it is huge.
 pub fn region_keys_for_byte_range(
     object: ObjectId,
     offset: u64,

@@ -14,10 +14,11 @@
 //! stable watermark (flushed on both disks). The exception is in `resync_epoch`: what a completed
 //! resync has flushed on the secondary may also be cleared after that session has ended.
 //!
-//! The dirty bitmap (`block_map`) narrows the regions to blocks. It is saved only at a clean shutdown.
+//! The dirty bitmap (`block_map`) narrows the regions to blocks. It is saved only at a
+//! clean shutdown.
 //!
-//! `key`, `set`, `block_map` and `record` are pure. `open_ops` and `active` hold shared state without I/O.
-//! `ring` manages the file. This module combines them and implements group commit.
+//! `key`, `set`, `block_map` and `record` are pure. `open_ops` and `active` hold shared state
+//! without I/O. `ring` manages the file. This module combines them and implements group commit.
 
 mod active;
 mod block_map;
@@ -321,8 +322,8 @@ impl ActivityLog {
         Ok(self)
     }
 
-    /// Appends the parts of `from..to` that may differ to `blocks`. The range consists of whole extents of
-    /// `object` that are dirty in this log.
+    /// Appends the parts of `from..to` that may differ to `blocks`. The range consists of whole
+    /// extents of `object` that are dirty in this log.
     pub fn list_dirty_blocks(
         &self,
         object: ObjectId,
@@ -499,8 +500,8 @@ impl ActivityLog {
         self.flush_all(core)
     }
 
-    /// Calls [`ActivityLog::clear_regions_durable_up_to_seq`], then [`ActivityLog::end_epoch`] to prepare the
-    /// next checkpoint.
+    /// Calls [`ActivityLog::clear_regions_durable_up_to_seq`], then [`ActivityLog::end_epoch`] to
+    /// prepare the next checkpoint.
     pub fn checkpoint(&self, stable: Seq, highest_id: ObjectId) -> io::Result<()> {
         self.clear_regions_durable_up_to_seq(stable)?;
         self.end_epoch(highest_id);
@@ -789,8 +790,8 @@ impl LoggedOp<'_> {
         })
     }
 
-    /// Like [`LoggedOp::mark_extent_dirty`], for a write to `range`. The regions of the `ahead` bytes after it
-    /// are marked too, for later writes.
+    /// Like [`LoggedOp::mark_extent_dirty`], for a write to `range`. The regions of the `ahead`
+    /// bytes after it are marked too, for later writes.
     pub fn mark_write(&self, object: ObjectId, range: Range<u64>, ahead: u64) -> io::Result<()> {
         let (offset, len) = (range.start, range.end - range.start);
         self.mark_content_dirty(object, offset, len + ahead, |map| {

@@ -1,12 +1,13 @@
 //! Log positions, which reveal an activity log that was restored from a disk image (ADR 115).
 //!
-//! Only the primary logs replicated changes. An image of its disk lacks the later marks, so a resync
-//! would miss their regions. Every operation therefore carries the position of the primary's log,
-//! and the secondary records it. A log that is behind that record has lost marks.
+//! Only the primary logs replicated changes. An image of its disk lacks the later marks, so a
+//! resync would miss their regions. Every operation therefore carries the position of the primary's
+//! log, and the secondary records it. A log that is behind that record has lost marks.
 //!
 //! A primary that is restored with its memory keeps marking regions until it notices that its
-//! connection is dead, so its position can catch up. It receives no further acknowledgement, however.
-//! Both nodes therefore also record the last acknowledgement that the primary has received.
+//! connection is dead, so its position can catch up. It receives no further acknowledgement,
+//! however. Both nodes therefore also record the last acknowledgement that the primary
+//! has received.
 
 use crate::faults::inject_disk_fault_at;
 use crate::id::Seq;
@@ -51,8 +52,8 @@ pub struct LogPositions {
     /// The last position received from the peer. `None` unless this node was the secondary in its
     /// latest session.
     pub received: Option<LogPosition>,
-    /// The highest acknowledgement that the primary of the latest session has received. The secondary
-    /// knows a lower bound. `None` on a primary that crashed before the session ended.
+    /// The highest acknowledgement that the primary of the latest session has received. The
+    /// secondary knows a lower bound. `None` on a primary that crashed before the session ended.
     #[serde(default)]
     pub acked: Option<Seq>,
 }
@@ -115,8 +116,8 @@ pub struct PeerPosition {
     session: u64,
     written: AtomicU32,
     flushed: AtomicU32,
-    /// The result of the last flush. An error persists, because the kernel reports it only once. The
-    /// lock makes concurrent callers share a flush.
+    /// The result of the last flush. An error persists, because the kernel reports it only once.
+    /// The lock makes concurrent callers share a flush.
     flush_result: Mutex<Sys<()>>,
     is_flush_scheduled: AtomicBool,
 }

@@ -249,8 +249,8 @@ impl SlotTable {
     }
 
     /// Widens `key` to a group of consecutive object IDs during a burst of new regions, each of
-    /// which would otherwise cost a flush. An extent is widened only to a span in which many are dirty,
-    /// because a resync must not read a whole large file for a few changes.
+    /// which would otherwise cost a flush. An extent is widened only to a span in which many are
+    /// dirty, because a resync must not read a whole large file for a few changes.
     fn coarsen_region_during_burst(&mut self, key: RegionKey) -> RegionKey {
         self.new_regions += 1;
         // First extents are not counted, because most of them belong to small files.

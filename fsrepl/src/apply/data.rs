@@ -40,8 +40,8 @@ struct LocalWrite {
 }
 
 impl ReplicatedDir {
-    /// Records a write to `range` in the file's access pattern. The second result is true if the write
-    /// may wait for the disk, in which case [`Self::prepare_write`] should precede it.
+    /// Records a write to `range` in the file's access pattern. The second result is true if the
+    /// write may wait for the disk, in which case [`Self::prepare_write`] should precede it.
     pub fn plan_write(
         &self,
         id: ObjectId,
@@ -65,8 +65,8 @@ impl ReplicatedDir {
         (plan, may_block)
     }
 
-    /// Marks the regions of a write to `range` dirty before the write takes the object's lock, so that
-    /// concurrent writers of one file share a write of the activity log.
+    /// Marks the regions of a write to `range` dirty before the write takes the object's lock, so
+    /// that concurrent writers of one file share a write of the activity log.
     ///
     /// Nothing depends on the outcome. The write marks its regions again, and reports any error.
     pub fn prepare_write(&self, id: ObjectId, range: Range<u64>, plan: WritePlan) {
@@ -222,8 +222,8 @@ impl ReplicatedDir {
         if file.is_append_only() && rustix::fs::fstat(fd)?.st_size as u64 != offset {
             return Err(Errno::PERM);
         }
-        // With `FOPEN_DIRECT_IO`, the kernel sends no SETATTR first. The secondary must not have the new
-        // content together with the old bits.
+        // With `FOPEN_DIRECT_IO`, the kernel sends no SETATTR first. The secondary must not have
+        // the new content together with the old bits.
         if let Some(caller) = caller
             && options.kill_suidgid
             && options.bypasses_cache

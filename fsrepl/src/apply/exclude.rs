@@ -142,8 +142,8 @@ impl Exclude {
         path.ancestors().any(|ancestor| self.matches_path(ancestor))
     }
 
-    /// Returns true if every entry of the directory `path` is excluded. A pattern such as `/cache/**` covers
-    /// them, but not the directory.
+    /// Returns true if every entry of the directory `path` is excluded. A pattern such as
+    /// `/cache/**` covers them, but not the directory.
     pub fn is_content_excluded(&self, path: &Path) -> bool {
         self.is_path_excluded(&path.join("*"))
     }
@@ -245,8 +245,8 @@ mod tests {
         }
     }
 
-    /// `move_preserves_exclusions`, which matches patterns segment by segment, must agree with matching
-    /// whole paths against the globs.
+    /// `move_preserves_exclusions`, which matches patterns segment by segment, must agree with
+    /// matching whole paths against the globs.
     #[test]
     fn move_exclusion_check_agrees_with_full_path_matching() {
         let patterns = [

@@ -1,8 +1,9 @@
-//! Flushes that the application requests, with `fsync` or with a synchronous write (ADRs 108 and 121).
+//! Flushes that the application requests, with `fsync` or with a synchronous write (ADRs
+//! 108 and 121).
 //!
-//! The secondary's flush is requested under the object's lock. After the lock is released, this node
-//! flushes while the secondary does the same. The request completes when both have finished, with the
-//! first error.
+//! The secondary's flush is requested under the object's lock. After the lock is released, this
+//! node flushes while the secondary does the same. The request completes when both have finished,
+//! with the first error.
 
 use super::replicated_dir::{Completion, ReplicatedDir};
 use crate::id::ObjectId;
@@ -84,8 +85,8 @@ impl ReplicatedDir {
         requested.max(is_implied.then_some(FlushKind::Data))
     }
 
-    /// Replicates `write` and requests its flush on the secondary. `submit_write` must submit the WRITE
-    /// operation with the given flags. The caller holds the object's lock.
+    /// Replicates `write` and requests its flush on the secondary. `submit_write` must submit the
+    /// WRITE operation with the given flags. The caller holds the object's lock.
     pub(super) fn begin_write_flush(
         &self,
         write: SynchronousWrite,

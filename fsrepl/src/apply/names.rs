@@ -789,8 +789,8 @@ impl ReplicatedDir {
     }
 
     /// Replicates the modification time of a directory that was moved by `RENAME_EXCHANGE`. XFS
-    /// updates it when the directory gets a new parent, so it may have changed on the secondary even if
-    /// it has not changed here.
+    /// updates it when the directory gets a new parent, so it may have changed on the secondary
+    /// even if it has not changed here.
     fn send_dir_mtime_after_rename_exchange(&self, id: ObjectId) -> Seq {
         let Ok(stat) = self.objects.stat(id) else {
             return 0;

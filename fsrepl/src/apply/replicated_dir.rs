@@ -328,8 +328,8 @@ impl ReplicatedDir {
                 .unwrap_or(false)
     }
 
-    /// Makes the resync of session `epoch` transfer an object from the beginning, regardless of its plan
-    /// and of what it has sent or compared. The caller holds the object's lock.
+    /// Makes the resync of session `epoch` transfer an object from the beginning, regardless of its
+    /// plan and of what it has sent or compared. The caller holds the object's lock.
     pub(super) fn restart_file_resync(&self, id: ObjectId, epoch: u32) {
         self.resync_state
             .with_scope(epoch, |scope| scope.mark_fully_dirty(id));

@@ -258,7 +258,8 @@ impl Cursors {
         self.restarts.lock().insert(id);
     }
 
-    /// Returns true if [`Cursors::request_restart`] has been called since the file's transfer began.
+    /// Returns true if [`Cursors::request_restart`] has been called since the file's
+    /// transfer began.
     pub fn is_restart_requested(&self, id: ObjectId) -> bool {
         self.restarts.lock().contains(&id)
     }

@@ -70,7 +70,8 @@ impl ReplicatedDir {
             && self.send_unnamed_file_to_secondary(id) != Ok(true)
         {
             // The temporary copy on the secondary is incomplete, so discard it. A read error need
-            // not be reported here: it is reported when `replicate_first_link_of_tmpfile` sends the file again.
+            // not be reported here: it is reported when `replicate_first_link_of_tmpfile` sends the
+            // file again.
             let _guard = self.objects.locks.lock_one(id);
             self.discard_secondary_temp_copy(id);
         }

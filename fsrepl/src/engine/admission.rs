@@ -214,8 +214,8 @@ pub fn decide_admission(sender: &Sender<'_>, local: &Local, discard_local: bool)
             Preserve::Everything,
             accept(
                 EngineReason::LocalOutdated,
-                "the primary has created this directory or volume again: the secondary's is saved as \
-                 a conflict copy, and everything is copied",
+                "the primary has created this directory or volume again: \
+                 the secondary's is saved as a conflict copy, and everything is copied",
                 Compare::Attributes,
             ),
         ),
@@ -350,9 +350,9 @@ impl Progress {
         }
     }
 
-    /// Returns true if this node lacks progress that it has reported to `peer` in the same session: a
-    /// log position or an acknowledgement as the primary, or a checkpoint as the secondary. No crash
-    /// has that effect.
+    /// Returns true if this node lacks progress that it has reported to `peer` in the same session:
+    /// a log position or an acknowledgement as the primary, or a checkpoint as the secondary. No
+    /// crash has that effect.
     fn is_rolled_back(self, peer: Progress) -> bool {
         let (local, remote) = (self.log_positions, peer.log_positions);
         self.session == peer.session
@@ -891,7 +891,8 @@ mod tests {
     #[test]
     fn image_within_a_checkpoint_is_distinguished_from_a_crash() {
         use crate::activity_log::LogPosition;
-        // The secondary has recorded position 5 and acknowledgement 20. The primary has checkpoint 1.
+        // The secondary has recorded position 5 and acknowledgement 20.
+        // The primary has checkpoint 1.
         for (position, acked, secondary_checkpoint, image) in [
             (5, None, 1, None),
             (6, Some(21), 2, None),

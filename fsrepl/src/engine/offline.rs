@@ -35,8 +35,8 @@ pub struct OfflineReplica {
 }
 
 impl OfflineReplica {
-    /// Opens the replica `name` in `directories`, after removing the file systems of killed engines.
-    /// The directories stay write-protected.
+    /// Opens the replica `name` in `directories`, after removing the file systems of killed
+    /// engines. The directories stay write-protected.
     ///
     /// A directory is unavailable if it or its identity cannot be read, or if it is registered as a
     /// replica and its disk is not mounted.
@@ -95,8 +95,8 @@ impl OfflineReplica {
     }
 
     /// Returns the reasons why [`OfflineReplica::open`] is likely to fail or to find directories
-    /// unavailable, with at most one for each directory. This changes no mount, so it can be polled.
-    /// Call it through [`mount::scratch::run_below`].
+    /// unavailable, with at most one for each directory. This changes no mount, so it can be
+    /// polled. Call it through [`mount::scratch::run_below`].
     pub fn probe(name: &str, directories: &[DirectoryOptions], state: &Path) -> Vec<Failure> {
         // The mount of a dead engine hides the directory, and only `open` removes it.
         let is_hidden = |directory: &DirectoryOptions| {

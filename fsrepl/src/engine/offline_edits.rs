@@ -2,7 +2,8 @@
 //! replica for the next start (ADR 101).
 //!
 //! Such edits can include the replica's own metadata, for example if an archive of the secondary is
-//! unpacked. The record that is needed to detect and repair this is therefore in the state directory.
+//! unpacked. The record that is needed to detect and repair this is therefore in the
+//! state directory.
 
 use super::admission::contains_application_data;
 use super::offline::OfflineReplica;
@@ -57,7 +58,8 @@ struct DirectoryRecord {
     identity: String,
 }
 
-/// The state of a replica when its directories became writable. `docs/formats.md` describes the file.
+/// The state of a replica when its directories became writable. `docs/formats.md`
+/// describes the file.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct EditRecord {
     schema: u32,
@@ -229,7 +231,8 @@ impl EditRecord {
         })
     }
 
-    /// Returns true if only the daemon has written to the metadata, which it does to record consent.
+    /// Returns true if only the daemon has written to the metadata,
+    /// which it does to record consent.
     fn is_metadata_intact(&self, directory: &DirectoryRecord, root: &File) -> bool {
         let position = |text: &str| {
             identity::parse_identity(text.as_bytes())
@@ -314,8 +317,8 @@ impl EditRecord {
 
 /// Returns a metadata directory for `root` that holds nothing but conflict copies.
 ///
-/// The old one is set aside if another user could modify it, as after `chown -R`, because its conflict
-/// copies may be forged. So is anything else that a user has given its name.
+/// The old one is set aside if another user could modify it, as after `chown -R`, because its
+/// conflict copies may be forged. So is anything else that a user has given its name.
 fn reset_meta_dir(root: &File, path: &Path) -> io::Result<OwnedFd> {
     let is_genuine = |dir: &OwnedFd| {
         [identity::FILE, CONFLICT_COPIES]
@@ -354,11 +357,11 @@ fn is_empty(root: &File) -> io::Result<bool> {
     ))
 }
 
-/// Ends the period of edits of the stopped replica `name`. This removes its write protection, and can
-/// be repeated after a crash.
+/// Ends the period of edits of the stopped replica `name`. This removes its write protection, and
+/// can be repeated after a crash.
 ///
-/// A replica that `is_source` begins a new generation, so that it wins the next election. The caller
-/// must have checked that it lacks none of the peer's writes, and that the peer is stopped.
+/// A replica that `is_source` begins a new generation, so that it wins the next election. The
+/// caller must have checked that it lacks none of the peer's writes, and that the peer is stopped.
 pub fn finish_edits(
     state: &Path,
     name: &str,

@@ -1,8 +1,8 @@
 //! The privileges that an engine requires, and the settings that protect the engine and its host.
 //!
-//! At startup, call [`check_prerequisites`], then [`raise_fd_limit_and_protect_from_oom`] on the main
-//! thread before any other thread starts, and then [`drop_cap_sys_resource`] on the threads that
-//! apply the application's writes.
+//! At startup, call [`check_prerequisites`], then [`raise_fd_limit_and_protect_from_oom`] on the
+//! main thread before any other thread starts, and then [`drop_cap_sys_resource`] on the threads
+//! that apply the application's writes.
 
 use fsrepl_types::report::{Failure, FailureKind};
 use rustix::mm::{MlockAllFlags, mlockall};
@@ -141,8 +141,8 @@ fn raise_descriptor_limit() -> io::Result<()> {
 }
 
 /// Drops `CAP_SYS_RESOURCE` from this thread and the threads that it starts, so that quotas and
-/// reserved blocks apply to their writes. Call this after [`raise_fd_limit_and_protect_from_oom`], which
-/// needs the capability.
+/// reserved blocks apply to their writes. Call this after [`raise_fd_limit_and_protect_from_oom`],
+/// which needs the capability.
 pub fn drop_cap_sys_resource() -> io::Result<()> {
     let mut sets = capabilities(None)?;
     sets.effective.remove(CapabilitySet::SYS_RESOURCE);

@@ -38,8 +38,9 @@ fn is_out_of_space(err: &io::Error) -> bool {
 }
 
 /// Creates the pre-resync snapshots of all directories for a session with a primary of generation
-/// `source_generation`. `local` is the identity of this replica before the session, and `budget` the
-/// configured size limit for each file system. Returns false if a disk has no space for a snapshot.
+/// `source_generation`. `local` is the identity of this replica before the session, and `budget`
+/// the configured size limit for each file system. Returns false if a disk has no space
+/// for a snapshot.
 ///
 /// # Errors
 /// A stale snapshot cannot be removed, or a new one cannot be created for a reason other than a

@@ -118,7 +118,8 @@ fn build_io_params(
 /// `RWF_SYNC` and `RWF_DSYNC`.
 ///
 /// The kernel sends one FSYNC after all requests of a buffered write. It sends none with
-/// `FOPEN_DIRECT_IO`, or after an asynchronous direct write, which looks the same as a blocking one.
+/// `FOPEN_DIRECT_IO`, or after an asynchronous direct write, which looks the same as a
+/// blocking one.
 fn select_write_flush(flags: OpenFlags, owner: Option<LockOwner>) -> Option<FlushKind> {
     // `fcntl` can clear `O_DIRECT` while a direct write is being submitted.
     let is_direct = flags.0 & libc::O_DIRECT != 0 || owner.is_some();
@@ -212,8 +213,8 @@ impl Device {
         }
     }
 
-    /// Runs the handler of a request that may wait for the disk. If it modifies the tree, its reply may
-    /// be sent after it has returned.
+    /// Runs the handler of a request that may wait for the disk. If it modifies the tree, its reply
+    /// may be sent after it has returned.
     fn dispatch(
         &self,
         request: &Request,
@@ -317,8 +318,8 @@ impl Filesystem for Device {
     }
 
     fn destroy(&self) {
-        // `fuser` waits only for its own threads. Flushes and large links are not awaited: they can take
-        // any time, and the activity log refuses a clean close while an operation is open.
+        // `fuser` waits only for its own threads. Flushes and large links are not awaited: they can
+        // take any time, and the activity log refuses a clean close while an operation is open.
         self.dispatcher.wait_for_requests();
     }
 
@@ -533,8 +534,8 @@ impl Filesystem for Device {
             .run_link(move || span.in_scope(|| link(&bridge)));
     }
 
-    /// After ENOSYS, the kernel stops sending OPEN and RELEASE, which makes opening and closing free. No
-    /// file handle is needed, because every request names its object.
+    /// After ENOSYS, the kernel stops sending OPEN and RELEASE, which makes opening and closing
+    /// free. No file handle is needed, because every request names its object.
     fn open(
         &self,
         _request: &Request,

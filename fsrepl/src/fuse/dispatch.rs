@@ -1,7 +1,7 @@
 //! Chooses the thread for a request that may wait for the disk (ADR 120).
 //!
-//! Running it in the thread that received it saves a thread switch. Only half of the request threads
-//! may do that at a time, so that the others remain free for cached data.
+//! Running it in the thread that received it saves a thread switch. Only half of the request
+//! threads may do that at a time, so that the others remain free for cached data.
 
 use crate::io::Pool;
 use crate::limits::{IO_THREADS, LINK_THREADS, POOL_JOBS};

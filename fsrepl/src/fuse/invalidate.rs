@@ -34,8 +34,8 @@ impl Pages {
 /// A pool of threads that drop cached pages.
 pub(super) struct Invalidator {
     bridge: Arc<Bridge>,
-    /// The kernel bounds the number of jobs that delay a FUSE reply, and [`INVALIDATION_QUEUE`] bounds
-    /// the others.
+    /// The kernel bounds the number of jobs that delay a FUSE reply, and [`INVALIDATION_QUEUE`]
+    /// bounds the others.
     pool: Pool,
 }
 

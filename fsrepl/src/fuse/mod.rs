@@ -202,8 +202,8 @@ impl Bridge {
     /// Updates the kernel's caches after a direct write has been applied, if that cannot block.
     /// Returns false if pages must be dropped.
     ///
-    /// A buffered read is recorded before it accesses the file. If none has been recorded yet, every
-    /// later one returns the new data.
+    /// A buffered read is recorded before it accesses the file. If none has been recorded yet,
+    /// every later one returns the new data.
     fn try_complete_direct_write(&self, id: ObjectId) -> bool {
         if self.replicated_dir.objects.table.may_have_cached_pages(id) {
             return false;

@@ -1,15 +1,16 @@
 //! Decides how files are opened (ADRs 4 and 121).
 //!
-//! The kernel lets the blocking direct writes to a file overlap only if the reply to OPEN permits it.
-//! Receiving OPEN makes every open slower, however, and can only be ended, for the whole mount. An
-//! application opens its log soon after it starts, so only the first opens are observed.
+//! The kernel lets the blocking direct writes to a file overlap only if the reply to OPEN permits
+//! it. Receiving OPEN makes every open slower, however, and can only be ended, for the whole mount.
+//! An application opens its log soon after it starts, so only the first opens are observed.
 
 use crate::limits::OBSERVED_OPENS;
 use fuser::FopenFlags;
 use parking_lot::Mutex;
 
 /// Invariant: `FOPEN_DIRECT_IO` and the end of OPEN requests exclude each other. Without OPEN, the
-/// kernel does not know that a file is also cached, and its parallel writes would race with writeback.
+/// kernel does not know that a file is also cached, and its parallel writes would race
+/// with writeback.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum State {
     /// No file has needed direct I/O yet. OPEN is answered this many more times.
@@ -42,7 +43,8 @@ impl OpenPolicy {
             | FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES
     }
 
-    /// Like [`OpenPolicy::select_flags`], but returns `None` if the kernel should stop sending OPEN.
+    /// Like [`OpenPolicy::select_flags`], but returns `None` if the kernel should stop
+    /// sending OPEN.
     pub fn answer_open(&self, open_flags: i32) -> Option<FopenFlags> {
         let flags = self.select_flags(open_flags);
         let mut state = self.0.lock();

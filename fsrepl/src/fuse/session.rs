@@ -82,8 +82,8 @@ fn start_fuse_session(
     let mut config = Config::default();
     config.n_threads = Some(request_thread_count());
     config.clone_fd = true;
-    // `mount_new_fuse_connection` has already applied this option. `fuser` refuses idmapped mounts unless it
-    // knows about it.
+    // `mount_new_fuse_connection` has already applied this option. `fuser` refuses idmapped mounts
+    // unless it knows about it.
     config.mount_options = vec![MountOption::DefaultPermissions];
     let requests = Device::new(bridge.clone(), request_thread_count())?;
     let session = Session::from_fd(requests, connection, SessionACL::All, config)?;

@@ -93,7 +93,8 @@ pub(crate) fn parse_identity(bytes: &[u8]) -> Option<Identity> {
     decode(bytes).ok().map(|(identity, _)| identity)
 }
 
-/// Returns the ID of the directory whose identity file has this content, or `None` if it is damaged.
+/// Returns the ID of the directory whose identity file has this content,
+/// or `None` if it is damaged.
 pub(crate) fn parse_directory_id(bytes: &[u8]) -> Option<Uuid> {
     decode(bytes).ok().map(|(_, placement)| placement.directory)
 }

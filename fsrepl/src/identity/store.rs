@@ -36,8 +36,8 @@ pub struct IdentityStore {
 }
 
 /// The layout of a replica before some of its directories were replaced by volumes. The identity is
-/// stored in that layout until a new directory receives data, so that a return to it forgets no consent
-/// and no request, and finds no directory removed (ADR 128).
+/// stored in that layout until a new directory receives data, so that a return to it forgets no
+/// consent and no request, and finds no directory removed (ADR 128).
 #[derive(Debug)]
 struct Predecessor {
     /// The replaced directories.
@@ -48,8 +48,8 @@ struct Predecessor {
 }
 
 impl Predecessor {
-    /// Returns `None` unless all `sources` are members of the `newest` copy. A write would destroy the
-    /// evidence that a source was rolled back, so such a source has no predecessor either.
+    /// Returns `None` unless all `sources` are members of the `newest` copy. A write would destroy
+    /// the evidence that a source was rolled back, so such a source has no predecessor either.
     fn find(
         sources: Vec<Location>,
         newest: &Record,
@@ -118,8 +118,8 @@ impl IdentityStore {
         IdentityStore::open_with_sources(locations, Vec::new())
     }
 
-    /// Like [`IdentityStore::open`], but continues the replica in `sources`, whose files the new volumes
-    /// among `locations` receive.
+    /// Like [`IdentityStore::open`], but continues the replica in `sources`, whose files the new
+    /// volumes among `locations` receive.
     pub fn open_with_sources(
         locations: Vec<Location>,
         sources: Vec<Location>,
@@ -285,8 +285,8 @@ impl IdentityStore {
         }
     }
 
-    /// Returns true if the host has booted since the pair was in sync, and no engine has changed the data
-    /// since. The page cache then holds nothing that differs from the disks.
+    /// Returns true if the host has booted since the pair was in sync, and no engine has changed
+    /// the data since. The page cache then holds nothing that differs from the disks.
     ///
     /// A new boot ID alone is no proof, because a container gets one at each start.
     pub fn is_unused_since_reboot(&self, identity: &Identity) -> bool {

@@ -151,7 +151,8 @@ impl BlockStore {
         self.mark_saved(unsaved)
     }
 
-    /// Saves `unsaved` ranges of `image`, which are disjoint. A block is durable before its bit is set.
+    /// Saves `unsaved` ranges of `image`, which are disjoint. A block is durable before its
+    /// bit is set.
     pub fn save_durably(&self, image: BorrowedFd<'_>, unsaved: &[Range]) -> Sys<()> {
         inject_disk_fault_at("image-save")?;
         let mut has_data = false;

@@ -201,7 +201,11 @@ impl Tracker {
         }
         self.unlock_base();
         if let Err(err) = BlockStore::remove(&self.copy_dir, BASE_STORE) {
-            tracing::warn!(id = self.id, %err, "failed to remove obsolete blocks of a conflict copy");
+            tracing::warn!(
+                id = self.id,
+                %err,
+                "failed to remove obsolete blocks of a conflict copy"
+            );
         }
     }
 
@@ -219,7 +223,8 @@ impl Tracker {
         self.base.is_some() || !self.protected.is_empty()
     }
 
-    /// Fails with `ENOSPC` if `used` and `added` bytes would occupy more space than they leave free.
+    /// Fails with `ENOSPC` if `used` and `added` bytes would occupy more space than
+    /// they leave free.
     fn check_space(&self, used: u64, added: u64) -> Sys<()> {
         let free = measure_free_bytes(&self.copy_dir)
             .unwrap_or(0)
@@ -315,8 +320,8 @@ impl Tracker {
         fits.then_some(()).ok_or(BaseError::Limit)
     }
 
-    /// Records that the copy is exact while the image is unchanged. `volume` holds the attributes of
-    /// the volume's image.
+    /// Records that the copy is exact while the image is unchanged. `volume` holds the attributes
+    /// of the volume's image.
     fn record_stamp(&self, volume: Option<&Stat>) -> Sys<()> {
         let Some(base) = &self.base else {
             return Ok(());
@@ -375,7 +380,8 @@ enum BaseError {
     System(#[from] Errno),
 }
 
-/// Returns the aligned protected ranges of an image of `size` bytes, or all of it if they are unknown.
+/// Returns the aligned protected ranges of an image of `size` bytes,
+/// or all of it if they are unknown.
 fn load_protected_ranges(copy_dir: &OwnedFd, size: u64) -> Vec<Range> {
     let is_valid = |ranges: &[Range]| ranges.iter().flat_map(|(from, to)| [from, to]).is_sorted();
     let loaded = crate::os::durable::read_json_at::<Vec<Range>>(
@@ -423,8 +429,8 @@ impl SpaceDemand {
         Ok(())
     }
 
-    /// Returns the free bytes that are needed if every protected block differs. The copies must leave
-    /// as much free as they occupy.
+    /// Returns the free bytes that are needed if every protected block differs. The copies must
+    /// leave as much free as they occupy.
     pub fn max_bytes(&self) -> u64 {
         match self.unsaved_bytes {
             0 => 0,
@@ -433,7 +439,8 @@ impl SpaceDemand {
     }
 }
 
-/// Returns true if `image` already holds `data` at `offset`. A resync sends some data without comparing it.
+/// Returns true if `image` already holds `data` at `offset`. A resync sends some data without
+/// comparing it.
 fn is_unchanged_by_write(image: BorrowedFd<'_>, offset: u64, data: &[u8]) -> bool {
     read_range(image, (offset, offset.saturating_add(data.len() as u64)))
         .is_ok_and(|old| old == data)
@@ -529,7 +536,8 @@ impl ImageTrackers {
     }
 
     /// Deactivates all trackers, and records that their copies are exact while the images are
-    /// unchanged. `volume` holds the attributes of the volume's image. No change may be in progress.
+    /// unchanged. `volume` holds the attributes of the volume's image.
+    /// No change may be in progress.
     pub fn suspend(&self, volume: Option<&Stat>) {
         self.update_all(|trackers| {
             for mut tracker in trackers.drain(..) {
@@ -593,8 +601,9 @@ impl ImageTrackers {
         self.trackers.lock().contains_key(&subject)
     }
 
-    /// Saves the protected blocks that `writes` will overwrite, so that they share their flushes. Each
-    /// write is an offset and the new data, and must still be passed to [`ImageTrackers::save`].
+    /// Saves the protected blocks that `writes` will overwrite, so that they share their flushes.
+    /// Each write is an offset and the new data, and must still be passed to
+    /// [`ImageTrackers::save`].
     pub fn save_in_advance(
         &self,
         subject: Subject,
@@ -653,7 +662,8 @@ impl ImageTrackers {
         result.inspect_err(|err| self.record_failure(*err, image))
     }
 
-    /// Preserves the unique data of a large file before its last name, which is in `dir`, is removed.
+    /// Preserves the unique data of a large file before its last name, which is in `dir`,
+    /// is removed.
     ///
     /// # Errors
     /// The data cannot be preserved. The name must not be removed.
@@ -664,7 +674,8 @@ impl ImageTrackers {
         .inspect_err(|err| self.record_failure(*err, dir))
     }
 
-    /// Returns true if a conflict copy has taken over the file, which must then stay out of the tree.
+    /// Returns true if a conflict copy has taken over the file, which must then stay out
+    /// of the tree.
     pub fn is_retained(&self, inode: u64) -> bool {
         self.is_active()
             && self.update(Subject::File { inode }, |trackers| {
@@ -715,8 +726,8 @@ impl ImageTrackers {
 fn end_protection(tracker: &mut Tracker) {
     tracker.protected.clear();
     let removed = match tracker.file {
-        // A flush for each file would stall the session. If a power cut undoes the removal, the next
-        // resync merely saves more blocks, because the later stamp is lost too.
+        // A flush for each file would stall the session. If a power cut undoes the removal, the
+        // next resync merely saves more blocks, because the later stamp is lost too.
         Some(_) => unlinkat(&tracker.copy_dir, PROTECTED_FILE, AtFlags::empty()),
         None => tracker.remove_file(PROTECTED_FILE),
     };

@@ -1,7 +1,8 @@
 //! Paces the scattered direct writes to one file by the speed of the disks (ADR 122).
 //!
 //! Such writes complete in the page cache of both nodes, thousands of times faster than a hard disk
-//! stores them, so a few seconds of them would delay the next flush for minutes. This module is pure.
+//! stores them, so a few seconds of them would delay the next flush for minutes.
+//! This module is pure.
 
 use crate::limits::{
     SCATTERED_BACKLOG_INITIAL, SCATTERED_BACKLOG_MAX, SCATTERED_BACKLOG_MIN, SCATTERED_BACKLOG_TIME,
@@ -40,8 +41,8 @@ impl Default for ScatteredBacklog {
 }
 
 impl ScatteredBacklog {
-    /// Records a write, and returns true if it must wait for a flush. At half of the limit, one write
-    /// starts a flush while the others continue. Above the limit, all wait.
+    /// Records a write, and returns true if it must wait for a flush. At half of the limit, one
+    /// write starts a flush while the others continue. Above the limit, all wait.
     pub fn record_write(&mut self, now: Instant) -> bool {
         self.written += 1;
         self.unflushed_since.get_or_insert(now);
@@ -53,8 +54,8 @@ impl ScatteredBacklog {
         must_wait
     }
 
-    /// Records the start of a flush that leaves no earlier write to the file unflushed. Returns `None`
-    /// if there is none.
+    /// Records the start of a flush that leaves no earlier write to the file unflushed. Returns
+    /// `None` if there is none.
     pub fn begin_flush(&mut self, now: Instant) -> Option<FlushCoverage> {
         self.requested = self.written;
         (self.written > self.flushed).then_some(FlushCoverage {
@@ -63,7 +64,8 @@ impl ScatteredBacklog {
         })
     }
 
-    /// Records the end of a flush, and derives the limit from the rate at which its writes were stored.
+    /// Records the end of a flush, and derives the limit from the rate at which its writes
+    /// were stored.
     pub fn complete_flush(&mut self, coverage: FlushCoverage, now: Instant) {
         let count = coverage.written.saturating_sub(self.flushed);
         let Some(since) = self.unflushed_since.filter(|_| count > 0) else {
@@ -84,7 +86,8 @@ mod tests {
     use super::*;
     use std::time::Duration;
 
-    /// Returns the number of writes after which one starts a flush, which takes `per_write` for each.
+    /// Returns the number of writes after which one starts a flush,
+    /// which takes `per_write` for each.
     fn fill_and_flush(backlog: &mut ScatteredBacklog, per_write: Duration) -> u64 {
         let now = Instant::now();
         let count = (0..).take_while(|_| !backlog.record_write(now)).count() as u32;

@@ -1,8 +1,8 @@
 //! Gives the application priority over a resync or a verification (ADR 123). This module is pure.
 //!
-//! The background job works in steps. While the application is busy, the steps are small, nothing is read
-//! ahead, and the job pauses or waits for the secondary for as long as it has worked. It thus keeps half
-//! of the time, however busy the application is.
+//! The background job works in steps. While the application is busy, the steps are small, nothing
+//! is read ahead, and the job pauses or waits for the secondary for as long as it has worked. It
+//! thus keeps half of the time, however busy the application is.
 
 use crate::limits::{BUSY_MAX_PAUSE, BUSY_PERIOD, BUSY_ROUND_BYTES, RESYNC_ROUND_BYTES};
 use std::time::{Duration, Instant};
@@ -11,7 +11,8 @@ pub(crate) struct Pacer {
     step_began: Instant,
     /// The part of the current step that was spent waiting for the secondary.
     waited: Duration,
-    /// The last time at which the application was found to be waiting for a request, if that is recent.
+    /// The last time at which the application was found to be waiting for a request,
+    /// if that is recent.
     last_request: Option<Instant>,
 }
 

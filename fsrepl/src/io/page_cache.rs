@@ -13,8 +13,8 @@ use std::ops::Range;
 
 /// Starts reading exactly the uncached pages of `range`, and does not wait for them.
 pub(crate) fn prefetch(file: impl AsFd, range: Range<u64>) {
-    // The first call of each window reads as much of it as the device accepts in one request. The others
-    // cover what the kernel has ignored.
+    // The first call of each window reads as much of it as the device accepts in one request. The
+    // others cover what the kernel has ignored.
     for offset in range.clone().step_by(PREFETCH_STEP) {
         let rest_of_window = PREFETCH_WINDOW - (offset - range.start) % PREFETCH_WINDOW;
         let length = (range.end - offset).min(rest_of_window);
@@ -65,8 +65,8 @@ pub(crate) fn read_cached(file: impl AsFd, offset: u64, buffer: &mut [u8]) -> Op
     Some(total)
 }
 
-/// Returns a position in each page that a write to `range` covers only in part. The kernel must read
-/// such a page before it can modify it.
+/// Returns a position in each page that a write to `range` covers only in part. The kernel must
+/// read such a page before it can modify it.
 pub(crate) fn list_partial_pages(range: Range<u64>) -> impl Iterator<Item = u64> {
     let is_partial = |edge: &u64| !edge.is_multiple_of(PAGE_BYTES);
     let first = Some(range.start).filter(is_partial);

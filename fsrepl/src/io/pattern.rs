@@ -28,12 +28,13 @@ pub(crate) struct AccessPattern {
     pub backlog: ScatteredBacklog,
 }
 
-/// Finds the logs in an image, such as the journal: they grow by small writes with flushes in between.
+/// Finds the logs in an image, such as the journal: they grow by small writes with
+/// flushes in between.
 #[derive(Default)]
 struct LogDetector {
     flushes: u64,
-    /// For recently written ranges of [`INITIALIZE_BYTES`], the end of the last write, and the value of
-    /// `flushes` at that time. `None` if a log has already been found there.
+    /// For recently written ranges of [`INITIALIZE_BYTES`], the end of the last write, and the
+    /// value of `flushes` at that time. `None` if a log has already been found there.
     tails: FxHashMap<u64, Option<(u64, u64)>>,
 }
 
@@ -138,8 +139,8 @@ impl AccessPattern {
         }
     }
 
-    /// Records a write. All writes to the image of a volume are flushed soon, so large ones are worth
-    /// writing back in any order.
+    /// Records a write. All writes to the image of a volume are flushed soon, so large ones are
+    /// worth writing back in any order.
     pub fn plan_write(&mut self, range: Range<u64>, is_image: bool) -> WritePlan {
         let length = range.end - range.start;
         let is_seek = range.start != self.writes.previous_end && self.writes.bytes > 0;
@@ -164,8 +165,8 @@ impl AccessPattern {
         plan
     }
 
-    /// Like [`AccessPattern::plan_write`], for a write that its caller expects to proceed at the speed of
-    /// the disk.
+    /// Like [`AccessPattern::plan_write`], for a write that its caller expects to proceed at the
+    /// speed of the disk.
     pub fn plan_direct_write(
         &mut self,
         range: Range<u64>,
@@ -179,7 +180,8 @@ impl AccessPattern {
     }
 
     /// Records that a flush of a volume has arrived while other requests were in progress. Until it
-    /// completes, the loop device submits nothing, so the next writes should leave it nothing to do.
+    /// completes, the loop device submits nothing, so the next writes should leave it
+    /// nothing to do.
     pub fn record_contended_flush(&mut self) {
         self.write_through_writes = WRITE_THROUGH_WRITES;
     }

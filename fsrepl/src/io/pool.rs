@@ -11,9 +11,9 @@ type Job = Box<dyn FnOnce() + Send>;
 
 /// Runs jobs that may block, and starts them in the order of submission.
 ///
-/// A job gets a thread of its own until the pool has reached its size. One thread always exists, so a
-/// job runs even if no further thread can be started. The others exit when they are idle. Jobs that
-/// are pending when the pool is dropped still run.
+/// A job gets a thread of its own until the pool has reached its size. One thread always exists, so
+/// a job runs even if no further thread can be started. The others exit when they are idle. Jobs
+/// that are pending when the pool is dropped still run.
 pub(crate) struct Pool(Arc<Shared>);
 
 struct Shared {
@@ -105,8 +105,8 @@ impl Pool {
         }
     }
 
-    /// Starts a thread. The lock is held meanwhile, so that no thread exits because it counts on one
-    /// that then fails to start.
+    /// Starts a thread. The lock is held meanwhile, so that no thread exits because it counts on
+    /// one that then fails to start.
     fn start_thread(&self, mut state: MutexGuard<'_, State>) -> std::io::Result<()> {
         let shared = self.0.clone();
         std::thread::Builder::new()

@@ -1,7 +1,9 @@
-//! Keeps the kernel's writeback throttling from starving the flush of a backing file system (ADR 124).
+//! Keeps the kernel's writeback throttling from starving the flush of a backing file
+//! system (ADR 124).
 //!
-//! While the reads of a disk take more than 2 ms, Linux sends it one buffered write at a time. Under a
-//! database's load, syncfs(2) then takes many minutes, and so does every checkpoint or resync that needs it.
+//! While the reads of a disk take more than 2 ms, Linux sends it one buffered write at a time.
+//! Under a database's load, syncfs(2) then takes many minutes, and so does every checkpoint or
+//! resync that needs it.
 
 use crate::limits::{RELAXED_READ_LATENCY_TARGET, THROTTLED_FLUSH_DELAY};
 use crate::os::block_device::list_request_queues;
@@ -43,8 +45,8 @@ pub fn flush_file_system(directory: impl AsFd) -> Sys<()> {
     })
 }
 
-/// The throttling of a disk, which is restored when this is dropped. The engines that flush the disk hold a shared
-/// lock on the setting, so that only the last one restores it.
+/// The throttling of a disk, which is restored when this is dropped. The engines that flush the
+/// disk hold a shared lock on the setting, so that only the last one restores it.
 struct RelaxedQueue {
     setting: PathBuf,
     lock: File,

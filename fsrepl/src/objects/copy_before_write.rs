@@ -1,6 +1,6 @@
 //! Copy-before-write hooks that run before the secondary's tree is modified. Applied operations
-//! update a [snapshot](crate::preserve::snapshot) only through these hooks. They also run the checks for
-//! out-of-band modifications ([`super::ctime_check`]).
+//! update a [snapshot](crate::preserve::snapshot) only through these hooks. They also run the
+//! checks for out-of-band modifications ([`super::ctime_check`]).
 //!
 //! Most of the time there is no snapshot and the checks are off, and each hook only reads atomic
 //! flags.
@@ -35,11 +35,12 @@ pub enum Change<'a> {
 pub trait SnapshotWriter: Send + Sync {
     /// Records that the object has just been created, so it has no previous state to save.
     fn record_created(&self, inode: u64);
-    /// Saves the state that a later `change` of `object` will replace, without making it durable. This
-    /// permits no change: the method that precedes the change flushes all staged state at once, or
-    /// reports that it could not be saved.
+    /// Saves the state that a later `change` of `object` will replace, without making it durable.
+    /// This permits no change: the method that precedes the change flushes all staged state at
+    /// once, or reports that it could not be saved.
     fn stage(&self, object: BorrowedFd<'_>, change: Change<'_>);
-    /// Returns true if a change of the bytes `from..to` of a file would make the snapshot read some.
+    /// Returns true if a change of the bytes `from..to` of a file would make the
+    /// snapshot read some.
     fn needs_content(&self, file: BorrowedFd<'_>, from: u64, to: u64) -> bool;
     /// Saves the attributes of an object before they change.
     fn save_attributes(&self, object: BorrowedFd<'_>) -> Sys<()>;
@@ -172,8 +173,8 @@ impl Objects {
             .try_for_each(|subject| self.image_trackers.save(subject, file, change))
     }
 
-    /// Saves the protected blocks that `writes` will overwrite, with one flush for all of them. Each write
-    /// is an offset and the new data.
+    /// Saves the protected blocks that `writes` will overwrite, with one flush for all of them.
+    /// Each write is an offset and the new data.
     pub fn save_image_blocks_in_advance(
         &self,
         file: BorrowedFd<'_>,
@@ -220,8 +221,8 @@ impl Objects {
         .map_err(|err| to_errno(&err))
     }
 
-    /// Removes the ID of a file that a conflict copy has taken over, so that no resync links it into
-    /// the tree again.
+    /// Removes the ID of a file that a conflict copy has taken over, so that no resync links it
+    /// into the tree again.
     pub fn forget_retained_file(&self, inode: u64) {
         if let Some(id) = self.table.find_by_inode(inode) {
             self.record_removal(id, inode);

@@ -176,7 +176,8 @@ impl OpenObject {
 
     /// Returns true if the backing file system would reject direct I/O to `range` as misaligned.
     pub fn is_misaligned(&self, range: &Range<u64>) -> bool {
-        // The alignment is 0 if the file system has no requirement or the kernel does not report it.
+        // The alignment is 0 if the file system has no requirement or the kernel does
+        // not report it.
         let alignment = u64::from(*self.direct_io_alignment.get_or_init(|| {
             statx(&self.fd, c"", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN)
                 .map_or(0, |file| file.stx_dio_offset_align)
@@ -379,8 +380,8 @@ impl DescriptorCache {
     }
 
     /// Pins an object that is losing its last name. A cached descriptor is reused. Otherwise `pin`
-    /// is kept and the object is opened on demand ([`DescriptorCache::open_unlinked_file`]), because most
-    /// orphans are released immediately.
+    /// is kept and the object is opened on demand ([`DescriptorCache::open_unlinked_file`]),
+    /// because most orphans are released immediately.
     pub(super) fn keep_unlinked_file_open(&self, id: ObjectId, pin: OwnedFd, kind: Kind) {
         let object = self
             .take(id)
@@ -388,7 +389,8 @@ impl DescriptorCache {
         self.last_orphan_ms
             .store(self.start.elapsed().as_millis() as u64, Ordering::Relaxed);
         {
-            // Set the flag under the lock, because `release_unlinked_open_file` clears it under the same lock.
+            // Set the flag under the lock, because `release_unlinked_open_file` clears it under the
+            // same lock.
             let mut orphans = self.orphans.write();
             self.has_orphans.store(true, Ordering::Release);
             if orphans.pinned.insert(id.0, object).is_none() {

@@ -67,8 +67,8 @@ impl FlushErrors {
         }
     }
 
-    /// Calls `take_error`, which must return any writeback error that the descriptor has not reported
-    /// yet. Also fails if another call has failed since `ticket` was taken.
+    /// Calls `take_error`, which must return any writeback error that the descriptor has not
+    /// reported yet. Also fails if another call has failed since `ticket` was taken.
     pub fn check(&self, ticket: FlushTicket, take_error: impl FnOnce() -> Sys<()>) -> Sys<()> {
         let mut latest = self.latest.lock();
         self.record(&mut latest, take_error());
@@ -77,8 +77,8 @@ impl FlushErrors {
     }
 }
 
-/// The primary's record of which changes need no further flush. A change is identified by the change
-/// count of the object's lock, so any change that is not recorded here counts as unflushed.
+/// The primary's record of which changes need no further flush. A change is identified by the
+/// change count of the object's lock, so any change that is not recorded here counts as unflushed.
 #[derive(Default)]
 pub struct FlushHistory {
     last_synchronous_write: Option<u64>,

@@ -143,11 +143,13 @@ impl Objects {
     }
 
     /// Writes the never written blocks of a thick image from `offset` to the next multiple of
-    /// [`INITIALIZE_BYTES`]. The first write to such a block makes the next flush of the image commit
-    /// the journal of the backing file system, which a log would otherwise cause at every flush.
+    /// [`INITIALIZE_BYTES`]. The first write to such a block makes the next flush of the image
+    /// commit the journal of the backing file system, which a log would otherwise cause at
+    /// every flush.
     ///
-    /// The blocks are rewritten with what is read from them, so the content never changes and errors
-    /// are ignored. The caller must exclude other writers, and must set the modification time afterwards.
+    /// The blocks are rewritten with what is read from them, so the content never changes and
+    /// errors are ignored. The caller must exclude other writers, and must set the modification
+    /// time afterwards.
     pub fn initialize_ahead(&self, image: BorrowedFd<'_>, offset: u64) {
         // The rest of a partly written page is cached, and would count as data.
         let offset = offset.next_multiple_of(PAGE_BYTES);

@@ -358,8 +358,8 @@ impl Objects {
         )))
     }
 
-    /// Starts reading the data in `ranges`, each of which is an object, a start and an exclusive end. The
-    /// inodes are read concurrently. Errors are left to the reads that follow.
+    /// Starts reading the data in `ranges`, each of which is an object, a start and an exclusive
+    /// end. The inodes are read concurrently. Errors are left to the reads that follow.
     pub fn prefetch(&self, ranges: &[(ObjectId, u64, u64)]) {
         self.visit_ranges(ranges, |file, range| page_cache::prefetch_data(file, range));
     }
@@ -387,7 +387,8 @@ impl Objects {
         });
     }
 
-    /// Reads the inodes of `ids` concurrently, for a caller that will then open them one after another.
+    /// Reads the inodes of `ids` concurrently, for a caller that will then open them one
+    /// after another.
     pub fn load_inodes(&self, ids: &[ObjectId]) {
         map_overlapped(ids, |id| drop(self.open_for_metadata(*id)));
     }

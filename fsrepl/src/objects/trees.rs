@@ -146,8 +146,9 @@ impl TreeWalk {
     }
 }
 
-/// Returns the bytes that are allocated to the entries below the directory `tree`, without those for
-/// whose relative path `is_skipped` is true. An error ends the walk, so the result is a lower bound.
+/// Returns the bytes that are allocated to the entries below the directory `tree`, without those
+/// for whose relative path `is_skipped` is true. An error ends the walk,
+/// so the result is a lower bound.
 pub fn measure_tree_usage(tree: impl AsFd, is_skipped: impl Fn(&Path) -> bool) -> u64 {
     let (mut bytes, mut linked) = (0_u64, FxHashSet::default());
     let _ = walk_tree(tree.as_fd(), |dir, name, path| {

@@ -1,5 +1,6 @@
 //! Measures whether the block devices of a file system complete writes, which distinguishes a
-//! saturated disk from a hung one, and finds their disks. It reads only sysfs, so a hung disk cannot block it.
+//! saturated disk from a hung one, and finds their disks. It reads only sysfs, so a hung disk
+//! cannot block it.
 //!
 //! Devices are identified by their number in the form `major:minor`, as in sysfs and `mountinfo`.
 
@@ -129,8 +130,8 @@ impl Devices {
     }
 }
 
-/// Returns the sysfs directories of the request queues below the file system that contains `directory`.
-/// This may block on the disk.
+/// Returns the sysfs directories of the request queues below the file system that contains
+/// `directory`. This may block on the disk.
 pub(crate) fn list_request_queues(directory: BorrowedFd<'_>) -> BTreeSet<PathBuf> {
     find_request_queues(list_devices(directory))
 }
@@ -159,7 +160,8 @@ fn list_devices(directory: BorrowedFd<'_>) -> Vec<PathBuf> {
         .unwrap_or_default()
 }
 
-/// Follows `devices` through partitions, device-mapper and software RAID, and returns all their queues.
+/// Follows `devices` through partitions, device-mapper and software RAID,
+/// and returns all their queues.
 fn find_request_queues(mut devices: Vec<PathBuf>) -> BTreeSet<PathBuf> {
     let mut queues = BTreeSet::new();
     for _ in 0..BLOCK_DEVICE_DEPTH {
@@ -226,7 +228,8 @@ fn has_progressed(previous: &[DeviceSample], current: &[DeviceSample]) -> bool {
 }
 
 fn sample_device(path: PathBuf) -> Option<DeviceSample> {
-    // The number of writes includes empty flushes, which sync(2) issues even on a frozen file system.
+    // The number of writes includes empty flushes, which sync(2) issues even on a frozen
+    // file system.
     let written_sectors = sum_counters(&path.join("stat"), &[6])?;
     let has_writes_in_flight =
         sum_counters(&path.join("inflight"), &[1]).is_some_and(|writes| writes > 0);

@@ -54,8 +54,8 @@ pub fn replace_without_flush(path: &Path, content: &[u8]) -> io::Result<()> {
     replace_volatile_file(path, content, 0o600)
 }
 
-/// Like [`replace_without_flush`], for a file that all users may read. Creates the missing directories.
-/// Returns false if the file has this text already.
+/// Like [`replace_without_flush`], for a file that all users may read. Creates the missing
+/// directories. Returns false if the file has this text already.
 pub fn update_public_file(path: &Path, text: &str) -> io::Result<bool> {
     if std::fs::read(path).is_ok_and(|current| current == text.as_bytes()) {
         return Ok(false);

@@ -103,8 +103,8 @@ impl FsLimits {
             file_bytes: stricter(|limits| limits.file_bytes, 16 << 30),
             links: stricter(|limits| limits.links, 32_000),
             xattr_bytes: stricter(|limits| limits.xattr_bytes, 900),
-            // What fits on ext4 depends on the order of the changes, which a resync does not repeat.
-            // The limit therefore also applies between equal file systems.
+            // What fits on ext4 depends on the order of the changes, which a resync does not
+            // repeat. The limit therefore also applies between equal file systems.
             xattr_total_bytes: peer.xattr_total_bytes.max(900).min(local.xattr_total_bytes),
             min_time: peer.min_time.min(0),
             max_time: peer.max_time.max(i64::from(i32::MAX)),

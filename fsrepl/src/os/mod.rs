@@ -1,5 +1,5 @@
-//! Access to the operating system: system calls, durable files, free space and devices. Nothing here
-//! depends on replication.
+//! Access to the operating system: system calls, durable files, free space and devices. Nothing
+//! here depends on replication.
 
 pub(crate) mod block_device;
 pub mod durable;

@@ -25,8 +25,8 @@ const WRITABLE_BY_OTHERS: u32 = 0o022;
 
 /// A directory, identified by a descriptor of its parent and its name there.
 ///
-/// Unlike a descriptor of the directory itself, this reaches whatever is mounted on it at the time of
-/// use, and keeps none of those mounts busy. Only [`ResolvedDir::open`] sends a request to them.
+/// Unlike a descriptor of the directory itself, this reaches whatever is mounted on it at the time
+/// of use, and keeps none of those mounts busy. Only [`ResolvedDir::open`] sends a request to them.
 #[derive(Clone, Debug)]
 pub struct ResolvedDir {
     parent: Arc<OwnedFd>,
@@ -78,16 +78,17 @@ impl ResolvedDir {
     /// Resolves `path`, even if a dead mount is on it.
     ///
     /// # Errors
-    /// `InvalidInput` if it contains a symbolic link that another user owns or could have put there.
-    /// Otherwise those of realpath(3).
+    /// `InvalidInput` if it contains a symbolic link that another user owns or could have put
+    /// there. Otherwise those of realpath(3).
     pub fn resolve(path: &Path) -> io::Result<ResolvedDir> {
         ResolvedDir::walk(path, false)
     }
 
     /// Like [`ResolvedDir::resolve`], for a mount point, which is created if it is missing.
     ///
-    /// Nothing identifies a mount point, so a user could rename a foreign directory into its path. As
-    /// with systemd's `CHASE_SAFE`, the parents below a user's directory must belong to that user.
+    /// Nothing identifies a mount point, so a user could rename a foreign directory into its path.
+    /// As with systemd's `CHASE_SAFE`, the parents below a user's directory must belong
+    /// to that user.
     pub fn create(path: &Path) -> io::Result<ResolvedDir> {
         ResolvedDir::walk(path, true)
     }
@@ -201,8 +202,8 @@ impl ResolvedDir {
         rustix::mount::unmount(path, flags | UnmountFlags::NOFOLLOW)
     }
 
-    /// Lazily removes the topmost mount without the help of `/proc`, which another mount namespace may
-    /// lack. This changes the working directory.
+    /// Lazily removes the topmost mount without the help of `/proc`, which another mount namespace
+    /// may lack. This changes the working directory.
     pub(crate) fn enter_parent_and_detach(&self) -> Sys<()> {
         rustix::process::fchdir(&self.parent)?;
         rustix::mount::unmount(self.name(), UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)
@@ -298,7 +299,8 @@ mod tests {
     use std::fs;
     use std::os::unix::fs::{PermissionsExt, symlink};
 
-    /// Returns a directory with `app/data` and `canary/data`. Its mode does not depend on the umask.
+    /// Returns a directory with `app/data` and `canary/data`. Its mode does not depend
+    /// on the umask.
     fn create_tree() -> tempfile::TempDir {
         let temp = tempfile::tempdir().unwrap();
         fs::set_permissions(&temp, PermissionsExt::from_mode(0o755)).unwrap();

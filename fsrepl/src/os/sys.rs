@@ -777,8 +777,8 @@ pub fn find_next_hole(fd: impl AsFd, offset: u64) -> Sys<u64> {
     }
 }
 
-/// Returns the end of the data at `offset`, but at most `limit`. The result may exceed the size of the file
-/// if blocks are allocated there.
+/// Returns the end of the data at `offset`, but at most `limit`. The result may exceed the size of
+/// the file if blocks are allocated there.
 ///
 /// `SEEK_HOLE` takes no limit, and would read every later extent of a large file without holes.
 pub fn find_data_end(fd: impl AsFd, offset: u64, limit: u64) -> Sys<u64> {
@@ -895,7 +895,8 @@ pub fn fdatasync_range(fd: BorrowedFd<'_>, range: std::ops::Range<u64>) -> Sys<(
     use rustix::mm::{MapFlags, MsyncFlags, ProtFlags, mmap, msync, munmap};
     let start = range.start - range.start % crate::limits::PAGE_BYTES;
     let length = (range.end - start) as usize;
-    // msync would silently ignore the mapping of a read-only descriptor. With `WRITE`, none is made.
+    // msync would silently ignore the mapping of a read-only descriptor.
+    // With `WRITE`, none is made.
     let (hint, access) = (std::ptr::null_mut(), ProtFlags::WRITE);
     // SAFETY: the kernel chooses an unused address, and the memory is never accessed.
     let Ok(address) = (unsafe { mmap(hint, length, access, MapFlags::SHARED, fd, start) }) else {

@@ -1,8 +1,9 @@
 //! Saves data before it is overwritten.
 //!
-//! A [`conflict_copy`] may be the only good copy, so a lack of space blocks the resync. A [`snapshot`] can be
-//! abandoned instead. [`copy`] is the tree copier, which restores and new volumes also use. The blocks of large
-//! files are saved by [`crate::image_copy`], which is in a lower layer because every write consults it.
+//! A [`conflict_copy`] may be the only good copy, so a lack of space blocks the resync. A
+//! [`snapshot`] can be abandoned instead. [`copy`] is the tree copier, which restores and new
+//! volumes also use. The blocks of large files are saved by [`crate::image_copy`], which is in a
+//! lower layer because every write consults it.
 
 mod attributes;
 pub mod conflict_copy;
@@ -17,7 +18,13 @@ use std::path::Path;
 pub(crate) fn sanitize_path(path: &Path) -> String {
     let is_unsafe = |c: char| {
         c.is_control()
-            || matches!(c, '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}')
+            || matches!(
+                c,
+                '\u{61c}'
+                    | '\u{200b}'..='\u{200f}'
+                    | '\u{2028}'..='\u{202e}'
+                    | '\u{2060}'..='\u{206f}'
+            )
     };
     // A path can have any length, and a character has at most four bytes.
     let bytes = path.as_os_str().as_encoded_bytes();

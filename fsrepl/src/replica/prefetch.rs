@@ -1,9 +1,9 @@
 //! Prepares a batch of operations on the secondary, so that they do not wait for the disk one after
 //! another (ADRs 120 and 123).
 //!
-//! Inodes and old data are read concurrently. During a resync, the old state is also saved for the whole
-//! batch, so that one flush covers it. Nothing here changes the replica. Errors are ignored, because each
-//! operation repeats the steps that it needs, and reports their errors.
+//! Inodes and old data are read concurrently. During a resync, the old state is also saved for the
+//! whole batch, so that one flush covers it. Nothing here changes the replica. Errors are ignored,
+//! because each operation repeats the steps that it needs, and reports their errors.
 
 use crate::apply::remote::{Incoming, validate_name_in};
 use crate::id::ObjectId;

@@ -101,8 +101,8 @@ enum Urgency {
     Later,
 }
 
-/// An operation in the send queue. Call [`Queued::run_completion_and_flush_send_queue`] after releasing the
-/// stream lock.
+/// An operation in the send queue. Call [`Queued::run_completion_and_flush_send_queue`] after
+/// releasing the stream lock.
 #[must_use]
 struct Queued {
     queue: Option<Arc<SendQueue>>,

@@ -104,8 +104,8 @@ pub enum SessionEnd {
     /// The primary violated the protocol.
     #[error("invalid message from the primary: {0}")]
     ProtocolError(#[from] ProtocolError),
-    /// A flush on this node failed, so this replica is outdated. A flush that succeeded but could not
-    /// be acknowledged is a [`SessionEnd::Wire`] error.
+    /// A flush on this node failed, so this replica is outdated. A flush that succeeded but could
+    /// not be acknowledged is a [`SessionEnd::Wire`] error.
     #[error("this node failed to complete a flush; see its log for the cause")]
     FlushFailed,
 }
@@ -707,7 +707,8 @@ impl Session {
         })
     }
 
-    /// Performs a flush in a pool. A failure closes the connection, which the session's thread notices.
+    /// Performs a flush in a pool. A failure closes the connection,
+    /// which the session's thread notices.
     fn run_queued_flush(&self, job: &Flush) {
         match job.scope {
             // Nothing waits for these flushes any more, and they would delay a takeover.

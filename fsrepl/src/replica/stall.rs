@@ -65,8 +65,8 @@ impl DiskStallDetector {
         }
     }
 
-    /// Records that the primary's own flush is slow at `now`. The secondary has the same data to write,
-    /// and disconnecting it would not help the application.
+    /// Records that the primary's own flush is slow at `now`. The secondary has the same data to
+    /// write, and disconnecting it would not help the application.
     pub fn record_slow_local_flush(&mut self, now: Duration) {
         self.slow_local_flush_at = now;
     }
@@ -83,7 +83,8 @@ impl DiskStallDetector {
         bytes_acked: u64,
     ) -> Option<DiskStall> {
         // Completed flushes count, because the secondary applies nothing while its flush queue is
-        // full. No term of these sums decreases while work is pending, so any progress changes them.
+        // full. No term of these sums decreases while work is pending,
+        // so any progress changes them.
         let completed = peer.applied.wrapping_add(peer.completed_flushes);
         let delivered = peer.oldest_unapplied_end.map(|end| end.min(bytes_acked));
         let apply = self.apply.check_for_stall(
@@ -109,7 +110,8 @@ impl DiskStallDetector {
         apply.map(DiskStall::Apply).or(flush.map(DiskStall::Flush))
     }
 
-    /// Shortens `delay`, counted from `now`, so that a stall that blocks writes is detected on time.
+    /// Shortens `delay`, counted from `now`, so that a stall that blocks writes is
+    /// detected on time.
     pub fn cap_delay_to_stall_deadline(&self, now: Duration, delay: Duration) -> Duration {
         self.apply.cap_delay_to_stall_deadline(now, delay)
     }
@@ -204,8 +206,8 @@ mod tests {
         );
     }
 
-    /// Regression test: a flush of much random data disconnected a secondary that was as fast as the
-    /// primary.
+    /// Regression test: a flush of much random data disconnected a secondary that was as fast as
+    /// the primary.
     #[test]
     fn flush_may_take_longer_while_the_primary_is_flushing_too() {
         let find_stall_if_flushing_until = |last_second: u64| {

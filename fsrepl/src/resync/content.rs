@@ -611,7 +611,8 @@ impl ResyncSource<'_> {
         Ok(Some(round))
     }
 
-    /// Starts reading the data of `round`, unless that would delay the requests of a busy application.
+    /// Starts reading the data of `round`, unless that would delay the requests of a
+    /// busy application.
     fn prefetch_round(&self, round: &mut Round) {
         for part in round.parts.iter().filter(|part| part.bytes > 0) {
             let ranges = part.ranges.iter().map(|(from, to)| (part.id, *from, *to));
@@ -698,7 +699,8 @@ impl ResyncSource<'_> {
                 let file = if fully_dirty {
                     FileSync::new(fully_dirty, is_remote_empty, size, vec![(0, size)])
                 } else {
-                    // The regions are not clipped to the file size, because the file may grow into them.
+                    // The regions are not clipped to the file size, because the file may
+                    // grow into them.
                     FileSync::for_regions(self.scope.dirty_ranges(id))
                 };
                 self.contents.files.insert(id.0, file);

@@ -76,8 +76,8 @@ pub fn for_each_block(
     for_each_block_from(file.as_fd(), (offset, length), block, false, visit)
 }
 
-/// Like [`for_each_block`]. With `direct`, it reads from the disk, and `offset` and `block` should be
-/// multiples of the page size.
+/// Like [`for_each_block`]. With `direct`, it reads from the disk, and `offset` and `block` should
+/// be multiples of the page size.
 fn for_each_block_from(
     file: BorrowedFd<'_>,
     (offset, length): (u64, u64),
@@ -197,7 +197,8 @@ fn list_ranges_to_prefetch(chunks: &[Chunk]) -> Vec<(ObjectId, u64, u64)> {
     chunks.iter().map_while(to_range).collect()
 }
 
-/// Calls `read` for each chunk. Direct reads cannot be prefetched, so they run concurrently instead.
+/// Calls `read` for each chunk. Direct reads cannot be prefetched,
+/// so they run concurrently instead.
 fn map_chunks<R: Send>(
     chunks: &[Chunk],
     direct: bool,
@@ -417,8 +418,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn pack_and_unpack_round_trip(data in proptest::collection::vec(proptest::option::of(1_u8..), 0..300)) {
-            let digests: Vec<Digest> = data.into_iter().map(|data| data.map_or(HOLE, |byte| [byte; 16])).collect();
+        fn pack_and_unpack_round_trip(
+            data in proptest::collection::vec(proptest::option::of(1_u8..), 0..300),
+        ) {
+            let digests: Vec<Digest> = data
+                .into_iter()
+                .map(|data| data.map_or(HOLE, |byte| [byte; 16]))
+                .collect();
             prop_assert_eq!(unpack_digests(&pack_digests(&digests)), digests);
         }
 
@@ -480,9 +486,15 @@ mod tests {
 
     proptest! {
         #[test]
-        fn needlessly_sent_bytes_never_exceed_differing_bytes(differing in 0..600_usize, more in 0..600_usize) {
+        fn needlessly_sent_bytes_never_exceed_differing_bytes(
+            differing in 0..600_usize,
+            more in 0..600_usize,
+        ) {
             let (_, wasted) = simulate_rounds(differing + more, |round| round < differing);
-            prop_assert!(wasted <= (differing as u64 * ROUND).min(RESYNC_MAX_UNCOMPARED), "{wasted}");
+            prop_assert!(
+                wasted <= (differing as u64 * ROUND).min(RESYNC_MAX_UNCOMPARED),
+                "{wasted}"
+            );
         }
     }
 }

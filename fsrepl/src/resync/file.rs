@@ -12,9 +12,9 @@
 //!   secondary's digests beyond the cursor stay valid. Once a hole punch or a truncation has been
 //!   replicated, they are invalid, and the rest is sent without comparing. An operation that shifts
 //!   data ends the pass, and the file is queued again.
-//! - In other files, only the blocks of the dirty bitmap may differ, and every change is replicated.
-//!   Replaying a change on top of a comparison yields the same bytes whether or not the comparison saw
-//!   it. Blocks that no secondary has received are sent without a comparison.
+//! - In other files, only the blocks of the dirty bitmap may differ, and every change is
+//!   replicated. Replaying a change on top of a comparison yields the same bytes whether or not the
+//!   comparison saw it. Blocks that no secondary has received are sent without a comparison.
 //!
 //! Within a session, a large file resumes at its cursor. No offset outlives the session: the next
 //! session compares digests and sends the missing data.
@@ -101,8 +101,8 @@ pub enum NextAction {
     Wait,
     /// Send the attributes, which completes the file.
     Finish,
-    /// Stop this transfer, because the file has been queued again. For example, a range was inserted or
-    /// collapsed (`fallocate`), which shifted the file's data.
+    /// Stop this transfer, because the file has been queued again. For example, a range was
+    /// inserted or collapsed (`fallocate`), which shifted the file's data.
     Restart,
 }
 
@@ -163,8 +163,8 @@ impl FileSync {
         }
     }
 
-    /// Creates the state for a file that may differ only in parts of `regions`. Each batch of ranges must
-    /// be preceded by [`FileSync::list_dirty_blocks`].
+    /// Creates the state for a file that may differ only in parts of `regions`. Each batch of
+    /// ranges must be preceded by [`FileSync::list_dirty_blocks`].
     pub fn for_regions(regions: &[Range]) -> FileSync {
         FileSync {
             regions: split_regions(regions).collect(),
@@ -172,8 +172,8 @@ impl FileSync {
         }
     }
 
-    /// Narrows further regions with `narrow` if no ranges are left. The ranges of a large file would not
-    /// fit into memory all at once. `size` is the size of the file.
+    /// Narrows further regions with `narrow` if no ranges are left. The ranges of a large file
+    /// would not fit into memory all at once. `size` is the size of the file.
     pub fn list_dirty_blocks(&mut self, size: u64, narrow: impl Fn(Range, &mut DirtyBlocks)) {
         if !self.unqueried.is_empty() || !self.unsent.is_empty() {
             return;
@@ -233,8 +233,9 @@ impl FileSync {
     /// Takes the file ranges for the next digest query, with up to `max_bytes` of data. Holes do
     /// not count towards the limit.
     ///
-    /// `data` returns the offset of the next data at or after a given offset, and `hole` the end of the data
-    /// at a given offset, up to a limit. They are only hints: data written in the meantime is detected later.
+    /// `data` returns the offset of the next data at or after a given offset, and `hole` the end of
+    /// the data at a given offset, up to a limit. They are only hints: data written in the meantime
+    /// is detected later.
     pub fn take_next_range_batch(
         &mut self,
         id: ObjectId,

@@ -1,8 +1,9 @@
 //! Online resync: brings a secondary up to date while the application keeps writing.
 //!
 //! Names are resynchronised first ([`names`]), then content, object by object ([`content`]). On the
-//! other node, [`secondary`] handles names and [`digest`] handles content. A [`Plan`] describes what
-//! may differ, and a [`Scope`] lets the application's concurrent (live) operations query that plan.
+//! other node, [`secondary`] handles names and [`digest`] handles content. A [`Plan`] describes
+//! what may differ, and a [`Scope`] lets the application's concurrent (live) operations
+//! query that plan.
 //!
 //! Every change to the secondary's tree is sent in the ordered stream, under the lock of the
 //! affected object. Live operations and the resync therefore share one order and never overtake

@@ -195,7 +195,8 @@ mod tests {
         );
     }
 
-    /// Regression test: there was no estimate until a whole file was done, and a volume is one file.
+    /// Regression test: there was no estimate until a whole file was done,
+    /// and a volume is one file.
     #[test]
     fn single_large_file_has_an_estimate() {
         let progress = Progress {

@@ -96,8 +96,8 @@ pub trait ResyncStream {
 
 /// One resync on the primary. It runs in the supervisor's thread:
 ///
-/// 1. [`ResyncSource::start_live_replication_during_resync`]: objects outside the plan are in sync from the
-///    start, and changes to them are replicated.
+/// 1. [`ResyncSource::start_live_replication_during_resync`]: objects outside the plan are in sync
+///    from the start, and changes to them are replicated.
 /// 2. `names.rs` sends one directory after another. Once a directory is sent, changes in it are
 ///    replicated.
 /// 3. `names.rs` also marks objects as dirty that the secondary lacks or cannot confirm, regardless
@@ -297,8 +297,8 @@ impl<'a> ResyncSource<'a> {
         self.volume.resync_queue.lock().clear();
         // `staged` lists the `O_TMPFILE` files that were copied to the secondary ahead of being
         // linked. The secondary has discarded those copies. Clear the list before
-        // `start_live_replication_during_resync` collects the dirty regions: a link operation that still found
-        // its file in the list has then already marked its directory dirty.
+        // `start_live_replication_during_resync` collects the dirty regions: a link operation that
+        // still found its file in the list has then already marked its directory dirty.
         self.volume.resync_state.staged.lock().clear();
         self.start_live_replication_during_resync();
         let mut purged = false;
@@ -589,7 +589,8 @@ impl<'a> ResyncSource<'a> {
         Ok(())
     }
 
-    /// Ends a round, and pauses if the application is busy. Must not be called with an object lock held.
+    /// Ends a round, and pauses if the application is busy. Must not be called with an
+    /// object lock held.
     pub(super) fn yield_to_application(&mut self) -> Result<(), ResyncError> {
         let pause = (self.pacer).end_step(Instant::now(), REQUESTS.has_pending_request());
         // The secondary can apply the round while this node pauses or reads the next one.

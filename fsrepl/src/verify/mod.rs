@@ -557,8 +557,8 @@ impl<'a> Verifier<'a> {
         }
     }
 
-    /// Ends a round that has read `bytes`, and sleeps as the rate limit and a busy application require.
-    /// Must not be called with a lock held.
+    /// Ends a round that has read `bytes`, and sleeps as the rate limit and a busy application
+    /// require. Must not be called with a lock held.
     fn throttle(&mut self, bytes: u64) -> Result<(), VerifyError> {
         let read = self.progress.bytes.fetch_add(bytes, Relaxed) + bytes;
         let due = match self.options.max_rate {

@@ -247,8 +247,8 @@ impl Identity {
         };
     }
 
-    /// Like [`Identity::require_conflict_copy`], but assigns the requirement to the next session, so
-    /// that no copy that exists or is being made can fulfil it.
+    /// Like [`Identity::require_conflict_copy`], but assigns the requirement to the next session,
+    /// so that no copy that exists or is being made can fulfil it.
     pub fn require_conflict_copy_in_next_session(&mut self, scope: ConflictScope) {
         self.require_conflict_copy(scope);
         if let ConflictCopy::Required { session, .. } = &mut self.conflict_copy {
@@ -380,8 +380,8 @@ impl Identity {
     /// Records that a replication session with a primary begins. The data is inconsistent until the
     /// resync ends.
     ///
-    /// If a required conflict copy has not been made yet, the replica only becomes outdated: its data
-    /// is still complete, and nothing may be applied to it.
+    /// If a required conflict copy has not been made yet, the replica only becomes outdated: its
+    /// data is still complete, and nothing may be applied to it.
     pub fn begin_receiving(&mut self, boot: String) {
         self.mark_superseded();
         if self.needs_conflict_copy() {

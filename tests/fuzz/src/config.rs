@@ -71,7 +71,11 @@ fn build_cluster_seeds() -> Vec<Vec<u8>> {
         "[quorum]\nkind = \"witness\"\naddress = \"10.0.0.9:7409\"\nkey_file = \"witness.key\"\n",
         "[quorum]\nkind = \"tiebreaker\"\naddress = \"10.0.0.9\"\n",
         "[quorum]\nkind = \"etcd\"\nendpoints = [\"10.0.0.9:2379\"]\n",
-        "[times]\nheartbeat_interval = \"100ms\"\ndegrade = \"1s\"\npromote = \"2s\"\nsuspend_timeout = \"60s\"\n",
+        "[times]\n\
+         heartbeat_interval = \"100ms\"\n\
+         degrade = \"1s\"\n\
+         promote = \"2s\"\n\
+         suspend_timeout = \"60s\"\n",
         "[ports]\n\
          heartbeat = 7401\n\
          console = 0\n\

@@ -193,7 +193,10 @@ fn build_api_seeds() -> Vec<Vec<u8>> {
     serialize_json_seeds([
         json!({"verb": "promote", "args": {"module": "pg", "node": "node1", "accept": "first"}}),
         json!({"verb": "engine", "args": {"module": "pg", "verb": "sync", "args": {}}}),
-        json!({"verb": "config-unpack", "args": {"files": [{"path": "a", "mode": 420, "bytes": [1]}]}}),
+        json!({
+            "verb": "config-unpack",
+            "args": {"files": [{"path": "a", "mode": 420, "bytes": [1]}]},
+        }),
         json!({"verb": "degrade", "args": {"from": ID}}),
         json!({"facts": null, "snapshot": daemon::ModuleSnapshot::default()}),
         json!(api::status::ClusterStatus::default()),

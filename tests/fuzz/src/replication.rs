@@ -212,9 +212,13 @@ fn build_message_body_fuzz_seeds() -> Vec<Vec<u8>> {
         encode_body::<Welcome>(json!(["reason", "code", 1, id, [["Changed", 16]]])),
         response(json!({"Digests": [[4096, [1, 0, 0]]]})),
         response(json!({"Stats": [[1, [2, 3]], null]})),
-        response(
-            json!({"Marks": {"keys": [[16, 0], [1, 1u64 << 56]], "id_high_water_mark": 20, "more": false}}),
-        ),
+        response(json!({
+            "Marks": {
+                "keys": [[16, 0], [1, 1u64 << 56]],
+                "id_high_water_mark": 20,
+                "more": false,
+            },
+        })),
         response(json!({"Created": [[16, 17, true]]})),
         response(json!({"Details": [[0o644, 0, 0, 1, [1, 2], 0, null, [], 0, null]]})),
         response(json!({"Entries": [[["name", 16]], false]})),

@@ -38,8 +38,8 @@ pub struct Node {
     daemon: Option<Child>,
 }
 
-/// Returns a key file for the console's authority, which all tests share through the target directory.
-/// That may be unavailable in a guest.
+/// Returns a key file for the console's authority, which all tests share through the target
+/// directory. That may be unavailable in a guest.
 fn read_cached_authority_key() -> io::Result<Vec<u8>> {
     let dir = target_dir().join("tmp");
     let cache = dir.join("console-authority.key");

@@ -133,8 +133,8 @@ pub struct Layout<'a> {
     pub hub: Ipv4Addr,
     /// The virtual address.
     pub address: Ipv4Addr,
-    /// The directory for the files `NODE.sick` and `NODE.hang`, which make the check fail or hang on
-    /// a node.
+    /// The directory for the files `NODE.sick` and `NODE.hang`, which make the check fail or hang
+    /// on a node.
     pub control_dir: &'a Path,
 }
 

@@ -183,7 +183,8 @@ impl Site {
         self.wait_in_sync_with_primary(0);
     }
 
-    /// Replaces the module's directory with the volume `data`, and starts the module on node 0 if it is stopped.
+    /// Replaces the module's directory with the volume `data`, and starts the module on node 0 if
+    /// it is stopped.
     pub fn move_directory_into_volume(&self, options: &str) {
         let node = &self.nodes[0];
         let from = node.data[0].display();

@@ -202,8 +202,9 @@ pub fn check_durability(
         .collect()
 }
 
-/// Removes the records that a restore has deleted on purpose: those of the instances that started before
-/// the `last` backup was restored. Reports any instance that has served an incomplete restore.
+/// Removes the records that a restore has deleted on purpose: those of the instances that started
+/// before the `last` backup was restored. Reports any instance that has served an
+/// incomplete restore.
 pub fn discard_overwritten_records(acks: &mut Vec<Ack>, last: Option<u64>) -> Vec<Violation> {
     acks.retain(|ack| ack.instance.backup.is_none() || ack.instance.backup >= last);
     let incomplete = acks.iter().filter(|ack| ack.instance.backup.is_none());

@@ -255,7 +255,8 @@ impl Operator {
             Command::Convert => {
                 let last = rig.unconverted.expect("the run has conversions") - 1;
                 format!(
-                    "volume create {MODULE} {CONVERTED_VOLUME}{last} --size 24MiB --from {} --directory {} --yes",
+                    "volume create {MODULE} {CONVERTED_VOLUME}{last} --size 24MiB --from {} \
+                     --directory {} --yes",
                     node.data[last].display(),
                     rig.image_directory(last).display()
                 )
@@ -290,8 +291,8 @@ impl Operator {
         Ok(succeeded)
     }
 
-    /// Ends any maintenance, stop, unfinished restore or unfinished change, as the manual describes.
-    /// Returns true if none remains.
+    /// Ends any maintenance, stop, unfinished restore or unfinished change, as the manual
+    /// describes. Returns true if none remains.
     pub fn clean_up(&mut self, rig: &mut Rig) -> bool {
         if self
             .mover
@@ -326,7 +327,8 @@ impl Operator {
             }
             is_clean = false;
         }
-        // This is refused while any operation still has a lock, and on a node that has missed a conversion.
+        // This is refused while any operation still has a lock, and on a node that has missed
+        // a conversion.
         let nodes = if rig.unconverted.is_some() {
             0..2
         } else {
@@ -381,8 +383,8 @@ fn remove_added_volume(node: &Node, file: &str) -> bool {
     })
 }
 
-/// Returns true if `change` has given the file a new text. A running change may be replacing the file, so
-/// the edit may be lost.
+/// Returns true if `change` has given the file a new text. A running change may be replacing the
+/// file, so the edit may be lost.
 fn edit(node: &Node, file: &str, change: impl FnOnce(&str) -> Option<String>) -> bool {
     let (path, temporary) = (node.config_file(file), node.host.dir.join("edited"));
     let text = fs::read_to_string(&path)

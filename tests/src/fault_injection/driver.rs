@@ -64,8 +64,8 @@ pub struct Options {
     pub recovery_timeout: Duration,
     /// Whether the run injects partial failures, and checks truthful status and liveness.
     pub has_partial_failures: bool,
-    /// Whether operator commands run during the faults. The last directory is then a volume, and truthful
-    /// status and liveness are checked too.
+    /// Whether operator commands run during the faults. The last directory is then a volume, and
+    /// truthful status and liveness are checked too.
     pub has_commands: bool,
     /// The command with which each round begins.
     pub opening: Option<Command>,
@@ -173,7 +173,8 @@ impl fmt::Display for Statistics {
     }
 }
 
-/// Runs generated rounds until enough faults have been applied or all directories are converted, and prints the statistics.
+/// Runs generated rounds until enough faults have been applied or all directories are converted,
+/// and prints the statistics.
 ///
 /// # Panics
 /// At the first round that violates a promise, with the variables that replay it.

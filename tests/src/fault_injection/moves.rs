@@ -1,11 +1,12 @@
-//! Moves the module to a third node while faults are injected, and back afterwards. The third node has no
-//! faults of its own.
+//! Moves the module to a third node while faults are injected, and back afterwards. The third node
+//! has no faults of its own.
 
 use super::rig::Rig;
 use crate::cluster::{MODULE, Node};
 
 const SPARE: &str = "c";
-/// The kinds of faults that are healed with commands to the module, which a node may no longer have.
+/// The kinds of faults that are healed with commands to the module,
+/// which a node may no longer have.
 pub const UNSUPPORTED_FAULTS: [&str; 2] = ["disk-shutdown", "disk-read-only"];
 
 /// The third node, and the moves that remain to be completed.
@@ -41,7 +42,8 @@ impl Mover {
         format_move(leaving, SPARE)
     }
 
-    /// Repeats the move as the manual describes, or reverses it. Returns true when both are complete.
+    /// Repeats the move as the manual describes, or reverses it. Returns true when both
+    /// are complete.
     pub fn continue_moves(&mut self, rig: &Rig) -> bool {
         let (node, commands) = &mut self.remaining;
         if let Some(command) = commands.last() {

@@ -61,10 +61,12 @@ pub struct Instance {
 /// The server's response, sent as one line of JSON.
 pub type Response = Result<Instance, String>;
 
-/// The name of the file in each directory that holds the number of the backup from which it was restored.
+/// The name of the file in each directory that holds the number of the backup from which it
+/// was restored.
 pub const BACKUP_NUMBER_FILE: &str = "backup-number";
 
-/// Returns the number of the backup from which all `roots` were restored, or `None` if they disagree.
+/// Returns the number of the backup from which all `roots` were restored,
+/// or `None` if they disagree.
 pub fn read_backup_number(roots: &[PathBuf]) -> Option<u64> {
     let read = |root: &PathBuf| {
         fs::read_to_string(root.join(BACKUP_NUMBER_FILE))

@@ -131,7 +131,8 @@ pub struct Rig {
     partitions: usize,
     /// The mount point of the volume whose image is in the last directory, if there is one.
     volume_mount: Option<PathBuf>,
-    /// With conversions, the number of directories that are not volumes yet. The last is converted first.
+    /// With conversions, the number of directories that are not volumes yet.
+    /// The last is converted first.
     pub unconverted: Option<usize>,
 }
 
@@ -668,8 +669,8 @@ impl Rig {
         code == Some(0)
     }
 
-    /// Repairs the failed disks. If the module has stopped on a node or keeps failing, runs the commands
-    /// that the status advises, except those that accept a loss of data.
+    /// Repairs the failed disks. If the module has stopped on a node or keeps failing, runs the
+    /// commands that the status advises, except those that accept a loss of data.
     ///
     /// # Panics
     /// Panics if such a command is refused, although the status still advises it.
@@ -724,8 +725,8 @@ impl Rig {
     }
 }
 
-/// Stores an image in the last replicated directory, and returns the mount point that the application uses
-/// instead.
+/// Stores an image in the last replicated directory, and returns the mount point that the
+/// application uses instead.
 fn replace_last_directory_by_volume(site: &mut Site, lab: &Lab) -> PathBuf {
     let ((name, megabytes), mount) = (VOLUME, lab.dir.join("volume"));
     site.keep_config_at_boot();
@@ -737,15 +738,21 @@ fn replace_last_directory_by_volume(site: &mut Site, lab: &Lab) -> PathBuf {
         node.edit_module(|text| {
             let table = format!("[[replicate]]\ndirectory = \"{directory}\"\n");
             assert!(text.contains(&table), "{text}");
-            let volume = format!("[[volume]]\nname = '{name}'\nsize = '{megabytes}MiB'\nmount = '{mount}'\ndirectory = '{directory}'\n");
+            let volume = format!(
+                "[[volume]]\n\
+                 name = '{name}'\n\
+                 size = '{megabytes}MiB'\n\
+                 mount = '{mount}'\n\
+                 directory = '{directory}'\n"
+            );
             text.replace(&table, "").replace(&directory, &mount) + &volume
         });
     }
     mount
 }
 
-/// Returns the arguments of the `start` and `reset` commands in the module's next step. Only the first
-/// sentence that has any counts, because the others describe alternatives.
+/// Returns the arguments of the `start` and `reset` commands in the module's next step. Only the
+/// first sentence that has any counts, because the others describe alternatives.
 fn list_advised_commands(module: &Value) -> Vec<String> {
     let list_commands = |sentence: &str| {
         let commands = sentence

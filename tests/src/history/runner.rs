@@ -494,7 +494,12 @@ impl History {
             0,
             "a refusal",
             DEFAULT_TIMEOUT,
-            |event| matches!(event, OutputEvent::State { reason_code, .. } if reason_code == "diverged"),
+            |event| {
+                matches!(
+                    event,
+                    OutputEvent::State { reason_code, .. } if reason_code == "diverged"
+                )
+            },
         );
         self.nodes[loser].kill();
         self.nodes[loser].engine = Some(

@@ -302,7 +302,8 @@ impl Machine {
         args.extend([
             "-netdev".into(),
             format!(
-                "dgram,id=net,local.type=unix,local.path={local},remote.type=unix,remote.path={peer}"
+                "dgram,id=net,local.type=unix,local.path={local},remote.type=unix,\
+                 remote.path={peer}"
             ),
         ]);
         args.extend([
@@ -387,7 +388,8 @@ impl Machine {
         output.to_owned()
     }
 
-    /// Flushes everything that the primary engine `name` has received to the disks of both machines.
+    /// Flushes everything that the primary engine `name` has received to the disks of
+    /// both machines.
     pub fn flush_both_disks(&self, name: &str) {
         let output = self.run_script(&format!(
             "understudy {GLOBAL_OPTIONS} sync {name} --json --timeout 170s"

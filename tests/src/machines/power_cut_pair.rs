@@ -584,8 +584,8 @@ impl PowerCutPair {
         missing
     }
 
-    /// Calls `inspect` with the workload's directory on the copy of a disk that is mounted at `disk`.
-    /// A volume must also pass fsck.
+    /// Calls `inspect` with the workload's directory on the copy of a disk that is mounted at
+    /// `disk`. A volume must also pass fsck.
     fn with_workload_dir<T>(&self, n: usize, disk: &Path, inspect: impl FnOnce(&Path) -> T) -> T {
         match self.setup.volume {
             Some(volume) => volume.filesystem.inspect_image(

@@ -73,8 +73,8 @@ impl WriteRecord {
         self.ledgers.insert(number, LedgerRecord::default());
     }
 
-    /// Records that the unflushed writes to the pre-existing (cold) files may have been lost. A later
-    /// flush of such a file then does not count as a flush of these writes.
+    /// Records that the unflushed writes to the pre-existing (cold) files may have been lost. A
+    /// later flush of such a file then does not count as a flush of these writes.
     pub fn forget_unflushed_writes(&mut self) {
         for block in self.cold.values_mut() {
             block.acknowledged = block.flushed;

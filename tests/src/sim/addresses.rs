@@ -6,8 +6,8 @@ use super::log::node_name;
 use super::world::World;
 use cluster_core::controller::Input;
 
-/// The number of its ticks within which a daemon must remove a duplicate address. It needs the engine's
-/// report, and an announcement after that.
+/// The number of its ticks within which a daemon must remove a duplicate address. It needs the
+/// engine's report, and an announcement after that.
 const WITHDRAWAL_TICKS: u32 = 6;
 
 impl World {

@@ -49,7 +49,8 @@ pub(super) struct Daemon {
     advertised_hold: Hold,
     /// The state and the hold that the peer last advertised.
     pub peer_hold: Option<(cluster_core::failover::State, Hold)>,
-    /// The number of consecutive ticks in which both nodes had the virtual IPs, and this one was suspended.
+    /// The number of consecutive ticks in which both nodes had the virtual IPs,
+    /// and this one was suspended.
     pub duplicate_ticks: u32,
     version: u64,
     /// The version of the advertised state that the peer has acknowledged.

@@ -124,7 +124,11 @@ impl Engine {
 
     /// Returns true if the application is waiting for suspended replies.
     pub fn has_blocked_requests(&self) -> bool {
-        matches!(&self.role, EngineRole::Primary(primary) if !self.fails_requests && primary.pending.iter().any(|pending| !pending.acked_early))
+        matches!(
+            &self.role,
+            EngineRole::Primary(primary)
+                if !self.fails_requests && primary.pending.iter().any(|pending| !pending.acked_early)
+        )
     }
 
     /// Returns the engine's status report.
@@ -425,7 +429,8 @@ impl World {
         self.write_operation(node, fsync);
     }
 
-    /// Writes through the mount of `node`. Returns the operation, or `None` if the engine takes none now.
+    /// Writes through the mount of `node`. Returns the operation, or `None` if the engine takes
+    /// none now.
     pub(super) fn write_operation(&mut self, node: usize, fsync: bool) -> Option<u32> {
         let host = &mut self.hosts[node];
         let engine = host.engine.as_ref()?;

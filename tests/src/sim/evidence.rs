@@ -1,7 +1,7 @@
 //! Checks that a restored disk is never promoted while the peer or the witness can detect it.
 //!
-//! The ledger cannot check this, because it excuses operations whose only copy was rolled back. This
-//! checker reads the records on the three disks, and uses none of the product's comparisons.
+//! The ledger cannot check this, because it excuses operations whose only copy was rolled back.
+//! This checker reads the records on the three disks, and uses none of the product's comparisons.
 
 use super::ledger::Rule;
 use super::log::node_name;

@@ -1,7 +1,7 @@
 //! The maintenance of the module, the coordinator of a restore, and their checker.
 //!
-//! A restore writes two flushed operations, which stand for its first and its last rename. The checker
-//! looks only at which of them a disk has.
+//! A restore writes two flushed operations, which stand for its first and its last rename. The
+//! checker looks only at which of them a disk has.
 
 use super::host::{AppState, MAX_OPS, Ops};
 use super::ledger::Rule;
@@ -129,7 +129,8 @@ impl World {
         }
     }
 
-    /// Begins a restore on the primary, if there is one. With `is_resume`, only an unfinished one is repeated.
+    /// Begins a restore on the primary, if there is one. With `is_resume`, only an unfinished one
+    /// is repeated.
     pub(super) fn begin_restore(&mut self, is_resume: bool) {
         let is_wanted = |node: &usize| match is_resume {
             true => self.hosts[*node].disk.hold.restore.is_in_progress(),

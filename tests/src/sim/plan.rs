@@ -399,8 +399,8 @@ impl Plan {
         plan
     }
 
-    /// Returns the faults of [`Plan::with_fencing`] for a cluster with a witness, whose nodes switch
-    /// to fencing and sometimes back, each at a random time.
+    /// Returns the faults of [`Plan::with_fencing`] for a cluster with a witness, whose nodes
+    /// switch to fencing and sometimes back, each at a random time.
     pub fn with_arbiter_changes(seed: u64) -> Plan {
         let mut rng = Rng::new(seed ^ 0xa2_b1);
         let mut faults = Plan::with_fencing(seed).faults;
@@ -451,8 +451,8 @@ impl Plan {
         plan
     }
 
-    /// Returns the faults of [`Plan::from_seed`] for a cluster with a witness, mixed with restores and
-    /// maintenance. Each restore is closely followed by an outage.
+    /// Returns the faults of [`Plan::from_seed`] for a cluster with a witness, mixed with restores
+    /// and maintenance. Each restore is closely followed by an outage.
     pub fn with_restores(seed: u64) -> Plan {
         let mut rng = Rng::new(seed ^ 0x4e_57);
         let mut faults = Plan::without_rollbacks(seed).faults;
@@ -480,8 +480,8 @@ impl Plan {
         }
     }
 
-    /// Returns the faults of [`Plan::from_seed`], plus the isolation of the first node while another host
-    /// announces the virtual IPs.
+    /// Returns the faults of [`Plan::from_seed`], plus the isolation of the first node while
+    /// another host announces the virtual IPs.
     pub fn with_address_conflicts(seed: u64) -> Plan {
         let mut rng = Rng::new(seed ^ 0xad_d2);
         let mut plan = Plan::without_rollbacks(seed);

@@ -4,8 +4,8 @@
 //! write is durable and a flush is free, as on a cloud disk or an SSD with power-loss protection.
 //!
 //! Nothing outlives the owner, however it exits: the helper exits when its control socket closes,
-//! the FUSE mount is in no mount table, and the loop device is detached at its last close. Mount the
-//! device only in a private mount namespace, such as that of a host.
+//! the FUSE mount is in no mount table, and the loop device is detached at its last close. Mount
+//! the device only in a private mount namespace, such as that of a host.
 
 mod bad_sectors;
 pub mod blocks;
@@ -35,7 +35,8 @@ use std::process::{Child, Command};
 use std::sync::{Mutex, MutexGuard};
 
 /// A job file for fio. Random reads and commits compete with a copy, and with random writes that
-/// are flushed only at their end. A hard disk needs longer for that flush than any single request may take.
+/// are flushed only at their end. A hard disk needs longer for that flush than any single request
+/// may take.
 pub const SATURATING_JOBS: &str = "\
     [global]\nbs=4k\nruntime=40\n\
     [prepare]\nfilename=cold\nsize=128m\nrw=write\nbs=1m\nend_fsync=1\n\

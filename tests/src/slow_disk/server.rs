@@ -1,8 +1,8 @@
 //! The process that serves a simulated disk as a FUSE file system, whose root is the image file.
 //!
 //! One thread receives requests and another sends each reply when it is due, so a waiting request
-//! occupies no thread. **This process must never wait for its own disk.** It opens neither the image
-//! nor the loop device, and its exit aborts the FUSE connection, which fails all requests.
+//! occupies no thread. **This process must never wait for its own disk.** It opens neither the
+//! image nor the loop device, and its exit aborts the FUSE connection, which fails all requests.
 
 use super::bad_sectors::{BadSectors, Defect, SECTOR};
 use super::content::Content;

@@ -93,7 +93,8 @@ impl Host {
         }
     }
 
-    /// Sends SIGSTOP to one process. Resume it with [`Self::resume`], which also resumes its `nsenter`.
+    /// Sends SIGSTOP to one process. Resume it with [`Self::resume`],
+    /// which also resumes its `nsenter`.
     pub fn pause_process(&self, pid: i32) {
         self.was_paused.store(true, Relaxed);
         send_signal(pid, Signal::STOP);

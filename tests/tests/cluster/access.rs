@@ -73,7 +73,8 @@ fn planted_secrets_reach_neither_viewers_nor_support_bundles() {
         let (_, session) = run_curl(&site.hub, &["-d", login, &format!("{base}/login")]);
         let token = session["token"].as_str().expect("the login succeeds");
         let bearer = format!("Authorization: Bearer {token}");
-        // Root sees `secret` in the status. Viewers see the first message without it, and admins the second.
+        // Root sees `secret` in the status. Viewers see the first message without it, and admins
+        // the second.
         let assert_masked = |site: &Site, secret: &str, [to_viewer, to_admin]: [&str; 2]| {
             let node = &site.nodes[1];
             node.wait_for_status(secret, WORK_TIMEOUT, |status| {
@@ -184,8 +185,8 @@ fn unsafe_script_is_reported_and_a_copy_into_a_mount_point_corrects_it() {
     });
 }
 
-/// Regression test: every user could read the `module.toml` of a new module, and the arguments of the
-/// fence agent in the settings file of an engine.
+/// Regression test: every user could read the `module.toml` of a new module, and the arguments of
+/// the fence agent in the settings file of an engine.
 #[test]
 fn passwords_are_in_no_file_that_other_users_can_read() {
     run_scenario("c-private-files", SCENARIO_TIMEOUT, |lab| {

@@ -44,8 +44,8 @@ fn second_holder_of_virtual_ip_is_critical_until_it_is_removed() {
     });
 }
 
-/// Regression test: a client that had resolved the address to the previous primary, while the new one
-/// was cut off, received no announcement for up to a minute. The status was OK meanwhile.
+/// Regression test: a client that had resolved the address to the previous primary, while the new
+/// one was cut off, received no announcement for up to a minute. The status was OK meanwhile.
 #[test]
 fn client_with_a_wrong_neighbour_entry_is_corrected() {
     run_scenario("c-addr-wrong", SCENARIO_TIMEOUT, |lab| {
@@ -128,7 +128,8 @@ fn suspended_primary_withdraws_virtual_ip_that_peer_announces() {
         host.run(["nft", rules]);
         site.nodes[1].wait_phase("Alone", REACTION_TIMEOUT);
 
-        // The timeout is shorter than `suspend_timeout`, after which the address is removed in any case.
+        // The timeout is shorter than `suspend_timeout`, after which the address is removed
+        // in any case.
         let is_withdrawn = || (!has_address(host.init_pid(), ip)).then_some(());
         let withdrawn = poll_until_some(REACTION_TIMEOUT, is_withdrawn);
         assert!(withdrawn.is_some(), "the address is on both nodes");

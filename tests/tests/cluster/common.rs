@@ -35,7 +35,8 @@ pub fn power_cycle_primary_and_wait_until_in_sync<T>(
     result
 }
 
-/// Like [`power_cycle_primary_and_wait_until_in_sync`], but returns as soon as the daemon of `a` is running.
+/// Like [`power_cycle_primary_and_wait_until_in_sync`], but returns as soon as the daemon of
+/// `a` is running.
 pub fn power_cycle_primary_to_force_failover<T>(
     site: &mut Site,
     clients: &Clients,

@@ -135,8 +135,8 @@ fn every_code_reaches_all_outputs_on_both_nodes() {
             );
         }
 
-        // The notifications are delayed, so they are awaited for a whole table at once. The delay of 15
-        // minutes is tested with a simulated clock in `health/incidents/tests.rs`.
+        // The notifications are delayed, so they are awaited for a whole table at once. The delay
+        // of 15 minutes is tested with a simulated clock in `health/incidents/tests.rs`.
         for (index, table) in tables.iter().enumerate() {
             publish(&site, tables[..=index].iter().flatten().map(|row| row.code));
             let prompt = table.iter().filter(|row| row.notified_after == "10 s");
@@ -207,8 +207,13 @@ fn low_space_is_reported_and_can_be_acknowledged_until_it_gets_worse() {
         browser.expect_element("//*[@data-code='space_low']//span[.='Acknowledged']");
         drop(browser);
         wait_until_ok(&site);
-        run(&site.nodes[1], "understudy acknowledge space_low ledger --undo; fails 1 space_low understudy status --check
-            understudy acknowledge space_low ledger --node b; fails 3 'no current warning' understudy acknowledge drift");
+        run(
+            &site.nodes[1],
+            "understudy acknowledge space_low ledger --undo; \
+fails 1 space_low understudy status --check
+            understudy acknowledge space_low ledger --node b; \
+                fails 3 'no current warning' understudy acknowledge drift",
+        );
         site.nodes[0].stop_daemon();
         site.nodes[0].start_daemon();
         wait_until(
@@ -235,12 +240,14 @@ fn low_space_inside_a_volume_is_reported() {
         let a = &site.nodes[0];
         run(
             a,
-            "head -c $(( $(df -k --output=avail $DATA/ | tail -1) - 2000 ))K /dev/zero > $DATA/filler; sync -f $DATA",
+            "head -c $(( $(df -k --output=avail $DATA/ | tail -1) - 2000 ))K /dev/zero > \
+             $DATA/filler; sync -f $DATA",
         );
         assert_reported(&site, "space_low", "warning");
         run(
             a,
-            "rm $DATA/filler; cd $DATA; seq $(( $(df --output=iavail . | tail -1) - 20 )) | xargs touch",
+            "rm $DATA/filler; cd $DATA; seq $(( $(df --output=iavail . \
+             | tail -1) - 20 )) | xargs touch",
         );
         wait_until(a, "fails 1 'inodes free on a' understudy status --check");
     });
@@ -254,7 +261,8 @@ fn data_that_a_switchover_leaves_behind_is_reported() {
         let [a, b] = &site.nodes;
         run(
             a,
-            "mkdir local $DATA/sub; mount --bind local $DATA/sub; fails 3 '--to b --yes' understudy swap ledger --to b",
+            "mkdir local $DATA/sub; mount --bind local $DATA/sub; \
+             fails 3 '--to b --yes' understudy swap ledger --to b",
         );
         assert_reported(&site, "unreplicated_data", "warning");
         run(a, "understudy swap ledger --yes");
@@ -273,8 +281,12 @@ fn failed_audit_is_unknown_and_keeps_its_conditions() {
         start_with_audit(&mut site);
         let a = &site.nodes[0];
         publish(&site, ["unsafe_setting"]);
-        run(a, "rm codes; fails 3 'no current result' understudy swap ledger
-            understudy status > shown; grep -F '[status_unknown]' shown; grep -F '[unsafe_setting]' shown");
+        run(
+            a,
+            "rm codes; fails 3 'no current result' understudy swap ledger
+            understudy status > shown; grep -F '[status_unknown]' shown; \
+                grep -F '[unsafe_setting]' shown",
+        );
         publish(&site, []);
         wait_until_ok(&site);
     });
@@ -341,7 +353,8 @@ fn stalled_commits_on_a_congested_link_are_reported() {
         wait_until_ok(&site);
         let limit = |mbit| (0..2).for_each(|network| site.limit_bandwidth(0, network, mbit));
         limit(4);
-        let script = "for n in $(seq 8); do dd if=/dev/urandom of=$DATA/$n bs=4M count=1 oflag=direct,dsync & done; wait";
+        let script = "for n in $(seq 8); do dd if=/dev/urandom of=$DATA/$n bs=4M count=1 \
+                      oflag=direct,dsync & done; wait";
         let mut writers = crate::backup::spawn(&site.nodes[0], script);
         for node in &site.nodes {
             wait_until(
@@ -371,7 +384,11 @@ fn mirror_that_waits_for_another_one_is_ok_and_fails_over() {
             node.edit_config("modules/ledger1/module.toml", |text| {
                 format!(
                     "depends_on = ['ledger']\n{text}\n\
-                     [[check]]\nname = 'base'\nkind = 'module'\nmodule = 'ledger'\non_failure = 'wait'\n"
+                     [[check]]\n\
+                     name = 'base'\n\
+                     kind = 'module'\n\
+                     module = 'ledger'\n\
+                     on_failure = 'wait'\n"
                 )
             });
         }
@@ -465,7 +482,8 @@ fn advised_commands_bring_a_stopped_mirror_back_into_sync() {
         ] {
             let [primary, secondary] = [["a", "b"], ["b", "a"]][wait_in_sync(&mut rig)];
             let preamble = format!(
-                "primary={primary} secondary={secondary}; stop() {{ understudy stop ledger --node $1; }}"
+                "primary={primary} secondary={secondary}; stop() {{ understudy stop ledger \
+                 --node $1; }}"
             );
             run(&rig.site.nodes[0], &format!("{preamble}; {script}"));
         }

@@ -217,7 +217,11 @@ fn user_roles_are_enforced_and_anonymous_requests_rejected() {
         );
         // Only administrators may create modules, because a module runs commands as root.
         let create = |credentials: &str, name: &str, directory: &str| {
-            let new = json!({ "name": name, "template": "postgresql", "values": { "data_directory": directory } });
+            let new = json!({
+                "name": name,
+                "template": "postgresql",
+                "values": { "data_directory": directory },
+            });
             run_curl(
                 host,
                 &[
@@ -659,7 +663,12 @@ impl Browser<'_> {
                 let height = self.execute_script("return document.documentElement.scrollHeight");
                 chromium(
                     "Emulation.setDeviceMetricsOverride",
-                    json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false }),
+                    json!({
+                        "width": width,
+                        "height": height,
+                        "deviceScaleFactor": 1,
+                        "mobile": false,
+                    }),
                 );
             }
             assert_eq!(
@@ -844,7 +853,10 @@ fn switchover_works_in_a_browser() {
             Some(browser.execute_script(&find_link)).filter(|link| !link.is_null())
         })
         .expect("the overview is shown");
-        browser.send_mouse_actions(&json!([{ "type": "pointerMove", "origin": link, "x": 0, "y": 0 }, { "type": "pointerDown", "button": 0 }]));
+        browser.send_mouse_actions(&json!([
+            { "type": "pointerMove", "origin": link, "x": 0, "y": 0 },
+            { "type": "pointerDown", "button": 0 },
+        ]));
         site.nodes[1].send_module_request("failover", json!({ "on": false }));
         browser.expect_screen_reader_announcement("warning: ");
         browser.expect_text("Enable automatic failover");
@@ -852,7 +864,10 @@ fn switchover_works_in_a_browser() {
             browser.execute_script("return document.activeElement"),
             link
         );
-        browser.send_mouse_actions(&json!([{ "type": "pointerMove", "origin": link, "x": 0, "y": 0 }, { "type": "pointerUp", "button": 0 }]));
+        browser.send_mouse_actions(&json!([
+            { "type": "pointerMove", "origin": link, "x": 0, "y": 0 },
+            { "type": "pointerUp", "button": 0 },
+        ]));
         browser.expect_text("Restart");
         browser.expect_text("Enable automatic failover");
         browser.assert_accessible_and_fits_phone("module");
@@ -979,7 +994,8 @@ fn console_is_usable_by_keyboard_as_viewer_and_operator() {
         // instead.
         browser.execute_script(
             "const parse = JSON.parse, congestion = { bytes: 3 << 20, seconds: 2.5 };
-             JSON.parse = (text) => parse(text, (_, on) => (on?.state === 'PRIM' ? { ...on, congestion } : on))",
+             JSON.parse = (text) => parse(text, (_, on) => (on?.state === 'PRIM' ? { ...on, \
+                 congestion } : on))",
         );
         // The daemon sends a status to the page only when it changes, so cause a change.
         site.nodes[1].send_module_request("failover", json!({ "on": false }));

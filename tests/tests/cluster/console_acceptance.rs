@@ -1,4 +1,5 @@
-//! The first session of a new user, in the browser alone. Each result is also verified from outside.
+//! The first session of a new user, in the browser alone. Each result is also verified
+//! from outside.
 
 use crate::console::{
     Browser, ENTER, create_postgresql_servers, protect_postgresql_in_browser, run_sql,

@@ -150,8 +150,8 @@ fn every_route_rejects_unknown_input() {
     });
 }
 
-/// Sends 50 wrong links. Then sends wrong passwords from 100 addresses, followed by a correct one, and
-/// prints the number of guesses that were evaluated before it, and its duration in seconds.
+/// Sends 50 wrong links. Then sends wrong passwords from 100 addresses, followed by a correct one,
+/// and prints the number of guesses that were evaluated before it, and its duration in seconds.
 const GUESS_LOGINS: &str = r#"
 import http.client, json, ssl, sys, time
 tls = ssl._create_unverified_context()

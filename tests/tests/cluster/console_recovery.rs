@@ -1,5 +1,6 @@
-//! The console's less frequent paths: the cluster's forms, a change that is rolled back, a promotion
-//! that accepts the loss of data, a failed test switchover, edited files and a revoked role.
+//! The console's less frequent paths: the cluster's forms, a change that is rolled back, a
+//! promotion that accepts the loss of data, a failed test switchover,
+//! edited files and a revoked role.
 
 use crate::console::{Browser, ENTER, call_api_as_admin};
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};

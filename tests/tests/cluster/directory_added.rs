@@ -1,4 +1,5 @@
-//! A directory is added to a module: on both nodes, by mistake on only one, or while the primary fails.
+//! A directory is added to a module: on both nodes, by mistake on only one,
+//! or while the primary fails.
 
 use crate::SCENARIO_TIMEOUT;
 use crate::backup::{run, spawn, wait_until, with_witness};
@@ -156,8 +157,8 @@ fn readded_directory_is_resynchronised_after_a_conflict_copy() {
     });
 }
 
-/// Starts a module with a witness and one directory. Returns the table of a second one, which has a file
-/// of `size` bytes on the primary.
+/// Starts a module with a witness and one directory. Returns the table of a second one, which has a
+/// file of `size` bytes on the primary.
 fn start_before_addition(lab: &Arc<Lab>, size: usize) -> (Site, String) {
     let setup = Setup {
         directories: 2,
@@ -220,7 +221,8 @@ fn secondary_takes_over_without_the_new_directory_before_the_commit() {
             a.edit_module(|text| text + &table);
             wait_until(
                 a,
-                "fails 2 'a is the secondary of ledger, and has files' understudy config apply --dry-run",
+                "fails 2 'a is the secondary of ledger, and has files' understudy config \
+                 apply --dry-run",
             );
             run(a, "mv $SECOND/added .");
             run(b, "mv added $SECOND");

@@ -81,8 +81,9 @@ fn wait_until(node: &Node, condition: &str) {
 
 const HAS_SCRATCH: &str = "findmnt --mountpoint \"$1\" | grep -q understudy-scratch";
 /// Imitates a destructive package script. Files may vanish meanwhile on a running secondary.
-const DAMAGE: &str = "chown -R 7:7 \"$1\" || chown 7:7 \"$1\"; chmod 700 \"$1\"; echo x > \"$1/junk\"; \
-    for file in \"$1\"/* \"$1/.understudy/identity\"; do [ ! -f \"$file\" ] || : > \"$file\"; done";
+const DAMAGE: &str = "chown -R 7:7 \"$1\" || chown 7:7 \"$1\"; chmod 700 \"$1\"; echo x > \
+                      \"$1/junk\"; for file in \"$1\"/* \"$1/.understudy/identity\"; \
+                      do [ ! -f \"$file\" ] || : > \"$file\"; done";
 const IS_UNDAMAGED: &str = "[ ! -e \"$1/junk\" ] && [ -z \"$(find \"$1\" -uid 7)\" ]";
 
 /// Reboots the secondary, powers the primary off, and checks that nothing was lost.
@@ -182,7 +183,8 @@ fn node_in_maintenance_stays_stopped_and_discards_local_changes() {
         assert_refused(a, "promote ledger --accept outdated", "node_maintenance");
         assert_refused(a, "unguard ledger --node a", "maintenance");
 
-        // A new daemon reads the replica, not the layer, and a change of configuration starts nothing.
+        // A new daemon reads the replica, not the layer, and a change of configuration
+        // starts nothing.
         a.reexecute_daemon();
         wait_for_warning(a, "node_maintenance");
         assert_eq!(a.module_status()["data"], "outdated");

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use tests::cluster::{Node, REACTION_TIMEOUT, Setup, Site};
 use tests::lab::{Lab, run_scenario};
 
-/// Starts a mirror whose application does not stop while the file `gate` exists in the lab's directory.
+/// Starts a mirror whose application does not stop while the file `gate` exists in the
+/// lab's directory.
 pub fn start_with_gate(lab: &Arc<Lab>, setup: Setup) -> Site {
     let mut site = Site::create_without_starting(lab, setup);
     add_gate(lab, &site);
@@ -41,7 +42,8 @@ fn hold_change(site: &Site, code: u8) -> std::process::Child {
     let command = spawn(
         a,
         &format!(
-            "touch gate; code=0; $U config apply --yes > output 2>&1 || code=$?; cat output; [ $code = {code} ]"
+            "touch gate; code=0; $U config apply --yes > output 2>&1 || code=$?; cat output; \
+             [ $code = {code} ]"
         ),
     );
     wait_until(
@@ -71,11 +73,15 @@ fn change_excludes_other_commands_and_is_cancelled_from_the_other_node() {
         let site = start_with_gate(lab, with_witness());
         let [a, b] = &site.nodes;
         let command = hold_change(&site, 1);
-        run(b, "for command in 'config apply' 'key rotate' 'maintenance on --yes' 'maintenance on ledger' \\
+        run(
+            b,
+            "for command in 'config apply' 'key rotate' 'maintenance on --yes' \
+'maintenance on ledger' \\
                 'restore ledger --undo' 'unguard ledger' 'start ledger'; do
                 fails 3 'a change of the configuration is in progress on a' understudy $command
             done
-            understudy cancel --dry-run | grep 'would be cancelled'; understudy cancel --no-wait");
+            understudy cancel --dry-run | grep 'would be cancelled'; understudy cancel --no-wait",
+        );
         wait_until(a, "grep 'rolling back: it was cancelled' output");
         run(
             b,
@@ -116,7 +122,8 @@ fn stop_interrupts_a_change_and_the_module_stays_stopped() {
         assert_succeeds(command);
         run(
             a,
-            "grep 'stop ledger` has interrupted it; the previous configuration is in effect' output",
+            "grep 'stop ledger` has interrupted it; the previous configuration is in \
+             effect' output",
         );
         assert_files(&site, false);
         for node in [a, b] {

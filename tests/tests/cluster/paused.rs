@@ -175,8 +175,8 @@ fn run_paused_primary_scenario(
     });
 }
 
-/// Regression test: the kernel closed a replication connection after 5 to 10 s of silence, whatever the
-/// profile. If it was the idle one, the pair stayed in sync, but could no longer be verified.
+/// Regression test: the kernel closed a replication connection after 5 to 10 s of silence, whatever
+/// the profile. If it was the idle one, the pair stayed in sync, but could no longer be verified.
 #[test]
 fn connections_survive_a_silence_that_the_profile_tolerates() {
     run_scenario("c-silent", SCENARIO_TIMEOUT, |lab| {

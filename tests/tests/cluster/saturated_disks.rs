@@ -1,4 +1,5 @@
-//! Both nodes have a hard disk that the application keeps saturated. A slow disk is not a failed one.
+//! Both nodes have a hard disk that the application keeps saturated.
+//! A slow disk is not a failed one.
 
 use crate::SCENARIO_TIMEOUT;
 use std::fs;

@@ -91,8 +91,8 @@ fn assert_switchover_replaces_manually_started_app(name: &str, edits: &[(&str, &
     });
 }
 
-/// Regression test: each poll of a restore cancelled the search for the application, so a search that
-/// took more than 200 ms kept the application stopped.
+/// Regression test: each poll of a restore cancelled the search for the application, so a search
+/// that took more than 200 ms kept the application stopped.
 #[test]
 fn restore_ends_although_the_probe_script_is_slow() {
     run_scenario("c-slow-probe", SCENARIO_TIMEOUT, |lab| {

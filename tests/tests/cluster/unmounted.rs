@@ -136,7 +136,8 @@ fn unmount_by_the_stop_script_does_not_fail_a_swap() {
     });
 }
 
-/// Regression test: Redis refused to exit without saving, which delayed the handover by `stop_timeout`.
+/// Regression test: Redis refused to exit without saving, which delayed the handover
+/// by `stop_timeout`.
 #[test]
 fn forced_unmount_does_not_wait_for_the_application() {
     run_scenario("c-unmount-force", SCENARIO_TIMEOUT, |lab| {

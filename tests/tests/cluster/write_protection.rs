@@ -48,7 +48,8 @@ fn respawning_reader_does_not_prevent_a_takeover() {
         let [a, b] = &site.nodes;
         fs::write(a.mounted_dir().join("canary"), "text").expect("write a file");
         let script = format!(
-            "(while :; do sh -c 'while exec 5< {}/canary; do sleep 0.01; done'; done) > /dev/null 2>&1 &",
+            "(while :; do sh -c 'while exec 5< {}/canary; do sleep 0.01; done'; \
+             done) > /dev/null 2>&1 &",
             b.data[0].display()
         );
         b.host.run(["sh", "-c", &script]);
@@ -65,7 +66,8 @@ fn backing_directory_is_never_writable_during_role_changes() {
     run_scenario("c-covered", SCENARIO_TIMEOUT, |lab| {
         let site = Site::start_in_sync(lab, Setup::default());
         let a = &site.nodes[0];
-        // The replicating mount hides this file, so only the backing directory can grant the access.
+        // The replicating mount hides this file, so only the backing directory can
+        // grant the access.
         let files = site
             .nodes
             .each_ref()

@@ -19,8 +19,8 @@ const ASYNCHRONOUS_DSYNC: Cell = Cell {
     placement: Placement::Overwrite,
 };
 
-/// Records the flush calls of both engines with strace. A range is flushed with `msync`, whose file only
-/// the preceding `mmap` shows.
+/// Records the flush calls of both engines with strace. A range is flushed with `msync`, whose file
+/// only the preceding `mmap` shows.
 struct FlushTrace<'a> {
     rig: &'a Rig,
     tracers: [Child; 2],
@@ -153,8 +153,8 @@ fn change_after_a_synchronous_write_needs_its_own_flush() {
     });
 }
 
-/// In a directory, all but the first writes flush only their own range. In a volume, the flushes contend,
-/// so that the writes are flushed in their place.
+/// In a directory, all but the first writes flush only their own range. In a volume, the flushes
+/// contend, so that the writes are flushed in their place.
 #[test]
 fn concurrent_commits_to_one_file_are_durable() {
     const SLOT: usize = 1 << 20;
@@ -280,8 +280,8 @@ fn sync_option_of_the_backing_mount_makes_writes_durable() {
     });
 }
 
-/// Regression test: each commit to a growing file wrote new blocks of the image, and therefore waited for
-/// the journal of the backing file system.
+/// Regression test: each commit to a growing file wrote new blocks of the image, and therefore
+/// waited for the journal of the backing file system.
 #[test]
 fn image_is_initialized_ahead_of_a_log() {
     const BLOCK: usize = 4096;

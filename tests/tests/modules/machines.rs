@@ -54,7 +54,16 @@ fn render_qemu_arguments(disk: &Path, drive_options: &str) -> String {
         disk.display()
     );
     format!(
-        "# one argument a line\n-machine\npc,accel=tcg\n-m\n16\n-display\nnone\n-nodefaults\n\n-drive\n{drive}\n"
+        "# one argument a line\n\
+         -machine\n\
+         pc,accel=tcg\n\
+         -m\n\
+         16\n\
+         -display\n\
+         none\n\
+         -nodefaults\n\n\
+         -drive\n\
+         {drive}\n"
     )
 }
 

@@ -73,7 +73,9 @@ macro_rules! test_both_flavors {
 
             #[test]
             fn on_mysql() {
-                super::run_if_mysql_installed(|flavor| super::run_with_database(flavor, stringify!($name), super::$name));
+                super::run_if_mysql_installed(|flavor| {
+                    super::run_with_database(flavor, stringify!($name), super::$name)
+                });
             }
         }
     )*};

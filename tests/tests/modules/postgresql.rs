@@ -526,7 +526,8 @@ fn user_cannot_become_root() {
         database.append_to_config("unix_socket_directories = '/run/postgresql'\n");
         attacker.plant_malicious_state_files();
         attacker.run_as_application_user(&format!(
-            "cd {data}; ln -s \"$ROOTS\" base/pgsql_tmp; rm -rf pg_stat_tmp; ln -s \"$ROOTS\" pg_stat_tmp; mkdir -p x/PG_1
+            "cd {data}; ln -s \"$ROOTS\" base/pgsql_tmp; rm -rf pg_stat_tmp; \
+ln -s \"$ROOTS\" pg_stat_tmp; mkdir -p x/PG_1
             ln -s \"$ROOTS\" x/PG_1/pgsql_tmp; ln -s {data}/x pg_tblspc/77; ln -s x 'pg_tblspc/a\nb'
             rm -f postmaster.pid; mkfifo postmaster.pid /run/postgresql/.s.PGSQL.5432.lock"
         ));

@@ -207,8 +207,8 @@ fn compose_project_with_the_env_file_of_another_user_is_stopped_without_compose(
     });
 }
 
-/// A SQL*Plus stub. An instance is a process that is named like PMON: in upper case on its command line, and
-/// otherwise in lower case.
+/// A SQL*Plus stub. An instance is a process that is named like PMON: in upper case on its command
+/// line, and otherwise in lower case.
 const SQLPLUS: &str = r#"
 text=$(cat)
 open() { [ -e "$STAND_IN/open" ]; }
@@ -346,7 +346,8 @@ fn oracle_lifecycle() {
     });
 }
 
-/// A sqlcmd stub. One database is reported as recovering in the first two queries, and another is always restoring.
+/// A sqlcmd stub. One database is reported as recovering in the first two queries, and another is
+/// always restoring.
 const SQLCMD: &str = r#"
 for text; do :; done
 pid=$(cat "$STAND_IN/server" 2> /dev/null)
@@ -433,7 +434,8 @@ fn sqlserver_lifecycle() {
     });
 }
 
-/// A stub for k3s and its kubectl. It becomes ready at the second query, and its node is named `one`.
+/// A stub for k3s and its kubectl. It becomes ready at the second query,
+/// and its node is named `one`.
 const K3S: &str = r#"
 case "$1 $2" in
     "server "*) echo $$ > "$STAND_IN/server"; exec sleep 600 ;;
@@ -629,7 +631,8 @@ fn libvirt_guest_lifecycle() {
     run_with_stubs("module-kvm-libvirt", "kvm", |mut rig| {
         let images = rig.host.dir.join("images");
         fs::create_dir(&images).unwrap();
-        let xml = "<domain><os><nvram template='x'>/var/lib/libvirt/qemu/nvram/win.fd</nvram></os><driver cache='unsafe'/></domain>\n";
+        let xml = "<domain><os><nvram template='x'>/var/lib/libvirt/qemu/nvram/win.fd</nvram></\
+                   os><driver cache='unsafe'/></domain>\n";
         fs::write(images.join("domain.xml"), xml).unwrap();
         rig.install_stub("virsh", VIRSH);
         rig.set_variable("IMAGES", path_as_str(&images));
@@ -712,7 +715,13 @@ fn command_runs_in_transient_unit_under_systemd() {
         rig.set_variable("APP_COMMAND", "sleep 600");
         rig.run_script("start").assert_success();
         let calls = rig.take_stub_call_log();
-        assert!(calls.contains("--unit=understudy-app-tried-application.service --uid=root --property=KillMode=mixed"), "{calls}");
+        assert!(
+            calls.contains(
+                "--unit=understudy-app-tried-application.service --uid=root \
+                 --property=KillMode=mixed"
+            ),
+            "{calls}"
+        );
         rig.run_script("check-running").assert_success();
         rig.run_script("stop").assert_success();
         rig.assert_not_running("sleep");

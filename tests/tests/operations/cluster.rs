@@ -1,7 +1,8 @@
 //! A model of two daemons with one mirror and a witness, which performs the steps of operations.
 //!
-//! It uses the product's locks, but reduces failover to its result: the module runs on a node that has the
-//! current data. There are two revisions of the configuration, which differ by one [`Change`].
+//! It uses the product's locks, but reduces failover to its result: the module runs on a node that
+//! has the current data. There are two revisions of the configuration,
+//! which differ by one [`Change`].
 
 use super::keys::Keys;
 use cluster_api::apply::{

@@ -1,5 +1,5 @@
-//! Runs the product's operations against a model of the daemons in virtual time, with a fault, a command or
-//! another operation at every step; see `docs/simulation.md`.
+//! Runs the product's operations against a model of the daemons in virtual time, with a fault, a
+//! command or another operation at every step; see `docs/simulation.md`.
 
 #![allow(clippy::unwrap_used)] // A panic is how a test fails.
 
@@ -239,9 +239,11 @@ impl Daemon for Connection<'_> {
                 Ok(json!({}))
             }
             // A comparison finds one difference. The free space is not reported.
-            Request::Engine(_) if cluster.primary == Some(to) => Ok(
-                json!({ "schema": 1, "node": NAMES[to], "answer": { "phase": "done", "difference_count": 1 } }),
-            ),
+            Request::Engine(_) if cluster.primary == Some(to) => Ok(json!({
+                "schema": 1,
+                "node": NAMES[to],
+                "answer": { "phase": "done", "difference_count": 1 },
+            })),
             _ => fail(FailureKind::Refused, "the node is not the primary"),
         };
         if is_lost {
@@ -287,7 +289,12 @@ impl World {
         fs::create_dir_all(locate_directory(&directories.run))
             .and(fs::create_dir_all(&module))
             .unwrap();
-        let nodes = "[[node]]\nname = 'a'\naddresses = ['10.0.0.1']\n[[node]]\nname = 'b'\naddresses = ['10.0.0.2']";
+        let nodes = "[[node]]\n\
+                     name = 'a'\n\
+                     addresses = ['10.0.0.1']\n\
+                     [[node]]\n\
+                     name = 'b'\n\
+                     addresses = ['10.0.0.2']";
         fs::write(
             directories.config.join("cluster.toml"),
             format!("schema = 1\nname = 'test'\nkey_file = 'key'\n{nodes}"),
@@ -540,8 +547,8 @@ fn run_case((kind, node, disturbance): Case, defect: Option<Defect>) -> Result<u
     })
 }
 
-/// Runs each of `kinds` on each node, with each of `disturbances` at every step, unless `is_selected` returns
-/// false for the case. Returns the violations.
+/// Runs each of `kinds` on each node, with each of `disturbances` at every step, unless
+/// `is_selected` returns false for the case. Returns the violations.
 fn list_violations(
     kinds: &[Kind],
     disturbances: &[Disturbance],

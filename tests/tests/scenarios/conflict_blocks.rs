@@ -123,8 +123,8 @@ impl Site {
         assert_eq!(listed["snapshot"][0]["state"], "available", "{listed}");
     }
 
-    /// Exports the oldest conflict copy, which must have `mixed` inexact names. Returns its entry in
-    /// the list, and the directory.
+    /// Exports the oldest conflict copy, which must have `mixed` inexact names. Returns its entry
+    /// in the list, and the directory.
     #[track_caller]
     fn export(&self, mixed: usize) -> (Value, PathBuf) {
         let copy = self.run_conflicts(&[])["conflict_copies"][0].take();

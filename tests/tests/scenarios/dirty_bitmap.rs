@@ -15,7 +15,8 @@ use tests::lab::{Lab, run_scenario};
 use tests::pair::Pair;
 use tests::tree::{Ignore, list_tree_differences};
 
-/// The size of the file. It is one region of the activity log, so that only the bitmap tells its writes apart.
+/// The size of the file. It is one region of the activity log, so that only the bitmap tells its
+/// writes apart.
 const SIZE: usize = 4 << 20;
 /// The distance between two writes.
 const STRIDE: u64 = 64 << 10;
@@ -44,7 +45,8 @@ impl Rig {
         rig
     }
 
-    /// Starts the primary with the setting `fault` of `UNDERSTUDY_TEST_STEP`, if any. It may have exited.
+    /// Starts the primary with the setting `fault` of `UNDERSTUDY_TEST_STEP`, if any.
+    /// It may have exited.
     fn start_alone(&self, fault: &str) -> Engine {
         let mut command = (self.pair.primary_engine_command().args(["--alone"]))
             .env("UNDERSTUDY_TEST_BOOT_ID", &format!("boot-{}", self.boots));
@@ -101,8 +103,8 @@ impl Rig {
     }
 }
 
-/// Cuts the power after a write that follows a clean restart, and puts the metadata `files` of the clean
-/// stop back. Returns the differences after the resync.
+/// Cuts the power after a write that follows a clean restart, and puts the metadata `files` of the
+/// clean stop back. Returns the differences after the resync.
 fn resync_with_stale_files(lab: &Arc<Lab>, files: &[&str]) -> Vec<String> {
     let mut rig = Rig::new(lab);
     rig.write_alone_and_stop();
@@ -124,7 +126,8 @@ fn bitmap_that_outlives_a_power_cut_is_ignored() {
     });
 }
 
-/// Negative control: with the old activity log, the disk looks as if the invalidation had not been durable.
+/// Negative control: with the old activity log, the disk looks as if the invalidation had not
+/// been durable.
 #[test]
 fn checker_detects_a_bitmap_that_was_not_invalidated() {
     run_scenario("stale-bitmap-control", LIMIT, |lab| {
@@ -136,8 +139,8 @@ fn checker_detects_a_bitmap_that_was_not_invalidated() {
     });
 }
 
-/// Runs a primary that loads the bitmap, writes and saves it again, and cuts its power afterwards. Returns
-/// the engine's log.
+/// Runs a primary that loads the bitmap, writes and saves it again, and cuts its power afterwards.
+/// Returns the engine's log.
 fn run_cycle_with_fault(rig: &mut Rig, fault: &str) -> String {
     rig.write_alone_and_stop();
     let mut engine = rig.start_alone(fault);

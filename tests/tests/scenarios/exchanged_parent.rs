@@ -1,22 +1,25 @@
-//! A parent of the mount point is exchanged just before the mount. Regression tests: the user's files
-//! were mounted on the directory to which the path then led.
+//! A parent of the mount point is exchanged just before the mount. Regression tests: the user's
+//! files were mounted on the directory to which the path then led.
 
 use crate::LIMIT;
 use std::fs;
 use tests::engine::{DEFAULT_TIMEOUT, EngineBuilder, poll_until_some};
 use tests::lab::run_scenario;
 
-/// Starts a primary on `directory`, and exchanges `app` during the mount of `fs_type` on `app/data`.
+/// Starts a primary on `directory`, and exchanges `app` during the mount of `fs_type`
+/// on `app/data`.
 fn check(directory: &'static str, fs_type: &'static str, options: &'static [&str]) {
     run_scenario(&format!("exchanged-{fs_type}"), LIMIT, move |lab| {
         let host = lab.start_host("a");
         let run =
             |script: &str| host.run(["sh", "-ec", &format!("cd {}; {script}", host.dir.display())]);
-        run("mkdir -p app/data decoy canary image /dev/understudy; mount -t tmpfs none /dev/understudy
+        run("mkdir -p app/data decoy canary image /dev/understudy; \
+mount -t tmpfs none /dev/understudy
              ln -s ../canary decoy/data; chown -hR 65534 app decoy");
         // strace logs each call, and holds it before and after its execution.
         let wrapper = format!(
-            "env -C {} strace -f -o calls -e trace=mount -e inject=mount:delay_enter=1s:delay_exit=1s",
+            "env -C {} strace -f -o calls -e trace=mount -e \
+             inject=mount:delay_enter=1s:delay_exit=1s",
             host.dir.display()
         );
         let wrapper: Vec<String> = wrapper.split(' ').map(String::from).collect();

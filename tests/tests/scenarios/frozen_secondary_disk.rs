@@ -31,7 +31,12 @@ fn frozen_secondary_is_dropped_and_later_resynced() {
         // second case, the primary never reports a stall.
         file.write_all_at(&[7; 8192], 0).expect("write");
         drop(file);
-        let is_stall_report = |event: &OutputEvent| matches!(event, OutputEvent::State { reason_code, .. } if reason_code == "peer_stalled");
+        let is_stall_report = |event: &OutputEvent| {
+            matches!(
+                event,
+                OutputEvent::State { reason_code, .. } if reason_code == "peer_stalled"
+            )
+        };
         pair.primary().wait_for_event_since(
             mark,
             "a report of the stalled disk",
@@ -76,7 +81,12 @@ fn flush_that_hangs_on_an_idle_device_ends_the_session() {
         file.write_all_at(&[7; 8192], 0).expect("write");
         file.sync_all().expect("fsync");
         // The primary's own limit for a flush is reported with another reason.
-        let is_stall_report = |event: &OutputEvent| matches!(event, OutputEvent::State { reason, .. } if reason.contains("has completed no write"));
+        let is_stall_report = |event: &OutputEvent| {
+            matches!(
+                event,
+                OutputEvent::State { reason, .. } if reason.contains("has completed no write")
+            )
+        };
         pair.primary().wait_for_event_since(
             mark,
             "the secondary's report of the hung flush",

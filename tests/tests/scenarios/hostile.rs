@@ -203,8 +203,8 @@ fn extended_attributes_are_limited_to_what_a_resync_can_send() {
     }
 }
 
-/// Regression test: a resync to ext4 added an empty attribute before it shrank another one, and Btrfs
-/// refused to enlarge a value in a crowded tree node.
+/// Regression test: a resync to ext4 added an empty attribute before it shrank another one, and
+/// Btrfs refused to enlarge a value in a crowded tree node.
 #[test]
 fn attributes_are_resized_regardless_of_their_layout_on_the_secondary() {
     for (fs_type, large) in [("ext4", 3900), ("btrfs", 16_000)] {
@@ -235,7 +235,8 @@ fn attributes_are_resized_regardless_of_their_layout_on_the_secondary() {
     }
 }
 
-/// Regression test: only XFS changes the mtime of exchanged directories, and the copies then differed.
+/// Regression test: only XFS changes the mtime of exchanged directories,
+/// and the copies then differed.
 #[test]
 fn directories_that_are_exchanged_keep_their_mtime_on_an_xfs_secondary() {
     run_scenario("hostile-exchange", LIMIT, |lab| {

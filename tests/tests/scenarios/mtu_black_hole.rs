@@ -81,7 +81,13 @@ impl Writers {
 }
 
 fn assert_reports_mtu_problem(engine: &Engine, mark: usize) {
-    let is_match = |event: &OutputEvent| matches!(event, OutputEvent::State { state, reason, .. } if state == "ALONE" && reason.contains("smaller MTU"));
+    let is_match = |event: &OutputEvent| {
+        matches!(
+            event,
+            OutputEvent::State { state, reason, .. }
+                if state == "ALONE" && reason.contains("smaller MTU")
+        )
+    };
     engine.wait_for_event_since(
         mark,
         "a report of the MTU problem",
@@ -178,7 +184,13 @@ fn stalled_secondary_disk_during_resync_does_not_block_writes() {
         pair.primary().wait_ready();
         let mark = pair.primary().event_count();
         let writers = Writers::start(&pair.mount_path());
-        let is_stall_report = |event: &OutputEvent| matches!(event, OutputEvent::State { state, reason, .. } if state == "ALONE" && reason.contains("applied nothing"));
+        let is_stall_report = |event: &OutputEvent| {
+            matches!(
+                event,
+                OutputEvent::State { state, reason, .. }
+                    if state == "ALONE" && reason.contains("applied nothing")
+            )
+        };
         pair.primary().wait_for_event_since(
             mark,
             "a report of the stalled disk",

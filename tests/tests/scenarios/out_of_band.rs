@@ -443,7 +443,10 @@ fn resync_during_startup_scan_preserves_edit_in_removed_directory() {
         pair.secondary = hold.spawn(pair.secondary_engine_command());
         pair.secondary()
             .wait_for_event_since(0, "the refusal", DEFAULT_TIMEOUT, |event| {
-                matches!(event, OutputEvent::State { reason, .. } if reason.contains("was modified"))
+                matches!(
+                    event,
+                    OutputEvent::State { reason, .. } if reason.contains("was modified")
+                )
             });
         hold.release();
         assert_converged_and_file_in_conflict_copy(pair, "base/deep/three", &edited);
@@ -467,8 +470,11 @@ fn create_pair_with_blocked_resync(lab: &Arc<Lab>) -> Pair {
     for _ in 0..2 {
         let mut primary = pair.primary_engine_command().spawn();
         primary.wait_for_event_since(0, "the failed conflict copy", DEFAULT_TIMEOUT, |event| {
-                matches!(event, OutputEvent::State { reason, .. } if reason.contains("not enough free space"))
-            });
+            matches!(
+                event,
+                OutputEvent::State { reason, .. } if reason.contains("not enough free space")
+            )
+        });
         primary.kill();
         good.assert_all_in_tree(&pair.replica_path());
     }

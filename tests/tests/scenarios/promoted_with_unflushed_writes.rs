@@ -60,12 +60,13 @@ fn received_writes_are_flushed_before_peer_clears_dirty_regions() {
             .wait_exit(DEFAULT_TIMEOUT);
         // Wait for the event, not the state: the secondary may already have noticed that the
         // primary is gone.
-        a.engine().wait_for_event_since(
-            0,
-            "in sync",
-            DEFAULT_TIMEOUT,
-            |event| matches!(event, OutputEvent::State { reason_code, .. } if reason_code == "in_sync"),
-        );
+        a.engine()
+            .wait_for_event_since(0, "in sync", DEFAULT_TIMEOUT, |event| {
+                matches!(
+                    event,
+                    OutputEvent::State { reason_code, .. } if reason_code == "in_sync"
+                )
+            });
         b.kill();
         let image = b.freeze_and_snapshot_disk();
         b.boot_from_image(image);

@@ -13,7 +13,11 @@ use tests::pair::Pair;
 use tests::tree::{Ignore, list_tree_differences};
 
 fn reports_full_disk(reported: &OutputEvent) -> bool {
-    matches!(reported, OutputEvent::State { reason, .. } if reason.contains("No space") || reason.contains("full") || reason.contains("space"))
+    matches!(
+        reported,
+        OutputEvent::State { reason, .. }
+            if reason.contains("No space") || reason.contains("full") || reason.contains("space")
+    )
 }
 
 /// Fills the secondary's disk to the last block.

@@ -42,8 +42,8 @@ fn resync_replaces_zeros_with_hole() {
     });
 }
 
-/// Regression test: the secondary kept reservations that the primary had released, and XFS allocated
-/// the holes of a new file. Equal disks were then too small for the resync.
+/// Regression test: the secondary kept reservations that the primary had released, and XFS
+/// allocated the holes of a new file. Equal disks were then too small for the resync.
 #[test]
 fn resync_leaves_no_blocks_that_the_primary_lacks() {
     for fs_type in ["xfs", "ext4", "btrfs"] {

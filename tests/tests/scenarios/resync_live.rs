@@ -46,7 +46,13 @@ fn start_resync_under_load(pair: &mut Pair, shape: Shape, seed: u64, options: &[
 }
 
 fn finish_resync_and_compare_trees(pair: Pair, storm: Storm, shape: Shape) {
-    let is_disconnect = |reported: &OutputEvent| matches!(reported, OutputEvent::State { state, reason_code, .. } if state == "ALONE" && reason_code != "resync");
+    let is_disconnect = |reported: &OutputEvent| {
+        matches!(
+            reported,
+            OutputEvent::State { state, reason_code, .. }
+                if state == "ALONE" && reason_code != "resync"
+        )
+    };
     let reported = pair
         .primary()
         .wait_for_event_since(0, "PRIM", RESYNC_TIMEOUT, |reported| {

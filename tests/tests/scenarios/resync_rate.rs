@@ -38,7 +38,12 @@ fn resync_honours_rate_limit() {
             true,
         );
         workload.wait_acknowledged(50, LIMIT);
-        let is_in_sync = |event: &OutputEvent| matches!(event, OutputEvent::State { state, .. } if state == "PRIM");
+        let is_in_sync = |event: &OutputEvent| {
+            matches!(
+                event,
+                OutputEvent::State { state, .. } if state == "PRIM"
+            )
+        };
         pair.primary()
             .wait_for_event_since(0, "PRIM", LIMIT, is_in_sync);
         assert!(

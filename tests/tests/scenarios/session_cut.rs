@@ -30,7 +30,13 @@ fn crash_during_session_setup_does_not_force_full_resync() {
             0,
             "a resync of the dirty regions",
             DEFAULT_TIMEOUT,
-            |event| matches!(event, OutputEvent::State { reason, .. } if reason.contains("only the changed data is compared")),
+            |event| {
+                matches!(
+                    event,
+                    OutputEvent::State { reason, .. }
+                        if reason.contains("only the changed data is compared")
+                )
+            },
         );
         pair.wait_in_sync();
         pair.stop_and_compare();

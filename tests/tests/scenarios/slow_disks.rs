@@ -38,7 +38,8 @@ impl Rig {
         rig
     }
 
-    /// Creates a stopped pair in which the host `slow` has the simulated disk, which has no latency yet.
+    /// Creates a stopped pair in which the host `slow` has the simulated disk,
+    /// which has no latency yet.
     fn create(lab: &Arc<Lab>, slow: &str) -> Rig {
         let [a, b] = ["a", "b"].map(|name| lab.start_host(name));
         let host = if slow == "a" { &a } else { &b };
@@ -74,8 +75,8 @@ impl Rig {
         (host.path_from_test_process(&mount_point), options)
     }
 
-    /// Leaves a pair whose secondary is stopped. Both nodes have the file `cold`, which is neither cached
-    /// nor dirty.
+    /// Leaves a pair whose secondary is stopped. Both nodes have the file `cold`, which is neither
+    /// cached nor dirty.
     fn start_and_stop_secondary(lab: &Arc<Lab>, slow: &str, length: usize) -> Rig {
         let mut rig = Rig::create(lab, slow);
         fs::write(rig.pair.mount_path().join("cold"), generate_content(length)).expect("write");
@@ -231,7 +232,8 @@ fn synchronous_direct_writes_to_one_file_overlap() {
     });
 }
 
-/// Regression test: the secondary read the partly written pages of unopened files one after another.
+/// Regression test: the secondary read the partly written pages of unopened files one
+/// after another.
 #[test]
 fn cold_secondary_overlaps_the_reads_of_many_files() {
     const FILES: usize = 400;
@@ -473,7 +475,8 @@ fn saturated_disk_does_not_disconnect_a_volume() {
         return;
     }
     run_scenario("saturated-volume", 6 * LIMIT, |lab| {
-        // The secondary's disk is the harder case, because the primary's does not slow the writers down.
+        // The secondary's disk is the harder case, because the primary's does not slow the
+        // writers down.
         let mut rig = Rig::create(lab, "b");
         let (volume, options) = rig.prepare_volume("1GiB");
         rig.pair

@@ -70,7 +70,13 @@ fn hung_fsync_disconnects_secondary() {
         let mut file = File::create(pair.mount_path().join("file")).expect("create");
         file.write_all(b"to be synced").expect("write");
         file.sync_all().expect("fsync");
-        let is_stall_report = |event: &OutputEvent| matches!(event, OutputEvent::State { state, reason, .. } if state == "ALONE" && reason.contains("check its disk"));
+        let is_stall_report = |event: &OutputEvent| {
+            matches!(
+                event,
+                OutputEvent::State { state, reason, .. }
+                    if state == "ALONE" && reason.contains("check its disk")
+            )
+        };
         pair.primary().wait_for_event_since(
             mark,
             "a report of the stalled disk",

@@ -423,8 +423,9 @@ fn eio_while_saving_snapshot_is_handled_at_every_step() {
     check_fault_at_each_snapshot_step("snapshot-save-eio", Fault::Io);
 }
 
-/// Cuts the secondary's power before write number `write` of a resync. The earlier writes have reached the
-/// disk, whether or not the undo log has. Returns the differences that remain after the rollback.
+/// Cuts the secondary's power before write number `write` of a resync. The earlier writes have
+/// reached the disk, whether or not the undo log has. Returns the differences that remain after
+/// the rollback.
 fn roll_back_after_power_cut_in_batch(rig: &mut Rig, write: u64, loses_log: bool) -> Vec<String> {
     rig.pair.primary.take().expect("it is running").stop();
     rig.stop_secondary();

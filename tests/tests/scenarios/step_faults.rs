@@ -114,7 +114,10 @@ fn is_up_to_date(engine: &Engine, expected: &str) -> bool {
         .iter()
         .rfind(|line| matches!(line, OutputEvent::State { .. }));
     output.contains(&OutputEvent::Ready)
-        && matches!(last, Some(OutputEvent::State { state, data, .. }) if state == expected && data == "uptodate")
+        && matches!(
+            last,
+            Some(OutputEvent::State { state, data, .. }) if state == expected && data == "uptodate"
+        )
 }
 
 fn stop_both_engines(pair: &mut Pair) {

@@ -87,7 +87,8 @@ fn export_that_would_lose_attributes_fails_and_leaves_the_target_as_it_was() {
     });
 }
 
-/// Regression test: the user replaced a new symbolic link with a file of root, and became its owner.
+/// Regression test: the user replaced a new symbolic link with a file of root,
+/// and became its owner.
 #[test]
 fn owner_of_the_target_cannot_interfere_with_an_export() {
     run_scenario("copy-race", LIMIT, |lab| {

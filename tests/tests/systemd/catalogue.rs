@@ -1,8 +1,8 @@
-//! Protects Debian's applications with one command each, and reads their data with their own clients
-//! after a switchover and after the loss of a host. All of them run on one pair of servers.
+//! Protects Debian's applications with one command each, and reads their data with their own
+//! clients after a switchover and after the loss of a host. All of them run on one pair of servers.
 //!
-//! Each file in `catalogue/` is a shell script that defines the following. `$server` is the address of
-//! the application.
+//! Each file in `catalogue/` is a shell script that defines the following. `$server` is the address
+//! of the application.
 //!
 //! | Name | Runs on | Purpose |
 //! |---|---|---|
@@ -47,7 +47,8 @@ impl Application {
     fn build_command(&self, server: &str, command: &str) -> String {
         format!(
             "set -e; export DEBIAN_FRONTEND=noninteractive; server={server}
-            is_durable() {{ :; }}; administer() {{ :; }}; list() {{ :; }}; list_on_primary() {{ :; }}
+            is_durable() {{ :; }}; administer() {{ :; }}; list() {{ :; }}; \
+                list_on_primary() {{ :; }}
             {}\n{command}",
             self.script
         )
@@ -89,8 +90,8 @@ impl Application {
         );
     }
 
-    /// Protects the application, and returns the name of its module. If the IDs of its accounts differ,
-    /// the commands of the refusal are run first.
+    /// Protects the application, and returns the name of its module. If the IDs of its accounts
+    /// differ, the commands of the refusal are run first.
     fn protect(&self, [one, two]: &[Machine; 2]) -> String {
         let command = "understudy protect $arguments --address $server";
         let plan = one.try_run_shell_command(

@@ -14,8 +14,8 @@ const ADD_VETO: &str = "echo : > /opt/veto
 sed -i '/^User=/i ExecStartPre=+/bin/sh /opt/veto' /etc/systemd/system/shop.service
 systemctl daemon-reload; systemctl enable --now shop";
 
-/// A Perl program that kills the worker of the next operation when it begins the step with the given number.
-/// It fails if the operation has fewer steps.
+/// A Perl program that kills the worker of the next operation when it begins the step with the
+/// given number. It fails if the operation has fewer steps.
 const KILL_WORKER: &str = r#"alarm 300;
 sub pause { select undef, undef, undef, 0.002 }
 pause until ($path) = grep { index($ARGV[1], $_) < 0 } glob "/run/understudy/node/operations/*.journal";
@@ -90,7 +90,8 @@ fn check_refusals(pair: &Pair) {
     two.run_shell_command("rm /srv/shop; mv /srv/real /srv/shop; echo > /srv/shop/orders");
 }
 
-/// The printed commands must neither follow a user's link nor set the mode of a file that a user can replace.
+/// The printed commands must neither follow a user's link nor set the mode of a file that a user
+/// can replace.
 fn check_alignment_of_ids(pair: &Pair) {
     let [one, two] = &pair.nodes;
     two.run_shell_command(

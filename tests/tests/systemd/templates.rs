@@ -116,7 +116,8 @@ pub fn fail_over_mariadb(lab: &Arc<Lab>, image: &Path) {
         systemctl daemon-reload; systemctl start --no-block mariadb
         timeout 60 sh -c 'while [ -e /run/hang ]; do sleep 0.1; done'
         UNDERSTUDY_MODULE=app UNDERSTUDY_DIRECTORIES=/var/lib/mysql MYSQL_DATA=/var/lib/mysql \
-            MYSQL_SOCKET=/run/mysqld/mysqld.sock timeout 120 sh /run/understudy/templates/mariadb/start",
+            MYSQL_SOCKET=/run/mysqld/mysqld.sock timeout 120 sh \
+                /run/understudy/templates/mariadb/start",
     );
 
     // An operator restarts the server through its socket unit. After the module has stopped, that

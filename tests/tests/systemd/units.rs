@@ -85,7 +85,8 @@ pub fn run_units_scenario(lab: &Arc<Lab>, image: &Path) {
     wait_until(two, "cmp /etc/hostname /srv/shop/job");
     one.run_shell_command("! systemctl is-active 'shop*' | grep -x active");
 
-    // A unit that systemd restarts causes a warning, but neither a restart of the others nor a failover.
+    // A unit that systemd restarts causes a warning, but neither a restart of the others
+    // nor a failover.
     two.run_shell_command("touch /run/offline");
     wait_until(two, "understudy status --check | grep recorder");
     wait_until(

@@ -1,5 +1,5 @@
-//! Reinstalls Debian's PostgreSQL and redis on both nodes as `docs/maintenance.md` describes, while a
-//! client writes. The longest client gap of each procedure is printed.
+//! Reinstalls Debian's PostgreSQL and redis on both nodes as `docs/maintenance.md` describes, while
+//! a client writes. The longest client gap of each procedure is printed.
 
 use super::stale_redis::{set_up_redis_module, wait_until};
 use super::{
@@ -197,8 +197,9 @@ fn run_procedures<W: Workload>(pair: Pair, client: W) {
     let invocation = query_invocation(one);
     if module == "cache" {
         two.run_shell_command(&format!(
-            "mv /etc/dpkg/dpkg.cfg.d/understudy /root/hook; ! dpkg -i /var/cache/upgrades/{packages} \
-             && mv /root/hook /etc/dpkg/dpkg.cfg.d/understudy && dpkg --configure -a"
+            "mv /etc/dpkg/dpkg.cfg.d/understudy /root/hook; ! dpkg -i \
+             /var/cache/upgrades/{packages} && mv /root/hook /etc/dpkg/dpkg.cfg.d/understudy && \
+             dpkg --configure -a"
         ));
     }
     upgrade(two);

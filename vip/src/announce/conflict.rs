@@ -250,8 +250,14 @@ mod tests {
         }
 
         #[test]
-        fn mutated_frames_do_not_panic(index in 0_usize..86, value: u8, length in 0_usize..87, v6: bool) {
-            let mut frame = build_announcement_frames(test_addresses()[usize::from(v6)], OTHER_MAC).remove(0);
+        fn mutated_frames_do_not_panic(
+            index in 0_usize..86,
+            value: u8,
+            length in 0_usize..87,
+            v6: bool,
+        ) {
+            let mut frame =
+                build_announcement_frames(test_addresses()[usize::from(v6)], OTHER_MAC).remove(0);
             if let Some(byte) = frame.get_mut(index) {
                 *byte = value;
             }

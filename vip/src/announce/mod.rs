@@ -249,7 +249,8 @@ mod tests {
     #[test]
     fn arp_request_matches_expected_bytes() {
         assert_eq!(build_arp_request(ADDRESS, MAC), [
-            0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x02, 0x42, 0x0a, 0x01, 0x02, 0x03, 0x08, 0x06, // broadcast, local MAC, ARP
+            // broadcast, local MAC, ARP
+            0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x02, 0x42, 0x0a, 0x01, 0x02, 0x03, 0x08, 0x06,
             0x00, 0x01, 0x08, 0x00, 6, 4, 0x00, 0x01, // Ethernet, IPv4, request
             0x02, 0x42, 0x0a, 0x01, 0x02, 0x03, 10, 0, 0, 100, // sender
             0, 0, 0, 0, 0, 0, 10, 0, 0, 100, // target
@@ -280,7 +281,8 @@ mod tests {
         let mac = MacAddr(0x02, 0x42, 0x0a, 0x01, 0x02, 0x03);
         let frame = build_neighbor_advertisement("fd00::64".parse().unwrap(), mac);
         assert_eq!(frame[..54], [
-            0x33, 0x33, 0, 0, 0, 1, 0x02, 0x42, 0x0a, 0x01, 0x02, 0x03, 0x86, 0xdd, // all-nodes multicast, local MAC, IPv6
+            // all-nodes multicast, local MAC, IPv6
+            0x33, 0x33, 0, 0, 0, 1, 0x02, 0x42, 0x0a, 0x01, 0x02, 0x03, 0x86, 0xdd,
             0x60, 0, 0, 0, 0, 32, 58, 255, // 32 bytes of ICMPv6, hop limit 255
             0xfd, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x64, // from the address itself
             0xff, 0x02, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, // to ff02::1
@@ -300,9 +302,14 @@ mod tests {
     #[test]
     fn solicitation_matches_expected_bytes() {
         let mac = MacAddr(0x02, 0x42, 0x0a, 0x01, 0x02, 0x03);
-        let frame = build_neighbor_solicitation("fd00::12:3456".parse().unwrap(), mac, Some("fe80::1".parse().unwrap()));
+        let frame = build_neighbor_solicitation(
+            "fd00::12:3456".parse().unwrap(),
+            mac,
+            Some("fe80::1".parse().unwrap()),
+        );
         assert_eq!(frame[..54], [
-            0x33, 0x33, 0xff, 0x12, 0x34, 0x56, 0x02, 0x42, 0x0a, 0x01, 0x02, 0x03, 0x86, 0xdd, // to the solicited-node multicast group
+            // to the solicited-node multicast group
+            0x33, 0x33, 0xff, 0x12, 0x34, 0x56, 0x02, 0x42, 0x0a, 0x01, 0x02, 0x03, 0x86, 0xdd,
             0x60, 0, 0, 0, 0, 32, 58, 255,
             0xfe, 0x80, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, // from the link-local address
             0xff, 0x02, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, 0x12, 0x34, 0x56,

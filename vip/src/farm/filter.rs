@@ -833,7 +833,10 @@ mod tests {
         );
         let err = Filter::new(&nft, "web").remove_tables().unwrap_err();
         assert!(
-            matches!(&err, FilterError::Kernel(stderr) if stderr.contains("Operation not supported")),
+            matches!(
+                &err,
+                FilterError::Kernel(stderr) if stderr.contains("Operation not supported")
+            ),
             "{err}"
         );
     }

@@ -558,7 +558,11 @@ mod tests {
         }
 
         #[test]
-        fn corrupt_heartbeats_do_not_panic(index in 0_usize..16_000, byte in any::<u8>(), truncated_len in 0_usize..17_000) {
+        fn corrupt_heartbeats_do_not_panic(
+            index in 0_usize..16_000,
+            byte in any::<u8>(),
+            truncated_len in 0_usize..17_000,
+        ) {
             let mut bytes = build_largest_heartbeat().encode();
             let length = bytes.len();
             bytes[index % length] = byte;

@@ -19,8 +19,8 @@ pub const MAX_WEIGHT: u32 = 100;
 pub const MAX_RULES: usize = 64;
 /// The maximum number of virtual addresses in a farm.
 pub const MAX_ADDRESSES: usize = 16;
-/// The maximum product of a farm's servers, virtual addresses and rules. Each combination has packet
-/// counters, and `nft` needs more than a second to load 10,000 of them.
+/// The maximum product of a farm's servers, virtual addresses and rules. Each combination has
+/// packet counters, and `nft` needs more than a second to load 10,000 of them.
 pub const MAX_FORWARDING_PATHS: usize = 2048;
 /// The maximum length of a module or server name, in bytes. The escaped name must fit into a table
 /// name.

@@ -15,8 +15,8 @@
 //! - [`rules`] generates the nftables ruleset.
 //! - [`heartbeat`] defines the messages between servers.
 //!
-//! [`filter`] runs `nft`, `addresses` adds and announces the addresses, and `events` reports changes
-//! of the host. `traffic` detects unanswered clients. [`Farm`] combines them all.
+//! [`filter`] runs `nft`, `addresses` adds and announces the addresses, and `events` reports
+//! changes of the host. `traffic` detects unanswered clients. [`Farm`] combines them all.
 
 mod addresses;
 mod change_log;

@@ -1,4 +1,5 @@
-//! Translates a heartbeat from the server numbers of its sender into those of the receiver (ADR 97).
+//! Translates a heartbeat from the server numbers of its sender into those of the
+//! receiver (ADR 97).
 
 use super::heartbeat::{FarmHeartbeat, MapVersion, MembershipMap, PastDistribution};
 use super::roster::Roster;

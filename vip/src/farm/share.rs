@@ -435,9 +435,13 @@ mod tests {
 
         #[test]
         fn server_loss_moves_only_its_own_clients(
-            weights in prop::collection::vec(0_u32..=100, 2..=32), alive in any::<u32>(), dead in 0_u8..32,
+            weights in prop::collection::vec(0_u32..=100, 2..=32),
+            alive in any::<u32>(),
+            dead in 0_u8..32,
         ) {
-            let serving: Members = (0..weights.len() as Member).filter(|m| alive & (1 << m) != 0).collect();
+            let serving: Members = (0..weights.len() as Member)
+                .filter(|m| alive & (1 << m) != 0)
+                .collect();
             let before = make_weighted_shares(&weights).compute_bucket_owners(serving);
             let after = make_weighted_shares(&weights).compute_bucket_owners(serving.without(dead));
             for (old, new) in before.iter().zip(&after) {
@@ -446,10 +450,19 @@ mod tests {
         }
 
         #[test]
-        fn any_subset_of_equal_weight_servers_gets_even_shares(servers in 2_usize..=32, alive in any::<u32>()) {
-            let serving: Members = (0..servers as Member).filter(|m| alive & (1 << m) != 0).collect();
+        fn any_subset_of_equal_weight_servers_gets_even_shares(
+            servers in 2_usize..=32,
+            alive in any::<u32>(),
+        ) {
+            let serving: Members = (0..servers as Member)
+                .filter(|m| alive & (1 << m) != 0)
+                .collect();
             prop_assume!(!serving.is_empty());
-            prop_assert!(max_deviation_from_ideal_share(&vec![1; servers], serving) < 0.05, "{:?}", serving);
+            prop_assert!(
+                max_deviation_from_ideal_share(&vec![1; servers], serving) < 0.05,
+                "{:?}",
+                serving
+            );
         }
 
         #[test]

@@ -1,8 +1,9 @@
-//! The netlink client for all protocols. The `netlink-packet` crates encode and decode the messages.
+//! The netlink client for all protocols. The `netlink-packet` crates encode and decode
+//! the messages.
 //!
 //! The kernel produces each response within the system call that sends or receives, so a request
-//! needs neither a timeout nor an async runtime. Responses are passed on undecoded, so that a caller
-//! pays only for the parts of a large dump that it needs.
+//! needs neither a timeout nor an async runtime. Responses are passed on undecoded, so that a
+//! caller pays only for the parts of a large dump that it needs.
 
 use rtnetlink::packet_core::{
     DoneBuffer, ErrorBuffer, NLA_HEADER_SIZE, NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR,
@@ -110,8 +111,8 @@ impl Netlink {
     }
 
     /// Sends encoded requests, and passes on at most `limit` responses. It ends at the first
-    /// acknowledgement, error or end of a dump. `EINTR` means that a concurrent change may have made
-    /// a dump skip entries.
+    /// acknowledgement, error or end of a dump. `EINTR` means that a concurrent change may have
+    /// made a dump skip entries.
     pub(super) fn exchange(
         &self,
         requests: &[u8],

@@ -273,8 +273,8 @@ pub fn is_in_network(ip: IpAddr, other: IpAddr, prefix: u8) -> bool {
     }
 }
 
-/// Decodes only the required attributes. A link has dozens, which grow with each kernel version, and
-/// one that cannot be decoded must not hide the interface.
+/// Decodes only the required attributes. A link has dozens, which grow with each kernel version,
+/// and one that cannot be decoded must not hide the interface.
 fn parse_link(payload: &[u8]) -> Option<Interface> {
     let header = LinkHeader::parse(payload).ok()?;
     let attribute = |kind| find_attribute(payload.get(header.buffer_len()..)?, kind);

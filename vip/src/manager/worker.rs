@@ -1,5 +1,6 @@
-//! The thread behind [`super::Manager`]. It performs the I/O for [`decide_reaction_to_address_loss_or_return`], the
-//! pure function that evaluates a watched address.
+//! The thread behind [`super::Manager`]. It performs the I/O for
+//! [`decide_reaction_to_address_loss_or_return`], the pure function that evaluates a
+//! watched address.
 
 use super::desired::{
     self, AddressStatus, DesiredAddress, LossPolicy, LossReason, RecordedAddress,

@@ -157,8 +157,8 @@ fn connections_survive_changes_of_mac_addresses() {
     assert_new_connections_served(&servers, 3, CLIENT);
 }
 
-/// Regression test: the status was OK although the ARP owner dropped the large requests of the other
-/// servers' clients.
+/// Regression test: the status was OK although the ARP owner dropped the large requests of the
+/// other servers' clients.
 #[test]
 fn different_mtus_are_reported() {
     let _lock = acquire_test_lock();

@@ -126,7 +126,12 @@ impl DropRule {
         let is_netdev = hook.contains(" device ");
         let family = if is_netdev { "netdev" } else { "inet" };
         let rules = format!(
-            "table {family} fault {{\nchain c {{\ntype filter hook {hook}\n{condition} drop\n}}\n}}\n"
+            "table {family} fault {{\n\
+             chain c {{\n\
+             type filter hook {hook}\n\
+             {condition} drop\n\
+             }}\n\
+             }}\n"
         );
         host.run_command_line("nft -f -", &rules).unwrap();
         DropRule { host, family }

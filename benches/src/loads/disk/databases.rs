@@ -53,8 +53,8 @@ impl Workload for Pgbench {
 pub struct Sysbench(BTreeMap<BenchConfig, mysql::Database>);
 
 impl Workload for Sysbench {
-    const DESCRIPTION: &str = "sysbench oltp_write_only on MySQL, 32 clients, 1.6 million rows, uniform access, 64 MB \
-         buffer pool";
+    const DESCRIPTION: &str = "sysbench oltp_write_only on MySQL, 32 clients, 1.6 million rows, \
+                               uniform access, 64 MB buffer pool";
     const GOALS: &[Goal] = &[Goal::relative_to_plain("transactions", "tps", 0.7)];
 
     fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {

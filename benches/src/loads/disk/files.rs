@@ -47,12 +47,13 @@ pub(super) fn fill_and_flush(file: &File, size: u64) -> Result<()> {
     Ok(file.sync_data()?)
 }
 
-/// Returns a job in which `threads` read random 8 KiB blocks of the data file. Each has its own part
-/// of the file, so that no block is read twice.
+/// Returns a job in which `threads` read random 8 KiB blocks of the data file. Each has its own
+/// part of the file, so that no block is read twice.
 fn build_reader_job(rig: &Rig, threads: u64) -> String {
     let part = data_size(rig) / threads;
     format!(
-        "filename={DATA_FILE} rw=randread bs=8k numjobs={threads} size={part} offset_increment={part}"
+        "filename={DATA_FILE} rw=randread bs=8k numjobs={threads} size={part} \
+         offset_increment={part}"
     )
 }
 

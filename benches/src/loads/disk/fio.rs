@@ -29,8 +29,8 @@ struct Report {
     jobs: Vec<JobResult>,
 }
 
-/// Runs `jobs` concurrently on existing files in `dir`, for at most `seconds`. Each job is a list of
-/// fio's options, separated by spaces.
+/// Runs `jobs` concurrently on existing files in `dir`, for at most `seconds`. Each job is a list
+/// of fio's options, separated by spaces.
 pub fn run_fio(dir: &Path, seconds: u64, jobs: &[&str]) -> Result<Vec<JobResult>> {
     let mut fio = Command::new("fio");
     fio.current_dir(dir)

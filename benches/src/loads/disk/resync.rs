@@ -1,5 +1,5 @@
-//! Resyncs, the first copy and `verify` on simulated disks. After each, an independent checker compares
-//! the replicas.
+//! Resyncs, the first copy and `verify` on simulated disks. After each, an independent checker
+//! compares the replicas.
 
 use super::files::{DATA_FILE, create_data_file, data_size};
 use super::{Goal, REPLICATED_CONFIGS, Workload, measure_cold};
@@ -65,8 +65,8 @@ impl Writer {
     }
 }
 
-/// Stops the secondary, calls `change`, and returns the seconds from the start of the secondary's process
-/// until the pair is in sync.
+/// Stops the secondary, calls `change`, and returns the seconds from the start of the secondary's
+/// process until the pair is in sync.
 fn measure_resync(
     rig: &mut Rig,
     config: BenchConfig,
@@ -243,7 +243,8 @@ impl Workload for BusyDatabase {
                 let alone = database.run_pgbench_with_clients(CLIENTS, away)?.tps;
                 let (elapsed, during) = measure_return_under_load(rig, config, database)?;
                 eprintln!(
-                    "  tps: {normal:.0} in sync, {alone:.0} alone, {during:.0} for {elapsed:.0?} of resync"
+                    "  tps: {normal:.0} in sync, {alone:.0} alone, {during:.0} for \
+                     {elapsed:.0?} of resync"
                 );
                 Ok([elapsed.as_secs_f64(), during / normal])
             })?;
@@ -269,8 +270,8 @@ fn restart_with_equal_replicas(
     database.measure_restart(rig, config).map(drop)
 }
 
-/// Starts the secondary while pgbench runs. Returns the time until the pair is in sync, and the rate of
-/// transactions in the runs of pgbench that ended before.
+/// Starts the secondary while pgbench runs. Returns the time until the pair is in sync, and the
+/// rate of transactions in the runs of pgbench that ended before.
 fn measure_return_under_load(
     rig: &mut Rig,
     config: BenchConfig,

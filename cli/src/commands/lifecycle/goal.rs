@@ -443,12 +443,24 @@ mod tests {
         let nodes: Vec<Value> = nodes
             .iter()
             .map(|(node, state, readiness, code, since)| {
-                json!({ "node": node, "state": state, "readiness": readiness, "reason": "r", "reason_code": code,
-                        "since": since, "reachable": true })
+                json!({
+                    "node": node,
+                    "state": state,
+                    "readiness": readiness,
+                    "reason": "r",
+                    "reason_code": code,
+                    "since": since,
+                    "reachable": true,
+                })
             })
             .collect();
-        serde_json::from_value(json!({ "name": "db", "kind": "mirror", "nodes": nodes, "can_fail_over": { "now": true } }))
-            .expect("valid module status")
+        serde_json::from_value(json!({
+            "name": "db",
+            "kind": "mirror",
+            "nodes": nodes,
+            "can_fail_over": { "now": true },
+        }))
+        .expect("valid module status")
     }
 
     fn build_goal(kind: CommandKind, targets: &[&str], before: &ModuleStatus) -> Goal {
@@ -460,14 +472,23 @@ mod tests {
     }
 
     fn build_log_entry(node: &str, code: &str) -> Entry {
-        serde_json::from_value(json!({ "schema": 1, "seq": 1, "time": "t", "node": node, "module": "db", "kind": "state",
-                                       "reason": "given up: the other node is not ready", "reason_code": code }))
+        serde_json::from_value(json!({
+            "schema": 1,
+            "seq": 1,
+            "time": "t",
+            "node": node,
+            "module": "db",
+            "kind": "state",
+            "reason": "given up: the other node is not ready",
+            "reason_code": code,
+        }))
         .expect("valid log entry")
     }
 
     const NOW: Duration = Duration::ZERO;
 
-    /// Regression test: `start` failed when it read the status that a peer had sent before the command.
+    /// Regression test: `start` failed when it read the status that a peer had sent before
+    /// the command.
     #[test]
     fn first_status_of_a_returning_node_does_not_fail_a_start() {
         let mut before = build_module_status(&[("a", "STOP", "not_ready", "stopped", "1")]);

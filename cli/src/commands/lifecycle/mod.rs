@@ -285,9 +285,11 @@ impl<'a> Invocation<'a> {
         };
         let text = format!("{label}: {loss}");
         if global.json {
-            output::print_json(
-                &json!({ "event": "loss", "accept": self.accept.map(cluster_core::failover::Accept::from), "text": text }),
-            );
+            output::print_json(&json!({
+                "event": "loss",
+                "accept": self.accept.map(cluster_core::failover::Accept::from),
+                "text": text,
+            }));
         } else {
             output::print_line(&output::to_single_line(&text));
         }
@@ -440,12 +442,24 @@ impl<'a> Invocation<'a> {
                 .nodes
                 .iter()
                 .map(|node_status| {
-                    json!({ "node": node_status.node, "state": node_status.state, "readiness": node_status.readiness, "reason": node_status.reason,
-                            "reason_code": node_status.reason_code, "data": node_status.data })
+                    json!({
+                        "node": node_status.node,
+                        "state": node_status.state,
+                        "readiness": node_status.readiness,
+                        "reason": node_status.reason,
+                        "reason_code": node_status.reason_code,
+                        "data": node_status.data,
+                    })
                 })
                 .collect();
             let verb = self.kind.subcommand_name();
-            let event = json!({ "event": "done", "module": self.module, "verb": verb, "nodes": nodes, "seconds": seconds });
+            let event = json!({
+                "event": "done",
+                "module": self.module,
+                "verb": verb,
+                "nodes": nodes,
+                "seconds": seconds,
+            });
             print_command_event(event, response);
         } else {
             output::print_line(&format!(
@@ -515,8 +529,13 @@ pub fn check_all_nodes_accepted(module: &str, response: &CommandResponse) -> Eng
 pub fn print_dry_run(module: &str, verb: &str, response: &CommandResponse, global: &Global) {
     if global.json {
         let event = json!({
-            "event": "dry_run", "module": module, "verb": verb, "nodes": response.nodes, "failed": response.failed,
-            "steps": response.steps, "last_outage": response.last_outage,
+            "event": "dry_run",
+            "module": module,
+            "verb": verb,
+            "nodes": response.nodes,
+            "failed": response.failed,
+            "steps": response.steps,
+            "last_outage": response.last_outage,
         });
         return print_command_event(event, response);
     }

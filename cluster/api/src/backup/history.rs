@@ -1,5 +1,5 @@
-//! Combines the backup results of both nodes, and decides when the next backup is due. All times are
-//! RFC 3339 in UTC with milliseconds, so they can be compared as text.
+//! Combines the backup results of both nodes, and decides when the next backup is due. All times
+//! are RFC 3339 in UTC with milliseconds, so they can be compared as text.
 
 use super::{BackupAttempt, BackupHistory};
 use std::time::{Duration, SystemTime};
@@ -64,8 +64,8 @@ impl BackupHistory {
         }
     }
 
-    /// Returns the time at which the next backup is due. An occurrence that was missed is made up for
-    /// once, and those that pass during a backup are skipped.
+    /// Returns the time at which the next backup is due. An occurrence that was missed is made up
+    /// for once, and those that pass during a backup are skipped.
     pub fn find_due_time(
         &self,
         next_occurrence: impl Fn(SystemTime) -> Option<SystemTime>,

@@ -148,8 +148,8 @@ pub struct BackupSelection {
     /// The volume that first gets a new file system.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reformat: Option<String>,
-    /// True if the current data is deleted before the copy, instead of being preserved after it. There must
-    /// be no `paths`, because only a complete restore recovers from an interruption.
+    /// True if the current data is deleted before the copy, instead of being preserved after it.
+    /// There must be no `paths`, because only a complete restore recovers from an interruption.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub no_preserve: bool,
 }

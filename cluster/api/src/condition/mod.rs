@@ -47,8 +47,8 @@ impl Condition {
     /// The item of the condition that describes the state of a module as a whole.
     pub const STATE_ITEM: &str = "state";
 
-    /// Creates a condition with the level and the next step of `code`. Its start time is set when it
-    /// is published.
+    /// Creates a condition with the level and the next step of `code`. Its start time is set when
+    /// it is published.
     pub fn new(
         code: ConditionCode,
         module: &str,

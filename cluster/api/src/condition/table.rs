@@ -1,7 +1,8 @@
 //! The table of conditions: the severity, notification policy, texts and next step of every code.
 //!
-//! The tables of conditions in `docs/reason-codes.md` are generated from it. The placeholders in a next
-//! step are those of [`crate::health::messages`]. A monitor may replace the step with a more specific one.
+//! The tables of conditions in `docs/reason-codes.md` are generated from it. The placeholders in a
+//! next step are those of [`crate::health::messages`]. A monitor may replace the step with a more
+//! specific one.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -76,7 +77,8 @@ pub struct Definition {
 }
 
 impl Definition {
-    /// Returns the next step for a module and a node. An empty or unknown name is shown in capitals.
+    /// Returns the next step for a module and a node. An empty or unknown name is shown
+    /// in capitals.
     pub fn expand_next_step(&self, module: &str, node: &str) -> String {
         let placeholders = [
             ("{switch_off}", SWITCH_OFF_PEER),
@@ -105,7 +107,10 @@ impl ConditionCode {
 }
 
 macro_rules! conditions {
-    ($($code:ident: $severity:ident, $policy:ident, $title:literal, $meaning:literal, $step:literal;)*) => {
+    ($(
+        $code:ident: $severity:ident, $policy:ident,
+        $title:literal, $meaning:literal, $step:literal;
+    )*) => {
         /// The code of a condition or of a module's summary. The names are a stable interface.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Display, EnumString, IntoStaticStr)]
         #[derive(VariantArray, VariantNames)]
@@ -284,9 +289,9 @@ conditions! {
          eligible again 30 s after the failure.";
     TakeoverObstacle: Warning, Prompt,
         "the application may be unable to run on one of the nodes",
-        "A node lacks a unit or program, has other IDs for the owners of the data, or has failed to \
-         start the application the last time. A failover is [still \
-         attempted](applications.md#obstacles-to-a-takeover).",
+        "A node lacks a unit or program, has other IDs for the owners of the data, or has failed \
+         to start the application the last time. \
+         A failover is [still attempted](applications.md#obstacles-to-a-takeover).",
         "Correct the installation on {node}.";
     NodeSuspect: Warning, Prompt,
         "a serving node may have a fault",

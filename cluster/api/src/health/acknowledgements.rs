@@ -75,8 +75,9 @@ impl Acknowledgements {
         };
     }
 
-    /// Forgets the acknowledgements of the warnings that have ended, so that these count again if they
-    /// return. `current` must include the conditions of all nodes. Returns true if any was forgotten.
+    /// Forgets the acknowledgements of the warnings that have ended, so that these count again if
+    /// they return. `current` must include the conditions of all nodes.
+    /// Returns true if any was forgotten.
     pub fn forget_ended(&mut self, current: &[Condition], now: Instant) -> bool {
         let count = self.stages.len();
         self.stages.retain(|id, _| {

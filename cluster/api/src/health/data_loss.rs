@@ -6,7 +6,8 @@ use cluster_core::failover::{Accept, ReasonCode};
 use fsrepl::engine::control::api::ConflictCopies;
 use fsrepl_types::report::format_bytes;
 
-/// Like [`describe_data_loss`], with the details that the engine of `target` has reported as `copies`.
+/// Like [`describe_data_loss`], with the details that the engine of `target` has reported
+/// as `copies`.
 pub fn describe_promotion_loss(
     accept: Accept,
     module: &ModuleStatus,
@@ -60,8 +61,8 @@ pub fn describe_data_loss(
             )
         }
         Accept::Outdated => format!(
-            "everything that {other} wrote after {target} was last up to date{since}; when \
-             {other} returns, it saves its changes as a conflict copy (`understudy conflicts`) and is \
+            "everything that {other} wrote after {target} was last up to date{since}; when {other} \
+             returns, it saves its changes as a conflict copy (`understudy conflicts`) and is \
              resynchronised from {target}"
         ),
         Accept::Inconsistent => format!(

@@ -1,4 +1,5 @@
-//! The conditions that follow from the status of several nodes, so that no monitor can publish them.
+//! The conditions that follow from the status of several nodes, so that no monitor can
+//! publish them.
 
 use super::{Condition, ConditionCode as Code, farm_members, maintenance};
 use crate::backup::RestoreState;
@@ -54,7 +55,8 @@ pub(super) fn filter_published(
     published.into_iter().filter_map(interpret).collect()
 }
 
-/// Returns the condition of a node that has `address` and has seen it on the hosts with these `macs`.
+/// Returns the condition of a node that has `address` and has seen it on the hosts with
+/// these `macs`.
 pub fn report_other_holders(
     module: &str,
     node: &str,
@@ -154,7 +156,8 @@ fn list_address_problems(module: &ModuleStatus) -> Vec<Condition> {
             };
             let node = &member.node;
             let text = format!(
-                "{node} has no default route, so it cannot reply to clients of {ip} in other networks."
+                "{node} has no default route, so it cannot reply to clients of {ip} in \
+                 other networks."
             );
             let next_step = format!("Add the route that `ip route` shows on {}.", other.node);
             let condition = Condition::new(Code::ApplicationUnreachable, name, node, text);

@@ -115,8 +115,8 @@ cases! {
     Restoring
 }
 
-/// The parts of a health summary: the code, the texts that describe the situation and the data loss,
-/// and the next step if it is more specific than that of the code.
+/// The parts of a health summary: the code, the texts that describe the situation and the data
+/// loss, and the next step if it is more specific than that of the code.
 pub type MessageTemplate = (
     ConditionCode,
     &'static str,
@@ -164,8 +164,8 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
         ),
         Case::NewestInMaintenance => (
             ConditionCode::NewestStopped,
-            "{module} is down: {down}. {peer} has the newest data but is in maintenance, and {node} \
-             does not start on its outdated copy.",
+            "{module} is down: {down}. {peer} has the newest data but is in maintenance, \
+             and {node} does not start on its outdated copy.",
             "{complete}",
             Some("Run `understudy maintenance off --node {peer}`."),
         ),
@@ -278,8 +278,8 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
              measurable progress for several seconds.",
             "{lost}",
             Some(
-                "There is no second copy. If this lasts more than a minute, check the disk of {peer} \
-             and see `understudy log {module} --node {peer}`.",
+                "There is no second copy. If this lasts more than a minute, \
+                 check the disk of {peer} and see `understudy log {module} --node {peer}`.",
             ),
         ),
         Case::Settling => (
@@ -337,8 +337,8 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
              over: {why}.",
             "{lost}",
             Some(
-                "On {peer}, check the quorum's address, any firewall in between, and the files named \
-             in [quorum] of cluster.toml. Until this is fixed, keep {node} running.",
+                "On {peer}, check the quorum's address, any firewall in between, and the files \
+                 named in [quorum] of cluster.toml. Until this is fixed, keep {node} running.",
             ),
         ),
         Case::ArbiterChanging => (
@@ -481,9 +481,10 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
             "Whether data is lost is unknown until {peer} is back.",
             Some(
                 "Bring {peer} back, and {module} starts automatically. If that node is permanently \
-             lost, {switch_off}, restore the snapshot taken before the resync with `understudy \
-             conflicts {module} restore --node {node}`, then run `understudy promote {module} --node \
-             {node} --accept outdated`. If there is no snapshot, `promote` explains what remains.",
+                 lost, {switch_off}, restore the snapshot taken before the resync with \
+                 `understudy conflicts {module} restore --node {node}`, then run \
+                 `understudy promote {module} --node {node} --accept outdated`. \
+                 If there is no snapshot, `promote` explains what remains.",
             ),
         ),
         Case::IncompleteWithoutSnapshot => (
@@ -550,7 +551,8 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
              {why}.",
             "",
             Some(
-                "Check the network of {node}. If the fault lasts, the servers without one take over.",
+                "Check the network of {node}. If the fault lasts, \
+                 the servers without one take over.",
             ),
         ),
         Case::ServerExcluded => (
@@ -559,8 +561,8 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
              {why}.",
             "",
             Some(
-                "Repair the network of {node}. The other servers have taken over its clients, and it \
-             returns automatically.",
+                "Repair the network of {node}. The other servers have taken over its clients, \
+                 and it returns automatically.",
             ),
         ),
         Case::AllServersCutOff => (

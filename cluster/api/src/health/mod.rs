@@ -1,10 +1,10 @@
 //! The health of the cluster (ADR 126). It never affects failover decisions.
 //!
-//! Every problem is a [`Condition`], whose code has a row in the [`table`](condition::table). The monitors of a daemon
-//! publish their conditions in its [`store`], and the nodes exchange them. The [`Assessor`] adds those
-//! that follow from the status of all nodes, summarises each module, and groups everything into
-//! [`Cause`]s. The command line, the metrics, the console and the notifications ([`incidents`]) show
-//! that result, and judge nothing themselves.
+//! Every problem is a [`Condition`], whose code has a row in the [`table`](condition::table). The
+//! monitors of a daemon publish their conditions in its [`store`], and the nodes exchange them. The
+//! [`Assessor`] adds those that follow from the status of all nodes, summarises each module, and
+//! groups everything into [`Cause`]s. The command line, the metrics, the console and the
+//! notifications ([`incidents`]) show that result, and judge nothing themselves.
 
 pub mod acknowledgements;
 pub mod data_loss;
@@ -36,7 +36,8 @@ use acknowledgements::Acknowledgements;
 use std::collections::BTreeSet;
 use std::time::SystemTime;
 
-/// The item of a `copies_unverified` that is due to a bypass of replication. It is shown once that has ended.
+/// The item of a `copies_unverified` that is due to a bypass of replication. It is shown once that
+/// has ended.
 pub const EXPOSURE_ITEM: &str = "exposure";
 
 /// Completes the status with its conditions, summaries and causes.
@@ -48,9 +49,9 @@ pub struct Assessor {
 }
 
 impl Assessor {
-    /// Assesses `status`, which must contain all modules of the responding node. `published` are the
-    /// conditions of the reachable nodes, in the order of the nodes: if several nodes report the same
-    /// condition, all of them thus show the same text.
+    /// Assesses `status`, which must contain all modules of the responding node. `published` are
+    /// the conditions of the reachable nodes, in the order of the nodes: if several nodes report
+    /// the same condition, all of them thus show the same text.
     pub fn assess(
         &mut self,
         status: &mut ClusterStatus,

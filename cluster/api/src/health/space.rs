@@ -10,8 +10,9 @@ const DEFAULT_PERCENT: u8 = 10;
 /// The highest default threshold. A large file system may be kept fuller for years.
 const MAX_DEFAULT_BYTES: u64 = 10 << 30;
 
-/// Returns the condition of `module` on the node that has measured `spaces`, if any of them is nearly
-/// full. If one `was_low` before, the thresholds are a tenth higher, so that the warning does not flap.
+/// Returns the condition of `module` on the node that has measured `spaces`, if any of them is
+/// nearly full. If one `was_low` before, the thresholds are a tenth higher, so that the warning
+/// does not flap.
 pub fn find_low_space(module: &Module, spaces: &[Space], was_low: bool) -> Option<Condition> {
     let thresholds = (module.space_warning, module.inode_warning);
     let (texts, stages): (Vec<_>, Vec<_>) = (spaces.iter())
@@ -62,7 +63,8 @@ fn describe_shortage(
             space.name
         ),
         _ => format!(
-            "The file system of {path} has only {remainder} free on {node} (threshold: {threshold})."
+            "The file system of {path} has only {remainder} free on {node} (threshold: \
+             {threshold})."
         ),
     };
     Some((

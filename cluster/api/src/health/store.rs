@@ -99,8 +99,8 @@ impl ConditionStore {
         self.reports.retain(|(other, _), _| other != module);
     }
 
-    /// Evaluates the reports of `node` at the time `now`, which `clock` gives as a date. Returns true if
-    /// the result of [`ConditionStore::list`] has changed.
+    /// Evaluates the reports of `node` at the time `now`, which `clock` gives as a date. Returns
+    /// true if the result of [`ConditionStore::list`] has changed.
     pub fn update(&mut self, node: &str, now: Instant, clock: SystemTime) -> bool {
         let mut conditions = Vec::new();
         for ((module, monitor), report) in &self.reports {

@@ -1,5 +1,6 @@
-//! The known reasons why a node may be unable to run the application of a mirror (ADR 130). They affect
-//! the status and a switchover, but never a failover: an attempt is better than a certain outage.
+//! The known reasons why a node may be unable to run the application of a mirror (ADR 130). They
+//! affect the status and a switchover, but never a failover: an attempt is better than a
+//! certain outage.
 
 use super::{Condition, ConditionCode};
 use cluster_config::accounts::describe_ids;
@@ -48,8 +49,9 @@ impl TakeoverRecord {
     }
 }
 
-/// Returns the obstacles on the two `nodes` of `module`, whose files have the digest `config`. The result
-/// does not depend on the node that calls this, if the nodes are in the order of the configuration.
+/// Returns the obstacles on the two `nodes` of `module`, whose files have the digest `config`. The
+/// result does not depend on the node that calls this, if the nodes are in the order of
+/// the configuration.
 pub fn list_obstacles(
     module: &str,
     config: &str,
@@ -95,8 +97,8 @@ pub fn list_obstacles(
                 failure.reason.trim_end_matches('.')
             );
             let next_step = format!(
-                "See `understudy log {module} --node {node}`. When the cause is fixed, run `understudy \
-                 reset {module}`."
+                "See `understudy log {module} --node {node}`. When the cause is fixed, \
+                 run `understudy reset {module}`."
             );
             found.push(build(node, "start", text, next_step));
         }
@@ -133,7 +135,8 @@ mod tests {
             ..with_ids(&[("user a", Some(2)), ("user b", None), ("group c", None)])
         };
         let expected = [
-            "db can use its data on only one of its nodes, because user a has ID 1 on x and 2 on y, user b is missing on y.",
+            "db can use its data on only one of its nodes, because user a has ID 1 on x and 2 on \
+             y, user b is missing on y.",
             "db cannot start on y, which lacks unit db.service.",
             "The last start of db on y failed: no licence.",
         ];

@@ -13,12 +13,36 @@ fn fixed_test_time() -> SystemTime {
 /// Returns a status in which `node1` is primary and in sync with `node2`.
 fn make_healthy_status() -> Value {
     json!({
-        "name": "pg", "kind": "mirror", "failover": true, "checks_on": true, "guarantee": "acknowledged",
+        "name": "pg",
+        "kind": "mirror",
+        "failover": true,
+        "checks_on": true,
+        "guarantee": "acknowledged",
         "nodes": [
-            { "node": "node1", "state": "PRIM", "readiness": "ready", "reason_code": "in_sync", "data": "uptodate", "reachable": true,
-              "session": true, "service": { "since": "2026-11-23T17:44:00Z", "downtime_seconds": null, "had_all_acked_writes": true, "guarantee": "acknowledged" } },
-            { "node": "node2", "state": "SECOND", "readiness": "ready", "reason_code": "in_sync", "data": "uptodate", "reachable": true,
-              "session": true },
+            {
+                "node": "node1",
+                "state": "PRIM",
+                "readiness": "ready",
+                "reason_code": "in_sync",
+                "data": "uptodate",
+                "reachable": true,
+                "session": true,
+                "service": {
+                    "since": "2026-11-23T17:44:00Z",
+                    "downtime_seconds": null,
+                    "had_all_acked_writes": true,
+                    "guarantee": "acknowledged",
+                },
+            },
+            {
+                "node": "node2",
+                "state": "SECOND",
+                "readiness": "ready",
+                "reason_code": "in_sync",
+                "data": "uptodate",
+                "reachable": true,
+                "session": true,
+            },
         ],
         "can_fail_over": { "now": true, "reason_code": "in_sync" },
     })
@@ -105,9 +129,15 @@ fn all_health_messages_match_the_snap_file() {
     module["served_until"] = json!("2026-11-23T17:43:50Z");
     module["can_fail_over"]["reason"] =
         json!("the secondary has not yet confirmed that it can run the application");
-    let trouble = json!({ "last_failure": { "component": "application", "reason": "the start script exited with status 1" },
-                          "application_output": "FATAL:  could not open file \"pg_wal\": Permission denied", "reason": "looks for the other node",
-                          "health": { "level": "suspect", "reason": "the disk of /srv/pg is not responding" } });
+    let trouble = json!({
+        "last_failure": {
+            "component": "application",
+            "reason": "the start script exited with status 1",
+        },
+        "application_output": "FATAL:  could not open file \"pg_wal\": Permission denied",
+        "reason": "looks for the other node",
+        "health": { "level": "suspect", "reason": "the disk of /srv/pg is not responding" },
+    });
     let module = override_node_status_fields(
         override_node_status_fields(module, 0, &trouble),
         1,
@@ -145,7 +175,11 @@ fn all_health_messages_match_the_snap_file() {
         }
         text += "\n";
     }
-    insta::with_settings!({ snapshot_path => ".", prepend_module_to_snapshot => false, omit_expression => true }, {
+    insta::with_settings!({
+        snapshot_path => ".",
+        prepend_module_to_snapshot => false,
+        omit_expression => true
+    }, {
         insta::assert_snapshot!("messages", text);
     });
 }
@@ -169,7 +203,11 @@ fn unreachable_peer_is_reported_with_the_outage() {
     let mut module = override_node_status_fields(
         make_healthy_status(),
         1,
-        &json!({ "reachable": false, "unreachable_since": "2026-11-23T17:43:50Z", "readiness": "not_ready" }),
+        &json!({
+            "reachable": false,
+            "unreachable_since": "2026-11-23T17:43:50Z",
+            "readiness": "not_ready",
+        }),
     );
     module["nodes"][0]["session"] = json!(false);
     module["nodes"][0]["state"] = json!("ALONE");
@@ -217,11 +255,22 @@ fn module_stopped_after_repeated_failures_is_critical() {
     let stopped = override_node_status_fields(
         make_healthy_status(),
         0,
-        &json!({ "state": "STOP", "readiness": "not_ready", "reason_code": "stopped", "service": null }),
+        &json!({
+            "state": "STOP",
+            "readiness": "not_ready",
+            "reason_code": "stopped",
+            "service": null,
+        }),
     );
     let trouble =
         json!({ "component": "application", "reason": "the start script exited with status 1" });
-    let change = json!({ "state": "STOP", "readiness": "not_ready", "reason_code": "gave_up", "last_failure": trouble, "application_output": "FATAL: no space" });
+    let change = json!({
+        "state": "STOP",
+        "readiness": "not_ready",
+        "reason_code": "gave_up",
+        "last_failure": trouble,
+        "application_output": "FATAL: no space",
+    });
     let health = evaluate_status_json(&override_node_status_fields(stopped.clone(), 1, &change));
     assert_eq!(
         (health.level, health.code.as_str()),
@@ -335,12 +384,22 @@ fn each_reason_preventing_failover_has_its_own_health_code() {
         let lost = override_node_status_fields(
             make_healthy_status(),
             0,
-            &json!({ "reachable": !silent, "state": "STOP", "reason_code": "stopped", "readiness": "not_ready" }),
+            &json!({
+                "reachable": !silent,
+                "state": "STOP",
+                "reason_code": "stopped",
+                "readiness": "not_ready",
+            }),
         );
         override_node_status_fields(
             lost,
             1,
-            &json!({ "state": "WAIT", "readiness": "not_ready", "reason_code": reason, "session": false }),
+            &json!({
+                "state": "WAIT",
+                "readiness": "not_ready",
+                "reason_code": reason,
+                "session": false,
+            }),
         )
     };
     let known = [
@@ -369,7 +428,12 @@ fn each_reason_preventing_failover_has_its_own_health_code() {
 
 #[test]
 fn first_start_is_critical_only_if_a_node_may_have_data() {
-    let new = json!({ "state": "WAIT", "readiness": "not_ready", "reason_code": "first_start", "data": null });
+    let new = json!({
+        "state": "WAIT",
+        "readiness": "not_ready",
+        "reason_code": "first_start",
+        "data": null,
+    });
     let both_new = (0..2).fold(make_healthy_status(), |module, index| {
         override_node_status_fields(module, index, &new)
     });
@@ -654,9 +718,19 @@ fn switchover_is_advised_for_a_retried_module_only_if_the_secondary_can_take_ove
 #[test]
 fn retried_module_is_critical_and_shows_the_cause_and_the_next_attempt() {
     let trouble = json!({ "component": "application", "reason": "exit 1" });
-    let secondary = json!({ "state": "SECOND", "readiness": "not_ready", "reason_code": "exhausted", "last_failure": trouble });
-    let primary = json!({ "state": "PRIM", "readiness": "transient", "reason_code": "exhausted", "last_failure": trouble,
-                          "next_attempt": "2026-11-23T18:00:30Z" });
+    let secondary = json!({
+        "state": "SECOND",
+        "readiness": "not_ready",
+        "reason_code": "exhausted",
+        "last_failure": trouble,
+    });
+    let primary = json!({
+        "state": "PRIM",
+        "readiness": "transient",
+        "reason_code": "exhausted",
+        "last_failure": trouble,
+        "next_attempt": "2026-11-23T18:00:30Z",
+    });
     let module = override_node_status_fields(make_healthy_status(), 0, &secondary);
     let health = evaluate_status_json(&override_node_status_fields(module, 1, &primary));
     assert_eq!(
@@ -706,7 +780,11 @@ fn connection_closed_by_secondary_is_not_reported_as_catching_up() {
 
 #[test]
 fn start_is_critical_unless_it_is_the_first() {
-    let starting = json!({ "state": "ALONE", "readiness": "transient", "reason_code": "starting_application" });
+    let starting = json!({
+        "state": "ALONE",
+        "readiness": "transient",
+        "reason_code": "starting_application",
+    });
     let module = override_node_status_fields(make_healthy_status(), 0, &starting);
     assert_eq!(evaluate_status_json(&module).level, Level::Critical);
     let empty = json!({ "state": "WAIT", "readiness": "transient", "data": null });

@@ -168,8 +168,8 @@ pub(super) fn read_farm(
             if !is_valid {
                 value.reject_value(
                     "is so short that one lost heartbeat could count as a failure",
-                    "use at least four times the heartbeat interval (`heartbeat_interval` in [times] of \
-                     cluster.toml)",
+                    "use at least four times the heartbeat interval (`heartbeat_interval` in \
+                     [times] of cluster.toml)",
                 );
             }
             is_valid

@@ -172,24 +172,28 @@ mod tests {
         }
         let dir = tempfile::tempdir().unwrap();
         let script = "set -e; mkdir private public
-            openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=a -keyout private/rsa -out public/crt
+            openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=a -keyout private/rsa \
+                -out public/crt
             openssl genpkey -algorithm ed25519 -out private/ed
             openssl ecparam -name prime256v1 -genkey -out private/ec
             for key in rsa ed ec; do
                 openssl pkey -in private/$key -outform der -out private/$key.der
                 openssl pkcs8 -topk8 -nocrypt -in private/$key -outform der -out private/$key.p8
-                openssl pkcs8 -topk8 -passout pass:x -in private/$key -outform der -out private/$key.enc
+                openssl pkcs8 -topk8 -passout pass:x -in private/$key -outform der -out \
+                    private/$key.enc
                 openssl pkey -in private/$key -pubout -outform der -out public/$key.der
                 openssl req -new -key private/$key -subj /CN=a -out public/$key.csr
             done
-            openssl pkcs12 -export -passout pass:x -in public/crt -inkey private/rsa -out private/p12
+            openssl pkcs12 -export -passout pass:x -in public/crt -inkey private/rsa \
+                -out private/p12
             openssl x509 -in public/crt -outform der -out public/crt.der
             cat public/crt public/crt public/crt public/crt public/crt private/rsa > private/chain
             cat public/crt.der private/ec.der > private/chain.der
             { echo 'tls.key: x'; base64 private/rsa; } > private/secret.yaml
             sed '/-----/d' private/ed > private/bare
             iconv -t utf-16 private/ec > private/utf16
-            printf '{\"private_key\": \"%s\"}' \"$(sed 's/$/\\\\n/' private/rsa | tr -d '\\n')\" > private/json";
+            printf '{\"private_key\": \"%s\"}' \"$(sed 's/$/\\\\n/' private/rsa | tr -d '\\n')\" \
+                > private/json";
         let mut shell = Command::new("sh");
         let output = shell.args(["-c", script]).current_dir(&dir).output();
         assert!(output.as_ref().unwrap().status.success(), "{output:?}");

@@ -20,8 +20,8 @@ const PUBLIC_KEYS: [(&str, &str); 17] = [
     ("ports", "heartbeat control http health console"),
     (
         "times",
-        "heartbeat_interval degrade promote consent_timeout resend witness_timeout witness_poll_interval startup_wait suspend_timeout settle \
-         disk_timeout",
+        "heartbeat_interval degrade promote consent_timeout resend witness_timeout \
+         witness_poll_interval startup_wait suspend_timeout settle disk_timeout",
     ),
     (
         "quorum",

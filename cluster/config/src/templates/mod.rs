@@ -4,8 +4,8 @@
 //! The directories under `modules/` are compiled into the binary. A template's `module.toml`
 //! contains placeholders, and its `template.toml` describes each value, so that values can be
 //! validated before anything is written. Scripts have no placeholders. They read the module's
-//! `[variables]` instead. They are not copied into a module: the daemon runs those of its own version,
-//! unless the module has a file of the same name (ADR 130).
+//! `[variables]` instead. They are not copied into a module: the daemon runs those of its own
+//! version, unless the module has a file of the same name (ADR 130).
 //!
 //! This module is pure and does not access the file system.
 
@@ -65,14 +65,14 @@ impl Template {
         scripts
     }
 
-    /// Returns true if the template has a program of this name. By convention, the name of a library
-    /// has a dot.
+    /// Returns true if the template has a program of this name. By convention, the name of a
+    /// library has a dot.
     pub fn has_script(&self, name: &str) -> bool {
         !name.contains('.') && self.list_scripts().iter().any(|(other, _)| other == name)
     }
 
-    /// Returns true if `unit` is one of the application's services, such as `name@15-main.service` or
-    /// `name3.0.service`.
+    /// Returns true if `unit` is one of the application's services, such as `name@15-main.service`
+    /// or `name3.0.service`.
     pub fn has_service(&self, unit: &str) -> bool {
         let name = unit
             .strip_suffix(".service")
@@ -176,7 +176,8 @@ pub enum Error {
     },
     /// A value is invalid for its key.
     #[error(
-        "{key} = '{value}' is not {expected}: {key} is the {description}, for example {key}={example}"
+        "{key} = '{value}' is not {expected}: {key} is the {description}, \
+         for example {key}={example}"
     )]
     BadValue {
         key: String,
@@ -435,19 +436,37 @@ macro_rules! template_source {
 
 /// All templates, in display order.
 const SOURCES: &[TemplateSource] = &[
-    template_source!("mirror": "start" "stop" "probe" "check-running" + "lib.sh" "generic.sh" "audit"),
+    template_source!(
+        "mirror": "start" "stop" "probe" "check-running" + "lib.sh" "generic.sh" "audit"
+    ),
     template_source!("farm": "start" "stop" "check-running" + "lib.sh" "generic.sh"),
     template_source!("service": "start" "stop" "check-running" + "lib.sh" "generic.sh"),
-    template_source!("postgresql": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "audit"),
-    template_source!("mysql": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "mysql.sh" "audit"),
-    template_source!("mariadb": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "mysql.sh" "audit"),
-    template_source!("oracle": "start" "stop" "probe" "check-sql" "check-pdbs" "server.sh" + "lib.sh" "audit"),
+    template_source!(
+        "postgresql": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "audit"
+    ),
+    template_source!(
+        "mysql": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "mysql.sh" "audit"
+    ),
+    template_source!(
+        "mariadb": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "mysql.sh" "audit"
+    ),
+    template_source!(
+        "oracle": "start" "stop" "probe" "check-sql" "check-pdbs" "server.sh" + "lib.sh" "audit"
+    ),
     template_source!("firebird": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "audit"),
-    template_source!("sqlserver": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "audit"),
+    template_source!(
+        "sqlserver": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "audit"
+    ),
     template_source!("nginx": "start" "stop" "check-http" "server.sh" + "lib.sh" "web.sh"),
     template_source!("apache": "start" "stop" "check-http" "server.sh" + "lib.sh" "web.sh"),
-    template_source!("docker": "start" "stop" "probe" "check-container" "server.sh" "compose.sh" + "lib.sh" "container.sh" "audit"),
-    template_source!("podman": "start" "stop" "probe" "check-container" "server.sh" + "lib.sh" "container.sh" "audit"),
+    template_source!(
+        "docker": "start" "stop" "probe" "check-container" "server.sh" "compose.sh"
+            + "lib.sh" "container.sh" "audit"
+    ),
+    template_source!(
+        "podman": "start" "stop" "probe" "check-container" "server.sh"
+            + "lib.sh" "container.sh" "audit"
+    ),
     template_source!("kvm": "start" "stop" "probe" "check-guest" "server.sh" + "lib.sh" "audit"),
     template_source!("nfs": "start" "stop" "probe" "check-server" "server.sh" + "lib.sh" "audit"),
     template_source!("samba": "start" "stop" "probe" "check-server" "server.sh" + "lib.sh" "audit"),
@@ -460,7 +479,8 @@ const SOURCES: &[TemplateSource] = &[
 //
 // A placeholder is `{{key}}` or `{{key|default}}`. A line may begin with one or more `{{?key}}`
 // conditions. If any of these keys has no value, the line is written as a comment with the key's
-// example, so that the module documents its optional settings. `{{?!key}}` is the opposite condition.
+// example, so that the module documents its optional settings. `{{?!key}}` is the
+// opposite condition.
 
 /// The maximum length of a value in bytes.
 const MAX_VALUE_BYTES: usize = 1000;

@@ -260,24 +260,40 @@ fn assert_problems_are_well_formed<T>(outcome: Result<T, Vec<Problem>>, text: &s
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 300, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: 300,
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
 
     #[test]
-    fn arbitrary_cluster_file_never_panics(text in prop_oneof![mangled_text_strategy(CLUSTER), "(?s).{0,200}"]) {
+    fn arbitrary_cluster_file_never_panics(
+        text in prop_oneof![mangled_text_strategy(CLUSTER), "(?s).{0,200}"],
+    ) {
         let dir = TempConfigDir::new();
         dir.write_file("cluster.toml", &text);
         assert_problems_are_well_formed(load_cluster(dir.path()), &text);
     }
 
     #[test]
-    fn arbitrary_module_file_never_panics(text in prop_oneof![mangled_text_strategy(MODULE), "(?s).{0,200}"]) {
+    fn arbitrary_module_file_never_panics(
+        text in prop_oneof![mangled_text_strategy(MODULE), "(?s).{0,200}"],
+    ) {
         let dir = TempConfigDir::new();
         dir.write_module("m", &text);
-        assert_problems_are_well_formed(load_module(dir.path(), "m", &dir.load_cluster_config()), &text);
+        assert_problems_are_well_formed(
+            load_module(dir.path(), "m", &dir.load_cluster_config()),
+            &text,
+        );
     }
 
     #[test]
     fn value_parsers_never_panic(text in "(?s).{0,200}") {
-        let _ = (parse::parse_duration(&text), parse::parse_rate(&text), parse::is_valid_name(&text), parse::find_closest_match(&text, ["address", "name"]));
+        let _ = (
+            parse::parse_duration(&text),
+            parse::parse_rate(&text),
+            parse::is_valid_name(&text),
+            parse::find_closest_match(&text, ["address", "name"]),
+        );
     }
 }

@@ -53,7 +53,10 @@ pub async fn log_out(
     let revoked = console.run_blocking(Workload::Logout, move |daemon| {
         let revoke = |users: &mut Users| users.revoke_session(&principal.name, session);
         if let Err(err) = access.shared.users.enforce(daemon.config_dir(), revoke) {
-            tracing::error!(%err, "failed to record a logout; it is in effect until the daemon restarts");
+            tracing::error!(
+                %err,
+                "failed to record a logout; it is in effect until the daemon restarts"
+            );
         }
         tracing::info!(name = principal.name, "logged out of the console");
         access.shared.send_to_peers(daemon)

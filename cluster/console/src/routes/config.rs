@@ -169,7 +169,12 @@ pub async fn start_protection(
 ) -> Result<ProtectionStarted, HttpFailure> {
     let start = move |daemon: &DaemonHandle| {
         change::start_protection(daemon, &input.confirm, &principal.name).inspect(|module| {
-            tracing::info!(by = principal.name, %from, module, "protection of an application requested");
+            tracing::info!(
+                by = principal.name,
+                %from,
+                module,
+                "protection of an application requested"
+            );
         })
     };
     let module = console

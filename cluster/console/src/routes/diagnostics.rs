@@ -72,8 +72,8 @@ pub async fn list_events(
     Ok(list)
 }
 
-/// Removes everything from the first absolute path on. A file name can contain any character, so the
-/// end of a path cannot be found. Containers reach replicated files under arbitrary paths.
+/// Removes everything from the first absolute path on. A file name can contain any character, so
+/// the end of a path cannot be found. Containers reach replicated files under arbitrary paths.
 fn truncate_at_first_path(text: &mut String) {
     let begins_path = |&index: &usize| {
         let (before, rest) = text.split_at(index);

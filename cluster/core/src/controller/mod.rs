@@ -9,8 +9,8 @@
 //!
 //! This module never blocks, reads a clock, generates random numbers or accesses a disk. The driver
 //! executes the effects in order and feeds their results back as inputs before any other input. The
-//! daemon does this in `daemon/modules/mirror/effects.rs`, and the simulator does it in virtual time, so
-//! simulated histories run the shipped code.
+//! daemon does this in `daemon/modules/mirror/effects.rs`, and the simulator does it in virtual
+//! time, so simulated histories run the shipped code.
 
 mod checkpoint;
 mod engine;
@@ -205,8 +205,8 @@ pub enum Effect {
     AddAddresses(ScriptContext),
     /// Releases the virtual addresses.
     RemoveAddresses(ScriptContext),
-    /// Removes the virtual addresses from the interfaces, because another host announces this one. No
-    /// script is run.
+    /// Removes the virtual addresses from the interfaces, because another host announces this one.
+    /// No script is run.
     WithdrawAddresses(String),
     /// Like [`Effect::AddAddresses`], after a withdrawal.
     RestoreAddresses(ScriptContext),

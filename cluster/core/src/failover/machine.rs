@@ -529,7 +529,8 @@ impl Machine {
         {
             view.unmounted = None;
         }
-        // An unmount is a failure only if it stops the module. A stop script may cause one in any swap.
+        // An unmount is a failure only if it stops the module. A stop script may cause one
+        // in any swap.
         if let Some(reason) = &view.unmounted
             && matches!(to, Phase::StoppingEngine | Phase::Stopped)
             && !view.stop_requested

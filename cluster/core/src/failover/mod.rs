@@ -309,7 +309,8 @@ impl Policy {
     }
 
     /// Returns true if a node may start although its lost peer holds the failover lease. Without a
-    /// witness or fencing, a partition leads to two primaries anyway, so the lease protects only data.
+    /// witness or fencing, a partition leads to two primaries anyway,
+    /// so the lease protects only data.
     pub fn ignores_lease_of_lost_peer(&self) -> bool {
         self.is_dataless
             && !self.kind.remembers_which_node_may_be_primary()

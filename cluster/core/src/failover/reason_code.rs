@@ -151,7 +151,8 @@ pub enum Obstacle {
 }
 
 impl ReasonCode {
-    /// Returns what keeps a node with this reason from starting. Every command that waits uses this.
+    /// Returns what keeps a node with this reason from starting.
+    /// Every command that waits uses this.
     pub fn obstacle(self) -> Option<Obstacle> {
         use ReasonCode::*;
         match self {

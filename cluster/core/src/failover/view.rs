@@ -114,8 +114,8 @@ pub struct View {
     pub replaced: Option<String>,
     /// The reason why one of this node's directories cannot be used, if one cannot.
     pub unavailable: Option<String>,
-    /// The description of an unmount by another program. It remains until this node takes a new role
-    /// or is started again.
+    /// The description of an unmount by another program. It remains until this node takes a new
+    /// role or is started again.
     pub unmounted: Option<String>,
     /// The measured health of this node.
     pub health: NodeHealth,
@@ -259,8 +259,9 @@ impl View {
         ))
     }
 
-    /// Returns true if the operator has promoted this node although the peer has newer data, and the
-    /// peer still has the same data and cannot serve it. The promotion then supersedes that data.
+    /// Returns true if the operator has promoted this node although the peer has newer data, and
+    /// the peer still has the same data and cannot serve it. The promotion then
+    /// supersedes that data.
     pub fn is_promotion_forced_despite_newer_peer_data(&self) -> bool {
         self.overridden_generation.is_some()
             && self.reachable_peer().is_some_and(|peer| {
@@ -409,7 +410,8 @@ impl View {
             {
                 Some(PromotionBlocker::AwaitingPrimary)
             }
-            // This comes last, because it is the only blocker that `promote` lifts without `--accept`.
+            // This comes last, because it is the only blocker that `promote` lifts
+            // without `--accept`.
             DataState::Uptodate if secondary && !self.policy.failover => {
                 Some(PromotionBlocker::FailoverOff)
             }
@@ -628,10 +630,15 @@ guards! {
     REPLACED "this server has been replaced" |view| view.replaced.is_some();
     UNAVAILABLE "a directory is unavailable" |view| view.unavailable.is_some();
     UNMOUNTED "unmounted" |view| view.unmounted.is_some();
-    UNMOUNTED_FAILOVER_READY "unmounted; secondary ready, failover on" |view| view.unmounted.is_some() && is_secondary_ready(view) && view.policy.failover;
-    UNMOUNTED_PEER_NOT_READY "unmounted; secondary not ready" |view| view.unmounted.is_some() && !is_secondary_ready(view);
+    UNMOUNTED_FAILOVER_READY "unmounted; secondary ready, failover on" |view| {
+        view.unmounted.is_some() && is_secondary_ready(view) && view.policy.failover
+    };
+    UNMOUNTED_PEER_NOT_READY "unmounted; secondary not ready" |view| {
+        view.unmounted.is_some() && !is_secondary_ready(view)
+    };
     UNMOUNTED_MAY_PROMOTE "unmounted; this node would become primary again" |view| {
-        let is_next = view.elect_primary() == Some(Election::Local) || is_peer_lost(view) && view.may_promote_without_peer();
+        let is_next = view.elect_primary() == Some(Election::Local)
+            || is_peer_lost(view) && view.may_promote_without_peer();
         view.unmounted.is_some() && is_next
     };
     DISK_FAILED "a disk has failed" |view| view.health.disk.has_failed();
@@ -646,54 +653,117 @@ guards! {
     ONLY_PEER_DAMAGED "only the peer has a damaged disk, failover on" |view| {
         is_peer_damaged(view) && view.damage.is_none() && view.policy.failover
     };
-    NETWORK_FAILED_PEER_HEALTHY "the client network has failed; secondary ready and healthy, failover on, no maintenance" |view| {
-        view.health.client_network.has_failed() && !view.is_in_maintenance && may_hand_over_to_healthier_peer(view)
+    NETWORK_FAILED_PEER_HEALTHY
+        "the client network has failed; secondary ready and healthy, failover on, no maintenance"
+    |view| {
+        view.health.client_network.has_failed()
+            && !view.is_in_maintenance
+            && may_hand_over_to_healthier_peer(view)
     };
     BACKING_OFF "backing off" |view| view.now < view.backoff_until;
     MAINTENANCE "the module is in maintenance" |view| view.is_in_maintenance;
-    MAINTENANCE_IN_SYNC "the module is in maintenance; in sync" |view| view.is_in_maintenance && view.in_sync;
+    MAINTENANCE_IN_SYNC "the module is in maintenance; in sync" |view| {
+        view.is_in_maintenance && view.in_sync
+    };
     NO_MAINTENANCE "the module is not in maintenance" |view| !view.is_in_maintenance;
     NODE_MAINTENANCE "this node is in maintenance" |view| view.is_node_in_maintenance;
     CHECK_FAILS "a failing check suspends the service" |view| view.blocking_check.is_some();
-    CHECK_FAILS_NO_MAINTENANCE "a failing check suspends the service; no maintenance" |view| view.blocking_check.is_some() && !view.is_in_maintenance;
+    CHECK_FAILS_NO_MAINTENANCE "a failing check suspends the service; no maintenance" |view| {
+        view.blocking_check.is_some() && !view.is_in_maintenance
+    };
     COOLING_DOWN "failed too often, most recently within 30 s" View::is_cooling_down;
     HANDED_OVER "the peer handed over" |view| view.was_handed_over;
-    PEER_SERVES "peer is primary, its data is the same or newer" |view| view.serving_peer().is_some() && can_replicate_from_peer(view);
-    PEER_SERVES_SPLIT "peer is primary after a split brain that is resolved automatically" |view| {
-        view.serving_peer().is_some() && view.policy.auto_resolves_split_brain() && matches!(view.compare_data_with_peer(), Some(Relation::Diverged { .. }))
+    PEER_SERVES "peer is primary, its data is the same or newer" |view| {
+        view.serving_peer().is_some() && can_replicate_from_peer(view)
     };
-    PEER_SERVES_OTHER "peer is primary, its data is incompatible" |view| view.serving_peer().is_some() && !can_replicate_from_peer(view);
-    LOCAL_ELECTED "peer reachable, this node is elected" |view| view.elect_primary() == Some(Election::Local);
+    PEER_SERVES_SPLIT "peer is primary after a split brain that is resolved automatically" |view| {
+        view.serving_peer().is_some() && view.policy.auto_resolves_split_brain() && matches!(
+            view.compare_data_with_peer(),
+            Some(Relation::Diverged { .. })
+        )
+    };
+    PEER_SERVES_OTHER "peer is primary, its data is incompatible" |view| {
+        view.serving_peer().is_some() && !can_replicate_from_peer(view)
+    };
+    LOCAL_ELECTED "peer reachable, this node is elected" |view| {
+        view.elect_primary() == Some(Election::Local)
+    };
     PEER_ELECTED "peer reachable and elected" |view| view.elect_primary() == Some(Election::Peer);
-    PEER_ELECTED_NOT_YIELDED "peer reachable and elected, and has not consented to this promotion" |view| {
-        let yielded_to = view.reachable_peer().and_then(|peer_state| peer_state.candidate.replica.yielded_to);
-        view.elect_primary() == Some(Election::Peer) && (yielded_to.is_none() || yielded_to != view.replica.intent)
+    PEER_ELECTED_NOT_YIELDED "peer reachable and elected, and has not consented to this promotion"
+    |view| {
+        let yielded_to = view
+            .reachable_peer()
+            .and_then(|peer_state| peer_state.candidate.replica.yielded_to);
+        view.elect_primary() == Some(Election::Peer)
+            && (yielded_to.is_none() || yielded_to != view.replica.intent)
     };
     NO_LEADER_FIRST "no data on either node" |view| {
-        view.election_has_no_winner_for_reason(NoWinnerReason::FirstStart) || view.reachable_peer().is_none() && view.presence != Presence::Unknown && view.replica.current.is_none()
+        view.election_has_no_winner_for_reason(NoWinnerReason::FirstStart)
+            || view.reachable_peer().is_none()
+                && view.presence != Presence::Unknown
+                && view.replica.current.is_none()
     };
-    NO_LEADER_SPLIT "split brain" |view| view.election_has_no_winner_for_reason(NoWinnerReason::SplitBrain);
-    NO_LEADER_UNRELATED "unrelated data" |view| view.election_has_no_winner_for_reason(NoWinnerReason::Unrelated);
-    NO_LEADER_UNWILLING "the node with the most complete data may not serve" |view| view.election_has_no_winner_for_reason(NoWinnerReason::Unwilling);
-    NO_LEADER_UNUSABLE "no usable data" |view| view.election_has_no_winner_for_reason(NoWinnerReason::Unusable);
-    PEER_UNKNOWN "peer not contacted yet" |view| view.reachable_peer().is_none() && !is_peer_lost(view);
-    LOST_INCONSISTENT "peer lost, data inconsistent" |view| is_promotion_blocked_by(view, PromotionBlocker::Inconsistent);
-    LOST_OUTDATED "peer lost, data outdated" |view| is_promotion_blocked_by(view, PromotionBlocker::Outdated);
-    LOST_LEASE_AT_PEER "peer lost, it holds the failover lease" |view| is_promotion_blocked_by(view, PromotionBlocker::LeaseAtPeer);
-    LOST_BEHIND_WITNESS "peer lost, local page cache lost, the witness has a later checkpoint" |view| {
-        is_promotion_blocked_by(view, PromotionBlocker::PowerCut) && view.witness_record.as_ref().is_some_and(|record| record.has_checkpoint_after(view.replica.checkpoint))
+    NO_LEADER_SPLIT "split brain" |view| {
+        view.election_has_no_winner_for_reason(NoWinnerReason::SplitBrain)
     };
-    LOST_POWER_CUT "peer lost, local page cache lost" |view| is_promotion_blocked_by(view, PromotionBlocker::PowerCut);
-    LOST_ARBITER_SUSPENDED "peer lost, the arbiter is being changed" |view| is_peer_lost(view) && view.needs_suspended_arbiter();
-    LOST_CONSENT_NEEDED "peer lost, this node may not fence it" |view| is_peer_lost(view) && view.promotion_needs_peer_consent();
-    LOST_MAY_LAG "peer lost, replication was asynchronous" |view| is_promotion_blocked_by(view, PromotionBlocker::MayLag);
-    LOST_FAILOVER_OFF "peer lost, failover off" |view| is_promotion_blocked_by(view, PromotionBlocker::FailoverOff);
-    LOST_SECONDARY "peer lost, restarted secondary without a quorum record" |view| is_promotion_blocked_by(view, PromotionBlocker::AwaitingPrimary);
-    LOST_MAY_PROMOTE "peer lost, this node may be promoted" |view| is_peer_lost(view) && view.may_promote_without_peer();
+    NO_LEADER_UNRELATED "unrelated data" |view| {
+        view.election_has_no_winner_for_reason(NoWinnerReason::Unrelated)
+    };
+    NO_LEADER_UNWILLING "the node with the most complete data may not serve" |view| {
+        view.election_has_no_winner_for_reason(NoWinnerReason::Unwilling)
+    };
+    NO_LEADER_UNUSABLE "no usable data" |view| {
+        view.election_has_no_winner_for_reason(NoWinnerReason::Unusable)
+    };
+    PEER_UNKNOWN "peer not contacted yet" |view| {
+        view.reachable_peer().is_none() && !is_peer_lost(view)
+    };
+    LOST_INCONSISTENT "peer lost, data inconsistent" |view| {
+        is_promotion_blocked_by(view, PromotionBlocker::Inconsistent)
+    };
+    LOST_OUTDATED "peer lost, data outdated" |view| {
+        is_promotion_blocked_by(view, PromotionBlocker::Outdated)
+    };
+    LOST_LEASE_AT_PEER "peer lost, it holds the failover lease" |view| {
+        is_promotion_blocked_by(view, PromotionBlocker::LeaseAtPeer)
+    };
+    LOST_BEHIND_WITNESS "peer lost, local page cache lost, the witness has a later checkpoint"
+    |view| {
+        is_promotion_blocked_by(view, PromotionBlocker::PowerCut)
+            && view
+                .witness_record
+                .as_ref()
+                .is_some_and(|record| record.has_checkpoint_after(view.replica.checkpoint))
+    };
+    LOST_POWER_CUT "peer lost, local page cache lost" |view| {
+        is_promotion_blocked_by(view, PromotionBlocker::PowerCut)
+    };
+    LOST_ARBITER_SUSPENDED "peer lost, the arbiter is being changed" |view| {
+        is_peer_lost(view) && view.needs_suspended_arbiter()
+    };
+    LOST_CONSENT_NEEDED "peer lost, this node may not fence it" |view| {
+        is_peer_lost(view) && view.promotion_needs_peer_consent()
+    };
+    LOST_MAY_LAG "peer lost, replication was asynchronous" |view| {
+        is_promotion_blocked_by(view, PromotionBlocker::MayLag)
+    };
+    LOST_FAILOVER_OFF "peer lost, failover off" |view| {
+        is_promotion_blocked_by(view, PromotionBlocker::FailoverOff)
+    };
+    LOST_SECONDARY "peer lost, restarted secondary without a quorum record" |view| {
+        is_promotion_blocked_by(view, PromotionBlocker::AwaitingPrimary)
+    };
+    LOST_MAY_PROMOTE "peer lost, this node may be promoted" |view| {
+        is_peer_lost(view) && view.may_promote_without_peer()
+    };
     ALL_LOST "replication and all heartbeats lost" |view| is_peer_lost(view) && !view.replication;
-    ALL_LOST_MAY_PROMOTE "replication and all heartbeats lost, this node may be promoted" |view| is_peer_lost(view) && !view.replication && view.may_promote_without_peer();
+    ALL_LOST_MAY_PROMOTE "replication and all heartbeats lost, this node may be promoted" |view| {
+        is_peer_lost(view) && !view.replication && view.may_promote_without_peer()
+    };
     IDLE_LOCAL_ELECTED "no session, peer is not primary, this node is elected" |view| {
-        !view.replication && view.serving_peer().is_none() && view.elect_primary() == Some(Election::Local)
+        !view.replication
+            && view.serving_peer().is_none()
+            && view.elect_primary() == Some(Election::Local)
     };
     IDLE "no session, peer is reachable but not primary" |view| {
         !view.replication && view.reachable_peer().is_some() && view.serving_peer().is_none()
@@ -707,56 +777,115 @@ guards! {
         let has_no_rival = view.policy.is_dataless && view.serving_peer().is_none();
         is_superseded(view) && !has_no_rival && !view.is_promotion_forced_despite_newer_peer_data()
     };
-    LOSES_SPLIT "both are primary, automatic resolution selects the peer" View::peer_wins_split_brain;
+    LOSES_SPLIT "both are primary, automatic resolution selects the peer"
+        View::peer_wins_split_brain;
     BOTH_SERVE "both are primary, no automatic resolution" |view| {
-        let has_diverged = matches!(view.compare_data_with_peer(), Some(Relation::Diverged { .. } | Relation::Unrelated));
+        let has_diverged = matches!(
+            view.compare_data_with_peer(),
+            Some(Relation::Diverged { .. } | Relation::Unrelated)
+        );
         has_diverged && view.serving_peer().is_some() && !view.policy.auto_resolves_split_brain()
     };
     IN_SYNC "in sync" |view| view.in_sync;
     RESTART_LEFT "restarts left" has_restarts_left;
-    PAUSE_DUE "restart backoff is active" |view| view.now < view.restart_budget.earliest_restart_time();
-    EXHAUSTED_PAUSE_DUE "failed too often, restart backoff is active" |view| view.has_exhausted_restarts() && view.now < view.restart_budget.earliest_restart_time();
+    PAUSE_DUE "restart backoff is active" |view| {
+        view.now < view.restart_budget.earliest_restart_time()
+    };
+    EXHAUSTED_PAUSE_DUE "failed too often, restart backoff is active" |view| {
+        view.has_exhausted_restarts() && view.now < view.restart_budget.earliest_restart_time()
+    };
     PEER_DONE "no session; peer is degraded, stopped or lost" has_peer_stopped_sending_writes;
     PEER_READY "secondary ready" is_secondary_ready;
     PEER_UNHEALTHY "peer suspect or failed" is_peer_unhealthy;
-    ONLY_PEER_UNHEALTHY "peer suspect or failed; no failure on this node, no stop requested" |view| {
-        is_peer_unhealthy(view) && view.last_failure.is_none() && view.unmounted.is_none() && view.health.worst().is_healthy() && !view.stop_requested
+    ONLY_PEER_UNHEALTHY "peer suspect or failed; no failure on this node, no stop requested"
+    |view| {
+        is_peer_unhealthy(view)
+            && view.last_failure.is_none()
+            && view.unmounted.is_none()
+            && view.health.worst().is_healthy()
+            && !view.stop_requested
     };
-    PEER_CONFIG_DIFFERS "secondary ready, but its configuration differs" |view| is_secondary_ready(view) && view.peer_config_differs;
-    GAVE_UP "stopping after a failure, not by command" |view| view.last_failure.is_some() && !view.stop_requested;
-    MAY_RETURN "the peer handed over, has not been in sync since, has not failed recently, and would take the module back" |view| {
-        view.was_handed_over && !view.stop_requested && view.can_hand_primary_role_back() && !has_peer_failed_recently(view)
+    PEER_CONFIG_DIFFERS "secondary ready, but its configuration differs" |view| {
+        is_secondary_ready(view) && view.peer_config_differs
     };
-    RETURN_DUE "failed too often; the peer handed over, has not been in sync since, and would \
-         take the module back" |view| {
-        view.has_exhausted_restarts() && view.was_handed_over && !view.stop_requested && !is_secondary_ready(view) && view.can_hand_primary_role_back()
+    GAVE_UP "stopping after a failure, not by command" |view| {
+        view.last_failure.is_some() && !view.stop_requested
     };
-    FAILOVER_READY "secondary ready, failover on" |view| is_secondary_ready(view) && view.policy.failover;
+    MAY_RETURN
+        "the peer handed over, has not been in sync since, has not failed recently, \
+         and would take the module back"
+    |view| {
+        view.was_handed_over
+            && !view.stop_requested
+            && view.can_hand_primary_role_back()
+            && !has_peer_failed_recently(view)
+    };
+    RETURN_DUE
+        "failed too often; the peer handed over, has not been in sync since, and would \
+         take the module back"
+    |view| {
+        view.has_exhausted_restarts()
+            && view.was_handed_over
+            && !view.stop_requested
+            && !is_secondary_ready(view)
+            && view.can_hand_primary_role_back()
+    };
+    FAILOVER_READY "secondary ready, failover on" |view| {
+        is_secondary_ready(view) && view.policy.failover
+    };
     FAILOVER_MAY_HELP "secondary ready and has not failed recently, failover on" |view| {
         is_secondary_ready(view) && view.policy.failover && !has_peer_failed_recently(view)
     };
-    EXHAUSTED_FAILOVER_MAY_HELP "failed too often; secondary ready and has not failed recently, failover on" |view| {
-        view.has_exhausted_restarts() && is_secondary_ready(view) && view.policy.failover && !has_peer_failed_recently(view)
+    EXHAUSTED_FAILOVER_MAY_HELP
+        "failed too often; secondary ready and has not failed recently, failover on"
+    |view| {
+        view.has_exhausted_restarts()
+            && is_secondary_ready(view)
+            && view.policy.failover
+            && !has_peer_failed_recently(view)
     };
     STOP_REQUESTED "stop requested" |view| view.stop_requested;
-    HANDOVER_ABORTED "secondary not ready, no stop requested" |view| !is_secondary_ready(view) && !view.stop_requested;
-    PREFERRED_READY "preferred node ready, healthy, undamaged and stable, with the same \
+    HANDOVER_ABORTED "secondary not ready, no stop requested" |view| {
+        !is_secondary_ready(view) && !view.stop_requested
+    };
+    PREFERRED_READY
+        "preferred node ready, healthy, undamaged and stable, with the same \
         configuration; no verify is running; no maintenance; the failback backoff has \
-        ended" |view| {
+        ended"
+    |view| {
         let preferred = view.policy.preferred.is_some_and(|node| node != view.node);
-        preferred && view.policy.failback && view.policy.failover && view.peer_is_stable && is_secondary_ready(view) && !view.peer_config_differs && !view.is_verifying
-            && view.failback_delayed_until().is_none() && !is_peer_unhealthy(view) && !view.is_in_maintenance
+        preferred
+            && view.policy.failback
+            && view.policy.failover
+            && view.peer_is_stable
+            && is_secondary_ready(view)
+            && !view.peer_config_differs
+            && !view.is_verifying
+            && view.failback_delayed_until().is_none()
+            && !is_peer_unhealthy(view)
+            && !view.is_in_maintenance
             && !is_peer_damaged(view)
     };
     NO_DATA_PEER_UNREADABLE "no data on this node, the peer cannot read its replica" |view| {
-        view.replica.current.is_none() && view.reachable_peer().is_some_and(|peer| peer.candidate.replica.is_unreadable)
+        view.replica.current.is_none()
+            && view
+                .reachable_peer()
+                .is_some_and(|peer| peer.candidate.replica.is_unreadable)
     };
     ACCEPT_FIRST "--accept first; no data on either node, peer is not primary" |view| {
-        let nothing = view.compare_data_with_peer().is_none_or(|relation| relation == Relation::Empty);
-        view.accept == Some(Accept::First) && view.replica.current.is_none() && view.serving_peer().is_none() && nothing
+        let nothing = view
+            .compare_data_with_peer()
+            .is_none_or(|relation| relation == Relation::Empty);
+        view.accept == Some(Accept::First)
+            && view.replica.current.is_none()
+            && view.serving_peer().is_none()
+            && nothing
     };
     ACCEPT_SPLIT_SERVING "--accept split; both are primary" |view| {
-        let has_diverged = matches!(view.compare_data_with_peer(), Some(Relation::Diverged { .. } | Relation::Unrelated));
+        let has_diverged = matches!(
+            view.compare_data_with_peer(),
+            Some(Relation::Diverged { .. } | Relation::Unrelated)
+        );
         has_diverged && view.accept == Some(Accept::Split)
     };
     PEER_IS_PRIMARY "peer is primary" |view| view.serving_peer().is_some();
@@ -764,5 +893,7 @@ guards! {
         let needed = view.accept_flag_required_for_promotion();
         needed.is_some() && needed != Some(Accept::First) && view.accept == needed
     };
-    NO_ACCEPT_NEEDED "no --accept needed" |view| view.accept_flag_required_for_promotion().is_none();
+    NO_ACCEPT_NEEDED "no --accept needed" |view| {
+        view.accept_flag_required_for_promotion().is_none()
+    };
 }

@@ -136,20 +136,21 @@ impl Profile {
             Some("the heartbeat interval `heartbeat_interval` must be greater than 0")
         } else if self.degrade < self.heartbeat_interval * 4 {
             Some(
-                "the timeout `degrade` must be at least four times the heartbeat interval `heartbeat_interval`, \
-                 so that one lost heartbeat does not count as a failure",
+                "the timeout `degrade` must be at least four times the heartbeat interval \
+                 `heartbeat_interval`, so that one lost heartbeat does not count as a failure",
             )
         } else if self.promote
             < self.degrade + self.consent_timeout.max(self.heartbeat_interval * 2)
         {
             Some(
-                "the timeout `promote` must exceed the timeout `degrade` by at least `consent_timeout` \
-                 (the wait for the peer's consent) and by at least two heartbeat intervals \
-                , so that a link failure does not move the application",
+                "the timeout `promote` must exceed the timeout `degrade` by at least \
+                 `consent_timeout` (the wait for the peer's consent) and by at least two heartbeat \
+                 intervals , so that a link failure does not move the application",
             )
         } else if self.suspend_timeout < self.promote {
             Some(
-                "the I/O suspension limit `suspend_timeout` must not be shorter than the timeout `promote`",
+                "the I/O suspension limit `suspend_timeout` must not be shorter than the \
+                 timeout `promote`",
             )
         } else if self.disk_timeout < MIN_DISK_TIMEOUT {
             Some("`disk_timeout` must be at least 4 s, because disks are probed every 3 s")

@@ -394,8 +394,8 @@ impl FailoverLease {
     }
 }
 
-/// Returns true if `local` may start using an arbiter on which both nodes now agree. `peer` must have
-/// been obtained from the peer after it switched to that arbiter.
+/// Returns true if `local` may start using an arbiter on which both nodes now agree. `peer` must
+/// have been obtained from the peer after it switched to that arbiter.
 ///
 /// The new arbiter does not know what the previous one has granted. A node that may still claim the
 /// lease must therefore make sure that the peer has not claimed it already.

@@ -438,8 +438,8 @@ impl LeadRequest {
         })
     }
 
-    /// Returns a generation for the data in `record` that neither node has, or `None` if the witness
-    /// has refused only because it does not know of the consent.
+    /// Returns a generation for the data in `record` that neither node has, or `None` if the
+    /// witness has refused only because it does not know of the consent.
     fn find_missing_generation(
         &self,
         record: &witness::Record,
@@ -643,8 +643,8 @@ pub enum LeadRefusal {
 /// Decides whether this node consents to the peer's request.
 ///
 /// For every `Yes`, including a repeated one, the caller must call
-/// [`crate::replica::Identity::mark_superseded_by_peer_generation`], store the result and stop acknowledging
-/// operations of the peer's session before it responds.
+/// [`crate::replica::Identity::mark_superseded_by_peer_generation`], store the result and stop
+/// acknowledging operations of the peer's session before it responds.
 pub fn decide_consent_to_peer_request(
     local: &Candidate,
     consent_request: &ConsentRequest,

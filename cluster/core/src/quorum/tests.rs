@@ -845,8 +845,8 @@ fn lease_moves_to_quorum_immediately_without_witness() {
     }
 }
 
-/// Regression test: when the daemons restarted one after the other, failover was impossible until the
-/// transfer timed out after 30 s, and `config apply` rolled back.
+/// Regression test: when the daemons restarted one after the other, failover was impossible until
+/// the transfer timed out after 30 s, and `config apply` rolled back.
 #[test]
 fn reported_restart_of_the_secondary_repeats_the_lease_transfer_without_a_timeout() {
     let (nodes, start) = ((NodeId(1), NodeId(2)), moment_at_ms(0));

@@ -66,8 +66,8 @@ pub(crate) fn execute(operation: &Operation<'_>, task: &ApplyTask) -> Result<(),
     coordinator.execute(&consent)
 }
 
-/// Applies `edit` as a part of another operation. It may interrupt only `module`, and it must reach the
-/// `required` nodes. The errors are those of [`execute`].
+/// Applies `edit` as a part of another operation. It may interrupt only `module`, and it must reach
+/// the `required` nodes. The errors are those of [`execute`].
 pub(crate) fn apply_edit(
     operation: &Operation<'_>,
     edit: TopologyEdit,
@@ -301,8 +301,8 @@ impl<'a> Coordinator<'a> {
                      written to {description}"
                 ),
                 format!(
-                    "keep {description}, correct any problem that `understudy status` shows, and run \
-                     `understudy config apply` again"
+                    "keep {description}, correct any problem that `understudy status` shows, \
+                     and run `understudy config apply` again"
                 ),
             ),
             Ok(Rollback::Partial(absent)) => Failure::new(
@@ -324,7 +324,8 @@ impl<'a> Coordinator<'a> {
                     "{reason}; the rollback has failed too: {}",
                     describe_cause(&failure)
                 ),
-                "see `understudy status`, correct the files, and run `understudy config apply` again",
+                "see `understudy status`, correct the files, and run \
+                 `understudy config apply` again",
             ),
         }
     }

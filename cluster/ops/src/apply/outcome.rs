@@ -39,8 +39,8 @@ impl Expectation {
     }
 
     /// Returns the worst difference between `now` and the state before the change. Nodes that are
-    /// missing in `now` are ignored. While the run or an operator has stopped a module, only failures
-    /// count, because others may depend on it.
+    /// missing in `now` are ignored. While the run or an operator has stopped a module, only
+    /// failures count, because others may depend on it.
     pub fn assess(&self, now: &[NodeReport]) -> Progress {
         let has_stopped_module = |one: &NodeReport| {
             !one.stopped.is_empty() || one.modules.keys().any(|name| one.held.contains(name))

@@ -213,7 +213,11 @@ pub enum PlanError {
         node: String,
         storage: String,
     },
-    #[error("{storage} needs {} on {node}, which has {} free", format_bytes(*.needed), format_bytes(*.free))]
+    #[error(
+        "{storage} needs {} on {node}, which has {} free",
+        format_bytes(*.needed),
+        format_bytes(*.free)
+    )]
     NoSpace {
         node: String,
         storage: String,
@@ -335,7 +339,8 @@ fn summarize(survey: &Survey, purpose: &Purpose) -> Plan {
 
 impl Survey {
     /// Describes a part of the configuration that is not in effect on `node`, given a later preview
-    /// of it. An engine that was unresponsive before the change is ignored, like any existing problem.
+    /// of it. An engine that was unresponsive before the change is ignored,
+    /// like any existing problem.
     pub fn find_pending_change(&self, node: &str, now: &NodePreview) -> Option<String> {
         if !now.is_installed {
             return Some(format!("{node} has other files"));
@@ -650,10 +655,11 @@ impl Planner<'_> {
         }
     }
 
-    /// Makes sure that a mirror which gets another node has its newest data on the node that remains.
+    /// Makes sure that a mirror which gets another node has its newest data on the node
+    /// that remains.
     ///
-    /// The new node has no data, and consents to any promotion. The remaining node must therefore be
-    /// the primary already, and must have recorded its previous peer as outdated.
+    /// The new node has no data, and consents to any promotion. The remaining node must therefore
+    /// be the primary already, and must have recorded its previous peer as outdated.
     fn hand_over_replica(&mut self, module: &str) -> Result<(), PlanError> {
         let survey = self.survey;
         let Some(leaving) = survey.find_leaving_replica(module) else {

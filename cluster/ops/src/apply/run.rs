@@ -67,7 +67,12 @@ impl Steps<'_> {
                 Step::Start { module, nodes } => self.start_module(module, nodes, expected)?,
                 Step::Swap { module, from, to } => {
                     // A node that leaves during its resync would keep an unusable copy.
-                    let is_move = |step: &Step| matches!(step, Step::ConfirmAlone { module: other, .. } if other == module);
+                    let is_move = |step: &Step| {
+                        matches!(
+                            step,
+                            Step::ConfirmAlone { module: other, .. } if other == module
+                        )
+                    };
                     let needs_sync = plan.steps.iter().any(is_move);
                     let switchover = Switchover {
                         module,
@@ -172,8 +177,8 @@ impl Steps<'_> {
         .map(drop)
     }
 
-    /// Starts `module` on `node`, and waits for its new generation. That may include copying a directory
-    /// into a volume.
+    /// Starts `module` on `node`, and waits for its new generation. That may include copying a
+    /// directory into a volume.
     fn commit_storage(
         &self,
         module: &str,
@@ -310,7 +315,8 @@ mod tests {
         assert_eq!(epoch.load(SeqCst), 2);
     }
 
-    /// Regression test: if the coordinator was lost after the commit, the secondary never caught up.
+    /// Regression test: if the coordinator was lost after the commit,
+    /// the secondary never caught up.
     #[test]
     fn commit_is_recorded_in_the_history_of_the_primary() {
         let (is_started, is_recorded) = (AtomicBool::new(false), AtomicBool::new(false));

@@ -1,7 +1,8 @@
 //! Takes an application over from systemd, and gives it back (ADR 130).
 //!
-//! The peer starts only after the application has proved to work on the replicated directories. Until then
-//! it has no copy and cannot become primary, so that the takeover can be undone without it.
+//! The peer starts only after the application has proved to work on the replicated directories.
+//! Until then it has no copy and cannot become primary, so that the takeover can be
+//! undone without it.
 
 mod units;
 
@@ -38,7 +39,8 @@ const UNIT_STATES: &str = "units";
 const COMMITTED: &str = "committed";
 /// The name of the note with the [`ReturnPhase`].
 const RETURN_PHASE: &str = "phase";
-/// The time for which the application must work. It exceeds the interval at which units are monitored.
+/// The time for which the application must work. It exceeds the interval at which units
+/// are monitored.
 const PROOF_TIME: Duration = Duration::from_secs(3);
 
 pub(crate) fn protect(
@@ -61,7 +63,8 @@ pub(crate) fn protect(
         });
     }
     operation.lock(&run.steps.watched, false)?;
-    // A failure must never remove a module that another command has created since the plan was made.
+    // A failure must never remove a module that another command has created since the
+    // plan was made.
     if !select(&operation.inspect(&run.steps.watched)?, module).is_empty() {
         let reason = "a module of this name has been created in the meantime";
         return Err(operation.fail(FailureKind::Refused, reason, "run the command again"));
@@ -308,8 +311,9 @@ impl<'a> Run<'a> {
     fn describe_remaining_module(&self, cause: &Failure) -> Failure {
         let Run { module, node, .. } = self;
         let hint = format!(
-            "the module was created and keeps the application running; see `understudy status {module}`, \
-             or give the application back to systemd with `understudy unprotect {module}` on {node}"
+            "the module was created and keeps the application running; see \
+             `understudy status {module}`, or give the application back to systemd with \
+             `understudy unprotect {module}` on {node}"
         );
         self.operation
             .fail(cause.kind, self.describe_cause(cause), &hint)
@@ -318,8 +322,8 @@ impl<'a> Run<'a> {
     fn describe_manual_return(&self, cause: &Failure) -> Failure {
         let Run { module, node, .. } = self;
         let hint = format!(
-            "the data on {node} is complete; there, run `understudy module remove {module}`, `understudy \
-             release {module}` and `systemctl enable --now {}`",
+            "the data on {node} is complete; there, run `understudy module remove {module}`, \
+             `understudy release {module}` and `systemctl enable --now {}`",
             self.units.join(" ")
         );
         self.operation
@@ -333,7 +337,8 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Returns the units of both nodes to their earlier `states`, and returns the failure of the whole run.
+    /// Returns the units of both nodes to their earlier `states`, and returns the failure of the
+    /// whole run.
     fn undo_takeover(
         &self,
         task: &ProtectTask,
@@ -417,8 +422,8 @@ impl<'a> Run<'a> {
         operation.remember(RETURN_PHASE, &ReturnPhase::Removed)
     }
 
-    /// Stops the module, and fails unless the local `paths` can be released without a loss of data. After a
-    /// failure, the module starts again.
+    /// Stops the module, and fails unless the local `paths` can be released without a loss of data.
+    /// After a failure, the module starts again.
     fn stop_with_newest_data(&self, paths: &[PathBuf]) -> Result<(), Failure> {
         let (module, nodes) = (self.module, &self.steps.watched);
         let text = format!("stop {module} on {}", nodes.join(", "));
@@ -447,9 +452,9 @@ impl<'a> Run<'a> {
                 let hint = match states.len() {
                     2 => "run the command on the primary".into(),
                     _ => format!(
-                        "the module is partly removed; run `understudy module remove {module}` where it \
-                         remains, and then `understudy release {module}` and `systemctl enable --now {}` \
-                         on the node that ran it last",
+                        "the module is partly removed; run `understudy module remove {module}` \
+                         where it remains, and then `understudy release {module}` and \
+                         `systemctl enable --now {}` on the node that ran it last",
                         self.units.join(" ")
                     ),
                 };
@@ -458,7 +463,8 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Removes the stopped module from the configuration of the `required` nodes and all other reachable ones.
+    /// Removes the stopped module from the configuration of the `required` nodes and all other
+    /// reachable ones.
     fn remove_module(&self, required: &[String]) -> Result<(), Failure> {
         let module = self.module.to_owned();
         apply_edit(
@@ -484,7 +490,8 @@ impl<'a> Run<'a> {
         Err(self.operation.fail(FailureKind::Refused, reason, &hint))
     }
 
-    /// Releases the replicas among `paths`. An earlier module of the same name may have left others.
+    /// Releases the replicas among `paths`. An earlier module of the same name may have
+    /// left others.
     fn release_directories(&self, paths: &[PathBuf]) -> Result<(), Failure> {
         let registry = Registry::new(self.state_dir);
         for listed in paths {

@@ -259,7 +259,8 @@ pub(crate) fn execute(
     })
 }
 
-/// Returns the steps of `--undo` or `--redo`. `journal` is `None` if it cannot be read on this node.
+/// Returns the steps of `--undo` or `--redo`. `journal` is `None` if it cannot be read
+/// on this node.
 fn describe_reversal(
     control: &ModuleControl<'_>,
     journal: Option<&Journal>,
@@ -439,7 +440,8 @@ impl Run<'_> {
         }
     }
 
-    /// A check must not end a restore that was unfinished before it, and may have removed its journal.
+    /// A check must not end a restore that was unfinished before it,
+    /// and may have removed its journal.
     fn conclude_check(&self) -> EngineResult {
         let control = self.control;
         let is_complete = control.initial_state != RestoreState::Replacing
@@ -520,8 +522,8 @@ impl Run<'_> {
             .map_err(|err| self.fail(&err))
     }
 
-    /// Restores `plan`, or resumes or reverses an earlier exchange. Returns `None` if the files were not
-    /// changed.
+    /// Restores `plan`, or resumes or reverses an earlier exchange. Returns `None` if the files
+    /// were not changed.
     fn exchange_files(&mut self, mut plan: Option<Plan>) -> Result<Option<Exchange>, Failure> {
         let control = self.control;
         control

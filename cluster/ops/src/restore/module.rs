@@ -150,7 +150,8 @@ impl<'a> ModuleControl<'a> {
         self.operation.recall::<Baseline>(Baseline::NOTE).is_some()
     }
 
-    /// Returns the journal, unless there is none or it is unreadable, for example in a volume on another node.
+    /// Returns the journal, unless there is none or it is unreadable, for example in a volume on
+    /// another node.
     pub fn peek_journal(&self) -> Option<Journal> {
         Journal::peek(self.roots.first()?).ok()
     }
@@ -166,8 +167,8 @@ impl<'a> ModuleControl<'a> {
             .expect("the configuration should have valid patterns")
     }
 
-    /// Refuses to replace `target` with `incoming` if that could lose files. The check is repeated on
-    /// the primary, so files that this node cannot read yet are no reason to refuse.
+    /// Refuses to replace `target` with `incoming` if that could lose files. The check is repeated
+    /// on the primary, so files that this node cannot read yet are no reason to refuse.
     pub fn refuse_obstacles(&self, target: &Target, incoming: Incoming<'_>) -> EngineResult {
         let obstacle = if self.roots.contains(&target.root) {
             let exclude = self.find_exclusions(&target.root);
@@ -196,7 +197,8 @@ impl<'a> ModuleControl<'a> {
         self.fetch_status().is_ok_and(is_serving) && self.are_volumes_mounted()
     }
 
-    /// Returns the steps before the files are changed, or the reason why this node cannot take them.
+    /// Returns the steps before the files are changed, or the reason why this node
+    /// cannot take them.
     pub fn describe_preparation(&self, status: &ModuleStatus) -> Result<Vec<String>, Failure> {
         let (name, local) = (&self.module.name, &status.node);
         if status.local.node_maintenance {
@@ -240,7 +242,8 @@ impl<'a> ModuleControl<'a> {
     }
 
     /// Stores `state` on the nodes that [`must_record`] it. The others adopt it from the primary.
-    /// After a deletion, every unfinished state is `Emptied`, because there are no files to return to.
+    /// After a deletion, every unfinished state is `Emptied`, because there are no files
+    /// to return to.
     pub fn set_state(&self, state: RestoreState) -> EngineResult {
         let state = match self.is_emptied.get() && state.is_in_progress() {
             true => RestoreState::Emptied,
@@ -294,8 +297,8 @@ impl<'a> ModuleControl<'a> {
         Ok(())
     }
 
-    /// Like [`ModuleControl::commit`], before the current data is deleted. From then on, only a complete
-    /// restore lets the application start.
+    /// Like [`ModuleControl::commit`], before the current data is deleted. From then on, only a
+    /// complete restore lets the application start.
     pub fn commit_to_deletion(&self) -> EngineResult {
         self.pass_commit_point()?;
         self.operation.remember(IRREVERSIBLE, &true)?;
@@ -361,8 +364,8 @@ impl<'a> ModuleControl<'a> {
         self.set_state(state)
     }
 
-    /// Returns true if every mount point has the file system of its volume. Otherwise a restore would
-    /// write below the mount point.
+    /// Returns true if every mount point has the file system of its volume. Otherwise a restore
+    /// would write below the mount point.
     fn are_volumes_mounted(&self) -> bool {
         self.module.replicate.iter().all(|table| {
             let Some(mount) = table
@@ -391,8 +394,8 @@ impl<'a> ModuleControl<'a> {
 
     fn start_as_primary(&self, before: &ModuleStatus) -> EngineResult {
         let module = self.module.name.clone();
-        // The damaged data may have caused so many failures that a node would decline the primary role.
-        // If the reset fails, the wait below reports that.
+        // The damaged data may have caused so many failures that a node would decline the primary
+        // role. If the reset fails, the wait below reports that.
         let command = ModuleCommand {
             module: module.clone(),
             ..ModuleCommand::default()
@@ -409,14 +412,15 @@ impl<'a> ModuleControl<'a> {
         };
         self.send_step(before, &before.node, start)?;
         let has_volume = !self.module.volume_devices().is_empty();
-        self.wait_for(|status| self.approach_primary_role(status)).map_err(|mut failure| {
-            if has_volume && failure.kind == FailureKind::Refused {
-                failure.hint = "if the file system of a volume is damaged, run `understudy volume check`, or \
-                                restore with --reformat"
-                    .into();
-            }
-            failure
-        })?;
+        self.wait_for(|status| self.approach_primary_role(status))
+            .map_err(|mut failure| {
+                if has_volume && failure.kind == FailureKind::Refused {
+                    failure.hint = "if the file system of a volume is damaged, \
+                                    run `understudy volume check`, or restore with --reformat"
+                        .into();
+                }
+                failure
+            })?;
         self.start_peer(&self.fetch_status()?)?;
         // A secondary that is still catching up could not take over from an interrupted restore.
         let is_in_sync =
@@ -535,7 +539,8 @@ impl<'a> ModuleControl<'a> {
         Failure { hint, ..failure }
     }
 
-    /// Waits for the application, and then briefly for the secondary. Returns true if that is in sync.
+    /// Waits for the application, and then briefly for the secondary.
+    /// Returns true if that is in sync.
     pub fn wait_until_serving(&self) -> Result<bool, Failure> {
         let operation = self.operation;
         operation.begin_step("starting the application", Value::Null);
@@ -589,8 +594,8 @@ impl<'a> ModuleControl<'a> {
             })
     }
 
-    /// Returns the size and the free space in bytes of the file system of `root`, or `None` for a volume
-    /// that is not mounted here.
+    /// Returns the size and the free space in bytes of the file system of `root`, or `None` for a
+    /// volume that is not mounted here.
     pub fn measure_local_disk(&self, root: &Path) -> Option<(u64, u64)> {
         let usage = rustix::fs::statvfs(root)
             .ok()

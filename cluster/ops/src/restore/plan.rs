@@ -18,8 +18,8 @@ use std::path::{Path, PathBuf};
 
 /// The space in bytes that must remain free, for the journal and the replica's metadata.
 const SPACE_MARGIN: u64 = 2 << 20;
-/// Directories whose file systems have the same size, and whose free space differs by less than this
-/// many bytes, are assumed to share a file system. The mounts hide their device numbers.
+/// Directories whose file systems have the same size, and whose free space differs by less than
+/// this many bytes, are assumed to share a file system. The mounts hide their device numbers.
 const SAME_DISK_TOLERANCE: u64 = 64 << 20;
 
 /// A validated restore.
@@ -123,7 +123,8 @@ impl Plan {
         let (text, root) = (source.display().to_string(), first.display().to_string());
         let hint = match text.trim_end_matches('/').strip_suffix(&root) {
             Some(top) if !top.is_empty() => format!(
-                "the source must contain the directories under their full paths, so try --from {top}"
+                "the source must contain the directories under their full paths, \
+                 so try --from {top}"
             ),
             _ if !paths.is_empty() => "check that the backup contains this path".to_owned(),
             _ => format!(
@@ -208,8 +209,8 @@ impl Plan {
         })
     }
 
-    /// Fails if the source has lost files since the plan was made. It may have depended on the application,
-    /// or show the replicated files through a network file system.
+    /// Fails if the source has lost files since the plan was made. It may have depended on the
+    /// application, or show the replicated files through a network file system.
     pub fn check_source_is_complete(&self, control: &ModuleControl<'_>) -> EngineResult {
         let is_complete = |(target, planned): (&Target, &SourceSize)| {
             measure_source(&self.source, target).is_ok_and(|size| size.files >= planned.files)
@@ -277,8 +278,8 @@ impl Plan {
         self.targets.iter().zip(&self.sizes).map(measure).collect()
     }
 
-    /// Checks the free space on both nodes, as far as the directories are available now. The current
-    /// content of the volume at `emptied` does not count.
+    /// Checks the free space on both nodes, as far as the directories are available now. The
+    /// current content of the volume at `emptied` does not count.
     pub fn check_space(&self, control: &ModuleControl<'_>, emptied: Option<&Path>) -> EngineResult {
         let needed = self.list_needed_space(control);
         let disks: Vec<_> = (self.targets.iter())
@@ -361,7 +362,8 @@ impl Plan {
         let hint = match self.no_preserve {
             true => "free some space",
             false => {
-                "free some space, restore less with --path, or give up the current files with --no-preserve"
+                "free some space, restore less with --path, or give up the current files with \
+                 --no-preserve"
             }
         };
         Err(control.refuse(&reason, hint))

@@ -1,5 +1,5 @@
-//! Restores a volume without a mount point from the image in a backup. It writes through the device, so the
-//! changes are replicated.
+//! Restores a volume without a mount point from the image in a backup. It writes through the
+//! device, so the changes are replicated.
 
 use super::module::ModuleControl;
 use cluster_config::ReplicateConfig;
@@ -89,8 +89,9 @@ impl RawImage {
         Ok(device)
     }
 
-    /// Makes `device` equal to the image, followed by zeros. Only the chunks that differ are written, so
-    /// that a thin volume stays thin. `report_progress` receives the bytes done and their total.
+    /// Makes `device` equal to the image, followed by zeros. Only the chunks that differ are
+    /// written, so that a thin volume stays thin. `report_progress` receives the bytes done and
+    /// their total.
     pub fn write_to(
         &self,
         mut device: &File,

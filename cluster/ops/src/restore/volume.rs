@@ -68,8 +68,8 @@ impl<'a> Volume<'a> {
         (self.size / 100 * percent).saturating_sub(fixed)
     }
 
-    /// Gives the `lost+found` of a new file system to the owner of `source`, whose tools must be able to
-    /// read the whole tree. Call it while root still owns the mount point.
+    /// Gives the `lost+found` of a new file system to the owner of `source`, whose tools must be
+    /// able to read the whole tree. Call it while root still owns the mount point.
     pub fn assign_lost_and_found(&self, source: &Path) -> io::Result<()> {
         let owner = source.metadata()?;
         match self.filesystem {

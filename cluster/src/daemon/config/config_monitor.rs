@@ -56,8 +56,8 @@ pub fn refresh(node: &Node) {
 }
 
 /// Makes the files the base of the next rollback, if they are the ones that were last loaded. A
-/// module or a `cluster.toml` with `pending` changes keeps its previous base. The others advance, so
-/// that a rollback never undoes a change that was completed in the meantime.
+/// module or a `cluster.toml` with `pending` changes keeps its previous base. The others advance,
+/// so that a rollback never undoes a change that was completed in the meantime.
 pub fn save_applied_files(node: &Node, pending: &[(Option<String>, KeyChange)]) {
     let applied = &node.changes.applied;
     let Some(mut files) =

@@ -85,8 +85,8 @@ impl Files {
 }
 
 /// Returns every difference between `files` and the running processes, with its module or `None`
-/// for the daemon. A key that several processes hold is listed once, with the most disruptive action
-/// that one of them needs.
+/// for the daemon. A key that several processes hold is listed once, with the most disruptive
+/// action that one of them needs.
 pub fn list_pending_changes(node: &Node, files: &Files) -> Vec<(Option<String>, KeyChange)> {
     let mut pending: Vec<(Option<String>, KeyChange)> = Vec::new();
     let mut add = |module: Option<&str>, change: KeyChange| {

@@ -28,8 +28,8 @@ pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 pub const CONNECTION_LIFETIME: Duration = Duration::from_secs(30);
 /// The maximum number of concurrent metrics and status requests.
 pub const CONCURRENT_QUERIES: usize = 2;
-/// The maximum number of blocking threads of each runtime. It covers all workloads of the console at
-/// once, so that none waits for another.
+/// The maximum number of blocking threads of each runtime. It covers all workloads of the console
+/// at once, so that none waits for another.
 pub const BLOCKING_THREADS: usize = 20;
 /// The timeout for an engine's metrics. An engine responds from memory unless it is stuck.
 pub const ENGINE_TIMEOUT: Duration = Duration::from_secs(1);

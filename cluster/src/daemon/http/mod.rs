@@ -266,8 +266,9 @@ impl Endpoints {
     }
 }
 
-/// Serves `source` without a daemon, on listeners that are already bound: in plain text on `public`,
-/// and over TLS on those of `protected`. It is meant for tests, and has no privilege separation.
+/// Serves `source` without a daemon, on listeners that are already bound: in plain text on
+/// `public`, and over TLS on those of `protected`. It is meant for tests,
+/// and has no privilege separation.
 ///
 /// # Errors
 /// Fails if the runtime cannot be started or a listener cannot be used.

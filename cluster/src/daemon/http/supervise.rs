@@ -1,8 +1,8 @@
 //! Keeps the listeners and certificates of the HTTP servers working. A failure is reported to
 //! [`AuxiliaryFaults`] and retried for as long as the daemon runs.
 //!
-//! The first attempt is made before each function returns, so a daemon that reports that it is ready
-//! either serves or warns. All functions must be called within a Tokio runtime.
+//! The first attempt is made before each function returns, so a daemon that reports that it is
+//! ready either serves or warns. All functions must be called within a Tokio runtime.
 
 use super::limits;
 use crate::daemon::auxiliary::{AuxiliaryFaults, Feature};
@@ -129,8 +129,8 @@ async fn run_until_failure(serving: Serving) -> io::Error {
     }
 }
 
-/// Calls `refresh`, which may block, periodically and whenever `wakeup` is notified. After a failure,
-/// it is called again sooner. Waits a limited time for the first call to complete.
+/// Calls `refresh`, which may block, periodically and whenever `wakeup` is notified. After a
+/// failure, it is called again sooner. Waits a limited time for the first call to complete.
 pub fn spawn_refresher(
     faults: &AuxiliaryFaults,
     feature: Feature,

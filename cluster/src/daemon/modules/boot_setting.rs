@@ -1,8 +1,8 @@
 //! Applies the `boot` setting of a module once per boot of the host.
 //!
 //! The setting replaces the desired state when the module is first loaded after a boot. A marker
-//! records that, so a restart of the daemon or a reload keeps the state that the operator has chosen
-//! since. The marker contains the boot ID, because the run directory need not be on a tmpfs.
+//! records that, so a restart of the daemon or a reload keeps the state that the operator has
+//! chosen since. The marker contains the boot ID, because the run directory need not be on a tmpfs.
 
 use crate::daemon::node::Node;
 use crate::daemon::socket_directory;

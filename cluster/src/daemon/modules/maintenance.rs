@@ -47,7 +47,8 @@ impl Maintenance {
     }
 
     /// Compares the module's maintenance, `is_on`, with the desired state, and returns the state to
-    /// enter now, if any. If `needs_search`, it ends only with the result of a search for the application.
+    /// enter now, if any. If `needs_search`, it ends only with the result of a search for
+    /// the application.
     pub fn reconcile(&mut self, is_on: bool, needs_search: bool) -> Option<bool> {
         match (self.is_desired(), is_on) {
             (true, false) => return Some(true),

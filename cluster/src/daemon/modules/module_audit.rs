@@ -23,7 +23,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The start of the items of the audit's conditions, and the item of [`Monitor::Audit`] when it expires.
+/// The start of the items of the audit's conditions, and the item of [`Monitor::Audit`]
+/// when it expires.
 const ITEM: &str = "audit";
 const OPEN_FILES_ITEM: &str = "audit-open-files";
 
@@ -40,8 +41,8 @@ fn examines_application(module: &Module) -> bool {
 }
 
 impl ModuleAudit {
-    /// Starts the thread, which sends the drift values and the installation to `mailbox` whenever they
-    /// change. Returns `None` if the module has nothing to audit.
+    /// Starts the thread, which sends the drift values and the installation to `mailbox` whenever
+    /// they change. Returns `None` if the module has nothing to audit.
     pub fn start(
         node: &Arc<Node>,
         module: &Arc<Module>,
@@ -109,8 +110,8 @@ impl ModuleAudit {
         let _ = self.trigger.try_send(());
     }
 
-    /// Publishes the `status` of `module` with `publish`. If the application has started or stopped, the
-    /// earlier result is withdrawn, and after a start the audit is repeated.
+    /// Publishes the `status` of `module` with `publish`. If the application has started or
+    /// stopped, the earlier result is withdrawn, and after a start the audit is repeated.
     pub fn follow_service(
         &mut self,
         node: &Node,
@@ -198,8 +199,9 @@ pub(crate) fn run_script(
     audit::run_script(&command, timeout)
 }
 
-/// Reports the directories outside the module in which its units have data files open. A directory that an
-/// earlier sample has found stays in the report while it exists, because the file may be closed most of the time.
+/// Reports the directories outside the module in which its units have data files open. A directory
+/// that an earlier sample has found stays in the report while it exists, because the file may be
+/// closed most of the time.
 fn sample_open_files(node: &Node, module: &Module) -> Result<Option<Condition>, SystemdError> {
     let (Some(systemd), [_, ..]) = (Systemd::detect(), module.units()) else {
         return Ok(None);
@@ -227,8 +229,8 @@ fn sample_open_files(node: &Node, module: &Module) -> Result<Option<Condition>, 
     Ok((!paths.is_empty()).then(|| condition.with_paths(paths)))
 }
 
-/// Audits the application of `module`, and publishes the conditions. After a failure, the earlier ones
-/// remain and the result counts as unknown.
+/// Audits the application of `module`, and publishes the conditions. After a failure, the earlier
+/// ones remain and the result counts as unknown.
 pub(crate) fn run_and_publish(node: &Node, module: &Module, occasion: Occasion) -> AuditResult {
     if !examines_application(module) {
         return AuditResult::default();

@@ -89,8 +89,8 @@ pub fn create_application_event_forwarder(
     Arc::new(move |event| drop(inputs.send(ModuleMessage::App(event))))
 }
 
-/// Returns the status of a module. Until `settled_at`, this waits for one that should be serving, because
-/// a restarted daemon reports a module as stopped until it has adopted it.
+/// Returns the status of a module. Until `settled_at`, this waits for one that should be serving,
+/// because a restarted daemon reports a module as stopped until it has adopted it.
 fn await_module_status(
     store: &StatusStore,
     module: &str,
@@ -150,9 +150,12 @@ pub fn build_client_side_virtual_ip_checks(module: &Module) -> Vec<Check> {
             .iter()
             .any(|ip| ip.address == address.ip())
     };
-    let outside = module.checks.iter().filter(
-        |check| matches!(&check.kind, CheckKind::Tcp { addresses } if addresses.iter().all(is_virtual_ip)),
-    );
+    let outside = module.checks.iter().filter(|check| {
+        matches!(
+            &check.kind,
+            CheckKind::Tcp { addresses } if addresses.iter().all(is_virtual_ip)
+        )
+    });
     outside
         .map(|check| Check {
             name: format!("{} from here", check.name),

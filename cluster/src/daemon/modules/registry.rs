@@ -113,7 +113,8 @@ pub fn start_module(node: &Arc<Node>, mut module: Module) -> io::Result<()> {
     }
     let module = Arc::new(module);
     let name = module.name.as_str();
-    // The scripts of the previous version may still work, and a missing one is reported when it is run.
+    // The scripts of the previous version may still work, and a missing one is reported when
+    // it is run.
     if let Some(template) = module.template
         && let Err(err) = shipped_scripts::install(&node.config.paths.run, template)
     {

@@ -1,8 +1,9 @@
-//! Warns about scripts that root runs and another user can change (ADR 89), and about containers that can
-//! modify a replica without replication (ADR 119).
+//! Warns about scripts that root runs and another user can change (ADR 89), and about containers
+//! that can modify a replica without replication (ADR 119).
 //!
-//! The daemon still runs those scripts: refusing would turn a wrong file mode into an outage, or prevent a
-//! failover. Files and processes are examined in a thread of their own, so the status never waits for them.
+//! The daemon still runs those scripts: refusing would turn a wrong file mode into an outage, or
+//! prevent a failover. Files and processes are examined in a thread of their own, so the status
+//! never waits for them.
 
 use crate::daemon::node::Node;
 use cluster_api::health::store::Monitor;

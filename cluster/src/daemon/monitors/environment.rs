@@ -23,8 +23,8 @@ const MIN_FREE_BYTES: u64 = 16 << 20;
 /// The minimum number of free inodes, enough for the sockets, locks and records of several modules.
 const MIN_FREE_INODES: u64 = 200;
 
-/// The time after which the result counts as unknown. The examination is repeated every 10 s, and for
-/// each full status.
+/// The time after which the result counts as unknown. The examination is repeated every 10 s, and
+/// for each full status.
 const REPORT_LIFETIME: Duration = Duration::from_secs(60);
 
 /// Examines the environment and publishes the result. This may block on a hung disk.

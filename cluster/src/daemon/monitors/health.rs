@@ -24,8 +24,8 @@ pub fn store_acknowledgements(node: &Node, conditions: &[Condition], is_acknowle
     node.health.flush();
 }
 
-/// Publishes the conditions that the parts of the daemon keep in memory. They are read again for each
-/// status, so they need no expiry.
+/// Publishes the conditions that the parts of the daemon keep in memory. They are read again for
+/// each status, so they need no expiry.
 pub fn poll_daemon(node: &Node) {
     let keys = match node.peers.replaced.message() {
         // A retired server must not get the new key.

@@ -34,8 +34,8 @@ pub fn list_conditions(node: &Node) -> Vec<Condition> {
     if (node.quorum.handle.witness()).is_some_and(|witness| witness.is_key_rejected()) {
         let text =
             format!("The witness is running, but does not accept the witness key of {local}.");
-        let next_step = "Install the same key file on all nodes and in the witness's key directory, \
-                         and run `understudy reload` on the nodes.";
+        let next_step = "Install the same key file on all nodes and in the witness's key \
+                         directory, and run `understudy reload` on the nodes.";
         report("the witness", text, next_step.into());
     }
     if node.console.is_authority_renewal_due() {

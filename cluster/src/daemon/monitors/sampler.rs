@@ -1,7 +1,7 @@
 //! Samples the replication and the free space of each mirror whose engine is running (ADR 104).
 //!
-//! Each mirror has a thread of its own, because a hung disk can block it indefinitely. It has at most
-//! one request in progress, and nothing waits for it.
+//! Each mirror has a thread of its own, because a hung disk can block it indefinitely. It has at
+//! most one request in progress, and nothing waits for it.
 
 use super::history_file::HistoryFile;
 use crate::daemon::node::{Measurements, ModuleHandle, Node, SAMPLE_INTERVAL};
@@ -168,7 +168,8 @@ impl Sampler<'_> {
     fn find_discarded_snapshot(&self, status: &Status) -> Option<Condition> {
         let (name, node) = (&self.module.name, &self.node_name);
         let text = format!(
-            "On {node}, {name} has no pre-resync snapshot (a copy of its data from before the resync): {}.",
+            "On {node}, {name} has no pre-resync snapshot (a copy of its data from before \
+             the resync): {}.",
             status.snapshot.as_ref()?.reason.as_ref()?
         );
         Some(Condition::new(
@@ -197,8 +198,9 @@ impl Sampler<'_> {
         is_valid.then(|| elapsed.min(PROBE_TIMEOUT).as_secs_f64())
     }
 
-    /// Measures the file system that holds a replicated directory. The engine does so, because a call
-    /// on its mount could delay an unmount, or keep the daemon from exiting while the engine hangs.
+    /// Measures the file system that holds a replicated directory. The engine does so, because a
+    /// call on its mount could delay an unmount, or keep the daemon from exiting while the
+    /// engine hangs.
     fn measure_disk(&mut self, replicate: &ReplicateConfig) -> Option<Space> {
         let request = AddressedRequest {
             request: Request::FreeSpace {},

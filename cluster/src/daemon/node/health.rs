@@ -42,7 +42,10 @@ impl HealthState {
             if let Err(err) =
                 fsrepl::os::durable::replace_file_using_spare_file(&path, text.as_bytes())
             {
-                tracing::error!(%err, "failed to save the acknowledgements; they end when the daemon restarts");
+                tracing::error!(
+                    %err,
+                    "failed to save the acknowledgements; they end when the daemon restarts"
+                );
             }
         };
         HealthState {

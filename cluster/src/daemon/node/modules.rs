@@ -62,8 +62,8 @@ pub trait LocalFarm: Send + Sync {
 
 /// The modules that run on this node, and the delivery of messages to their threads.
 pub struct Modules {
-    /// The handle of each module, by name. The lock is never held while waiting for a mailbox, because
-    /// the module's thread may need it in order to proceed.
+    /// The handle of each module, by name. The lock is never held while waiting for a mailbox,
+    /// because the module's thread may need it in order to proceed.
     handles: RwLock<BTreeMap<String, ModuleHandle>>,
     /// Incremented after each change to `handles`.
     revision: AtomicU64,
@@ -134,8 +134,9 @@ impl Modules {
         handle
     }
 
-    /// Returns a number that changes whenever a module is added, removed or recreated. It is 0 before
-    /// the first module is added. Read it before [`Modules::list`], so that no change is missed.
+    /// Returns a number that changes whenever a module is added, removed or recreated. It is 0
+    /// before the first module is added. Read it before [`Modules::list`],
+    /// so that no change is missed.
     pub fn revision(&self) -> u64 {
         self.revision.load(Ordering::Acquire)
     }

@@ -1,6 +1,7 @@
 //! The locks of operations on this node, and the operations that it coordinates (ADR 127).
 //!
-//! Both are kept in the run directory, so that they survive a restart of the daemon but not a reboot.
+//! Both are kept in the run directory, so that they survive a restart of the daemon but
+//! not a reboot.
 
 use crate::module::process::Process;
 use cluster_api::operation::{OperationKind, OperationStatus};

@@ -176,8 +176,8 @@ impl ApplicationRunner {
         reply_rx.recv().unwrap_or(false)
     }
 
-    /// Takes responsibility for an instance that an operator has started or may start, so that it is
-    /// monitored and a later stop is performed. Starts nothing.
+    /// Takes responsibility for an instance that an operator has started or may start, so that it
+    /// is monitored and a later stop is performed. Starts nothing.
     ///
     /// Reports [`AppEvent::Failed`] for a `run` command that this runner is not monitoring.
     pub fn assume_running(&self) {
@@ -235,7 +235,8 @@ pub fn compute_launch_digest(
         Some(Launch::Run(command)) => json!({ "run": command }),
         Some(Launch::Units(units)) => json!({ "units": units }),
     };
-    // Optional settings are appended, so that a module without them keeps the digest of earlier versions.
+    // Optional settings are appended, so that a module without them keeps the digest of
+    // earlier versions.
     let mut settings = vec![launch, json!(variables)];
     if let Some(Launch::Scripts { units, .. }) = application.map(|application| &application.launch)
     {

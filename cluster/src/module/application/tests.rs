@@ -568,9 +568,10 @@ fn exit_while_daemon_was_down_is_reported_after_restart() {
     wait_for("the application to exit", || has_exited(pid));
     let second = fixture.create_runner();
     assert!(second.app.adopt_running_application());
-    assert!(
-        matches!(second.next_event(), AppEvent::Failed(reason) if reason.contains("while the daemon was not running"))
-    );
+    assert!(matches!(
+        second.next_event(),
+        AppEvent::Failed(reason) if reason.contains("while the daemon was not running")
+    ));
 }
 
 #[test]
@@ -603,8 +604,8 @@ fn unit_without_systemd_fails_with_a_reason() {
     running.expect_stopped();
 }
 
-/// The state of a unit is in the file `$state-UNIT`, and further properties in `$state-UNIT.show`. The start of
-/// a unit waits while `$state-UNIT.slow` exists.
+/// The state of a unit is in the file `$state-UNIT`, and further properties in `$state-UNIT.show`.
+/// The start of a unit waits while `$state-UNIT.slow` exists.
 const SYSTEMCTL: &str = r#"
 [ "$1" != is-system-running ] || exec cat $state.system
 echo "$@" >> $state.asked

@@ -24,8 +24,8 @@ pub(super) struct AcceptStall {
 }
 
 impl AcceptStall {
-    /// Returns true if the stall is a failure for a probe with this timeout. An application that has
-    /// never accepted a connection may still be starting, for example by socket activation.
+    /// Returns true if the stall is a failure for a probe with this timeout. An application that
+    /// has never accepted a connection may still be starting, for example by socket activation.
     pub(super) fn is_failure(&self, timeout: Duration) -> bool {
         self.has_accepted && self.duration >= MIN_FAILURE_DELAY.max(timeout)
     }

@@ -1,9 +1,9 @@
 //! The health checks of a module.
 //!
 //! One thread schedules the probes and counts their results ([`scheduler`]). Each probe runs in its
-//! own short-lived thread, at most [`MAX_CONCURRENT_PROBES`](super::limits::MAX_CONCURRENT_PROBES) at a time, so that a hung
-//! probe does not delay the others. A probe that hangs counts as failed, even if its own timeout
-//! does not end it.
+//! own short-lived thread, at most [`MAX_CONCURRENT_PROBES`](super::limits::MAX_CONCURRENT_PROBES)
+//! at a time, so that a hung probe does not delay the others. A probe that hangs counts as failed,
+//! even if its own timeout does not end it.
 //!
 //! Checks run while the application runs. Checks with `on_failure = "wait"` always run, because
 //! they determine when the module may serve.

@@ -1,5 +1,5 @@
-//! Records the latest probes of a check for the status. Unlike the reaction to a failure, the status
-//! does not wait for a threshold or a timeout.
+//! Records the latest probes of a check for the status. Unlike the reaction to a failure, the
+//! status does not wait for a threshold or a timeout.
 
 use std::time::{Duration, Instant};
 

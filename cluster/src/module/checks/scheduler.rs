@@ -461,11 +461,28 @@ mod tests {
             for (step, ok) in outcomes {
                 at += step;
                 history.push((at, ok));
-                let change = streaks.record_probe_result(&check_timing_with_thresholds(rise, fall), Duration::from_secs(at), ok);
-                let expected = expected_check_state_from_probe_history(&history, rise as usize, fall as usize, grace);
+                let change = streaks.record_probe_result(
+                    &check_timing_with_thresholds(rise, fall),
+                    Duration::from_secs(at),
+                    ok,
+                );
+                let expected = expected_check_state_from_probe_history(
+                    &history,
+                    rise as usize,
+                    fall as usize,
+                    grace,
+                );
                 prop_assert_eq!(streaks.is_passing(), expected);
                 // A change is reported exactly when the state differs from the last reported one.
-                let new = expected.filter(|expected| reported != Some(*expected)).map(|ok| if ok { CheckChange::Passed } else { CheckChange::Failed });
+                let new = expected
+                    .filter(|expected| reported != Some(*expected))
+                    .map(|ok| {
+                        if ok {
+                            CheckChange::Passed
+                        } else {
+                            CheckChange::Failed
+                        }
+                    });
                 prop_assert_eq!(change, new);
                 reported = expected;
             }

@@ -1,11 +1,12 @@
 //! Gives the processes of a module their own host name (ADR 130).
 //!
-//! Each process tree gets a UTS namespace with that name, and its own `/etc/hosts`, in which the name
-//! is that of the local machine. The host is never renamed.
+//! Each process tree gets a UTS namespace with that name, and its own `/etc/hosts`, in which the
+//! name is that of the local machine. The host is never renamed.
 //!
-//! A script runs as root, and creates the namespaces itself. For a unit, systemd creates them, but before
-//! version 258 it cannot set the name. A drop-in therefore prefixes each of the unit's commands with a gate,
-//! which has a privileged helper service set the name ([`units`]). The unit's sandbox stays in effect.
+//! A script runs as root, and creates the namespaces itself. For a unit, systemd creates them, but
+//! before version 258 it cannot set the name. A drop-in therefore prefixes each of the unit's
+//! commands with a gate, which has a privileged helper service set the name ([`units`]). The unit's
+//! sandbox stays in effect.
 
 pub mod units;
 
@@ -90,7 +91,8 @@ impl Hostname {
     }
 }
 
-/// Performs the internal command if the arguments ask for it. Call this before any thread is started.
+/// Performs the internal command if the arguments ask for it. Call this before any
+/// thread is started.
 pub fn run_if_requested() -> Option<ExitCode> {
     let args = Vec::from_iter(std::env::args_os().skip(1));
     let [command, role, name, directory, rest @ ..] = &args[..] else {
@@ -151,8 +153,8 @@ fn write_files(name: &str, directory: &Path) -> io::Result<()> {
         .try_for_each(|(file, text)| update_public_file(&directory.join(file), &text).map(drop))
 }
 
-/// Returns `hosts` with `name` as a loopback address. It would otherwise lead to the other node, if that
-/// has the name. The domain that `hosts` gives it is kept.
+/// Returns `hosts` with `name` as a loopback address. It would otherwise lead to the other node, if
+/// that has the name. The domain that `hosts` gives it is kept.
 fn render_hosts(name: &str, hosts: &str) -> String {
     let short = name.split('.').next().unwrap_or(name);
     let is_own = |alias: &&str| alias.split('.').next() == Some(short);
@@ -201,7 +203,8 @@ fn pass_gate(
     Err(execvp(&convert(program)?, &arguments).map_or_else(io::Error::from, |never| match never {}))
 }
 
-/// Sets the name for each process of `units` that connects. The connection is closed when that is done.
+/// Sets the name for each process of `units` that connects. The connection is closed when
+/// that is done.
 fn serve(name: &str, directory: &Path, units: &[OsString]) -> io::Result<()> {
     write_files(name, directory)?;
     let socket = directory.join(SOCKET);

@@ -25,14 +25,14 @@ const SEARCH_ROOTS: [&str; 7] = [
 ];
 /// The depth of that search.
 const SEARCH_DEPTH: usize = 3;
-/// The depth down to which the name of a file may show a dependence on the host name. Deeper files, such as
-/// those of a maildir, often only have it to be unique.
+/// The depth down to which the name of a file may show a dependence on the host name. Deeper files,
+/// such as those of a maildir, often only have it to be unique.
 const HOSTNAME_DEPTH: usize = 2;
 /// The maximum number of users, and of groups, that are recorded as the owners of a directory.
 const MAX_OWNERS: usize = 100;
 
-/// Visits the entries below `root` breadth first, each with its depth. A directory is entered if `visit`
-/// returns true.
+/// Visits the entries below `root` breadth first, each with its depth. A directory is entered if
+/// `visit` returns true.
 fn walk(root: &Path, mut visit: impl FnMut(&Path, &Metadata, usize) -> bool) {
     let (mut remaining, deadline) = (WALK_LIMITS.0, Instant::now() + WALK_LIMITS.1);
     let mut pending = VecDeque::from([(root.to_owned(), 1)]);
@@ -152,8 +152,8 @@ fn contains_word(text: &str, word: &str) -> bool {
     !word.is_empty() && text.match_indices(word).any(is_alone)
 }
 
-/// Returns true if `file` looks like a log, a cache or another file that a restart does not need. Databases
-/// also call their journals logs, so a log must contain text.
+/// Returns true if `file` looks like a log, a cache or another file that a restart does not need.
+/// Databases also call their journals logs, so a log must contain text.
 pub(super) fn is_transient(file: &Path) -> bool {
     let has_extension = |list: &[&str]| {
         file.extension()
@@ -198,7 +198,8 @@ fn begins_with_text(path: &Path) -> bool {
 mod tests {
     use super::*;
 
-    /// Some databases keep data in a directory called `log`. A FIFO there must not block the inspection.
+    /// Some databases keep data in a directory called `log`. A FIFO there must not block
+    /// the inspection.
     #[test]
     fn log_must_contain_text() {
         let dir = tempfile::tempdir().unwrap();

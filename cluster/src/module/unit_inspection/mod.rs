@@ -1,4 +1,5 @@
-//! Inspects the systemd units of an application and their processes without changing them (ADR 130).
+//! Inspects the systemd units of an application and their processes without changing
+//! them (ADR 130).
 //!
 //! The names of the processes, their open files and the data that they have written are untrusted
 //! input. All reads are bounded, symbolic links that they control are not followed, and nothing of
@@ -28,7 +29,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-/// The IDs of system accounts that one service has to itself. They exclude root, `daemon` and `nobody`.
+/// The IDs of system accounts that one service has to itself. They exclude root,
+/// `daemon` and `nobody`.
 const SERVICE_IDS: std::ops::Range<u32> = 2..1000;
 /// The maximum number of symbolic links in a path.
 const MAX_LINKS: usize = 8;
@@ -82,8 +84,8 @@ pub fn query_units_and_members(
     )
 }
 
-/// Returns the canonical names of the units that the operator has named, together with the active units that
-/// activate them, in the order of their start.
+/// Returns the canonical names of the units that the operator has named, together with the active
+/// units that activate them, in the order of their start.
 pub fn resolve_units(systemd: &Systemd, names: &[String]) -> Result<Vec<String>, InspectionError> {
     let mut resolved = Vec::new();
     for name in names {
@@ -132,8 +134,8 @@ fn validate_unit(unit: &Unit) -> Result<(), InspectionError> {
     }
 }
 
-/// Collects all observable facts about the `listed` units, which are the result of [`resolve_units`].
-/// This takes a few seconds.
+/// Collects all observable facts about the `listed` units, which are the result of
+/// [`resolve_units`]. This takes a few seconds.
 pub fn inspect_application(
     systemd: &Systemd,
     listed: &[String],
@@ -176,8 +178,8 @@ pub fn inspect_application(
     Ok(facts)
 }
 
-/// Returns the directories outside `known` in which the `listed` units and their members have persistent
-/// files open for writing.
+/// Returns the directories outside `known` in which the `listed` units and their members have
+/// persistent files open for writing.
 ///
 /// # Errors
 /// systemd does not respond.
@@ -277,8 +279,8 @@ fn read_credentials(units: &[&Unit], running: &[(PathBuf, &Unit)]) -> Credential
     credentials
 }
 
-/// Returns the real path of a directory that root has named, because a symbolic link cannot be replicated.
-/// A link that another user can have created is not followed.
+/// Returns the real path of a directory that root has named, because a symbolic link cannot be
+/// replicated. A link that another user can have created is not followed.
 fn resolve_directory(path: &Path) -> Option<PathBuf> {
     let mut path = path.to_owned();
     for _ in 0..MAX_LINKS {
@@ -418,8 +420,9 @@ fn inspect_packages(units: &[&Unit], owned: &[PathBuf], facts: &mut ApplicationF
     }
 }
 
-/// Adds the directories that the application's users own. One counts as declared if its name is that of a
-/// user, unit or package, and only root can have created it: packages do that in their scripts.
+/// Adds the directories that the application's users own. One counts as declared if its name is
+/// that of a user, unit or package, and only root can have created it:
+/// packages do that in their scripts.
 fn add_account_directories(
     units: &[&Unit],
     credentials: &Credentials,
@@ -441,7 +444,10 @@ fn add_account_directories(
             .file_name()
             .and_then(|name| name.to_str())
             .is_some_and(|name| names.contains(name));
-        let is_top = matches!(classify_path(&path), PathClass::Data(top) | PathClass::Settings(top) if top == path);
+        let is_top = matches!(
+            classify_path(&path),
+            PathClass::Data(top) | PathClass::Settings(top) if top == path
+        );
         facts
             .declared
             .extend((has_name && is_top).then(|| path.clone()));

@@ -54,8 +54,9 @@ pub(super) fn list_processes(units: &[Unit]) -> Vec<(PathBuf, &Unit)> {
         .collect()
 }
 
-/// Returns true if the paths of the process mean nothing on this host. The paths of a process that has only
-/// called `chroot` do, because the kernel reports them relative to the root of this process.
+/// Returns true if the paths of the process mean nothing on this host. The paths of a process that
+/// has only called `chroot` do, because the kernel reports them relative to the root of
+/// this process.
 pub(super) fn runs_in_container(process: &Path) -> bool {
     let root = fs::read_link(process.join("root"));
     has_different_root_dir(process) && root.is_ok_and(|root| root == Path::new("/"))
@@ -81,8 +82,8 @@ fn read_text_up_to_size_limit(path: &Path) -> String {
     String::from_utf8_lossy(&text).into_owned()
 }
 
-/// Returns the files that the process has open or mapped for writing, and adds the inode numbers of its
-/// sockets to `sockets`. The files themselves are not accessed, because their mount may block.
+/// Returns the files that the process has open or mapped for writing, and adds the inode numbers of
+/// its sockets to `sockets`. The files themselves are not accessed, because their mount may block.
 pub(super) fn list_writable_files(
     process: &Path,
     sockets: &mut BTreeSet<u64>,
@@ -126,8 +127,8 @@ fn list_writable_mapped_files(process: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Returns the files that the processes of `units` write during [`TRACE_TIME`]. Most applications close a file
-/// at once, so their open files do not show it.
+/// Returns the files that the processes of `units` write during [`TRACE_TIME`]. Most applications
+/// close a file at once, so their open files do not show it.
 ///
 /// # Errors
 /// The kernel has no fanotify.

@@ -208,8 +208,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn replay_window_rejects_duplicates_and_earlier_daemon_runs(numbers in proptest::collection::vec((1u64..4, 1u64..300), 0..400)) {
-            let (mut window, mut seen, mut newest) = (ReplayWindow::default(), BTreeSet::new(), (0, 0));
+        fn replay_window_rejects_duplicates_and_earlier_daemon_runs(
+            numbers in proptest::collection::vec((1u64..4, 1u64..300), 0..400),
+        ) {
+            let (mut window, mut seen, mut newest) =
+                (ReplayWindow::default(), BTreeSet::new(), (0, 0));
             for (epoch, seq) in numbers {
                 let accepted = window.accept_if_not_replayed(epoch, seq);
                 prop_assert!(!(accepted && seen.contains(&(epoch, seq))));

@@ -202,8 +202,8 @@ impl HeartbeatService {
         self.shared.epoch
     }
 
-    /// Returns true if, at some time since `since`, this node had sent no heartbeat for so long that a
-    /// peer may have taken over. It does not depend on the heartbeat thread having resumed.
+    /// Returns true if, at some time since `since`, this node had sent no heartbeat for so long
+    /// that a peer may have taken over. It does not depend on the heartbeat thread having resumed.
     pub fn has_paused_since(&self, since: Instant) -> bool {
         self.shared.pauses.has_paused_since(since, Instant::now())
     }
@@ -738,7 +738,13 @@ impl HeartbeatThread {
     /// node.
     fn queue_peer_change_event(&mut self, node: NodeId, change: PeerChange) {
         if matches!(change, PeerChange::StateVersion(_)) {
-            let outdated = |event: &HeartbeatEvent| matches!(event, HeartbeatEvent::Change { node: of, change: PeerChange::StateVersion(_) } if *of == node);
+            let outdated = |event: &HeartbeatEvent| {
+                matches!(
+                    event,
+                    HeartbeatEvent::Change { node: of, change: PeerChange::StateVersion(_) }
+                        if *of == node
+                )
+            };
             self.pending_events.retain(|event| !outdated(event));
         }
         self.pending_events

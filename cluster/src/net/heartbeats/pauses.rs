@@ -1,8 +1,8 @@
-//! Tracks the pauses between this node's own heartbeats. It has no lock, because the heartbeat thread
-//! must never wait for a reader.
+//! Tracks the pauses between this node's own heartbeats. It has no lock, because the heartbeat
+//! thread must never wait for a reader.
 //!
-//! A `Stall` cannot serve instead. It is reported only once that thread runs again, and a health request
-//! may be answered before then.
+//! A `Stall` cannot serve instead. It is reported only once that thread runs again, and a health
+//! request may be answered before then.
 
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::{Duration, Instant};

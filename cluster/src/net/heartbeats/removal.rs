@@ -1,7 +1,7 @@
 //! The heartbeats that tell a removed server about its removal after the key has been rotated.
 //!
-//! Such a server would otherwise run its former services and farms when it returns. The heartbeats are
-//! sealed in advance, so that no node has to keep or accept the old key (ADR 132).
+//! Such a server would otherwise run its former services and farms when it returns. The heartbeats
+//! are sealed in advance, so that no node has to keep or accept the old key (ADR 132).
 
 use super::KIND_HEARTBEAT;
 use crate::net::REMOVED_SERIAL;
@@ -23,8 +23,8 @@ const SCHEMA: u32 = 1;
 pub(super) struct RemovalNotices(BTreeMap<NodeId, Vec<Vec<u8>>>);
 
 impl RemovalNotices {
-    /// Reads the record, and adds the nodes that have been removed since it was written. An unusable
-    /// record counts as empty.
+    /// Reads the record, and adds the nodes that have been removed since it was written. An
+    /// unusable record counts as empty.
     pub(super) fn load_or_create(
         state: &Path,
         cluster: &Cluster,

@@ -178,10 +178,12 @@ fn farm_datagrams_are_delivered_once_over_any_network() {
     }
     a.send_load_balancing_datagram(NodeId(1), &vec![1; limits::MAX_FARM_DATAGRAM])
         .unwrap();
-    wait_for_event(
-        &of_b,
-        |event| matches!(event, HeartbeatEvent::Farm { bytes, .. } if bytes.len() == limits::MAX_FARM_DATAGRAM),
-    );
+    wait_for_event(&of_b, |event| {
+        matches!(
+            event,
+            HeartbeatEvent::Farm { bytes, .. } if bytes.len() == limits::MAX_FARM_DATAGRAM
+        )
+    });
     assert!(
         a.send_load_balancing_datagram(NodeId(1), &vec![1; limits::MAX_FARM_DATAGRAM + 1])
             .is_err()

@@ -324,13 +324,20 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_bytes_are_rejected_without_panic(mut bytes in proptest::collection::vec(any::<u8>(), 0..2000), ours in any::<bool>()) {
+        fn arbitrary_bytes_are_rejected_without_panic(
+            mut bytes in proptest::collection::vec(any::<u8>(), 0..2000),
+            ours in any::<bool>(),
+        ) {
             if ours && bytes.len() > 32 {
                 bytes[..8].copy_from_slice(&MAGIC);
                 bytes[10..12].copy_from_slice(&[2, 0]);
                 bytes[12..28].copy_from_slice(&[1; 16]);
             }
-            prop_assert!(DatagramOpener::new(make_key_ring(&[1])).open(2, &mut bytes).is_err());
+            prop_assert!(
+                DatagramOpener::new(make_key_ring(&[1]))
+                    .open(2, &mut bytes)
+                    .is_err()
+            );
         }
     }
 }

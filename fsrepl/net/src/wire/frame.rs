@@ -418,7 +418,8 @@ impl<R: Recv> FrameReader<R> {
         }
     }
 
-    /// Changes the size of the buffer, which bounds a batch of [`Self::frames`]. Received bytes are kept.
+    /// Changes the size of the buffer, which bounds a batch of [`Self::frames`].
+    /// Received bytes are kept.
     pub fn set_buffer_size(&mut self, bytes: usize) {
         self.buffer.drain(..self.start);
         (self.start, self.end) = (0, self.end - self.start);

@@ -107,7 +107,10 @@ pub enum HandshakeError {
     /// This node refused the connection and sent the given reason to the peer.
     #[error("this node refused the peer's connection: {0}")]
     Refusing(String),
-    #[error("the hello message is too long: {0} bytes, limit {most}", most = limits::MAX_HELLO_BYTES)]
+    #[error(
+        "the hello message is too long: {0} bytes, limit {most}",
+        most = limits::MAX_HELLO_BYTES
+    )]
     HelloTooLong(usize),
     #[error("protocol error in the handshake: {0}")]
     Malformed(&'static str),

@@ -131,13 +131,27 @@ pub enum KeyError {
         what: &'static str,
         source: io::Error,
     },
-    #[error("{}: the key file already exists; remove it first, or choose another name", .0.display())]
+    #[error(
+        "{}: the key file already exists; remove it first, or choose another name",
+        .0.display()
+    )]
     Exists(PathBuf),
-    #[error("{}: not a regular file: expected a key file created by `understudy keygen`", .0.display())]
+    #[error(
+        "{}: not a regular file: expected a key file created by `understudy keygen`",
+        .0.display()
+    )]
     NotAFile(PathBuf),
-    #[error("{}: mode {mode:04o} lets other users access the key: expected 0600 (chmod 600 {})", .path.display(), .path.display())]
+    #[error(
+        "{}: mode {mode:04o} lets other users access the key: expected 0600 (chmod 600 {})",
+        .path.display(),
+        .path.display()
+    )]
     Mode { path: PathBuf, mode: u32 },
-    #[error("{}: too large for a key file ({size} bytes): expected at most {}", .path.display(), limits::MAX_KEY_FILE_BYTES)]
+    #[error(
+        "{}: too large for a key file ({size} bytes): expected at most {}",
+        .path.display(),
+        limits::MAX_KEY_FILE_BYTES
+    )]
     Size { path: PathBuf, size: u64 },
     #[error("{}:{line}: {found}: expected {expected}", .path.display())]
     Line {

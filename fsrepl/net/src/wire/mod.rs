@@ -70,6 +70,10 @@ pub enum WireError {
 impl WireError {
     /// Returns true if a socket operation timed out. The connection is still usable.
     pub fn is_timeout(&self) -> bool {
-        matches!(self, WireError::Io(e) if matches!(e.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut))
+        matches!(
+            self,
+            WireError::Io(e)
+                if matches!(e.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut)
+        )
     }
 }

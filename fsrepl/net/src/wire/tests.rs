@@ -252,9 +252,10 @@ fn reader_stays_failed_after_a_protocol_error() {
     let mut bytes = seal_all(&mut sealer, &sample_frames());
     bytes[LENGTH_LEN] ^= 1;
     let mut reader = FrameReader::new(Chunks::new([bytes]), opener);
-    assert!(
-        matches!(read_until_error(&mut reader), (none, WireError::AuthenticationFailed) if none.is_empty())
-    );
+    assert!(matches!(
+        read_until_error(&mut reader),
+        (none, WireError::AuthenticationFailed) if none.is_empty()
+    ));
     assert!(matches!(reader.next_frame(), Err(WireError::Failed)));
     assert!(matches!(reader.fill_buffer(), Err(WireError::Failed)));
 }
@@ -272,9 +273,10 @@ fn hostile_lengths_are_refused_before_anything_is_allocated() {
             Chunks::new([(length as u32).to_le_bytes().to_vec()]),
             create_sealer_and_opener().1,
         );
-        assert!(
-            matches!(read_until_error(&mut reader).1, WireError::InvalidLength { length: l, .. } if l == length)
-        );
+        assert!(matches!(
+            read_until_error(&mut reader).1,
+            WireError::InvalidLength { length: l, .. } if l == length
+        ));
         assert_eq!(reader.capacity(), limits::RECEIVE_BUFFER);
     }
 }
@@ -408,11 +410,17 @@ proptest! {
         cuts in proptest::collection::vec(1usize..5000, 1..40),
         insecure in any::<bool>(),
     ) {
-        let (mut sealer, opener) = if insecure { (Sealer::insecure(), Opener::insecure()) } else { create_sealer_and_opener() };
+        let (mut sealer, opener) = if insecure {
+            (Sealer::insecure(), Opener::insecure())
+        } else {
+            create_sealer_and_opener()
+        };
         let mut rest = seal_all(&mut sealer, &frames);
         let mut chunks = Vec::new();
         for cut in cuts.into_iter().cycle() {
-            if rest.is_empty() { break }
+            if rest.is_empty() {
+                break;
+            }
             let tail = rest.split_off(cut.min(rest.len()));
             chunks.push(std::mem::replace(&mut rest, tail));
         }
@@ -429,7 +437,11 @@ proptest! {
         length in proptest::option::of(0u32..(MAX_FRAME_LEN as u32 + 10)),
         insecure in any::<bool>(),
     ) {
-        let opener = if insecure { Opener::insecure() } else { create_sealer_and_opener().1 };
+        let opener = if insecure {
+            Opener::insecure()
+        } else {
+            create_sealer_and_opener().1
+        };
         let first = length.map(|l| l.to_le_bytes().to_vec()).into_iter();
         let mut reader = FrameReader::new(Chunks::new(first.chain(chunks)), opener);
         let (frames, _) = read_until_error(&mut reader);

@@ -193,7 +193,9 @@ fn check_recovery(run: &Run, cut: usize, blocks: &[Block]) -> Result<(), String>
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(testbed::scale_case_count_to_test_tier(150) as u32))]
+    #![proptest_config(ProptestConfig::with_cases(
+        testbed::scale_case_count_to_test_tier(150) as u32
+    ))]
 
     #[test]
     fn dirty_regions_survive_any_power_cut(

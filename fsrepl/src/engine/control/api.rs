@@ -119,8 +119,9 @@ pub enum Request {
     /// Returns the [`FreeSpace`] on the disk of the selected directory.
     FreeSpace {},
     /// Makes an in-sync secondary preserve its current state for a backup, and returns a
-    /// [`FreezeResponse`]. The caller must hold the [`BackupLock`](crate::engine::backup_lock::BackupLock), and
-    /// the view ends when that is released.
+    /// [`FreezeResponse`]. The caller must hold the
+    /// [`BackupLock`](crate::engine::backup_lock::BackupLock), and the view ends when that
+    /// is released.
     Freeze {
         /// The space that the view may use on each file system. The default is half of the free
         /// space.
@@ -238,7 +239,8 @@ pub struct VerifyRequest {
     pub preserve: Preserve,
     /// With `repair`: waits until the pair is in sync, and ends with a resync of everything.
     pub full: bool,
-    /// Marks a verify that the daemon has scheduled. An operator's verify cancels it, and it does not delay a failback.
+    /// Marks a verify that the daemon has scheduled. An operator's verify cancels it, and it does
+    /// not delay a failback.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub automatic: bool,
 }
@@ -1130,9 +1132,18 @@ mod tests {
 
     fn build_view(role: &str, code: &str, more: (&str, Value)) -> EngineView {
         let mut view = json!({
-            "version": 3, "pid": 9, "role": role, "state": "WAIT", "data": "uptodate", "reason_code": code,
-            "reason": "ending: cannot continue alone: refused the primary: no response", "serving": true, "session": false,
-            "in_sync": false, "suspension": null, "identity": null,
+            "version": 3,
+            "pid": 9,
+            "role": role,
+            "state": "WAIT",
+            "data": "uptodate",
+            "reason_code": code,
+            "reason": "ending: cannot continue alone: refused the primary: no response",
+            "serving": true,
+            "session": false,
+            "in_sync": false,
+            "suspension": null,
+            "identity": null,
         });
         view[more.0] = more.1;
         serde_json::from_value(view).unwrap()

@@ -292,8 +292,8 @@ pub(crate) fn measure_data_at_risk(dir: &Path) -> Option<DataAtRisk> {
     })
 }
 
-/// Returns true if a directory on which no engine is running holds a conflict copy, or metadata that
-/// was set aside and may contain one.
+/// Returns true if a directory on which no engine is running holds a conflict copy, or metadata
+/// that was set aside and may contain one.
 ///
 /// # Errors
 /// The conflict copies cannot be listed. Unlike [`list_copies_offline`], this does not report that
@@ -308,7 +308,8 @@ pub fn has_conflict_copy(dir: &Path) -> Result<bool, Failure> {
     Ok(!copies.is_empty() || names.iter().any(is_set_aside))
 }
 
-/// Runs `operation` on directories on which no engine is running. `meta_dirs` has an entry for each.
+/// Runs `operation` on directories on which no engine is running.
+/// `meta_dirs` has an entry for each.
 fn with_conflict_copy_dirs_offline<T>(
     directories: &[DirectoryOptions],
     meta_dirs: Vec<Option<OwnedFd>>,

@@ -328,10 +328,17 @@ pub fn parse_request<R: DeserializeOwned>(mut request: Value) -> Result<R, Failu
 fn build_response(outcome: Result<Value, Failure>) -> Value {
     match outcome {
         Ok(result) => json!({ "schema": SCHEMA, "ok": true, "result": result }),
-        Err(failure) => json!({ "schema": SCHEMA, "ok": false, "error": {
-            "exit": failure.kind.exit_code(), "operation": failure.operation, "reason": failure.reason, "hint": failure.hint,
-            "reason_code": failure.specific_code,
-        }}),
+        Err(failure) => json!({
+            "schema": SCHEMA,
+            "ok": false,
+            "error": {
+                "exit": failure.kind.exit_code(),
+                "operation": failure.operation,
+                "reason": failure.reason,
+                "hint": failure.hint,
+                "reason_code": failure.specific_code,
+            },
+        }),
     }
 }
 

@@ -2,9 +2,9 @@
 //!
 //! An administrator, a container runtime or a cleanup tool may unmount them or mount something else
 //! on top. Open files keep working, but new path lookups would then reach other storage, where
-//! writes succeed without being replicated. [`MountGuard`] keeps the top mount busy and restores the
-//! covers. It never mounts the replica again, because the program that unmounted it may be about to
-//! delete the mount point (ADR 118).
+//! writes succeed without being replicated. [`MountGuard`] keeps the top mount busy and restores
+//! the covers. It never mounts the replica again, because the program that unmounted it may be
+//! about to delete the mount point (ADR 118).
 //!
 //! From the bottom, the stack consists of the directory, two read-only covers (so that one `umount`
 //! does not expose it), and on the primary the replica.
@@ -219,8 +219,8 @@ impl MountGuard {
         Ok(())
     }
 
-    /// Releases the mounts, so that the engine can remove them. Returns the ID of the replica's mount
-    /// if another process has removed it.
+    /// Releases the mounts, so that the engine can remove them. Returns the ID of the replica's
+    /// mount if another process has removed it.
     pub fn stop_guarding(&self) -> Option<u64> {
         let state = self.state.lock().take()?;
         // The watcher may not have seen the latest change yet.
@@ -530,8 +530,8 @@ fn build_mount_restore_error(dir: &Path, err: &io::Error) -> Failure {
 // The read-only cover. While this node is secondary, other processes can read the directory but not
 // modify it. The engine writes through its private tree.
 //
-// The cover is a mount, so it outlives the engine. The next engine adopts it, so the directory stays
-// covered throughout a role change (ADR 117).
+// The cover is a mount, so it outlives the engine. The next engine adopts it, so the directory
+// stays covered throughout a role change (ADR 117).
 
 /// A read-only bind mount of a directory over itself.
 #[derive(Debug)]

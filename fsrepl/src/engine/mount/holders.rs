@@ -110,8 +110,9 @@ pub fn find_processes_using_dir(dir: &Path) -> Vec<Holder> {
     Scan::new(dir).find_processes()
 }
 
-/// Like [`find_processes_using_dir`], for a caller that kills them. If another user could have moved
-/// an unrelated directory to `dir`, only the users of a replica or a volume on it are returned.
+/// Like [`find_processes_using_dir`], for a caller that kills them. If another user could have
+/// moved an unrelated directory to `dir`, only the users of a replica or a volume on it
+/// are returned.
 pub fn find_processes_to_kill(dir: &Path) -> Vec<Holder> {
     let dir = canonicalize_or_original(dir);
     if !is_movable_by_others(&dir) {
@@ -182,7 +183,8 @@ pub fn find_processes_by_access(
         .collect()
 }
 
-/// Returns the target of a `/proc` link and the access of its mount, if it is under one of `prefixes`.
+/// Returns the target of a `/proc` link and the access of its mount,
+/// if it is under one of `prefixes`.
 fn inspect_link(link: &Path, prefixes: &[PathBuf]) -> Option<(PathBuf, MountAccess)> {
     let read_target = |link: &Path| {
         fs::read_link(link)

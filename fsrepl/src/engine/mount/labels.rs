@@ -12,11 +12,13 @@ use rustix::io::Errno;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-/// Checks that everything in the directory `root`, whose path is `path`, has the directory's label. The
-/// mount shows that label on all files, which could give a confined process access to forbidden ones.
+/// Checks that everything in the directory `root`, whose path is `path`, has the directory's label.
+/// The mount shows that label on all files, which could give a confined process access to
+/// forbidden ones.
 ///
 /// # Errors
-/// `Refused` if a label differs. `Failed` if the tree cannot be read, or `is_cancelled` returns true.
+/// `Refused` if a label differs. `Failed` if the tree cannot be read,
+/// or `is_cancelled` returns true.
 pub fn ensure_uniform(
     root: BorrowedFd<'_>,
     path: &Path,
@@ -65,7 +67,8 @@ pub fn ensure_uniform(
         ),
         format!(
             "keep the labels in a volume (`understudy volume create --from`), or accept one label \
-             with `chcon -R --reference={path:?} {path:?}`; see \"SELinux and AppArmor\" in the manual"
+             with `chcon -R --reference={path:?} {path:?}`; see \"SELinux and AppArmor\" \
+             in the manual"
         ),
     ))
 }

@@ -46,7 +46,8 @@ use writeback::Writeback;
 
 /// The first step of both the primary and the secondary. Checks privileges, removes stale mounts,
 /// ensures that no process uses the directories, and opens each through a private mount that later
-/// mounts cannot hide. In a cluster, [`cover_backing_dirs`] handles the users of an existing replica.
+/// mounts cannot hide. In a cluster, [`cover_backing_dirs`] handles the users of an
+/// existing replica.
 pub(super) fn open_backing_dirs(
     directories: &[DirectoryOptions],
     is_clustered: bool,
@@ -72,7 +73,8 @@ pub(super) fn open_backing_dirs(
     let trees: Vec<PrivateTree> = directories.iter().map(open).collect::<Result<_, _>>()?;
     ensure_no_overlap(&trees.iter().map(PrivateTree::path).collect::<Vec<_>>())?;
     for tree in &trees {
-        // Before the first start, the user is probably the application, which must not be disturbed.
+        // Before the first start, the user is probably the application,
+        // which must not be disturbed.
         if !is_clustered || !has_identity_file(tree.mount_point()) {
             ensure_not_in_use(tree.path(), &find_writable_users(tree.path(), None))?;
         }
@@ -81,9 +83,9 @@ pub(super) fn open_backing_dirs(
     Ok(trees)
 }
 
-/// Locks other users out of the directories of a cluster's engine. Call this when their identity has
-/// been checked, and before anything is written. If the start fails, the daemon uncovers a directory
-/// that has not become a replica.
+/// Locks other users out of the directories of a cluster's engine. Call this when their identity
+/// has been checked, and before anything is written. If the start fails, the daemon uncovers a
+/// directory that has not become a replica.
 pub(super) fn cover_backing_dirs(trees: &[PrivateTree], report: &Reporter) -> EngineResult {
     trees.iter().try_for_each(|tree| {
         ReadOnlyCover::attach_missing(tree.mount_point())?;
@@ -152,8 +154,8 @@ pub(super) fn load_replica_metadata(
     open_identity_store(name, directories, locations, registry)
 }
 
-/// Combines the `locations` of `directories` with the directories of the replica `name` that new volumes
-/// replace (ADR 128).
+/// Combines the `locations` of `directories` with the directories of the replica `name` that new
+/// volumes replace (ADR 128).
 ///
 /// # Errors
 /// Only such a directory has the identity and is unavailable, or see [`IdentityStore::open`].
@@ -179,7 +181,8 @@ pub(super) fn open_identity_store(
     let sources = (registry.list_unretired_sources(name, directories, is_new))
         .and_then(|paths| paths.iter().map(open_source).collect());
     let sources = match sources {
-        // The source then matters only on the node that creates the image, which reports this error.
+        // The source then matters only on the node that creates the image,
+        // which reports this error.
         Err(_) if !(0..locations.len()).all(is_new) => Vec::new(),
         sources => sources?,
     };
@@ -274,8 +277,8 @@ fn find_writable_users(dir: &Path, deadline: Option<Instant>) -> Vec<holders::Ho
 
 /// Kills the processes of other users that reach `dir` below its covers, and returns those of root.
 ///
-/// Users can start such processes faster than they are killed, for example in a mount namespace that
-/// is older than the covers. That must not prevent a takeover, so the wait is limited.
+/// Users can start such processes faster than they are killed, for example in a mount namespace
+/// that is older than the covers. That must not prevent a takeover, so the wait is limited.
 fn evict_unprivileged_users(dir: &Path, report: &Reporter) -> Vec<holders::Holder> {
     let (began, mut is_reported) = (Instant::now(), false);
     loop {
@@ -449,8 +452,11 @@ fn disconnect_fuse_in_other_namespaces(
             let drained = fuse_mount
                 .wait_for_pending_requests(LEAVE_TIMEOUT)
                 .unwrap_or_else(|err| {
-                    tracing::warn!(%err, "cannot check whether memory-mapped files have pending writes; unmounting anyway, \
-                         which can lose changes that the application did not flush");
+                    tracing::warn!(
+                        %err,
+                        "cannot check whether memory-mapped files have pending writes; unmounting \
+                         anyway, which can lose changes that the application did not flush"
+                    );
                     true
                 });
             if !drained {

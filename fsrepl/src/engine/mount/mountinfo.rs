@@ -241,8 +241,8 @@ pub fn mounts_stacked_on<'a>(mounts: &'a [Mount], dir: &Path) -> io::Result<Vec<
     Ok(stack)
 }
 
-/// Like [`mounts_stacked_on`], but fails if `mounts` lists them under another path. A directory whose
-/// parent is briefly renamed would otherwise appear to have lost its mounts.
+/// Like [`mounts_stacked_on`], but fails if `mounts` lists them under another path. A directory
+/// whose parent is briefly renamed would otherwise appear to have lost its mounts.
 pub fn find_mount_stack<'a>(mounts: &'a [Mount], dir: &ResolvedDir) -> io::Result<Vec<&'a Mount>> {
     let stack = mounts_stacked_on(mounts, dir.path())?;
     if stack.is_empty() && dir.is_mount_point()? {
@@ -309,8 +309,8 @@ fn resolve_below_mounts(mounts: &[Mount], dir: &Path) -> io::Result<(String, Pat
     found.ok_or_else(|| io::ErrorKind::NotFound.into())
 }
 
-/// Returns true if `path` leads into `dir`, or into a directory that a mount on `dir` hides, even through
-/// a bind mount. Both paths must be canonical.
+/// Returns true if `path` leads into `dir`, or into a directory that a mount on `dir` hides, even
+/// through a bind mount. Both paths must be canonical.
 pub fn leads_into(path: &Path, dir: &Path) -> io::Result<bool> {
     let mounts = list_mounts()?;
     let (device, inner) = resolve_device_and_path(&mounts, path)?;
@@ -326,7 +326,8 @@ pub fn is_bind_mount_onto_itself(top: &Mount, lower: &Mount, dir: &Path) -> bool
     top.device == lower.device && path_in_fs(lower, dir).is_some_and(|root| root == top.root)
 }
 
-/// Returns the mount below `mount` if `mount` is a cover: a read-only bind mount of `dir` over itself.
+/// Returns the mount below `mount` if `mount` is a cover: a read-only bind mount of `dir`
+/// over itself.
 pub fn find_covered_mount<'a>(mounts: &'a [Mount], mount: &Mount, dir: &Path) -> Option<&'a Mount> {
     let lower = mounts.iter().find(|lower| lower.id == mount.parent)?;
     (mount.read_only && mount.mount_point == dir && is_bind_mount_onto_itself(mount, lower, dir))

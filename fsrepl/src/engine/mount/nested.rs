@@ -58,8 +58,8 @@ pub fn find_application_path(directory: &DirectoryOptions) -> Option<&Path> {
     }
 }
 
-/// Returns the mount points inside `directory` whose data would be missing after a failover. It must
-/// be served by this node, and `table` must be this thread's mount table.
+/// Returns the mount points inside `directory` whose data would be missing after a failover. It
+/// must be served by this node, and `table` must be this thread's mount table.
 pub fn list_unreplicated_mounts(table: &[Mount], directory: &DirectoryOptions) -> Vec<PathBuf> {
     let id = find_application_path(directory).and_then(|path| mountinfo::mount_id_of(path).ok());
     // Another file system is visible for a moment if the replica has been unmounted by hand.
@@ -100,8 +100,8 @@ fn select_unreplicated_mounts(table: &[Mount], replica: &Mount, exclude: &Exclud
     found
 }
 
-/// Returns true if writes to `path` on `mount` are stored persistently, but only on this node. Up to
-/// `depth` overlays and loop devices are traced to the file system that stores them.
+/// Returns true if writes to `path` on `mount` are stored persistently, but only on this node. Up
+/// to `depth` overlays and loop devices are traced to the file system that stores them.
 /// `is_replicated` returns `None` for a path that is not on the replica's file system.
 fn has_local_data(
     table: &[Mount],

@@ -8,8 +8,8 @@ use std::os::unix::net::UnixStream;
 
 /// A reference to a mount, which ends when this is dropped or the process dies.
 ///
-/// It is a descriptor in a socket message that is never received. An open descriptor would be listed
-/// in `/proc`, and whatever kills the users of the directory would kill this process too.
+/// It is a descriptor in a socket message that is never received. An open descriptor would be
+/// listed in `/proc`, and whatever kills the users of the directory would kill this process too.
 #[derive(Debug)]
 pub(super) struct MountPin {
     _receiver: UnixStream,

@@ -24,8 +24,8 @@ pub struct PrivateTree {
 }
 
 impl PrivateTree {
-    /// Opens `dir` as it would be without its read-only covers, which stay in place (ADR 117). Remove
-    /// the mount of a killed engine before this call.
+    /// Opens `dir` as it would be without its read-only covers, which stay in place (ADR 117).
+    /// Remove the mount of a killed engine before this call.
     pub fn open(resolved: &ResolvedDir) -> Result<PrivateTree, Failure> {
         let dir = resolved.path();
         if dir == Path::new("/") {
@@ -129,8 +129,8 @@ impl DetachedView {
     }
 }
 
-/// Opens the former replicated directory `dir` for reading, even if a volume is mounted over it. Returns
-/// `None` if its metadata is not found, as when its disk is not mounted.
+/// Opens the former replicated directory `dir` for reading, even if a volume is mounted over it.
+/// Returns `None` if its metadata is not found, as when its disk is not mounted.
 pub fn open_superseded_directory(dir: &Path) -> Option<OwnedFd> {
     let open_below_mounts = || {
         enter_new_mount_namespace()?;
@@ -165,9 +165,9 @@ fn clone_mount_and_open_root(
     Ok((mount, root))
 }
 
-/// Returns a detached clone of the mount of `dir`, rooted there. The clone is private, because newer
-/// kernels also propagate mounts into detached trees, so the engine's own mounts on `dir` would
-/// appear in it.
+/// Returns a detached clone of the mount of `dir`, rooted there. The clone is private, because
+/// newer kernels also propagate mounts into detached trees, so the engine's own mounts on `dir`
+/// would appear in it.
 pub(crate) fn clone_mount(dir: impl AsFd) -> io::Result<OwnedFd> {
     clone_mount_with_flags(dir, OpenTreeFlags::empty())
 }

@@ -1,7 +1,8 @@
 //! Finds the containers that can write to a backing directory although it is covered (ADR 119).
 //!
-//! A private mount namespace does not receive the covers. Its processes are stopped at the start of an
-//! engine only if they use the directory at that moment, and whatever they write later is not replicated.
+//! A private mount namespace does not receive the covers. Its processes are stopped at the start of
+//! an engine only if they use the directory at that moment, and whatever they write later is
+//! not replicated.
 
 use super::holders::{find_visible_paths, list_mount_namespaces};
 use super::mountinfo::{self, Mount};
@@ -15,11 +16,12 @@ use std::path::{Path, PathBuf};
 /// Longer names are cut off, because the status is sent to the other nodes.
 const MAX_NAME_BYTES: usize = 100;
 
-/// Returns the other mount namespaces that have a writable mount of one of the covered `directories`. Each
-/// result consists of the index of the directory, and a description with a process and the path there.
+/// Returns the other mount namespaces that have a writable mount of one of the covered
+/// `directories`. Each result consists of the index of the directory, and a description with a
+/// process and the path there.
 ///
-/// Nodes that share a machine are each in a copy of the host's namespace, and can all reach each other's
-/// directories. Such a node ignores the host and its other copies.
+/// Nodes that share a machine are each in a copy of the host's namespace, and can all reach each
+/// other's directories. Such a node ignores the host and its other copies.
 pub fn list_writable_views(directories: &[DirectoryOptions]) -> Vec<(usize, String)> {
     let own = LazyCell::new(|| mountinfo::list_mounts().unwrap_or_default());
     let own_root = LazyCell::new(|| find_root(&own));

@@ -82,16 +82,17 @@ fn unmount_in_namespace_of(
     })
 }
 
-/// Unmounts the devices that earlier engines left attached, if `directory` holds a volume. The caller
-/// must have established that no engine is running. The mount point stays write-protected.
+/// Unmounts the devices that earlier engines left attached, if `directory` holds a volume. The
+/// caller must have established that no engine is running. The mount point stays write-protected.
 pub fn remove_stale_mount(directory: &DirectoryOptions) {
     for device in attachments::list_devices(directory) {
         unmount_everywhere(&device);
     }
 }
 
-/// Removes the device `node` of a volume. The caller must have established that no engine is running.
-/// The number of a detached loop device can be assigned again, so the node must not outlive it.
+/// Removes the device `node` of a volume. The caller must have established that no engine is
+/// running. The number of a detached loop device can be assigned again, so the node must not
+/// outlive it.
 pub fn remove_stale_node(node: &Path) {
     if read_device_number(node).is_some_and(|one| !attachments::belongs_to_another_node(&one)) {
         let _ = fs::remove_file(node);
@@ -128,8 +129,8 @@ pub fn restore_mount_point(directory: &DirectoryOptions) -> Result<(), Failure> 
 pub fn create_mount_point(path: &Path) -> Result<ResolvedDir, Failure> {
     ResolvedDir::create(path).map_err(|err| {
         let operation = format!("cannot use {} as a mount point", path.display());
-        let hint = "if a parent was moved, move it back; otherwise create the parents, correct their \
-                    owners, or choose another `mount`";
+        let hint = "if a parent was moved, move it back; otherwise create the parents, \
+                    correct their owners, or choose another `mount`";
         Failure::new(FailureKind::Failed, operation, err.to_string(), hint)
     })
 }

@@ -40,8 +40,8 @@ pub(super) fn list_overlays(device: &str) -> Vec<String> {
     select_overlays(&table, device, find_mount_point(device).as_deref())
 }
 
-/// The kernel shows layers only as the paths that were specified. They are therefore resolved in the
-/// mounts that are older than the overlay, and never for an overlay of another namespace.
+/// The kernel shows layers only as the paths that were specified. They are therefore resolved in
+/// the mounts that are older than the overlay, and never for an overlay of another namespace.
 fn select_overlays(table: &[Mount], device: &str, mount_point: Option<&Path>) -> Vec<String> {
     let has_layer_on_device = |(index, overlay): &(usize, &Mount)| {
         let older = &table[..*index];
@@ -55,8 +55,8 @@ fn select_overlays(table: &[Mount], device: &str, mount_point: Option<&Path>) ->
                     mount.device == overlay.device && mount.mount_point == Path::new("/")
                 })
         };
-        // An upper layer is writable. If its path now leads to the volume's read-only cover, it is in
-        // the volume, which has been detached.
+        // An upper layer is writable. If its path now leads to the volume's read-only cover, it is
+        // in the volume, which has been detached.
         let is_on_detached_volume = || {
             overlay
                 .layers

@@ -7,8 +7,9 @@
 //! if the clock was set back or after a crash, where the activity log and the resync's comparison
 //! apply instead.
 //!
-//! The tree is in use during the scan. Until it ends, [`Objects::start_checking_for_out_of_band_edits`] checks each
-//! object's `ctime` before the engine changes it, because the change would erase the evidence.
+//! The tree is in use during the scan. Until it ends,
+//! [`Objects::start_checking_for_out_of_band_edits`] checks each object's `ctime` before the engine
+//! changes it, because the change would erase the evidence.
 
 use super::markers::Marker;
 pub use super::markers::Span;
@@ -128,17 +129,22 @@ pub fn spawn_scanner(
     run_scan: impl Fn(Span) + Send + 'static,
 ) -> std::io::Result<Sender<Instant>> {
     let (sender, requests) = bounded::<Instant>(1);
-    std::thread::Builder::new().name("ctime-scan".into()).spawn(move || {
-        for exposed_at in requests {
-            match recent_period(&meta_dir, exposed_at.elapsed() + UNGUARDED_SCAN_WINDOW) {
-                Ok(span) => run_scan(span),
-                Err(err) => {
-                    tracing::error!(%err, "failed to scan for out-of-band modifications; compare \
-                         both nodes with `understudy verify`")
+    std::thread::Builder::new()
+        .name("ctime-scan".into())
+        .spawn(move || {
+            for exposed_at in requests {
+                match recent_period(&meta_dir, exposed_at.elapsed() + UNGUARDED_SCAN_WINDOW) {
+                    Ok(span) => run_scan(span),
+                    Err(err) => {
+                        tracing::error!(
+                            %err,
+                            "failed to scan for out-of-band modifications; \
+                             compare both nodes with `understudy verify`"
+                        )
+                    }
                 }
             }
-        }
-    })?;
+        })?;
     Ok(sender)
 }
 
@@ -234,7 +240,8 @@ struct ListedDirectory {
 }
 
 impl ListedDirectory {
-    /// Reads the inodes of the next entries concurrently, unless that has been done. `fd` is the directory.
+    /// Reads the inodes of the next entries concurrently, unless that has been done.
+    /// `fd` is the directory.
     fn load_next_inodes(&mut self, fd: BorrowedFd<'_>) {
         if self.remaining.len() <= self.unloaded {
             self.unloaded = self.remaining.len().saturating_sub(RESYNC_ROUND);

@@ -94,7 +94,11 @@ impl Marker {
             match removed {
                 Ok(()) | Err(Errno::NOENT) => {}
                 Err(err) => {
-                    tracing::warn!(%err, name, "failed to remove a marker file of the scan for out-of-band modifications")
+                    tracing::warn!(
+                        %err,
+                        name,
+                        "failed to remove a marker file of the scan for out-of-band modifications"
+                    )
                 }
             }
         }

@@ -314,8 +314,8 @@ impl BulkClient {
         }
     }
 
-    /// Waits briefly for the end of the session. A secondary that fails closes both connections, but
-    /// reports the cause only on the ordered one.
+    /// Waits briefly for the end of the session. A secondary that fails closes both connections,
+    /// but reports the cause only on the ordered one.
     fn wait_for_cause_of_failure(&self) {
         let deadline = Instant::now() + FAILURE_REPORT_TIMEOUT;
         while let Some((primary, _)) = self.connection.session.get()

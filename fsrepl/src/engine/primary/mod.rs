@@ -747,8 +747,9 @@ fn wait_for_stop(
     }
 }
 
-/// Handles the end of a FUSE connection. `umount --force` causes it even if the mount is busy, which
-/// must not abort a handover. A volume has lost its cached writes, so its handover is not a clean one.
+/// Handles the end of a FUSE connection. `umount --force` causes it even if the mount is busy,
+/// which must not abort a handover. A volume has lost its cached writes, so its handover is not a
+/// clean one.
 fn handle_closed_connection(
     shared: &PrimaryShared,
     directory: &PrimaryDirectory,

@@ -5,8 +5,8 @@
 //!
 //! The secondary drops its dirty regions only when the data that they cover is durable on the
 //! primary, including data that the primary received while it was itself a secondary
-//! (`flush_data_received_as_secondary`). The primary records that it is no longer alone before it sends
-//! SYNC_DONE, because the secondary may be promoted from then on.
+//! (`flush_data_received_as_secondary`). The primary records that it is no longer alone before it
+//! sends SYNC_DONE, because the secondary may be promoted from then on.
 
 mod checkpoint;
 mod degraded;
@@ -267,7 +267,8 @@ pub(crate) struct PrimaryShared {
     pub lost_power: AtomicBool,
     /// True once a flush has covered the data that an earlier run left in the page cache.
     pub has_flushed: AtomicBool,
-    /// Held during the first flush in degraded mode, so that a resync does not wait for a second one.
+    /// Held during the first flush in degraded mode, so that a resync does not wait for
+    /// a second one.
     pub degraded_flush: Mutex<()>,
     /// Set to request an immediate checkpoint.
     pub checkpoint_due: EventFlag,
@@ -344,7 +345,8 @@ impl PrimaryShared {
         self.flush_and_record_origin()
     }
 
-    /// Waits until the writes that were acknowledged while in sync are flushed, or a flush has failed.
+    /// Waits until the writes that were acknowledged while in sync are flushed,
+    /// or a flush has failed.
     fn flush_mirrored_writes(&self) {
         let (began, _guard) = (Instant::now(), self.degraded_flush.lock());
         if self
@@ -427,8 +429,8 @@ impl PrimaryShared {
             .then_some(identity.current)
     }
 
-    /// Requests a flush if the outdated secondary may hold the only durable copy of some writes, or if
-    /// this run has not flushed yet. The next resync needs that flush, which is still short now.
+    /// Requests a flush if the outdated secondary may hold the only durable copy of some writes, or
+    /// if this run has not flushed yet. The next resync needs that flush, which is still short now.
     fn request_flush_if_degraded(&self) {
         let is_unflushed = self
             .current_generation_if_degraded_and_unflushed()

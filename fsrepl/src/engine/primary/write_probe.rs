@@ -73,8 +73,8 @@ impl WriteProbe {
         })
     }
 
-    /// Sleeps up to `delay`, and then probes the local disks and the secondary concurrently. Returns
-    /// within [`DISK_PROBE_WAIT`] after the delay.
+    /// Sleeps up to `delay`, and then probes the local disks and the secondary concurrently.
+    /// Returns within [`DISK_PROBE_WAIT`] after the delay.
     pub fn measure_after(&self, shared: &PrimaryShared, delay: Duration) -> HealthResponse {
         std::thread::sleep(align_delay(delay));
         let deadline = Instant::now() + DISK_PROBE_WAIT;

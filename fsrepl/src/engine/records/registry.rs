@@ -66,8 +66,8 @@ impl Registry {
     }
 
     /// Returns the canonical paths of the directories of the replica `name` that the volumes among
-    /// `directories` have yet to replace. `is_selected` receives the index of each volume. A source that
-    /// is itself one of `directories` is not replaced.
+    /// `directories` have yet to replace. `is_selected` receives the index of each volume. A source
+    /// that is itself one of `directories` is not replaced.
     pub fn list_unretired_sources(
         &self,
         name: &str,
@@ -90,8 +90,8 @@ impl Registry {
         Ok(paths)
     }
 
-    /// Durably retires the directories of the replica `name` that the volumes among `directories` replace
-    /// (ADR 112).
+    /// Durably retires the directories of the replica `name` that the volumes among `directories`
+    /// replace (ADR 112).
     pub fn retire_volume_sources(
         &self,
         name: &str,

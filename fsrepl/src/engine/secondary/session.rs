@@ -120,8 +120,8 @@ pub(crate) struct Secondary {
     /// True while the pre-resync snapshot is being restored. No primary is admitted during that
     /// time.
     restoring: AtomicBool,
-    /// The number of replication sessions that have begun since the host booted. It is unknown if an earlier
-    /// engine has changed the replica in that time.
+    /// The number of replication sessions that have begun since the host booted. It is unknown if
+    /// an earlier engine has changed the replica in that time.
     sessions_since_boot: Option<AtomicU64>,
     /// True once no primary is admitted any more, because the old session must not continue after a
     /// new generation has begun.
@@ -456,7 +456,8 @@ impl Secondary {
         let (mut removed_patterns, mut directories) = (Vec::new(), Vec::new());
         for ((directory, admitted), objects) in self.directories.iter().zip(&admitted).zip(objects)
         {
-            // A volume stays one until its data is replaced, because conflict copies depend on that.
+            // A volume stays one until its data is replaced, because conflict copies
+            // depend on that.
             if admitted.volume.is_some() || self.is_initial_sync_incomplete(directory) {
                 objects.set_volume(&directory.meta_dir, admitted.volume);
             }
@@ -553,11 +554,12 @@ impl Secondary {
         Ok(())
     }
 
-    /// Returns true if digests must be read with direct I/O, because the page cache can hold data that a
-    /// failed flush did not write.
+    /// Returns true if digests must be read with direct I/O, because the page cache can hold data
+    /// that a failed flush did not write.
     ///
-    /// A reboot empties the cache, and a later failure ends the session. The first session after a power
-    /// cut thus reads each block once, instead of once for each digest and again for the snapshot.
+    /// A reboot empties the cache, and a later failure ends the session. The first session after a
+    /// power cut thus reads each block once, instead of once for each digest and again for
+    /// the snapshot.
     fn may_have_stale_pages(&self) -> bool {
         let cache = (self.identity()).and_then(|identity| identity.state.page_cache_state());
         let is_cache_fresh =

@@ -214,8 +214,9 @@ impl ActiveVolume {
         }
     }
 
-    /// Waits for a commit of the file system. Each request of a slow device may complete in time while
-    /// a commit waits for all of them, so only this measures what the application experiences.
+    /// Waits for a commit of the file system. Each request of a slow device may complete in time
+    /// while a commit waits for all of them, so only this measures what the
+    /// application experiences.
     fn wait_for_commit(&self) {
         let Some(mount) = &self.mount else { return };
         let time = |tv_nsec| rustix::fs::Timespec { tv_sec: 0, tv_nsec };
@@ -228,7 +229,8 @@ impl ActiveVolume {
             rustix::fs::futimens(&mount.root, &times).and_then(|()| rustix::fs::fsync(&mount.root));
     }
 
-    /// Checks that the file system accepts changes. It makes one only while the device is saturated.
+    /// Checks that the file system accepts changes. It makes one only while the device
+    /// is saturated.
     pub fn probe(&self) -> Result<ProbeReport, Failure> {
         self.adjust_backlog_limit();
         if self.backlog_limit.lock().is_saturated() {

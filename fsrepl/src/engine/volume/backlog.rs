@@ -1,7 +1,7 @@
 //! Limits the dirty data of a volume to what its device can write in a short time (ADR 121).
 //!
-//! A commit and an unmount both wait for that data. The kernel's own limit is a share of the memory,
-//! which a slow link needs minutes to transfer. This module is pure.
+//! A commit and an unmount both wait for that data. The kernel's own limit is a share of the
+//! memory, which a slow link needs minutes to transfer. This module is pure.
 
 use crate::limits::{
     VOLUME_BACKLOG_INITIAL_BYTES, VOLUME_BACKLOG_MIN_BYTES, VOLUME_BACKLOG_TIME,

@@ -16,8 +16,8 @@ use std::process::{Command, Output, Stdio};
 
 /// The directories that are searched after `PATH`, which may lack them under `su` or cron.
 const SYSTEM_DIRECTORIES: [&str; 4] = ["/usr/sbin", "/usr/bin", "/sbin", "/bin"];
-/// The directory that a tool has as its standard input. Without the dot, move_mount(2) would not follow
-/// the link.
+/// The directory that a tool has as its standard input. Without the dot, move_mount(2) would not
+/// follow the link.
 const STDIN_DIRECTORY: &str = "/proc/self/fd/0/.";
 
 /// Returns the package that provides the tools for `filesystem`, if one of them is missing.
@@ -111,8 +111,9 @@ pub(super) fn check(filesystem: Filesystem, device: &LoopDevice) -> io::Result<O
     }
 }
 
-/// Checks the whole unmounted file system on `device`, and repairs whatever the tool can, even if that
-/// discards damaged files. Returns the end of the tool's report, or `None` if it has found no error.
+/// Checks the whole unmounted file system on `device`, and repairs whatever the tool can, even if
+/// that discards damaged files. Returns the end of the tool's report,
+/// or `None` if it has found no error.
 pub fn repair(filesystem: Filesystem, device: &Path) -> io::Result<Option<String>> {
     let run = |tool, options: &[&str]| -> io::Result<_> {
         let output = run_in_own_domain(build_command(tool)?.args(options).arg(device))?;
@@ -170,8 +171,8 @@ pub(super) fn mount(
     })
 }
 
-/// Gives `label` to the directories that `mkfs` has left without one, which no confined process could
-/// use. New files inherit it.
+/// Gives `label` to the directories that `mkfs` has left without one, which no confined process
+/// could use. New files inherit it.
 pub(super) fn label_new_directories(root: BorrowedFd<'_>, label: &Label) -> io::Result<()> {
     if let Ok(lost_found) = open_directory(root, LOST_FOUND) {
         label.apply_if_unlabeled(lost_found)?;
@@ -187,7 +188,8 @@ pub(super) fn grow(
 ) -> io::Result<()> {
     match filesystem {
         Filesystem::Ext4 => run_command(build_command("resize2fs")?.arg(device.path())),
-        // xfs_growfs would select the lowest mount on the mount point, which is the read-only cover.
+        // xfs_growfs would select the lowest mount on the mount point,
+        // which is the read-only cover.
         Filesystem::Xfs => Ok(crate::os::sys::grow_xfs(root, device.size()?)?),
     }
 }

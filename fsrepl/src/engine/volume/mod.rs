@@ -215,8 +215,8 @@ impl Volume {
     /// Flushes, unmounts and detaches the volume once it is no longer in use.
     ///
     /// A second termination signal ends the wait for its users, but not the flush, which continues
-    /// for as long as the device or the disks make progress. Returns a message for the operator if earlier
-    /// writes were lost.
+    /// for as long as the device or the disks make progress. Returns a message for the operator if
+    /// earlier writes were lost.
     ///
     /// # Errors
     /// Data that the application had not flushed may be lost.
@@ -248,11 +248,11 @@ impl Volume {
             .inspect_err(|_| self.abandon(stop))
     }
 
-    /// Returns a function that tells whether the engine is working on a long request. The flush of an
-    /// image is one request of its device, however long it takes.
+    /// Returns a function that tells whether the engine is working on a long request. The flush of
+    /// an image is one request of its device, however long it takes.
     ///
-    /// The local disk must have completed a write since the previous call, if it is being flushed. The
-    /// secondary is disconnected if it stalls.
+    /// The local disk must have completed a write since the previous call, if it is being flushed.
+    /// The secondary is disconnected if it stalls.
     fn monitor_long_flush(&self) -> impl FnMut() -> bool + use<> {
         let mut disk = WriteProgress::for_directory(self.root.as_fd()).ok();
         let mut previous = None;
@@ -307,8 +307,8 @@ fn fail_if_stopped(helper: &HelperClient, stop: &StopSignal) -> EngineResult {
     }
 }
 
-/// Returns an unused image beside `directory`, if that is a default directory. Their parent is named
-/// after the module.
+/// Returns an unused image beside `directory`, if that is a default directory. Their parent is
+/// named after the module.
 fn find_orphaned_image(options: &MountOptions, directory: &Path) -> Option<PathBuf> {
     let parent = (directory.parent()).filter(|parent| parent.ends_with(&options.name))?;
     (fs::read_dir(parent)

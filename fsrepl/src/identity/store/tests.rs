@@ -281,7 +281,8 @@ fn volumes_continue_the_replica_of_the_directories_that_they_replace() {
     }
 }
 
-/// Regression test: the empty directory counted as a substitute for the one that the volume replaces.
+/// Regression test: the empty directory counted as a substitute for the one that the
+/// volume replaces.
 #[test]
 fn empty_directory_can_be_added_together_with_a_move_into_a_volume() {
     let disks = Disks::in_sync(Side::Primary);

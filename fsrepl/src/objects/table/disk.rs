@@ -147,8 +147,12 @@ impl Table {
                 self.reserve_ids_below(meta.next);
             }
             Err(reopen_err) => {
-                tracing::error!(%err, %reopen_err, "failed to reopen the object table; it is unavailable until a later attempt \
-                     succeeds")
+                tracing::error!(
+                    %err,
+                    %reopen_err,
+                    "failed to reopen the object table; it is unavailable until a later \
+                     attempt succeeds"
+                )
             }
         }
     }

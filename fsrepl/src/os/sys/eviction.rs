@@ -47,8 +47,8 @@ pub(crate) fn kill_unless_root(pid: u32) -> bool {
 
 /// Reopens `file`, on which another process holds a lease, and kills that process unless it yields.
 ///
-/// The owner of a file can lease it even through a read-only mount, and the kernel revokes the lease
-/// only after 45 s. Returns `EWOULDBLOCK` after [`EVICTION_TIMEOUT`].
+/// The owner of a file can lease it even through a read-only mount, and the kernel revokes the
+/// lease only after 45 s. Returns `EWOULDBLOCK` after [`EVICTION_TIMEOUT`].
 pub(super) fn open_leased_file(file: OwnedFd, flags: libc::c_int) -> Sys<OwnedFd> {
     let (leased, began) = (fstat(&file)?, Instant::now());
     let (sender, opened) = std::sync::mpsc::channel();
@@ -78,7 +78,8 @@ pub(super) fn open_leased_file(file: OwnedFd, flags: libc::c_int) -> Sys<OwnedFd
         if searches > LEASE_HOLDER_SEARCHES && !holders.iter().copied().any(is_root_process) {
             holders.extend(list_suspects_of_hidden_lease(&leased));
         }
-        // The search takes time. If the lease has ended meanwhile, its absence is no sign of hiding.
+        // The search takes time. If the lease has ended meanwhile,
+        // its absence is no sign of hiding.
         match reopen_once(file.as_fd(), flags | libc::O_NONBLOCK) {
             Err(Errno::WOULDBLOCK) => {}
             result => return result,
@@ -93,10 +94,10 @@ pub(super) fn open_leased_file(file: OwnedFd, flags: libc::c_int) -> Sys<OwnedFd
     }
 }
 
-/// Returns the processes that may hold a lease to which no descriptor leads, for example because the
-/// file is only mapped, or is in an unread socket message. Only root and the file's owner can take a
-/// lease, so these are all processes of the owner, unless the kernel attributes it to another user.
-/// [`super::break_leases`] keeps a lease from outliving a change of the owner.
+/// Returns the processes that may hold a lease to which no descriptor leads, for example because
+/// the file is only mapped, or is in an unread socket message. Only root and the file's owner can
+/// take a lease, so these are all processes of the owner, unless the kernel attributes it to
+/// another user. [`super::break_leases`] keeps a lease from outliving a change of the owner.
 fn list_suspects_of_hidden_lease(leased: &Stat) -> Vec<u32> {
     let locks = fs::read_to_string("/proc/locks").unwrap_or_default();
     // The NFS server holds its delegations without descriptors.

@@ -1,6 +1,6 @@
 //! Conflict copies. Before a resync overwrites data that only this replica has, the data is
-//! preserved in a browsable tree (`.understudy/conflicts/ID/tree`), where it stays until an operator
-//! removes it.
+//! preserved in a browsable tree (`.understudy/conflicts/ID/tree`), where it stays until an
+//! operator removes it.
 //!
 //! The data of a replica that diverged while degraded is copied ([`diverged`]). Data that is
 //! unrelated to the peer's is moved there unchanged ([`unrelated`]).
@@ -200,7 +200,8 @@ pub struct Manifest {
 /// The fields of a [`Manifest`] that state where a conflict copy comes from.
 #[derive(Clone, Copy, Debug)]
 pub struct Provenance<'a> {
-    /// The ID from [`choose_copy_id_for_all_directories`], or `None` for a copy of this directory alone.
+    /// The ID from [`choose_copy_id_for_all_directories`], or `None` for a copy of this
+    /// directory alone.
     pub shared_id: Option<&'a str>,
     /// The generation of the copied data, or nil if the data belongs to none.
     pub generation: Uuid,

@@ -38,7 +38,8 @@ pub fn has_files_in_lost_and_found(root: impl AsFd) -> bool {
 }
 
 /// Durably records that the whole content of the directory must be preserved. This does not move
-/// anything yet. `id` comes from [`choose_copy_id_for_all_directories`](super::choose_copy_id_for_all_directories).
+/// anything yet. `id` comes from
+/// [`choose_copy_id_for_all_directories`](super::choose_copy_id_for_all_directories).
 pub fn record_pending_move_to_conflict_copy(
     meta_dir: impl AsFd,
     id: &str,
@@ -94,8 +95,8 @@ pub fn cancel_pending_moves(meta_dir: &OwnedFd) -> io::Result<()> {
     Ok(())
 }
 
-/// Performs or resumes the move recorded by [`record_pending_move_to_conflict_copy`]. Afterwards, the
-/// directory contains only excluded files.
+/// Performs or resumes the move recorded by [`record_pending_move_to_conflict_copy`]. Afterwards,
+/// the directory contains only excluded files.
 pub fn move_into_conflict_copy(
     root: BorrowedFd<'_>,
     meta_dir: &OwnedFd,

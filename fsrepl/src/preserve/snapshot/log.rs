@@ -600,8 +600,8 @@ impl LogReader {
     }
 }
 
-/// Frees the records of an abandoned view's log, in steps of `step` bytes. It begins with the newest
-/// ones, whose dirty pages would otherwise delay the next flush of the file system.
+/// Frees the records of an abandoned view's log, in steps of `step` bytes. It begins with the
+/// newest ones, whose dirty pages would otherwise delay the next flush of the file system.
 pub fn truncate_in_steps(snapshot_dir: &OwnedFd, step: u64) -> io::Result<()> {
     let flags = OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let file = File::from(openat(snapshot_dir, FILE, flags, Mode::empty())?);

@@ -6,10 +6,10 @@
 //! instead. A snapshot has one of two purposes, which never overlap in time:
 //!
 //! - The *pre-resync snapshot* in `.understudy/consistent` preserves the last consistent state
-//!   while a resync changes the tree. Its log is flushed before each change; the changes of a batch are
-//!   staged first, and share that flush. [`rollback`] restores
-//!   everything in the log. The records describe the target state rather than the steps to reach
-//!   it, so an interrupted rollback can be restarted.
+//!   while a resync changes the tree. Its log is flushed before each change; the changes of a batch
+//!   are staged first, and share that flush. [`rollback`] restores everything in the log. The
+//!   records describe the target state rather than the steps to reach it, so an interrupted
+//!   rollback can be restarted.
 //! - A *view* ([`view`]) preserves one state of an in-sync secondary for a backup. Its log is never
 //!   flushed. Another process combines it with the live tree ([`frozen`]).
 //!
@@ -81,7 +81,8 @@ struct OriginalFile {
 }
 
 impl OriginalFile {
-    /// Returns the blocks of the original file that a change of `from..to` affects, if there are any.
+    /// Returns the blocks of the original file that a change of `from..to` affects,
+    /// if there are any.
     fn find_affected_blocks(&self, from: u64, to: u64) -> Option<(u64, u64)> {
         let to = to.checked_next_multiple_of(SNAPSHOT_BLOCK);
         let blocks = (
@@ -583,7 +584,10 @@ fn spawn_abandoned_snapshot_cleanup(snapshot_dir: &OwnedFd) {
         .name("snapshot-delete".into())
         .spawn(work)
     {
-        tracing::warn!(%err, "failed to start the cleanup thread; the abandoned pre-resync \
-             snapshot is deleted when the resync completes");
+        tracing::warn!(
+            %err,
+            "failed to start the cleanup thread; the abandoned pre-resync snapshot is deleted when \
+             the resync completes"
+        );
     }
 }

@@ -236,8 +236,8 @@ impl Rollback<'_> {
         Ok(())
     }
 
-    /// Deletes the names that the resync has added, also within new directories, unless they keep an
-    /// object of the snapshot alive. Moving them all aside would need space for each.
+    /// Deletes the names that the resync has added, also within new directories, unless they keep
+    /// an object of the snapshot alive. Moving them all aside would need space for each.
     fn delete_new_entries(&mut self, names: &[SavedEntry]) -> io::Result<()> {
         let saved_inode = |entry: &SavedEntry| entry.was.as_ref().map(|(object, _)| object.inode);
         // An object of the snapshot either has all its original names or is in this set.

@@ -90,7 +90,8 @@ impl Snapshot {
     /// Runs `save` and flushes the log. If either fails, [`Snapshot::abandon`] decides whether the
     /// change may proceed.
     ///
-    /// The flush is needed even if `save` appends nothing, because the state may only have been staged.
+    /// The flush is needed even if `save` appends nothing, because the state may only have
+    /// been staged.
     fn save_or_abandon_snapshot(&self, save: impl FnOnce(&mut Inner) -> SaveResult) -> Sys<()> {
         self.update_or_abandon(|inner| save(inner).and_then(|()| Ok(inner.log.flush()?)))
     }

@@ -265,8 +265,8 @@ fn file_removed_during_resync_is_not_left_pending() {
     assert!(calls.get() >= 2 && pair.diff_replicas().is_empty());
 }
 
-/// Regression test: a file that was changed under an excluded name kept its old content on the secondary, if
-/// the resync had already compared or sent it.
+/// Regression test: a file that was changed under an excluded name kept its old content on the
+/// secondary, if the resync had already compared or sent it.
 #[test]
 fn file_that_is_briefly_excluded_during_a_resync_is_sent_again() {
     use crate::resync::tests::workload::{create_file_with_content, rename, write};

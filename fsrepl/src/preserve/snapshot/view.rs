@@ -98,7 +98,10 @@ fn delete_by_name(views_dir: &OwnedFd, name: &CStr) -> Sys<()> {
 /// Deletes the views that an earlier engine has left. Call this before the first view is created.
 pub fn delete_leftovers_in_background(meta_dir: impl AsFd) {
     let warn = |err: &dyn std::fmt::Display| {
-        tracing::warn!(%err, "failed to delete the data of an earlier backup; the next start retries");
+        tracing::warn!(
+            %err,
+            "failed to delete the data of an earlier backup; the next start retries"
+        );
     };
     let listed = open_directory(meta_dir, VIEWS_DIR).and_then(|dir| Ok((list_names(&dir)?, dir)));
     let (names, views_dir) = match listed {

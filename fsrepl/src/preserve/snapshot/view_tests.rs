@@ -141,8 +141,8 @@ enum Fault {
     SkippedSave(u64),
 }
 
-/// Reads a view repeatedly during and after random changes. Returns whether it was lost, or the first
-/// difference from the model.
+/// Reads a view repeatedly during and after random changes. Returns whether it was lost, or the
+/// first difference from the model.
 fn run_history(seed: u64, fault: Fault) -> Result<bool, String> {
     let (mut rng, mut pair) = (Rng(seed), Pair::new(1024));
     let workload = Workload::new(&pair.primary_root, rng.next_u64());

@@ -331,10 +331,11 @@ fn is_not_empty_error(error: &ApplyError) -> bool {
     )
 }
 
-/// Keeps the range between the end of `file` and `offset` unallocated, before the file grows over it.
+/// Keeps the range between the end of `file` and `offset` unallocated,
+/// before the file grows over it.
 ///
-/// A resync writes a sparse file from start to end. XFS preallocates beyond the end of a growing file,
-/// and would keep those blocks in what is a hole on the primary.
+/// A resync writes a sparse file from start to end. XFS preallocates beyond the end of a growing
+/// file, and would keep those blocks in what is a hole on the primary.
 pub(super) fn release_gap(objects: &Objects, file: &OpenObject, offset: u64) -> Sys<()> {
     let size = fstat(file)?.st_size as u64;
     if offset <= size || fstatfs(file)?.f_type != libc::XFS_SUPER_MAGIC {

@@ -89,8 +89,8 @@ pub(super) fn save_attributes_once(from: &File, holder: &Path) -> io::Result<()>
 
 /// Moves files between the application's tree and a slot. Every move can be repeated.
 ///
-/// Excluded files belong to one node, so they stay in place, and so do the directories that may contain
-/// them. A rename into a slot would replicate the primary's versions over the secondary's.
+/// Excluded files belong to one node, so they stay in place, and so do the directories that may
+/// contain them. A rename into a slot would replicate the primary's versions over the secondary's.
 pub(super) struct Mover<'a> {
     pub exclude: &'a Exclude,
     /// Whether a directory that stays in place passes its attributes to its counterpart. After an
@@ -184,7 +184,8 @@ impl Mover<'_> {
     }
 }
 
-/// Fails if a [`Mover`] must not descend into the directory `path`. Each level takes two descriptors.
+/// Fails if a [`Mover`] must not descend into the directory `path`.
+/// Each level takes two descriptors.
 pub(super) fn ensure_within_depth_limit(path: &Path) -> io::Result<()> {
     if path.iter().count() <= RESTORE_MERGE_DEPTH {
         return Ok(());

@@ -22,8 +22,8 @@ pub struct Target {
 }
 
 impl Target {
-    /// Returns the target for the absolute `path`, or `None` if that is in none of `roots`, contains
-    /// `..`, or has a reserved name.
+    /// Returns the target for the absolute `path`, or `None` if that is in none of `roots`,
+    /// contains `..`, or has a reserved name.
     pub fn find(roots: &[PathBuf], path: &Path) -> Option<Target> {
         let (root, below) =
             (roots.iter()).find_map(|root| Some((root, path.strip_prefix(root).ok()?)))?;

@@ -217,8 +217,8 @@ impl Restorer {
         self.store_journal(host)
     }
 
-    /// Begins to undo the last restore or, if `is_redo`, to reverse the last undo. Returns false if there
-    /// is none. No operation may be pending.
+    /// Begins to undo the last restore or, if `is_redo`, to reverse the last undo. Returns false if
+    /// there is none. No operation may be pending.
     pub fn stage_reversal(&mut self, is_redo: bool, host: &mut dyn Host) -> io::Result<bool> {
         let Some(last) = self.journal.find_reversible(is_redo).cloned() else {
             return Ok(false);
@@ -325,10 +325,11 @@ impl Restorer {
         self.store_journal(host)
     }
 
-    /// Makes room for a restore: deletes `targets` except for their excluded files, and everything that
-    /// earlier operations have copied or preserved. It can be repeated after an interruption.
+    /// Makes room for a restore: deletes `targets` except for their excluded files, and everything
+    /// that earlier operations have copied or preserved. It can be repeated after an interruption.
     pub fn delete_targets(&mut self, targets: &[Target], host: &mut dyn Host) -> io::Result<()> {
-        // Unlike a deletion, the new journal needs space. Without a journal, no slot is ever installed.
+        // Unlike a deletion, the new journal needs space. Without a journal,
+        // no slot is ever installed.
         Journal::remove_from(&self.journal_dir)?;
         (
             self.journal.pending,

@@ -64,7 +64,8 @@ pub(super) fn open_in_source(source: &Path, target: &Target) -> io::Result<(File
     Ok((root, object))
 }
 
-/// Opens `target` in the backup at the canonical path `source` for reading, if it is a regular file.
+/// Opens `target` in the backup at the canonical path `source` for reading,
+/// if it is a regular file.
 pub fn open_file_in_source(source: &Path, target: &Target) -> io::Result<File> {
     let path = locate_in_source(source, target)?;
     let open = || {

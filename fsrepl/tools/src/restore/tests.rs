@@ -104,7 +104,8 @@ impl Fixture {
     /// Returns the differences between the directories and their counterparts in `parent`.
     fn diff_with(&self, parent: &str) -> Vec<String> {
         self.run_script(&format!(
-            "rm -rf seen; mkdir seen; for root in a b; do cp -a $root seen; rm -rf seen/$root/{RESTORE_DIR}
+            "rm -rf seen; mkdir seen; for root in a b; do cp -a $root seen; \
+rm -rf seen/$root/{RESTORE_DIR}
              touch -r {parent}/$root seen/$root; done; rm -rf expected; cp -a {parent} expected"
         ));
         let diff = |name| {
@@ -253,7 +254,8 @@ fn abandoned_restore_returns_the_files_of_an_incomplete_move() {
         .unwrap();
     drop(restorer);
     fixture.run_script(&format!(
-        "cd a; slot={RESTORE_DIR}/2; mkdir -p $slot/0; mkdir -m 700 $slot/0/dir; mkdir -m 750 $slot/0.root
+        "cd a; slot={RESTORE_DIR}/2; mkdir -p $slot/0; mkdir -m 700 $slot/0/dir; \
+mkdir -m 750 $slot/0.root
          mv created $slot/0; mv dir/file $slot/0/dir"
     ));
     let mut restorer = Restorer::open(&fixture.roots[..1], exclude_local_files).unwrap();

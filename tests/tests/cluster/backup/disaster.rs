@@ -37,9 +37,14 @@ fn service_starts_on_a_new_machine_from_the_last_complete_backup() {
         let history = clients.stop();
         let [a, b] = &site.nodes;
         let serve = read_block("rclone serve").replace("$LAB", &lab.dir.display().to_string());
-        run(a, "mkdir backups restic; printf 'db:%s\\n' $(openssl passwd -apr1 access) > restic/htpasswd
+        run(
+            a,
+            "mkdir backups restic; printf 'db:%s\\n' $(openssl passwd -apr1 access) > \
+            restic/htpasswd
             openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=backup \\
-                -addext subjectAltName=IP:10.77.0.9 -keyout restic/server.key -out restic/server.crt");
+                -addext subjectAltName=IP:10.77.0.9 -keyout restic/server.key -out \
+                    restic/server.crt",
+        );
         let mut server = (site
             .hub
             .command("sh")
@@ -70,8 +75,13 @@ fn service_starts_on_a_new_machine_from_the_last_complete_backup() {
         wait_until(a, "understudy status ledger | grep 'last success'");
 
         // The nodes cannot delete the history.
-        run(a, "set -a; . restic/env; restic snapshots --json | grep -o '\"short_id\":\"[^\"]*' | cut -d'\"' -f4 > ids
-            timeout 3 restic forget --no-lock $(head -n 1 ids) || :; restic ls --no-lock $(head -n 1 ids) > /dev/null");
+        run(
+            a,
+            "set -a; . restic/env; restic snapshots --json | grep -o '\"short_id\":\"[^\"]*' | \
+            cut -d'\"' -f4 > ids
+            timeout 3 restic forget --no-lock $(head -n 1 ids) || :; restic ls --no-lock $(head -n \
+                1 ids) > /dev/null",
+        );
 
         // Both nodes are lost while a large file is being transferred.
         run(

@@ -68,13 +68,15 @@ fn edits_are_used_before_the_first_heartbeat() {
         run(a, &format!("{UNGUARD}; echo edited > $DATA/note"));
         run(
             a,
-            "nft 'add table inet silence; add chain inet silence input { type filter hook input priority 0; };
+            "nft 'add table inet silence; add chain inet silence input { type filter hook input \
+                priority 0; };
                 add rule inet silence input udp dport 7400 drop'",
         );
         a.reexecute_daemon();
         run(
             a,
-            "understudy start ledger --dry-run | grep 'the files on a are used'; nft delete table inet silence",
+            "understudy start ledger --dry-run | grep 'the files on a are used'; \
+             nft delete table inet silence",
         );
         start_and_expect(&site, "", 0, "edited");
     });
@@ -87,7 +89,8 @@ fn edits_of_an_outdated_copy_are_refused() {
         let [a, b] = &site.nodes;
         run(
             b,
-            "understudy stop ledger --node b; understudy unguard ledger --node b; echo edited > $DATA/note",
+            "understudy stop ledger --node b; understudy unguard ledger --node b; \
+             echo edited > $DATA/note",
         );
         a.wait_phase("Alone", REACTION_TIMEOUT);
         run(
@@ -168,14 +171,16 @@ fn metadata_is_reclaimed_after_a_recursive_chown() {
         run(
             b,
             &format!(
-                "{UNGUARD}; echo edited > $DATA/note; mkdir -p $DATA/.understudy/conflicts/forged; chown -R 7 $DATA"
+                "{UNGUARD}; echo edited > $DATA/note; mkdir -p $DATA/.understudy/conflicts/forged; \
+                 chown -R 7 $DATA"
             ),
         );
         b.reexecute_daemon();
         start_and_expect(&site, "", 1, "edited");
         run(
             b,
-            "cd b/data/.understudy; [ $(stat -c %u:%a .) = 0:700 ]; [ -d conflicts.*/conflicts/forged ]",
+            "cd b/data/.understudy; [ $(stat -c %u:%a .) = 0:700 ]; \
+             [ -d conflicts.*/conflicts/forged ]",
         );
 
         run(

@@ -7,8 +7,8 @@ use tests::lab::run_scenario;
 use tests::sql::find_postgresql_program;
 
 /// Defines `pg`, which runs a PostgreSQL program, and `check`, which recovers the files in
-/// `$LAB/restore` and checks them. In pgbench's tables, every transaction adds the same amount to four
-/// sums.
+/// `$LAB/restore` and checks them. In pgbench's tables, every transaction adds the same amount to
+/// four sums.
 const FUNCTIONS: &str = r#"
 export RESTIC_REPOSITORY=$LAB/repository RESTIC_PASSWORD=secret RESTIC_CACHE_DIR=$LAB/cache
 pg() { setpriv --reuid postgres --regid postgres --clear-groups env -C / LC_ALL=C PGHOST=$LAB/pg "$BIN/$1" "${@:2}"; }
@@ -46,15 +46,20 @@ fn backups_under_pgbench_recover_with_correct_balances() {
                 1,
             )
         });
-        run(a, &with_functions(
-            "understudy config apply --yes; install -d -m 700 -o postgres pg $DATA/pg $SECOND/pg; restic init
+        run(
+            a,
+            &with_functions(
+                "understudy config apply --yes; install -d -m 700 -o postgres pg $DATA/pg \
+                $SECOND/pg; restic init
              pg initdb --data-checksums --no-sync -A trust -D $DATA/pg --waldir $SECOND/pg
              start $DATA/pg 5432 ''; pg pgbench --initialize --quiet --scale 2",
-        ));
+            ),
+        );
         let mut load = spawn(
             a,
             &with_functions(
-                "while [ ! -e finished ]; do pg pgbench -n -c 4 -T 2 > /dev/null; pg psql -qc CHECKPOINT; done",
+                "while [ ! -e finished ]; do pg pgbench -n -c 4 -T 2 > /dev/null; \
+                 pg psql -qc CHECKPOINT; done",
             ),
         );
         super::wait_until(
@@ -77,7 +82,8 @@ fn backups_under_pgbench_recover_with_correct_balances() {
         // The control: a copy whose WAL is from an earlier time must not pass.
         run(a, &with_functions(
             "rm -rf restore; mkdir restore; understudy backup ledger -- rsync -aR $SECOND/pg restore
-             pg pgbench -n -t 200; pg psql -qc CHECKPOINT; understudy backup ledger -- rsync -aR $DATA/pg restore
+             pg pgbench -n -t 200; pg psql -qc CHECKPOINT; understudy backup ledger -- rsync -aR \
+                 $DATA/pg restore
              if check; then exit 1; fi; touch finished",
         ));
         super::assert_succeeds(load);

@@ -10,8 +10,10 @@ use tests::lab::run_scenario;
 use tests::tree::{Ignore, list_tree_differences};
 
 /// Creates some files, and their backup in `$LAB/backup`.
-const BACK_UP: &str = "mkdir -p $DATA/tree/sub backup; echo old > $DATA/tree/sub/file; ln $DATA/tree/sub/file $DATA/tree/link
-    chown 7:8 $DATA/tree/sub; ln -s nowhere $DATA/tree/symlink; echo log > $SECOND/log; listing $DATA/tree > before
+const BACK_UP: &str = "mkdir -p $DATA/tree/sub backup; echo old > $DATA/tree/sub/file; \
+    ln $DATA/tree/sub/file $DATA/tree/link
+    chown 7:8 $DATA/tree/sub; ln -s nowhere $DATA/tree/symlink; echo log > $SECOND/log; \
+        listing $DATA/tree > before
     understudy backup ledger -- rsync -aHR $DATA $SECOND backup";
 
 #[test]
@@ -63,18 +65,28 @@ fn deleted_tree_is_restored_after_a_failover_and_the_restore_is_undone() {
                 "listing $DATA/tree | diff - before; [ -e $SECOND/log ]; [ ! -e $DATA/later ]",
             );
         }
-        run(a, "[ -z \"$(ls -A $DATA | grep understudy)\" ]; understudy status | grep -- --discard
-            understudy backup ledger -- test ! -e $DATA/.understudy-restore; understudy verify ledger");
-
-        // The other node can undo the restore too.
-        run(b, "understudy restore ledger --undo --yes; [ ! -e $DATA/tree ]; [ -e $DATA/later ]
-            understudy restore ledger --redo --yes; [ -e $DATA/tree ]; understudy restore ledger --undo --yes
-            understudy restore ledger --from backup --path $DATA/tree/sub/file --yes
-            grep old $DATA/tree/sub/file; [ $(stat -c %u $DATA/tree/sub) = 7 ]; [ -e $DATA/later ]
-            understudy restore ledger --discard --yes; fails 3 'no restore' understudy restore ledger --undo --yes");
         run(
             a,
-            "[ ! -e $DATA/.understudy-restore ]; [ ! -e $SECOND/.understudy-restore ]; understudy verify ledger",
+            "[ -z \"$(ls -A $DATA | grep understudy)\" ]; understudy status | grep -- --discard
+            understudy backup ledger -- test ! -e $DATA/.understudy-restore; \
+                understudy verify ledger",
+        );
+
+        // The other node can undo the restore too.
+        run(
+            b,
+            "understudy restore ledger --undo --yes; [ ! -e $DATA/tree ]; [ -e $DATA/later ]
+            understudy restore ledger --redo --yes; [ -e $DATA/tree ]; \
+                understudy restore ledger --undo --yes
+            understudy restore ledger --from backup --path $DATA/tree/sub/file --yes
+            grep old $DATA/tree/sub/file; [ $(stat -c %u $DATA/tree/sub) = 7 ]; [ -e $DATA/later ]
+            understudy restore ledger --discard --yes; fails 3 'no restore' understudy restore \
+                ledger --undo --yes",
+        );
+        run(
+            a,
+            "[ ! -e $DATA/.understudy-restore ]; [ ! -e $SECOND/.understudy-restore ]; \
+             understudy verify ledger",
         );
         wait_until(a, "understudy status --check");
     });
@@ -96,10 +108,15 @@ fn restore_checks_the_source_and_revives_a_module_that_cannot_start() {
         a.edit_module(|text| {
             text.replace("[[replicate]]\n", "[[replicate]]\nrequire = [\"tree\"]\n")
         });
-        run(a, "understudy config apply --yes; cp -a backup large; head -c 70M /dev/urandom > large$DATA/large
+        run(
+            a,
+            "understudy config apply --yes; cp -a backup large; \
+            head -c 70M /dev/urandom > large$DATA/large
             fails 3 'but b has' understudy restore ledger --from large --yes
-            rm -r large$DATA/tree; fails 3 'required path' understudy restore ledger --from large --yes
-            rm -r $DATA/tree; understudy stop ledger; understudy start ledger --no-wait");
+            rm -r large$DATA/tree; fails 3 'required path' understudy restore ledger \
+                --from large --yes
+            rm -r $DATA/tree; understudy stop ledger; understudy start ledger --no-wait",
+        );
         wait_until(a, "understudy log ledger | grep 'required path'");
         // Regression test: the restore was refused for 30 s after repeated failures.
         wait_until(
@@ -132,23 +149,32 @@ fn restore_without_room_for_both_deletes_the_current_files_after_confirmation() 
             )
         });
         run(a, &format!("understudy config apply --yes; {BACK_UP}"));
-        run(a, "head -c 36M /dev/urandom > backup$DATA/large; cp -a backup huge; head -c 36M /dev/urandom > huge$DATA/more
-            head -c 36M /dev/urandom > $DATA/current; echo own > $DATA/tree/local; understudy sync ledger
+        run(
+            a,
+            "head -c 36M /dev/urandom > backup$DATA/large; cp -a backup huge; \
+            head -c 36M /dev/urandom > huge$DATA/more
+            head -c 36M /dev/urandom > $DATA/current; echo own > $DATA/tree/local; \
+                understudy sync ledger
             fails 3 --no-preserve understudy restore ledger --from backup --yes
             fails 3 'but b has' understudy restore ledger --from huge --no-preserve --yes
-            fails 2 --path understudy restore ledger --from backup --no-preserve --path $DATA/large --yes
-            fails 3 permanently understudy restore ledger --from backup --no-preserve; [ -e $DATA/current ]
+            fails 2 --path understudy restore ledger --from backup --no-preserve --path \
+                $DATA/large --yes
+            fails 3 permanently understudy restore ledger --from backup --no-preserve; \
+                [ -e $DATA/current ]
             mkdir -p alias$DATA; mount --bind $DATA/tree alias$DATA
-            fails 3 'is inside' understudy restore ledger --from alias --no-preserve --yes; umount alias$DATA
+            fails 3 'is inside' understudy restore ledger --from alias --no-preserve --yes; \
+                umount alias$DATA
             mount --bind $DATA/.. alias$DATA/..
-            fails 3 'is inside' understudy restore ledger --from alias --no-preserve --yes; umount $(dirname alias$DATA)
+            fails 3 'is inside' understudy restore ledger --from alias --no-preserve --yes; \
+                umount $(dirname alias$DATA)
 
             chattr +i $DATA/current
             fails 1 'repeat the command' understudy restore ledger --from backup --no-preserve --yes
             for action in --resume --undo '--from backup'; do
                 fails 3 'has not been restored' understudy restore ledger $action --yes
             done
-            fails 3 'only some' understudy maintenance off ledger; chattr -i $DATA/current");
+            fails 3 'only some' understudy maintenance off ledger; chattr -i $DATA/current",
+        );
         assert_eq!(a.application_pid(), None);
         // Otherwise `--undo` would start the application on no files after a failover.
         assert_eq!(b.module_status()["restore"], "emptied");
@@ -159,8 +185,12 @@ fn restore_without_room_for_both_deletes_the_current_files_after_confirmation() 
             fails 3 'no restore to undo' understudy restore ledger --undo --yes",
         );
         site.wait_in_sync_with_primary(0);
-        run(b, "understudy swap ledger; cmp backup$DATA/large $DATA/large; listing $DATA/tree | diff - before
-            understudy verify ledger");
+        run(
+            b,
+            "understudy swap ledger; cmp backup$DATA/large $DATA/large; \
+            listing $DATA/tree | diff - before
+            understudy verify ledger",
+        );
     });
 }
 
@@ -176,11 +206,15 @@ fn interrupted_restore_keeps_the_application_stopped_until_it_is_resumed() {
         );
         for (index, phase) in [(0, "copying"), (1, "installing")] {
             let request = ["--from backup", "--resume"][index];
-            let mut restore = spawn(&site.nodes[index], &format!(
-                "$U restore ledger {request} --yes &
-                 until grep -qs 'phase.*{phase}' $DATA/.understudy-restore/journal.json; do kill -0 $!; done
+            let mut restore = spawn(
+                &site.nodes[index],
+                &format!(
+                    "$U restore ledger {request} --yes &
+                 until grep -qs 'phase.*{phase}' $DATA/.understudy-restore/journal.json; \
+                     do kill -0 $!; done
                  kill -STOP $(worker); understudy sync ledger"
-            ));
+                ),
+            );
             assert!(restore.wait().expect("wait for the script").success());
             site.wait_in_sync_with_primary(index);
             site.power_off(index);
@@ -194,14 +228,20 @@ fn interrupted_restore_keeps_the_application_stopped_until_it_is_resumed() {
             site.power_on(index);
             site.wait_in_sync_with_primary(1 - index);
         }
-        run(&site.nodes[0], "fails 3 'only some of its files' understudy maintenance off ledger
-            understudy restore ledger --resume --yes; listing $DATA/tree | diff - before; [ -e $DATA/1500 ]
-            understudy restore ledger --undo --yes; [ ! -e $DATA/tree ]; [ ! -e $DATA/1 ]; understudy verify ledger");
+        run(
+            &site.nodes[0],
+            "fails 3 'only some of its files' understudy maintenance off ledger
+            understudy restore ledger --resume --yes; listing $DATA/tree | diff - before; \
+                [ -e $DATA/1500 ]
+            understudy restore ledger --undo --yes; [ ! -e $DATA/tree ]; [ ! -e $DATA/1 ]; \
+                understudy verify ledger",
+        );
         assert!(site.nodes[0].application_pid().is_some());
     });
 }
 
-/// Defines `pause_at PHASE`, which starts a restore and stops its worker in that phase of the journal.
+/// Defines `pause_at PHASE`, which starts a restore and stops its worker in that phase of
+/// the journal.
 const PAUSE_AT: &str = r#"pause_at() {
     $U restore ledger --from backup --yes > output 2>&1 & restore=$!
     until grep -qs "phase.*$1" $DATA/.understudy-restore/journal.json; do kill -0 $restore; done
@@ -210,7 +250,8 @@ const PAUSE_AT: &str = r#"pause_at() {
 /// Makes both the copy and the replacement take long enough to be observed.
 const ENLARGE_BACKUP: &str = "rm -r $DATA/tree; (cd backup$DATA; seq 1500 | xargs touch)";
 
-/// Regression test: the service stayed down if the command was lost before it had replaced anything.
+/// Regression test: the service stayed down if the command was lost before it had
+/// replaced anything.
 #[test]
 fn restore_ends_on_one_side_of_its_commit_point_whatever_interrupts_it() {
     run_scenario("c-restore-commit", SCENARIO_TIMEOUT, |lab| {
@@ -233,11 +274,15 @@ fn restore_ends_on_one_side_of_its_commit_point_whatever_interrupts_it() {
             ),
             ("kill -KILL $(worker)", "its process has died"),
         ] {
-            run(a, &format!(
-                "{PAUSE_AT}; pause_at copying; fails 3 'a restore of ledger' understudy backup ledger -- true
+            run(
+                a,
+                &format!(
+                "{PAUSE_AT}; pause_at copying; fails 3 'a restore of ledger' understudy backup \
+                    ledger -- true
                 {fault}; wait $restore && exit 1
                 grep '{cause}.*no file was replaced' output"
-            ));
+            ),
+            );
             assert_serving(false);
         }
         for (phase, fault) in [
@@ -328,7 +373,12 @@ fn repeating_an_interrupted_undo_reverses_only_one_restore() {
         // This is the state that the undo clears last.
         for node in &site.nodes {
             for step in [
-                json!({ "action": "lock", "scope": { "kind": "restore" }, "coordinator": "", "pins_lease": false }),
+                json!({
+                    "action": "lock",
+                    "scope": { "kind": "restore" },
+                    "coordinator": "",
+                    "pins_lease": false,
+                }),
                 json!({ "action": "record_restore", "module": "ledger", "state": "replacing" }),
                 json!({ "action": "unlock" }),
             ] {
@@ -340,13 +390,15 @@ fn repeating_an_interrupted_undo_reverses_only_one_restore() {
         run(
             a,
             "understudy stop ledger; understudy start ledger | grep 'application stays stopped'
-            understudy restore ledger --undo --yes | grep 'last operation undid'; grep second $DATA/note
+            understudy restore ledger --undo --yes | grep 'last operation undid'; \
+                grep second $DATA/note
             understudy restore ledger --undo --yes; grep first $DATA/note",
         );
     });
 }
 
-/// Regression test: the primary's excluded files replaced the secondary's, and were missing afterwards.
+/// Regression test: the primary's excluded files replaced the secondary's,
+/// and were missing afterwards.
 #[test]
 fn each_node_keeps_its_excluded_files() {
     run_scenario("c-restore-excluded", SCENARIO_TIMEOUT, |lab| {
@@ -366,7 +418,8 @@ fn each_node_keeps_its_excluded_files() {
             run(
                 node,
                 &format!(
-                    "understudy swap ledger --to {0}; echo {0} | tee $DATA/cache/file > $DATA/tree/sub/local",
+                    "understudy swap ledger --to {0}; echo {0} | tee $DATA/cache/file > \
+                     $DATA/tree/sub/local",
                     node.name
                 ),
             );
@@ -385,7 +438,8 @@ fn each_node_keeps_its_excluded_files() {
                 run(
                     node,
                     &format!(
-                        "cd $DATA; [ \"$(cat cache/file tree/sub/local tree/sub/file | xargs)\" = '{0} {0} {content}' ]",
+                        "cd $DATA; [ \"$(cat cache/file tree/sub/local tree/sub/file | xargs)\" = \
+                         '{0} {0} {content}' ]",
                         node.name
                     ),
                 );
@@ -466,14 +520,18 @@ fn restore_that_hangs_is_cancelled_and_a_stop_ends_the_next() {
     run_scenario("c-restore-hung", SCENARIO_TIMEOUT, |lab| {
         let site = start_with_gate(lab, Setup::DEFAULT);
         let a = &site.nodes[0];
-        run(a, &format!(
-            "{BACK_UP}; touch $DATA/later
+        run(
+            a,
+            &format!(
+                "{BACK_UP}; touch $DATA/later
             begin() {{
                 touch gate; $U restore ledger --from backup --yes > output 2>&1 & restore=$!
                 until understudy status | grep 'stopping the application'; do kill -0 $restore; done
             }}
-            begin; strace -o /dev/null -e trace=mkdirat -e inject=mkdirat:delay_enter=600s -p $(worker) & tracer=$!
-            until grep -q 'TracerPid:.[1-9]' /proc/$(worker)/status; do kill -0 $tracer; done; rm gate
+            begin; strace -o /dev/null -e trace=mkdirat -e inject=mkdirat:delay_enter=600s -p \
+                $(worker) & tracer=$!
+            until grep -q 'TracerPid:.[1-9]' /proc/$(worker)/status; \
+                do kill -0 $tracer; done; rm gate
             until grep 'restoring the files' output; do kill -0 $restore; sleep 0.05; done
             hung=$(worker); understudy cancel > cancelled & cancel=$!
             while [ $(ls /proc/$hung/task | wc -l) -gt 1 ]; do sleep 0.05; done; kill -KILL $tracer
@@ -482,8 +540,10 @@ fn restore_that_hangs_is_cancelled_and_a_stop_ends_the_next() {
             until understudy status --check; do sleep 0.1; done
 
             begin; understudy stop ledger --no-wait; rm gate
-            wait $restore && exit 1; grep 'stop ledger` has interrupted it; no file was replaced' output"
-        ));
+            wait $restore && exit 1; grep 'stop ledger` has interrupted it; \
+                no file was replaced' output"
+            ),
+        );
         for node in &site.nodes {
             node.wait_state("STOP", REACTION_TIMEOUT);
         }
@@ -497,10 +557,16 @@ fn restore_that_hangs_is_cancelled_and_a_stop_ends_the_next() {
 fn restore_does_not_give_away_a_directory_that_a_user_renames_into_place() {
     run_scenario("c-restore-parent-race", SCENARIO_TIMEOUT, |lab| {
         let site = start_with_gate(lab, Setup::DEFAULT);
-        run(&site.nodes[0], &format!(
-            "{RACE}; install -d -o 7 $DATA/home backup$DATA/home/new; touch backup$DATA/home/new/file
+        run(
+            &site.nodes[0],
+            &format!(
+                "{RACE}; install -d -o 7 $DATA/home backup$DATA/home/new; \
+                touch backup$DATA/home/new/file
             mkdir -m 700 $DATA/home/private; touch $DATA/home/private/canary
-            race $DATA/home/new/file $DATA/home/new \"cd $DATA/home; mv new old; mv private new\" || :
-            [ -e $DATA/home/new/canary ]; [ $(stat -c %u:%a $DATA/home/new) = 0:700 ]"));
+            race $DATA/home/new/file $DATA/home/new \"cd $DATA/home; mv new old; \
+                mv private new\" || :
+            [ -e $DATA/home/new/canary ]; [ $(stat -c %u:%a $DATA/home/new) = 0:700 ]"
+            ),
+        );
     });
 }

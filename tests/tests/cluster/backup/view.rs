@@ -19,10 +19,15 @@ fn view_is_frozen_while_the_pair_stays_in_sync() {
             },
         );
         let [a, b] = &site.nodes;
-        run(a, "mkdir -p $DATA/tree/sub $SECOND/tree; cd $DATA/tree; head -c 3M /dev/urandom > large
-            echo secret > private; chmod 600 private; echo public > sub/public; ln sub/public link; ln -s large symlink
-            truncate -s 20M sparse; setfattr -n user.colour -v red large; echo log > $SECOND/tree/log
-            (listing $DATA/tree; listing $SECOND/tree) > $LAB/before; understudy sync ledger");
+        run(
+            a,
+            "mkdir -p $DATA/tree/sub $SECOND/tree; cd $DATA/tree; head -c 3M /dev/urandom > large
+            echo secret > private; chmod 600 private; echo public > sub/public; \
+                ln sub/public link; ln -s large symlink
+            truncate -s 20M sparse; setfattr -n user.colour -v red large; \
+                echo log > $SECOND/tree/log
+            (listing $DATA/tree; listing $SECOND/tree) > $LAB/before; understudy sync ledger",
+        );
         // The command is started on the primary, and gets the caller's environment.
         let backup = spawn(
             a,
@@ -37,9 +42,14 @@ fn view_is_frozen_while_the_pair_stays_in_sync() {
             b,
             "fails 3 'another backup' understudy backup ledger -- true",
         );
-        run(a, "cd $DATA/tree; dd if=/dev/zero of=large bs=4k seek=9 count=99 conv=notrunc; setfattr -x user.colour large
-            echo filled > sparse; mv sub moved; rm link symlink; chmod 644 private; rm -r $SECOND/tree; touch new
-            understudy sync ledger; understudy status --json | grep -q '\"PRIM\"'");
+        run(
+            a,
+            "cd $DATA/tree; dd if=/dev/zero of=large bs=4k seek=9 count=99 conv=notrunc; \
+            setfattr -x user.colour large
+            echo filled > sparse; mv sub moved; rm link symlink; chmod 644 private; \
+                rm -r $SECOND/tree; touch new
+            understudy sync ledger; understudy status --json | grep -q '\"PRIM\"'",
+        );
         run(b, "[ -e $DATA/tree/new ]; touch resume");
         assert_succeeds(backup);
         run(
@@ -57,11 +67,16 @@ fn view_is_frozen_while_the_pair_stays_in_sync() {
             identify() { understudy backup ledger -- find $DATA/tree -printf '%p %i %C@\n'; }
             [ "$(identify)" = "$(identify)" ]"#,
         );
-        run(a, "chmod 600 $DATA/tree/private
-            fails 1 'Permission denied' understudy backup ledger -- setpriv --reuid 7 cat $DATA/tree/private
-            fails 42 'from the command' understudy backup ledger -- sh -c 'echo from the command >&2; exit 42'
+        run(
+            a,
+            "chmod 600 $DATA/tree/private
+            fails 1 'Permission denied' understudy backup ledger -- setpriv --reuid 7 cat \
+                $DATA/tree/private
+            fails 42 'from the command' understudy backup ledger -- sh -c 'echo from the \
+                command >&2; exit 42'
             understudy backup ledger -- cat $DATA/tree/large | cmp - $DATA/tree/large
-            fails 2 'no [backup] table' understudy backup ledger");
+            fails 2 'no [backup] table' understudy backup ledger",
+        );
         wait_until(b, "[ -z \"$(ls $DATA/.understudy/views)\" ]");
         run(
             a,
@@ -83,7 +98,8 @@ fn failover_ends_a_backup_visibly() {
         let backup = spawn(
             &site.nodes[1],
             &format!(
-                "export DATA; fails 1 'view was lost' understudy backup ledger -- sh -c 'exec 3< $DATA; {PAUSE}'"
+                "export DATA; fails 1 'view was lost' understudy backup ledger -- sh -c 'exec 3< \
+                 $DATA; {PAUSE}'"
             ),
         );
         wait_until(&site.nodes[1], "[ -e opened ]");
@@ -153,7 +169,8 @@ fn directories_on_one_file_system_share_half_of_its_free_space() {
             run(
                 a,
                 &format!(
-                    "head -c {bytes} /dev/urandom | dd of=$DATA/large bs=1M iflag=fullblock conv=notrunc,fsync"
+                    "head -c {bytes} /dev/urandom | dd of=$DATA/large bs=1M iflag=fullblock \
+                     conv=notrunc,fsync"
                 ),
             );
         };

@@ -257,9 +257,12 @@ fn end_of_the_lock_does_not_start_a_module_that_the_files_no_longer_list() {
             b.send_daemon_request("step", &request)
                 .expect("perform a step")
         };
-        send(
-            json!({ "action": "lock", "scope": { "kind": "apply" }, "coordinator": "", "pins_lease": false }),
-        );
+        send(json!({
+            "action": "lock",
+            "scope": { "kind": "apply" },
+            "coordinator": "",
+            "pins_lease": false,
+        }));
         send(json!({ "action": "stop", "module": "ledger", "is_everywhere": false }));
         b.wait_state("STOP", REACTION_TIMEOUT);
         let source = json!({ "edited": { "remove_module": { "module": "ledger" } } });

@@ -142,8 +142,8 @@ fn cluster_moves_to_two_new_servers_with_eight_commands() {
         assert_status_ok(&c);
         assert_keys_replaced([&c, &d], b);
 
-        // Regression tests: a refused release made the copy writable, `conflicts` could not list its
-        // conflict copies, and the status did not mention the removal.
+        // Regression tests: a refused release made the copy writable, `conflicts` could not list
+        // its conflict copies, and the status did not mention the removal.
         let copy = b.backing_dir().join(".understudy/conflicts/old");
         fs::create_dir_all(&copy).expect("create a conflict copy");
         fs::write(copy.join("manifest.json"), "{}").expect("write its manifest");

@@ -1,8 +1,8 @@
-//! PostgreSQL runs under load on cloud disks, with backups and switchovers. No other change of roles may
-//! occur, and the resources of the daemons and engines must level off.
+//! PostgreSQL runs under load on cloud disks, with backups and switchovers. No other change of
+//! roles may occur, and the resources of the daemons and engines must level off.
 //!
-//! A switchover replaces the engines, which would hide their leaks. The second half of the run therefore
-//! has only backups. The run lasts three minutes, multiplied by `UNDERSTUDY_SOAK`.
+//! A switchover replaces the engines, which would hide their leaks. The second half of the run
+//! therefore has only backups. The run lasts three minutes, multiplied by `UNDERSTUDY_SOAK`.
 
 use super::products::postgresql_product;
 use super::{DatabaseCluster, ROUND_TIMEOUT, WAIT_TIMEOUT, WITH_WITNESS};
@@ -50,8 +50,8 @@ const DESCRIPTORS: Rule = Rule {
     percentile: 100,
     slack: 8,
 };
-/// Pools add threads during a burst of disk requests, and end them later. A peak therefore shows the
-/// load, whereas a leak raises the median.
+/// Pools add threads during a burst of disk requests, and end them later. A peak therefore shows
+/// the load, whereas a leak raises the median.
 const THREADS: Rule = Rule {
     percentile: 50,
     slack: 8,

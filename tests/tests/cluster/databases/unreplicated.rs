@@ -26,7 +26,8 @@ fn unreplicated_tablespace_and_unsafe_setting_are_reported() {
         run(
             b,
             &format!(
-                "fails 3 {space} understudy swap ledger; fails 3 local_paths understudy acknowledge unreplicated_data"
+                "fails 3 {space} understudy swap ledger; fails 3 local_paths understudy \
+                 acknowledge unreplicated_data"
             ),
         );
         assert_reported(&cluster.site, "unreplicated_data", "warning");

@@ -120,18 +120,21 @@ pub fn render_domain_xml(guest: &Guest<'_>) -> String {
   <uuid>4f3c1d5e-7a60-4f0b-9d0e-5a3c6b1f2e01</uuid>
   <memory unit='MiB'>256</memory>
   <vcpu>1</vcpu>
-  <os><type arch='x86_64' machine='q35'>hvm</type><kernel>{kernel}</kernel><initrd>{initrd}</initrd><cmdline>{KERNEL_CMDLINE}</cmdline></os>
+  <os><type arch='x86_64' machine='q35'>hvm</type><kernel>{kernel}</kernel><initrd>{initrd}</\
+      initrd><cmdline>{KERNEL_CMDLINE}</cmdline></os>
   <features><acpi/></features>
   <cpu mode='custom' match='exact'><model>qemu64</model></cpu>
   <clock><timer name='hpet' present='no'/></clock>
   <devices>
     <emulator>{QEMU}</emulator>
     <disk type='file' device='disk'>
-      <driver name='qemu' type='raw' cache='none'/><source file='{image}'/><target dev='vda' bus='virtio'/>
+      <driver name='qemu' type='raw' cache='none'/><source file='{image}'/><target dev='vda' \
+          bus='virtio'/>
     </disk>
     <serial type='file'><source path='{console}' append='on'/><target port='0'/></serial>
     <serial type='tcp'>
-      <source mode='connect' host='{hub}' service='{PORT}'><reconnect enabled='yes' timeout='1'/></source>
+      <source mode='connect' host='{hub}' service='{PORT}'><reconnect enabled='yes' \
+          timeout='1'/></source>
       <protocol type='raw'/><target port='1'/>
     </serial>
     <channel type='unix'><target type='virtio' name='org.qemu.guest_agent.0'/></channel>

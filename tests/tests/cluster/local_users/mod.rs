@@ -21,7 +21,8 @@ fn create_site(lab: &Arc<Lab>) -> Site {
     let base = lab.dir.display();
     let prepare = format!(
         "cd {base}; mount -t tmpfs -o mode=755 none home; cd home
-         mkdir -p app/data decoy0 decoy1/data; ln -s {base}/canary/data decoy0; ln -s {base}/canary decoy2
+         mkdir -p app/data decoy0 decoy1/data; ln -s {base}/canary/data decoy0; \
+             ln -s {base}/canary decoy2
          chown -hR 65534 ."
     );
     let on_boot = move |host: &Host| drop(host.run(["sh", "-ec", &prepare]));
@@ -37,18 +38,24 @@ fn create_site(lab: &Arc<Lab>) -> Site {
         Box::new(on_boot),
     );
     fs::write(lab.dir.join("adversary.py"), include_str!("adversary.py")).expect("write a script");
-    run(&site.nodes[0], &format!(
+    run(
+        &site.nodes[0],
+        &format!(
         "mkdir -m 700 canary canary/data backup; chmod 755 backup; echo {SECRET} > canary/data/text
-         mkdir -p $DATA/user/dir; cd $DATA/user; cp /bin/sleep .; echo old | tee file{{0..3}} text dir/text
-         ln -s $LAB/canary/data dir.link; ln -s $LAB/canary/data/text text.link; chown -hR 65534 $DATA"
-    ));
+         mkdir -p $DATA/user/dir; cd $DATA/user; cp /bin/sleep .; echo old | tee \
+             file{{0..3}} text dir/text
+         ln -s $LAB/canary/data dir.link; ln -s $LAB/canary/data/text text.link; \
+             chown -hR 65534 $DATA"
+    ),
+    );
     site
 }
 
 /// Returns the shell command that runs `adversary.py`.
 fn format_adversary(seed: u64, actions: &str) -> String {
     format!(
-        "{AS_USER} /usr/bin/python3 adversary.py $LAB/home $LAB/backup$DATA/user {seed} {actions} &> /dev/null"
+        "{AS_USER} /usr/bin/python3 adversary.py $LAB/home $LAB/backup$DATA/user {seed} \
+         {actions} &> /dev/null"
     )
 }
 
@@ -94,8 +101,8 @@ os.fork() or time.sleep(600)' < $DATA/user/{name} &> /dev/null
     run(secondary, &script);
 }
 
-/// Regression tests: writes and every resync failed with `EAGAIN`. A lease to which no descriptor led
-/// interrupted replication for 45 s.
+/// Regression tests: writes and every resync failed with `EAGAIN`. A lease to which no descriptor
+/// led interrupted replication for 45 s.
 #[test]
 fn lease_on_the_secondary_does_not_interrupt_replication() {
     run_scenario("c-user-lease", SCENARIO_TIMEOUT, |lab| {
@@ -122,8 +129,8 @@ fn lease_on_the_secondary_does_not_interrupt_replication() {
     });
 }
 
-/// Regression test: a hidden lease outlived a change of the owner, and the processes of the new owner
-/// were killed.
+/// Regression test: a hidden lease outlived a change of the owner, and the processes of the new
+/// owner were killed.
 #[test]
 fn hidden_lease_is_not_attributed_to_a_later_owner() {
     run_scenario("c-user-lease-chown", SCENARIO_TIMEOUT, |lab| {
@@ -167,8 +174,8 @@ fn user_below_the_covers_does_not_prevent_a_takeover() {
     });
 }
 
-/// Regression test: the status was OK while an idle container could write to the backing directory, and
-/// again after it had done so and exited.
+/// Regression test: the status was OK while an idle container could write to the backing directory,
+/// and again after it had done so and exited.
 #[test]
 fn container_below_the_covers_is_reported() {
     run_scenario("c-user-container", SCENARIO_TIMEOUT, |lab| {
@@ -217,17 +224,21 @@ fn container_below_the_covers_is_reported() {
     });
 }
 
-/// Regression test: a write that no check can see was never reported, and a switchover or a restart erased
-/// the result of `verify`.
+/// Regression test: a write that no check can see was never reported, and a switchover or a restart
+/// erased the result of `verify`.
 #[test]
 fn hidden_write_is_found_and_reported_until_its_repair() {
     run_scenario("c-user-hidden", SCENARIO_TIMEOUT, |lab| {
         let mut site = create_site(lab);
         let set_interval = |node: &Node, interval: &str| {
-            run(node, &format!(
-                "sed -i -e '/^verify_interval/d' -e '1i verify_interval = \"{interval}\"' $CONFIG/modules/ledger/module.toml
+            run(
+                node,
+                &format!(
+                    "sed -i -e '/^verify_interval/d' -e '1i verify_interval = \"{interval}\"' \
+$CONFIG/modules/ledger/module.toml
                  understudy config apply --yes"
-            ));
+                ),
+            );
         };
         site.perform_first_start();
         let [a, b] = &site.nodes;
@@ -255,7 +266,8 @@ fn hidden_write_is_found_and_reported_until_its_repair() {
         );
         wait_until(
             b,
-            "understudy status ledger | grep 'WARNING .conflict_copies.' && ! understudy status | grep copies_differ &&
+            "understudy status ledger | grep 'WARNING .conflict_copies.' && ! understudy status | \
+grep copies_differ &&
              grep -x old $DATA/user/text",
         );
     });
@@ -273,7 +285,8 @@ fn moved_directory_is_reported_and_is_used_again_when_it_returns() {
             run(node, &exchange);
             wait_until(
                 node,
-                "! understudy status --check && (understudy status ledger || :) | grep -w 'moved\\|move'",
+                "! understudy status --check && (understudy status ledger || :) | grep -w \
+                 'moved\\|move'",
             );
             site.nodes[1 - index].wait_phase("Alone", REACTION_TIMEOUT);
             run(
@@ -285,8 +298,8 @@ fn moved_directory_is_reported_and_is_used_again_when_it_returns() {
     });
 }
 
-/// Regression tests: with a directory of root in place of the parent, the secondary remained ready, and
-/// the processes in that directory were killed before it was covered.
+/// Regression tests: with a directory of root in place of the parent, the secondary remained ready,
+/// and the processes in that directory were killed before it was covered.
 #[test]
 fn foreign_directory_in_the_path_of_a_volume_is_left_alone() {
     run_scenario("c-user-foreign", SCENARIO_TIMEOUT, |lab| {
@@ -298,8 +311,12 @@ fn foreign_directory_in_the_path_of_a_volume_is_left_alone() {
         site.move_directory_into_volume("--size 32MiB");
         for index in [1, 0] {
             let node = &site.nodes[index];
-            run(node, "cd home; mkdir -p foreign/data; env -C foreign/data sleep 600 &> /dev/null & echo $! > pid
-                until [ /proc/$!/cwd -ef foreign/data ]; do :; done; mv app old; mv foreign app");
+            run(
+                node,
+                "cd home; mkdir -p foreign/data; env -C foreign/data sleep 600 &> /dev/null \
+& echo $! > pid
+                until [ /proc/$!/cwd -ef foreign/data ]; do :; done; mv app old; mv foreign app",
+            );
             site.nodes[1 - index].wait_phase("Alone", REACTION_TIMEOUT);
             wait_until(
                 node,

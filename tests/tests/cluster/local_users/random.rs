@@ -40,7 +40,8 @@ const OPERATIONS: [Operation; 5] = [
 /// Describes the canary, including change times, and lists the files that contain its secret.
 fn inspect_canary(lab: &Path) -> String {
     let script = format!(
-        "find canary -printf '%p %m %U %G %n %C@\\n'; grep -rls '{SECRET}' canary backup ?/data/user ?/data/.understudy-restore"
+        "find canary -printf '%p %m %U %G %n %C@\\n'; grep -rls '{SECRET}' canary backup \
+         ?/data/user ?/data/.understudy-restore"
     );
     let output = Command::new("sh")
         .args(["-c", &script])
@@ -79,8 +80,8 @@ impl MountMonitor {
     }
 }
 
-/// Makes the application use its working directory, like a database. It runs as root, so by following
-/// the path it would write into the canary itself.
+/// Makes the application use its working directory, like a database. It runs as root, so by
+/// following the path it would write into the canary itself.
 fn pin_application_to_its_directory(site: &mut Site) {
     // The number is FUSE_SUPER_MAGIC.
     const WRAPPER: &str =

@@ -67,16 +67,20 @@ fn raw_volume_is_backed_up_and_restored_as_documented() {
             .replace("/var/tmp/restore/var/lib/understudy", "restore$LAB/a/state")
             .replace(" db", " ledger")
             .replace("/db/", "/ledger/");
-        run_script(&site.nodes[0], &format!(
-            "DEVICE=/dev/understudy/ledger/data
-            printf 'RESTIC_REPOSITORY={dir}/repository\\nRESTIC_PASSWORD=x\\nRESTIC_CACHE_DIR={dir}/cache\\n' > env
+        run_script(
+            &site.nodes[0],
+            &format!(
+                "DEVICE=/dev/understudy/ledger/data
+            printf 'RESTIC_REPOSITORY={dir}/repository\\nRESTIC_PASSWORD=x\\n\
+                RESTIC_CACHE_DIR={dir}/cache\\n' > env
             set -a; . ./env; restic init; head -c 1M /dev/urandom > content
             dd if=content of=$DEVICE conv=fsync
             cat > script <<'END'\n{script}\nEND
             (cd $CONFIG; understudy backup ledger -- sh $LAB/script)
             dd if=/dev/zero of=$DEVICE bs=1M count=1 conv=fsync
             echo later | dd of=$DEVICE bs=1M seek=9 conv=fsync
-            restic restore latest --target restore; mkdir -p restore$LAB/a; mv restore$LAB/b/state restore$LAB/a
+            restic restore latest --target restore; mkdir -p restore$LAB/a; \
+                mv restore$LAB/b/state restore$LAB/a
             IMAGE=restore$LAB/a/state/volumes/ledger/data/image
             fails 3 --no-preserve understudy restore ledger --from restore --yes
             fails 3 'no restore to undo' understudy restore ledger --undo --yes
@@ -87,12 +91,14 @@ fn raw_volume_is_backed_up_and_restored_as_documented() {
             dd if=/dev/zero of=$DEVICE bs=1M count=1 conv=fsync
             {by_hand}
             cmp $IMAGE $DEVICE; understudy verify ledger"
-        ));
+            ),
+        );
         site.stop_module_on_both_nodes();
     });
 }
 
-/// Stops the module, and runs `damage` on the `$IMAGE` of node 0, from which the other node then copies it.
+/// Stops the module, and runs `damage` on the `$IMAGE` of node 0, from which the other node then
+/// copies it.
 fn damage_images(site: &Site, damage: &str) {
     site.stop_module_on_both_nodes();
     run(&site.nodes[0], "unguard ledger");
@@ -106,8 +112,8 @@ fn damage_images(site: &Site, damage: &str) {
     run(&site.nodes[0], "start ledger --no-wait");
 }
 
-/// Regression test: the restore timed out, because the volume could not be mounted. A failing `e2fsck`
-/// makes the check fail, and then the mount after the first reformat.
+/// Regression test: the restore timed out, because the volume could not be mounted. A failing
+/// `e2fsck` makes the check fail, and then the mount after the first reformat.
 #[test]
 fn destroyed_volume_is_reformatted_and_restored() {
     run_scenario("v-reformat", SCENARIO_TIMEOUT, |lab| {
@@ -117,29 +123,39 @@ fn destroyed_volume_is_reformatted_and_restored() {
             &site,
             &format!("--size 32MiB --mount {}/mnt", lab.dir.display()),
         );
-        run_script(a, "echo old > mnt/file; mkdir backup large; understudy backup ledger -- rsync -aR $LAB/mnt backup
-            mkdir -p large$LAB/mnt; head -c 26M /dev/urandom > large$LAB/mnt/file");
+        run_script(
+            a,
+            "echo old > mnt/file; mkdir backup large; understudy backup ledger -- rsync \
+-aR $LAB/mnt backup
+            mkdir -p large$LAB/mnt; head -c 26M /dev/urandom > large$LAB/mnt/file",
+        );
         damage_images(
             &site,
             "dd if=/dev/zero of=$IMAGE bs=1M count=1 conv=notrunc,fsync",
         );
-        run_script(a, "fails 3 --reformat understudy restore ledger --from backup --yes
+        run_script(
+            a,
+            "fails 3 --reformat understudy restore ledger --from backup --yes
             fails 2 'no volume other' understudy restore ledger --from backup --reformat other --yes
             fails 3 'the empty volume' understudy restore ledger --from large --reformat data --yes
-            fails 3 completely understudy restore ledger --from backup --path $LAB/mnt/file --reformat data --yes
+            fails 3 completely understudy restore ledger --from backup --path $LAB/mnt/file \
+                --reformat data --yes
             fails 3 permanently understudy restore ledger --from backup --reformat data
 
             printf '#!/bin/sh\\nexit 8\\n' > tool; chmod +x tool; mount --bind tool /usr/sbin/e2fsck
             fails 1 'stays stopped' understudy volume check ledger data --yes
             fails 3 --reformat understudy restore ledger --resume --yes
-            fails 3 'repeat the command' understudy restore ledger --from backup --reformat data --yes
+            fails 3 'repeat the command' understudy restore ledger --from backup \
+                --reformat data --yes
             umount /usr/sbin/e2fsck
-            for command in 'restore ledger --resume' 'restore ledger --undo' 'volume check ledger data'; do
+            for command in 'restore ledger --resume' 'restore ledger --undo' 'volume check \
+                ledger data'; do
                 fails 3 'has not been restored' understudy $command --yes
             done
 
             chown 7 backup$LAB/mnt; understudy restore ledger --from backup --reformat data --yes
-            grep old mnt/file; [ $(stat -c %u mnt/lost+found) = 7 ]");
+            grep old mnt/file; [ $(stat -c %u mnt/lost+found) = 7 ]",
+        );
         site.wait_in_sync_with_primary(0);
         run_script(
             b,
@@ -149,7 +165,8 @@ fn destroyed_volume_is_reformatted_and_restored() {
     });
 }
 
-/// Regression test: the current data was deleted although the backup had disappeared with the application.
+/// Regression test: the current data was deleted although the backup had disappeared with
+/// the application.
 #[test]
 fn nothing_is_deleted_for_a_backup_that_has_disappeared() {
     run_scenario("v-source-gone", SCENARIO_TIMEOUT, |lab| {
@@ -158,10 +175,12 @@ fn nothing_is_deleted_for_a_backup_that_has_disappeared() {
         run_script(
             &site.nodes[0],
             "understudy config apply --yes; understudy promote ledger --accept first
-            understudy volume create ledger disk --size 16MiB --mount $LAB/mnt --yes; echo old > mnt/file
+            understudy volume create ledger disk --size 16MiB --mount $LAB/mnt --yes; \
+                echo old > mnt/file
             for option in --no-preserve '--reformat disk'; do
                 until understudy status --check; do sleep 0.1; done
-                mkdir -p backup$DATA backup$LAB/mnt; echo saved > backup$LAB/mnt/file; touch gate; : > output
+                mkdir -p backup$DATA backup$LAB/mnt; echo saved > backup$LAB/mnt/file; \
+                    touch gate; : > output
                 understudy restore ledger --from backup $option --yes > output 2>&1 & restore=$!
                 until grep 'stopping the application' output; do kill -0 $restore; sleep 0.05; done
                 rm backup$LAB/mnt/file gate
@@ -196,7 +215,8 @@ fn xfs_volume_is_checked_and_reformatted() {
         run_script(
             &site.nodes[0],
             "understudy volume check ledger data --yes | grep 'was repaired'; grep old mnt/file
-            understudy restore ledger --from backup --reformat data --no-preserve --yes; grep saved mnt/file",
+            understudy restore ledger --from backup --reformat data --no-preserve --yes; \
+                grep saved mnt/file",
         );
         site.wait_in_sync_with_primary(0);
         stop_and_check_images(&site, "data", "xfs");
@@ -254,15 +274,23 @@ fn unfinished_check_mounts_no_volume_after_a_failover() {
             &site,
             &format!("--size 32MiB --mount {}/mnt", lab.dir.display()),
         );
-        run_script(&site.nodes[0], "echo kept > mnt/file; printf '#!/bin/sh\\n[ $1 = -p ] || exit 8\\n' > tool; chmod +x tool
+        run_script(
+            &site.nodes[0],
+            "echo kept > mnt/file; printf '#!/bin/sh\\n[ $1 = -p ] || exit \
+8\\n' > tool; chmod +x tool
             mount --bind tool /usr/sbin/e2fsck
-            fails 1 'stays stopped' understudy volume check ledger data --yes; [ ! -e mnt/file ]");
+            fails 1 'stays stopped' understudy volume check ledger data --yes; [ ! -e mnt/file ]",
+        );
         site.wait_in_sync_with_primary(0);
         site.power_off(0);
         let b = &site.nodes[1];
         b.wait_phase("Alone", REACTION_TIMEOUT);
-        run_script(b, "[ ! -e mnt/file ]; fails 2 restore_unfinished understudy status --check
+        run_script(
+            b,
+            "[ ! -e mnt/file ]; fails 2 restore_unfinished understudy status --check
             fails 3 'only some' understudy maintenance off ledger
-            understudy restore ledger --resume --yes; grep kept mnt/file; understudy stop ledger --node b");
+            understudy restore ledger --resume --yes; grep kept mnt/file; \
+                understudy stop ledger --node b",
+        );
     });
 }

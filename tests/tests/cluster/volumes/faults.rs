@@ -1,5 +1,5 @@
-//! Failures of a primary whose volume is in use. After each, no flushed record may be missing on the
-//! new primary, and the old one may keep neither a process nor a loop device.
+//! Failures of a primary whose volume is in use. After each, no flushed record may be missing on
+//! the new primary, and the old one may keep neither a process nor a loop device.
 
 use super::*;
 use rustix::process::Signal;

@@ -562,8 +562,8 @@ fn volume_equals_its_source_and_keeps_its_mount_restrictions() {
     });
 }
 
-/// Regression tests: the volume inherited `noexec` from the covers of the stopped directory, and root
-/// mounted an image that a user could write.
+/// Regression tests: the volume inherited `noexec` from the covers of the stopped directory, and
+/// root mounted an image that a user could write.
 #[test]
 fn migrated_volume_runs_programs_and_needs_a_trusted_image() {
     run_scenario("v-executable", SCENARIO_TIMEOUT, |lab| {

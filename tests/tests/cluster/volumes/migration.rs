@@ -175,7 +175,8 @@ fn failed_move_of_the_only_directory_is_rolled_back() {
     fail_and_repeat_move(1);
 }
 
-/// Regression test: the rollback made a conflict copy of everything, and the second attempt never started.
+/// Regression test: the rollback made a conflict copy of everything, and the second attempt
+/// never started.
 #[test]
 fn failed_move_of_one_of_two_directories_is_rolled_back() {
     fail_and_repeat_move(2);

@@ -22,8 +22,8 @@ fn unreplicated_mount_inside_a_volume_or_directory_is_reported() {
         for dir in a.data.iter().map(|dir| dir.display()) {
             let shell = |script: &str| run_shell(a, &format!("cd {dir}; {script}"));
             shell(&format!(
-                "mkdir shm merged upper work disk; mount -t tmpfs none shm; \
-                 mount -t overlay -o lowerdir={local},upperdir={dir}/upper,workdir={dir}/work x merged; \
+                "mkdir shm merged upper work disk; mount -t tmpfs none shm; mount -t overlay -o \
+                 lowerdir={local},upperdir={dir}/upper,workdir={dir}/work x merged; \
                  mount --bind {local} disk"
             ));
             wait_for_check(b, 1, &format!("is mounted inside {dir}, so"));
@@ -62,9 +62,10 @@ fn assert_indirect_users_are_terminated(name: &str, hand_over: fn(&Site)) {
         run_shell(
             a,
             &format!(
-                "cd {lab}; mkdir lower merged other upper work data/upper data/work; \
-                 mount -t overlay -o lowerdir={lab}/lower,upperdir={dir}/upper,workdir={dir}/work x merged; \
-                 mount -t overlay -o lowerdir={lab}/lower,upperdir={lab}/upper,workdir={lab}/work x other"
+                "cd {lab}; mkdir lower merged other upper work data/upper data/work; mount -t \
+                 overlay -o lowerdir={lab}/lower,upperdir={dir}/upper,workdir={dir}/work x merged; \
+                 mount -t overlay -o lowerdir={lab}/lower,upperdir={lab}/upper,workdir={lab}/work \
+                 x other"
             ),
         );
         let mut users = [
@@ -241,12 +242,16 @@ fn volume_is_backed_up_and_restored() {
         let site = create_site(lab, Setup::DEFAULT);
         let a = &site.nodes[0];
         site.move_directory_into_volume("--size 32MiB");
-        crate::backup::run(a, "echo old > $DATA/note; mkdir backup
+        crate::backup::run(
+            a,
+            "echo old > $DATA/note; mkdir backup
             understudy backup ledger -- rsync -aHR $DATA backup; grep old backup$DATA/note
             fails 1 Read-only understudy backup ledger -- touch $DATA/note
             understudy backup ledger -- blkid -p /dev/understudy/ledger/data | grep ext4
-            echo new > $DATA/note; understudy restore ledger --from backup --yes; grep old $DATA/note
-            [ -z \"$(understudy backup ledger -- ls $DATA/.understudy-restore)\" ]");
+            echo new > $DATA/note; understudy restore ledger --from backup --yes; \
+                grep old $DATA/note
+            [ -z \"$(understudy backup ledger -- ls $DATA/.understudy-restore)\" ]",
+        );
         crate::backup::run(
             &site.nodes[1],
             "understudy restore ledger --undo --yes; grep new $DATA/note",
@@ -256,8 +261,8 @@ fn volume_is_backed_up_and_restored() {
     });
 }
 
-/// Regression test: the node of a killed engine was kept if its loop device had been assigned again,
-/// and then gave access to another disk under the volume's name.
+/// Regression test: the node of a killed engine was kept if its loop device had been assigned
+/// again, and then gave access to another disk under the volume's name.
 #[test]
 fn device_node_that_names_another_disk_is_removed() {
     run_scenario("v-stale-node", SCENARIO_TIMEOUT, |lab| {

@@ -225,7 +225,8 @@ fn disk_error_while_saving_a_block_is_retried() {
     run_scenario("image-eio", LIMIT, |lab| {
         let mut pair = create_synced_pair(lab, "thin", "ext4");
         let original = split_with_small_writes(&mut pair);
-        // An error in saving a whole batch is not reported, because each write then saves its own blocks.
+        // An error in saving a whole batch is not reported, because each write then saves
+        // its own blocks.
         start_discarding(&mut pair, "image-mark:3,4:eio");
         wait_for_reason(pair.secondary(), "cannot make a conflict copy");
         pair.wait_in_sync();

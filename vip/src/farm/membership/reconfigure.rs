@@ -45,8 +45,8 @@ impl Membership {
         Ok(())
     }
 
-    /// Returns the weight of `member` in the parameters in force. It is 1 if they contain priorities
-    /// instead, and 0 if they omit the server.
+    /// Returns the weight of `member` in the parameters in force. It is 1 if they contain
+    /// priorities instead, and 0 if they omit the server.
     pub fn find_weight_in_force(&self, member: Member) -> u32 {
         let shares = &self.parameters_in_force().shares;
         let entry = shares.entries().find(|(listed, _)| *listed == member);

@@ -645,40 +645,69 @@ fn arbitrary_fault(servers: Member) -> impl Strategy<Value = Fault> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(testbed::scale_case_count_to_test_tier(30) as u32))]
+    #![proptest_config(ProptestConfig::with_cases(
+        testbed::scale_case_count_to_test_tier(30) as u32
+    ))]
 
     /// Under any sequence of crashes, restarts, drains and reloads, no bucket is accepted by two
     /// servers, and the farm converges.
     #[test]
-    fn no_client_is_accepted_by_two_servers(faults in prop::collection::vec(arbitrary_fault(4), 1..12), rng_state in any::<u64>()) {
+    fn no_client_is_accepted_by_two_servers(
+        faults in prop::collection::vec(arbitrary_fault(4), 1..12),
+        rng_state in any::<u64>(),
+    ) {
         let mut farm = SimFarm::new(4);
         farm.rng_state = rng_state;
-        farm.reload(None, |settings| settings.drain_timeout = Duration::from_secs(1));
+        farm.reload(None, |settings| {
+            settings.drain_timeout = Duration::from_secs(1)
+        });
         farm.run_for(SETTLE_TIME);
         for fault in faults {
             let now = farm.now;
             let node = |farm: &mut SimFarm, member: Member, action: &dyn Fn(&mut Membership)| {
-                if let Some(node) = farm.nodes[usize::from(member)].as_mut() { action(node) }
+                if let Some(node) = farm.nodes[usize::from(member)].as_mut() {
+                    action(node)
+                }
             };
             match fault {
                 Fault::Kill(member) => farm.kill_server(member),
-                Fault::Start(member) if farm.nodes[usize::from(member)].is_none() => farm.start_server(member),
+                Fault::Start(member) if farm.nodes[usize::from(member)].is_none() => {
+                    farm.start_server(member)
+                }
                 Fault::Start(_) => {}
-                Fault::Down(member) => node(&mut farm, member, &|node| node.set_application_up(false, now)),
-                Fault::Up(member) => node(&mut farm, member, &|node| node.set_application_up(true, now)),
-                Fault::Drain(member, drained) => node(&mut farm, 0, &|node| node.set_drained(member, drained, now)),
-                Fault::Reload(member, weight) => farm.reload(member, |settings| settings.servers[0].weight = weight),
+                Fault::Down(member) => node(&mut farm, member, &|node| {
+                    node.set_application_up(false, now)
+                }),
+                Fault::Up(member) => node(&mut farm, member, &|node| {
+                    node.set_application_up(true, now)
+                }),
+                Fault::Drain(member, drained) => {
+                    node(&mut farm, 0, &|node| node.set_drained(member, drained, now))
+                }
+                Fault::Reload(member, weight) => {
+                    farm.reload(member, |settings| settings.servers[0].weight = weight)
+                }
                 Fault::Wait(time) => farm.run_for(Duration::from_millis(time)),
             }
         }
         let now = farm.now;
         for member in 0..4 {
-            if farm.nodes[member].is_none() { farm.start_server(member as Member) }
-            farm.nodes[member].as_mut().unwrap().set_application_up(true, now);
+            if farm.nodes[member].is_none() {
+                farm.start_server(member as Member)
+            }
+            farm.nodes[member]
+                .as_mut()
+                .unwrap()
+                .set_application_up(true, now);
         }
         farm.run_for(SETTLE_TIME);
         let now = farm.now;
-        for member in 0..4 { farm.nodes[0].as_mut().unwrap().set_drained(member, false, now) }
+        for member in 0..4 {
+            farm.nodes[0]
+                .as_mut()
+                .unwrap()
+                .set_drained(member, false, now)
+        }
         farm.reload(None, |settings| settings.servers[0].weight = 2);
         farm.run_for(SETTLE_TIME);
         farm.assert_settings_in_force();

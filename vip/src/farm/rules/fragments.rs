@@ -48,7 +48,8 @@ impl RulesetBuilder<'_> {
         }
     }
 
-    /// Returns the name of the set of the UDP clients of `member`, or `None` if there is no such set.
+    /// Returns the name of the set of the UDP clients of `member`,
+    /// or `None` if there is no such set.
     pub(super) fn find_udp_client_set(&self, family: Family, member: Member) -> Option<String> {
         (!self.list_client_ip_udp_rules().is_empty()).then(|| client_set_name(family, member))
     }

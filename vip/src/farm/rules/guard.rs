@@ -6,7 +6,8 @@
 //! and therefore also cover interfaces that are created later.
 //!
 //! Local containers, virtual machines and VPN clients use this host as a router, so their packets
-//! are accepted. They arrive on a virtual interface, from outside the subnet of the virtual address.
+//! are accepted. They arrive on a virtual interface, from outside the subnet of the
+//! virtual address.
 //!
 //! Recent kernels attach an ingress hook by name, and detach it when the interface is renamed. The
 //! farm's own interface is therefore also recognised by its index, and stays closed until the rules

@@ -84,8 +84,9 @@ pub fn remove_recorded_farm(nft: &str, directory: &Path, module: &str) -> Result
     Ok(())
 }
 
-/// Resolves the addresses of a recorded farm that still holds them. A running farm tolerates changes of
-/// the network that would prevent its start, and a restart of the daemon must not end it.
+/// Resolves the addresses of a recorded farm that still holds them. A running farm tolerates
+/// changes of the network that would prevent its start, and a restart of the daemon must
+/// not end it.
 pub(super) fn follow_recorded_addresses(
     path: &Path,
     settings: &Settings,

@@ -1,8 +1,9 @@
 //! Decides which changes of the status cause a notification, and which node sends it.
 //!
 //! The state of each module and each other condition is debounced separately. Those with the same
-//! cause are then reported together, and their incident is resolved when the last of them has ended.
-//! Every node runs the same evaluation, and sends only the incidents for which it is responsible.
+//! cause are then reported together, and their incident is resolved when the last of them has
+//! ended. Every node runs the same evaluation, and sends only the incidents for which it
+//! is responsible.
 
 use super::{Condition, ConditionCode, HealthSummary, Level, Severity};
 use crate::condition::NotifyPolicy;
@@ -26,8 +27,8 @@ const LONG_DELAY: Duration = Duration::from_secs(15 * 60);
 /// healthy until it fails again, which a check detects only after its grace period.
 const RETRY_HOLD: Duration = Duration::from_secs(120);
 
-/// How long a restarted daemon waits until it resolves an earlier incident, so that its monitors have
-/// reported.
+/// How long a restarted daemon waits until it resolves an earlier incident, so that its monitors
+/// have reported.
 const RESTART_HOLD: Duration = Duration::from_secs(30);
 
 /// The kind of event that a notification reports.
@@ -99,7 +100,8 @@ impl Subject {
     }
 }
 
-/// Returns true if `status` would show a condition of `module` and `node`, either of which may be empty.
+/// Returns true if `status` would show a condition of `module` and `node`,
+/// either of which may be empty.
 fn is_measured(status: &ClusterStatus, module: &str, node: &str) -> bool {
     let is_involved = |name: &str| node.is_empty() || name == node;
     let is_running = status.module(module).is_none_or(|module| {
@@ -119,7 +121,8 @@ fn is_measured(status: &ClusterStatus, module: &str, node: &str) -> bool {
 #[derive(Debug, Default)]
 struct Debouncer {
     reported: Observation,
-    /// The pending observation, the time since which it is stable, and the time of the first change.
+    /// The pending observation, the time since which it is stable,
+    /// and the time of the first change.
     pending: Option<(Observation, Instant, Instant)>,
     /// The last time at which the module may have been waiting for a retry on some node.
     retrying_at: Option<Instant>,
@@ -405,8 +408,8 @@ fn find_serving_node(module: &ModuleStatus) -> Option<&str> {
     Some(&module.nodes.iter().find(|node| node.is_serving())?.node)
 }
 
-/// Selects the node that serves `module`, because it can reach the clients' network. Otherwise it is
-/// `node` if that is reachable, or else the first reachable node.
+/// Selects the node that serves `module`, because it can reach the clients' network. Otherwise it
+/// is `node` if that is reachable, or else the first reachable node.
 fn select_sender<'a>(
     status: &'a ClusterStatus,
     module: Option<&'a ModuleStatus>,
@@ -426,7 +429,8 @@ fn select_sender<'a>(
         .unwrap_or(&status.node)
 }
 
-/// Returns the incident that reports `group`, its title without any moves, and the node that its cause concerns.
+/// Returns the incident that reports `group`, its title without any moves, and the node that its
+/// cause concerns.
 fn describe_incident<'a>(
     status: &'a ClusterStatus,
     id: String,
@@ -490,7 +494,8 @@ fn describe_incident<'a>(
     (incident, problem, &root.node)
 }
 
-/// Joins the distinct statements about data loss in the summaries of the modules with these `states`.
+/// Joins the distinct statements about data loss in the summaries of the modules with
+/// these `states`.
 fn describe_data_loss<'a>(
     status: &ClusterStatus,
     states: impl Iterator<Item = &'a &'a Condition>,

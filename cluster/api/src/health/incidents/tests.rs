@@ -11,10 +11,25 @@ fn build_status(node: &str, state: ConditionCode, primary: &str) -> ClusterStatu
     let is_reachable = |name: &str| state != NodeUnreachable || name == primary;
     let member = |name: &str| {
         let role = if name == primary { "PRIM" } else { "SECOND" };
-        json!({ "node": name, "reachable": is_reachable(name), "state": role, "readiness": "ready" })
+        json!({
+            "node": name,
+            "reachable": is_reachable(name),
+            "state": role,
+            "readiness": "ready",
+        })
     };
-    let module = |number| json!({ "name": format!("m{number}"), "kind": "mirror", "nodes": [member("a"), member("b")] });
-    let status = json!({ "node": node, "nodes": [member("a"), member("b")], "modules": Vec::from_iter((0..10).map(module)) });
+    let module = |number| {
+        json!({
+            "name": format!("m{number}"),
+            "kind": "mirror",
+            "nodes": [member("a"), member("b")],
+        })
+    };
+    let status = json!({
+        "node": node,
+        "nodes": [member("a"), member("b")],
+        "modules": Vec::from_iter((0..10).map(module)),
+    });
     let mut status: ClusterStatus = serde_json::from_value(status).unwrap();
     let dead = ["a", "b"].into_iter().find(|name| !is_reachable(name));
     (status.conditions).extend(dead.map(|name| Condition::new(NodeUnreachable, "", name, "")));
@@ -27,7 +42,8 @@ fn build_status(node: &str, state: ConditionCode, primary: &str) -> ClusterStatu
     status
 }
 
-/// Observes the timeline on both nodes once per second, and returns the time and kind of each incident.
+/// Observes the timeline on both nodes once per second, and returns the time and kind of
+/// each incident.
 fn list_incidents(timeline: &[Period]) -> Vec<(u64, &'static str)> {
     let (mut trackers, start) = (<[IncidentTracker; 2]>::default(), Instant::now());
     let seconds = timeline

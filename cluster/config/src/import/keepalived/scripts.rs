@@ -159,8 +159,8 @@ impl<'a> InstanceReader<'a> {
                         let text = format!("`stop` already runs this for {}", first.keyword());
                         other.report_info(&mut self.notes, text);
                     } else {
-                        let text = "a module has only one stop script: move this script's actions into \
-                             `stop`";
+                        let text = "a module has only one stop script: \
+                                    move this script's actions into `stop`";
                         other.report_action(&mut self.notes, text);
                     }
                 }

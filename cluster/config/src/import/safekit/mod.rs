@@ -113,8 +113,14 @@ fn read_service<'a>(
     let mut draft = Draft::new(kind, context.select_nodes(kind)?);
     if context.nodes.is_empty() {
         let names = draft.nodes.join(", ");
-        reader.notes.add_action_required_note(0, "nodes", format!("there is no cluster.toml yet, so {names} are placeholders for its nodes. Create it \
-             with `understudy init`"));
+        reader.notes.add_action_required_note(
+            0,
+            "nodes",
+            format!(
+                "there is no cluster.toml yet, so {names} are placeholders for its nodes. \
+                 Create it with `understudy init`"
+            ),
+        );
     }
     if attrs.consume_attribute_and_compare("boot", "off") {
         draft.boot = "off";
@@ -465,9 +471,9 @@ fn read_replicated_directory<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, dr
                     Some(pattern) => replicate.exclude.push(pattern),
                     None => {
                         let text = format!(
-                            "the expression `{expression}` has no exact equivalent, so everything is \
-                         replicated. Exclude node-local files with patterns in `exclude`, such \
-                         as \"/cache/**\" or \"/**/*.tmp\""
+                            "the expression `{expression}` has no exact equivalent, so everything \
+                             is replicated. Exclude node-local files with patterns in `exclude`, \
+                             such as \"/cache/**\" or \"/**/*.tmp\""
                         );
                         reader
                             .notes

@@ -17,15 +17,16 @@ pub struct ProposedDirectory {
     pub path: PathBuf,
     /// The reasons for the choice.
     pub reason: String,
-    /// False if only the behaviour of the application suggests it, so that an operator must confirm it.
+    /// False if only the behaviour of the application suggests it, so that an operator
+    /// must confirm it.
     pub is_declared: bool,
 }
 
 /// The evidence for each path within a candidate.
 type Signs<'a> = BTreeSet<(&'a Path, Evidence)>;
 
-/// Adds the directories that the evidence suggests to those that `proposal` already has. Paths within
-/// `local_paths` are ignored.
+/// Adds the directories that the evidence suggests to those that `proposal` already has. Paths
+/// within `local_paths` are ignored.
 pub(super) fn add_directories(
     facts: &ApplicationFacts,
     local_paths: &[PathBuf],
@@ -55,7 +56,8 @@ pub(super) fn add_directories(
                 continue;
             }
             (PathClass::Data(top), _) => declared.cloned().unwrap_or(top),
-            // A package cannot be upgraded on the secondary if it has files in a replicated directory.
+            // A package cannot be upgraded on the secondary if it has files in a
+            // replicated directory.
             (PathClass::Settings(_), Evidence::Owned) if has_packaged_files(path) => continue,
             // Only the part that the application writes moves with it. The rest is compared.
             (PathClass::Settings(_), Evidence::Written | Evidence::Owned) => path.clone(),
@@ -92,7 +94,10 @@ pub(super) fn add_directories(
                 true => format!("Replicate it with `--directory {shown}`, or accept"),
                 false => "Move the data, or accept".to_owned(),
             };
-            format!("The application writes in {shown}, which {remark}. {choice} its loss with `--local {shown}`.")
+            format!(
+                "The application writes in {shown}, which {remark}. \
+                 {choice} its loss with `--local {shown}`."
+            )
         }));
     }
     // A parent precedes its subdirectories.
@@ -117,8 +122,8 @@ pub(super) fn add_directories(
     for directory in proposal.directories.iter().filter(|one| !one.is_declared) {
         let path = directory.path.display();
         proposal.doubts.push(format!(
-            "No unit, package or template declares {path}. Confirm it with `--directory {path}`, or \
-             decline it with `--local {path}`."
+            "No unit, package or template declares {path}. Confirm it with `--directory {path}`, \
+             or decline it with `--local {path}`."
         ));
     }
     for directory in proposal
@@ -140,7 +145,8 @@ pub(super) fn add_directories(
     let enclosed = join_paths(local_paths.iter().filter(is_replicated));
     if !enclosed.is_empty() {
         proposal.warnings.push(format!(
-            "--local has no effect on {enclosed}, inside a replicated directory. Use `exclude` in module.toml."
+            "--local has no effect on {enclosed}, inside a replicated directory. \
+             Use `exclude` in module.toml."
         ));
     }
     logs.retain(|path| {
@@ -151,14 +157,15 @@ pub(super) fn add_directories(
     });
     if !logs.is_empty() {
         proposal.warnings.push(format!(
-            "The files that it writes in {} look like logs or temporary files, and are not replicated.",
+            "The files that it writes in {} look like logs or temporary files, \
+             and are not replicated.",
             join_paths(logs)
         ));
     }
 }
 
-/// Returns the part of `candidate` to replicate. If it holds programs, that is the one subdirectory to
-/// which the application writes, or nothing if it writes nowhere.
+/// Returns the part of `candidate` to replicate. If it holds programs, that is the one subdirectory
+/// to which the application writes, or nothing if it writes nowhere.
 fn narrow_to_data(
     candidate: PathBuf,
     signs: &Signs<'_>,
@@ -187,8 +194,8 @@ fn narrow_to_data(
         [Some(child)] if is_usable(child) => (
             Some(child.clone()),
             format!(
-                "Of {shown}, only {} is replicated. If the application writes elsewhere in it, name \
-                 those directories with --directory.",
+                "Of {shown}, only {} is replicated. If the application writes elsewhere in it, \
+                 name those directories with --directory.",
                 child.display()
             ),
         ),

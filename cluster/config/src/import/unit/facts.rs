@@ -9,11 +9,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// The properties requested from `systemctl show`.
-pub const PROPERTIES: &str = "Id,LoadState,ActiveState,SubState,Type,Restart,User,DynamicUser,WorkingDirectory,\
-    RootDirectory,RootImage,StateDirectory,ConfigurationDirectory,ReadWritePaths,BindPaths,EnvironmentFiles,\
-    FragmentPath,SourcePath,DropInPaths,ExecStart,ControlGroup,InactiveExitTimestampMonotonic,\
-    ActiveEnterTimestampMonotonic,TimeoutStartUSec,TimeoutStopUSec,TriggeredBy,Requires,BindsTo,Wants,\
-    RequiredBy,BoundBy,ConsistsOf,UnitFileState";
+pub const PROPERTIES: &str = "\
+    Id,LoadState,ActiveState,SubState,Type,Restart,User,DynamicUser,WorkingDirectory,\
+    RootDirectory,RootImage,StateDirectory,ConfigurationDirectory,ReadWritePaths,BindPaths,\
+    EnvironmentFiles,FragmentPath,SourcePath,DropInPaths,ExecStart,ControlGroup,\
+    InactiveExitTimestampMonotonic,ActiveEnterTimestampMonotonic,TimeoutStartUSec,\
+    TimeoutStopUSec,TriggeredBy,Requires,BindsTo,Wants,RequiredBy,BoundBy,ConsistsOf,\
+    UnitFileState";
 
 /// The properties of a unit, as printed by `systemctl show`.
 #[derive(Clone, Debug, Default)]
@@ -53,7 +55,8 @@ impl Unit {
         commands.filter_map(|command| Some(Path::new(command.split_once(" ; ")?.0)))
     }
 
-    /// Parses a monotonic timestamp, which is the time since the boot. Returns `None` if it is unset.
+    /// Parses a monotonic timestamp, which is the time since the boot.
+    /// Returns `None` if it is unset.
     pub fn parse_timestamp(&self, property: &str) -> Option<Duration> {
         let micros = self.get_property(property).parse().ok();
         micros
@@ -140,11 +143,12 @@ impl Unit {
 }
 
 /// The names of the units that belong to the operating system. A final `*` stands for any text.
-const SYSTEM_UNITS: &str = "NetworkManager* ModemManager acpid atd auditd chrony chronyd console-getty \
-    container-getty@* containerd cron crond dbus dbus-* docker firewalld getty@* irqbalance multipathd \
-    networkd-* networking ntp ntpd ntpsec packagekit polkit qemu-guest-agent rpcbind rpc-* rsyslog \
-    serial-getty@* snapd ssh sshd sssd* systemd-* tuned udisks2 understudy understudy-* \
-    unattended-upgrades user@*";
+const SYSTEM_UNITS: &str = "NetworkManager* ModemManager acpid atd auditd chrony chronyd \
+                            console-getty container-getty@* containerd cron crond dbus dbus-* \
+                            docker firewalld getty@* irqbalance multipathd networkd-* networking \
+                            ntp ntpd ntpsec packagekit polkit qemu-guest-agent rpcbind rpc-* \
+                            rsyslog serial-getty@* snapd ssh sshd sssd* systemd-* tuned udisks2 \
+                            understudy understudy-* unattended-upgrades user@*";
 
 /// Returns true if every node needs its own instance of `unit`.
 pub fn is_system_unit(unit: &str) -> bool {
@@ -154,8 +158,8 @@ pub fn is_system_unit(unit: &str) -> bool {
     )
 }
 
-/// Returns true if `name` matches one of the space-separated `patterns`, in which a final `*` stands
-/// for any text.
+/// Returns true if `name` matches one of the space-separated `patterns`, in which a final `*`
+/// stands for any text.
 pub(super) fn matches_any_pattern(name: &str, patterns: &str) -> bool {
     patterns
         .split(' ')
@@ -233,7 +237,8 @@ pub struct Contents {
 /// Everything that was observed about an application.
 #[derive(Clone, Debug, Default)]
 pub struct ApplicationFacts {
-    /// The units that the operator has named and those that activate them, in the order of their start.
+    /// The units that the operator has named and those that activate them,
+    /// in the order of their start.
     pub units: Vec<Unit>,
     /// Their members.
     pub members: Vec<Unit>,

@@ -58,7 +58,8 @@ pub struct Proposal {
     pub notes: Vec<String>,
     /// The points that the operator should check, as sentences.
     pub warnings: Vec<String>,
-    /// The undeclared directories and the data that would stay behind, as sentences. The operator must decide.
+    /// The undeclared directories and the data that would stay behind, as sentences. The operator
+    /// must decide.
     pub doubts: Vec<String>,
 }
 
@@ -174,8 +175,8 @@ pub fn propose_module(
     Ok(proposal)
 }
 
-/// Removes the template's check of the virtual IP if its service only serves the `others`, as the database of
-/// a web application does.
+/// Removes the template's check of the virtual IP if its service only serves the `others`, as the
+/// database of a web application does.
 fn remove_check_of_internal_service(
     module: &mut DocumentMut,
     facts: &ApplicationFacts,
@@ -244,7 +245,8 @@ fn render_from_template(
         values.insert("directory".into(), first.display().to_string());
     }
     let files = render_template(template, &values)?;
-    // The comments refer to a README, and show options in places where tables are about to be added.
+    // The comments refer to a README, and show options in places where tables are about
+    // to be added.
     let text = String::from_utf8_lossy(&files[0].bytes);
     let mut lines = Vec::from_iter(text.lines().filter(|line| !line.starts_with('#')));
     lines.dedup_by(|line, previous| line.is_empty() && previous.is_empty());
@@ -393,8 +395,8 @@ fn add_hostname(
     };
     module["hostname"] = value(name);
     proposal.notes.push(format!(
-        "The application has the host name {name} on both nodes{reason}. Run its administration tools \
-         with `understudy exec`."
+        "The application has the host name {name} on both nodes{reason}. \
+         Run its administration tools with `understudy exec`."
     ));
 }
 
@@ -477,12 +479,17 @@ fn add_checks(
             Reach::All => {
                 let name = value(format!("clients-{number}"));
                 let port = value(i64::from(number));
-                let keys = [("name", name), ("kind", value("tcp")), ("port", port), ("on_failure", value("log"))];
+                let keys = [
+                    ("name", name),
+                    ("kind", value("tcp")),
+                    ("port", port),
+                    ("on_failure", value("log")),
+                ];
                 push_table(module, "check", keys);
             }
             Reach::Specific | Reach::Loopback => proposal.warnings.push(format!(
-                "{name} does not listen on all addresses. If clients need port {number}, make sure that \
-                 it is also opened on the virtual IP."
+                "{name} does not listen on all addresses. If clients need port {number}, \
+                 make sure that it is also opened on the virtual IP."
             )),
         }
     }
@@ -545,8 +552,8 @@ fn add_warnings_about_related_units(facts: &ApplicationFacts, proposal: &mut Pro
     );
     if !needed.is_empty() {
         proposal.warnings.push(format!(
-            "It depends on {needed}. Each node runs its own instance, unless you add the unit to the \
-             command, as you must if it stores data."
+            "It depends on {needed}. Each node runs its own instance, \
+             unless you add the unit to the command, as you must if it stores data."
         ));
     }
     if !dependent.is_empty() {

@@ -17,18 +17,23 @@ pub enum PathClass {
 }
 
 /// The directories in which each application has a subdirectory.
-const SHARED: &str = "/export /home /media /mnt /opt /srv /usr/local /var /var/lib /var/lib/private \
-    /var/local /var/opt /var/spool /var/www";
+const SHARED: &str = "/export /home /media /mnt /opt /srv /usr/local /var /var/lib \
+                      /var/lib/private /var/local /var/opt /var/spool /var/www";
 const LOCAL: &str =
     "/dev /proc /run /sys /tmp /var/cache /var/crash /var/lock /var/log /var/run /var/tmp";
-const SYSTEM: &str = "/bin /boot /lib /lib64 /root /sbin /usr/local/bin /usr/local/etc /usr/local/lib \
-    /usr/local/sbin /usr/local/share /var/backups /var/mail /var/spool/cron /var/spool/mail";
-/// The names in `/etc` and `/var/lib` that hold the settings, the state or the identity of the node.
-const SYSTEM_NAMES: &str = "NetworkManager alternatives apparmor* apt bash* ca-certificates* chrony cloud \
-    containerd containers cron.* crontab dbus* default dhc* dnf docker dpkg firewalld group group- gshadow* \
-    host.conf hostname hosts* init initramfs* ipsec* iscsi krb5* letsencrypt logcheck logrotate* machine-id \
-    misc modprobe* network* nftables* pam pam.* passwd* pki polkit* ppp resolv* rpm security selinux shadow* \
-    ssh ssl sss* sudo* sv sysconfig sysctl* systemd ucf udev ufw understudy* wireguard yum*";
+const SYSTEM: &str = "/bin /boot /lib /lib64 /root /sbin /usr/local/bin /usr/local/etc \
+                      /usr/local/lib /usr/local/sbin /usr/local/share /var/backups /var/mail \
+                      /var/spool/cron /var/spool/mail";
+/// The names in `/etc` and `/var/lib` that hold the settings, the state or the identity
+/// of the node.
+const SYSTEM_NAMES: &str = "NetworkManager alternatives apparmor* apt bash* ca-certificates* \
+                            chrony cloud containerd containers cron.* crontab dbus* default dhc* \
+                            dnf docker dpkg firewalld group group- gshadow* host.conf hostname \
+                            hosts* init initramfs* ipsec* iscsi krb5* letsencrypt logcheck \
+                            logrotate* machine-id misc modprobe* network* nftables* pam pam.* \
+                            passwd* pki polkit* ppp resolv* rpm security selinux shadow* ssh ssl \
+                            sss* sudo* sv sysconfig sysctl* systemd ucf udev ufw understudy* \
+                            wireguard yum*";
 
 pub fn classify_path(path: &Path) -> PathClass {
     let is_within = |list: &str| list.split(' ').any(|top| path.starts_with(top));
@@ -63,8 +68,8 @@ pub fn classify_path(path: &Path) -> PathClass {
     }
 }
 
-/// Returns true if an operator may have `path` replicated, although it would not be proposed. That is
-/// the case for `/var/mail`, but not for a directory that the node needs for itself.
+/// Returns true if an operator may have `path` replicated, although it would not be proposed. That
+/// is the case for `/var/mail`, but not for a directory that the node needs for itself.
 pub fn may_be_replicated(path: &Path) -> bool {
     match classify_path(path) {
         PathClass::Data(_) | PathClass::Settings(_) => true,

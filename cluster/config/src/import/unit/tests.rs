@@ -6,7 +6,8 @@ use crate::{CheckKind, FailurePolicy, Launch, Module};
 /// `properties` are separated by `|`, and override the defaults.
 fn make_unit(name: &str, properties: &str) -> Unit {
     let defaults = "ActiveState=active|TimeoutStartUSec=1min 30s|TimeoutStopUSec=1min 30s|\
-        Requires=system.slice sysinit.target|ExecStart={ path=/usr/bin/shop ; argv[]=shop --password hunter2 ; }";
+                    Requires=system.slice sysinit.target|ExecStart={ path=/usr/bin/shop ; \
+                    argv[]=shop --password hunter2 ; }";
     let is_kept = |line: &&str| !properties.contains(line.split_inclusive('=').next().unwrap());
     let lines = defaults
         .split('|')
@@ -365,7 +366,10 @@ fn only_the_units_of_the_system_are_reserved() {
 #[test]
 fn systemctl_show_properties_are_parsed() {
     let unit = Unit::parse(
-        "Id=a.service\nExecStart={ path=/a b ; }\nExecStart={ path=/c ; }\nReadWritePaths=-/var/lib/a +/srv/a\n\
+        "Id=a.service\n\
+         ExecStart={ path=/a b ; }\n\
+         ExecStart={ path=/c ; }\n\
+         ReadWritePaths=-/var/lib/a +/srv/a\n\
          BindPaths=/srv/real:/data:rbind\nDynamicUser=yes\nStateDirectory=a b/c:link",
     );
     assert_eq!(join_paths(unit.list_programs()), "/a b, /c");

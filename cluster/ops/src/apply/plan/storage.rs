@@ -70,8 +70,8 @@ fn is_same_storage(left: &AddedStorage, right: &AddedStorage) -> bool {
 }
 
 impl Planner<'_> {
-    /// Refuses new storage that the secondary could not receive, and notes removed storage that may have
-    /// the newest data.
+    /// Refuses new storage that the secondary could not receive, and notes removed storage that may
+    /// have the newest data.
     pub(super) fn check_storage(&mut self) -> Result<(), PlanError> {
         let survey = self.survey;
         if *self.purpose == Purpose::Rollback {
@@ -82,7 +82,8 @@ impl Planner<'_> {
             let copies = added
                 .iter()
                 .filter(|(_, other)| is_same_storage(storage, other));
-            // The files of a `copy_from` are only hidden, and a package may have created them on both nodes.
+            // The files of a `copy_from` are only hidden, and a package may have created them on
+            // both nodes.
             let has_only_source = copies
                 .clone()
                 .all(|(other, copy)| *other == node || copy.filled_from.is_none());
@@ -115,7 +116,8 @@ impl Planner<'_> {
                 });
             }
         }
-        // The other nodes may have rolled back a change without knowing that this one had committed it.
+        // The other nodes may have rolled back a change without knowing that this one had
+        // committed it.
         for (node, preview) in survey
             .previews
             .iter()
@@ -137,11 +139,12 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Restarts the primaries of the mirrors that gain storage, before their secondaries get the files.
-    /// Until a primary has begun its generation, the secondary can thus take over with the old ones.
+    /// Restarts the primaries of the mirrors that gain storage, before their secondaries get the
+    /// files. Until a primary has begun its generation, the secondary can thus take over with the
+    /// old ones.
     ///
-    /// Returns the steps that start the secondaries. `needs_all_nodes` is true if another change cannot
-    /// be loaded by one node at a time.
+    /// Returns the steps that start the secondaries. `needs_all_nodes` is true if another change
+    /// cannot be loaded by one node at a time.
     pub(super) fn commit_new_storage(
         &mut self,
         needs_all_nodes: bool,

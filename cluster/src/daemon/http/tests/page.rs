@@ -67,12 +67,22 @@ fn build_mirror_metrics() -> ModuleMetrics {
                 { "id": "two", "bytes": 2, "directory": "wal" },
             ],
             "counters": {
-                "sequence": 12, "acknowledged": 10, "operations_sent": 11, "bytes_sent": 4096, "objects": 7,
-                "activity_log_flushes": 3, "activity_log_hits": 4, "activity_log_slots": 5,
+                "sequence": 12,
+                "acknowledged": 10,
+                "operations_sent": 11,
+                "bytes_sent": 4096,
+                "objects": 7,
+                "activity_log_flushes": 3,
+                "activity_log_hits": 4,
+                "activity_log_slots": 5,
             },
         }))),
         health: Some(from_json(&json!({
-            "level": "warning", "code": "failover_off", "situation": "secret", "data_loss": "", "next_step": "",
+            "level": "warning",
+            "code": "failover_off",
+            "situation": "secret",
+            "data_loss": "",
+            "next_step": "",
         }))),
         space: vec![from_json(&json!({
             "name": "data", "kind": "directory", "path": "/var/lib/secret",
@@ -83,7 +93,11 @@ fn build_mirror_metrics() -> ModuleMetrics {
 }
 
 fn build_farm_metrics() -> ModuleMetrics {
-    let farm = json!({ "drained": true, "error": null, "map": { "error": null, "servers": [{ "name": "node1", "share": 0.25 }] } });
+    let farm = json!({
+        "drained": true,
+        "error": null,
+        "map": { "error": null, "servers": [{ "name": "node1", "share": 0.25 }] },
+    });
     let snapshot = ModuleSnapshot::without_replica(
         ModuleKind::Farm,
         State::Up,

@@ -1,7 +1,8 @@
 //! The web process: an unprivileged child that parses TLS, HTTP and login requests (ADR 131).
 //!
-//! It has no listeners and no state. The daemon passes it each connection, and answers each request.
-//! This file starts, monitors and replaces the process; `worker` and `sandbox` run inside it.
+//! It has no listeners and no state. The daemon passes it each connection, and answers each
+//! request. This file starts, monitors and replaces the process; `worker` and `sandbox`
+//! run inside it.
 
 pub mod protocol;
 mod proxy_protocol;
@@ -34,8 +35,8 @@ pub struct WebProcess {
 }
 
 impl WebProcess {
-    /// Keeps a web process running until the current Tokio runtime ends. `name` identifies it in the
-    /// process list, and `slots` is the sum of the connection limits of its ports.
+    /// Keeps a web process running until the current Tokio runtime ends. `name` identifies it in
+    /// the process list, and `slots` is the sum of the connection limits of its ports.
     ///
     /// Does not wait for the start. Until then, connections are queued.
     pub fn start(name: &'static str, slots: usize, faults: &AuxiliaryFaults) -> WebProcess {

@@ -1,5 +1,5 @@
-//! Removes the privileges of the web process. Afterwards, it can use only its memory and the sockets
-//! that it is given.
+//! Removes the privileges of the web process. Afterwards, it can use only its memory and the
+//! sockets that it is given.
 
 use crate::daemon::http::limits;
 use rustix::process::{self, DumpableBehavior, Gid, Resource, Rlimit, Signal, Uid};

@@ -151,7 +151,8 @@ impl Exchange {
     }
 }
 
-/// Decodes a request as a login. Only the daemon knows the routes, so this is tried for all of them.
+/// Decodes a request as a login. Only the daemon knows the routes,
+/// so this is tried for all of them.
 fn decode_login(uri: &Uri, body: &[u8]) -> Decoded<Credentials> {
     let query = Query::<Vec<(String, String)>>::try_from_uri(uri).map_err(|err| err.body_text())?;
     match query.first() {

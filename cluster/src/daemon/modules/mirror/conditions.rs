@@ -39,7 +39,8 @@ impl Mirror {
         let (name, node, peer) = (&self.module.name, self.node.name(), &all.first()?.node);
         let reports = Vec::from_iter(all.iter().map(|one| one.text.as_str())).join(" ");
         let text = format!(
-            "{name} has moved to {node} without some of its data, which is still on {peer}. {reports}"
+            "{name} has moved to {node} without some of its data, \
+             which is still on {peer}. {reports}"
         );
         let condition = self.build_condition(ConditionCode::DataLeftBehind, text);
         Some(condition.with_paths(all.iter().flat_map(|one| one.paths.clone()).collect()))

@@ -101,8 +101,8 @@ impl OfflineState {
     }
 }
 
-/// Opens the replica, and removes what a dead engine has left behind. A directory that has not become
-/// a replica is made writable again.
+/// Opens the replica, and removes what a dead engine has left behind. A directory that has not
+/// become a replica is made writable again.
 fn open_offline_replica(
     module: &str,
     directories: &[DirectoryOptions],
@@ -396,7 +396,8 @@ impl LocalReplica {
         self.make_directories_writable_except(&[]);
     }
 
-    /// Like [`LocalReplica::make_directories_writable`], for the paths that `conflicts` does not have.
+    /// Like [`LocalReplica::make_directories_writable`], for the paths that `conflicts`
+    /// does not have.
     pub fn make_directories_writable_except(&self, kept: &[DirectoryOptions]) {
         fn list_paths(directory: &DirectoryOptions) -> impl Iterator<Item = &Path> {
             std::iter::once(&*directory.path).chain(directory.volume_mount_point())

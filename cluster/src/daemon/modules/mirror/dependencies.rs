@@ -1,7 +1,9 @@
-//! Reports a secondary as able to take over if it waits only for mirrors that would fail over with it.
+//! Reports a secondary as able to take over if it waits only for mirrors that would fail
+//! over with it.
 //!
-//! Those mirrors are never serving on an intact secondary, so `depends_on` and checks of kind `module`
-//! always fail there. This affects only the status: the node takes over as soon as they are serving.
+//! Those mirrors are never serving on an intact secondary, so `depends_on` and checks of kind
+//! `module` always fail there. This affects only the status: the node takes over as soon as they
+//! are serving.
 
 use super::{Mirror, assess_failover_readiness};
 use crate::daemon::mailbox::ModuleSnapshot;
@@ -31,8 +33,8 @@ impl Mirror {
         }
     }
 
-    /// Shows the failing checks of such mirrors as not run. Returns true if no other check suspends the
-    /// module.
+    /// Shows the failing checks of such mirrors as not run. Returns true if no other check suspends
+    /// the module.
     fn hide_expected_check_failures(&self, status: &mut ModuleSnapshot) -> bool {
         let mut is_suspended = false;
         for (check, result) in self.module.checks.iter().zip(&mut status.checks) {

@@ -241,7 +241,8 @@ impl Mirror {
         }
     }
 
-    /// Ensures that an application that starts now uses the current mount and the module's host name.
+    /// Ensures that an application that starts now uses the current mount and the
+    /// module's host name.
     fn prepare_application(&mut self) -> Result<(), String> {
         self.stale
             .kill_application_started_during_mount()

@@ -50,8 +50,8 @@ impl Mirror {
         if self.disk.is_blocked() {
             return Err(EngineStartError::DiskBlocked);
         }
-        // The role was chosen before the replica was last read. The directories are polled only while
-        // the module waits, so with a running engine they would remain unavailable.
+        // The role was chosen before the replica was last read. The directories are polled only
+        // while the module waits, so with a running engine they would remain unavailable.
         if let Some(reason) = self.disk.unavailable.clone() {
             return Err(EngineStartError::Unavailable(reason));
         }
@@ -81,8 +81,8 @@ impl Mirror {
         })
     }
 
-    /// Records the engine's PID and moves it to its own systemd scope, so that it survives a stop or
-    /// restart of the daemon's unit.
+    /// Records the engine's PID and moves it to its own systemd scope, so that it survives a stop
+    /// or restart of the daemon's unit.
     fn register_engine_pid(&self, pid: u32) {
         *self.engine_pid.lock() = Some(pid);
         let (Some(systemd), name) = (Systemd::detect(), self.module.name.clone()) else {
@@ -329,7 +329,11 @@ impl Mirror {
             if let Err(err) = abort_fuse_connection(&replicate.directory)
                 && !engine.has_exited()
             {
-                tracing::warn!(module = self.module.name, %err, "failed to abort the FUSE connection");
+                tracing::warn!(
+                    module = self.module.name,
+                    %err,
+                    "failed to abort the FUSE connection"
+                );
             }
         }
         let has_exited = engine.wait_for_exit(ENGINE_KILL_TIMEOUT);
@@ -378,7 +382,8 @@ impl Mirror {
                 tracing::debug!(
                     module,
                     %cause,
-                    "failed to make the replication engine connect immediately; it retries by itself"
+                    "failed to make the replication engine connect immediately; \
+                     it retries by itself"
                 );
             }
         });

@@ -202,8 +202,8 @@ impl Mirror {
         (self.status_store).set_write_confirmed_at(&self.module.name, evidence.confirmed_at);
     }
 
-    /// Publishes the state of the write path. A good result expires with its measurement, so that it is
-    /// withdrawn even if this thread is blocked.
+    /// Publishes the state of the write path. A good result expires with its measurement, so that
+    /// it is withdrawn even if this thread is blocked.
     fn publish_write_conditions(&self) {
         let (evidence, name, node) = (&self.evidence, &self.module.name, self.node.name());
         let is_in_sync = self.controller.failover_state_machine().phase() == Phase::Prim;
@@ -217,7 +217,10 @@ impl Mirror {
             ),
             WriteProblem::Blocked => self.build_condition(
                 ConditionCode::WritesStalled,
-                format!("A file system request of {name} has been pending on {node} for several seconds."),
+                format!(
+                    "A file system request of {name} has been pending on {node} for \
+                     several seconds."
+                ),
             ),
         });
         let confirmed_at = evidence

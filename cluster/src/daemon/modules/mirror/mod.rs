@@ -372,8 +372,8 @@ impl Mirror {
         if !self.controller.has_no_pending_timer() || inputs.damage.is_some() || is_peer_damaged {
             return TICK;
         }
-        // A primary wakes earlier, so that a short stall does not count as a pause, which would take it
-        // out of the load balancer.
+        // A primary wakes earlier, so that a short stall does not count as a pause, which would
+        // take it out of the load balancer.
         let longest = match self.controller.failover_state_machine().phase() {
             Phase::Prim | Phase::Alone => IDLE_TICK.1 / 2,
             _ => IDLE_TICK.1,

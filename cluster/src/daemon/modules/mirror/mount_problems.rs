@@ -88,7 +88,8 @@ pub fn find_unreplicated_mounts(module: &Module, node: &str) -> Vec<Condition> {
         let path = nested::find_application_path(directory).filter(|_| !mounts.is_empty())?;
         let path = path.display().to_string();
         let text = format!(
-            "On {node}, another file system is mounted inside {path}, so its files are not replicated."
+            "On {node}, another file system is mounted inside {path}, \
+             so its files are not replicated."
         );
         let next_step = format!(
             "Unmount it and move the files into {path}, or mount it elsewhere. If it is local on \

@@ -21,7 +21,8 @@ impl Mirror {
         }
         let name = &self.module.name;
         let reason = format!(
-            "files may have been edited since `understudy unguard`; run `understudy start {name}` while both nodes are reachable"
+            "files may have been edited since `understudy unguard`; run `understudy start {name}` \
+             while both nodes are reachable"
         );
         self.status_store.log_notice(
             name,

@@ -1,12 +1,15 @@
-//! Detects pauses of the module's thread or of the heartbeats, during which the peer may have taken over.
+//! Detects pauses of the module's thread or of the heartbeats, during which the peer may
+//! have taken over.
 //!
 //! An engine that was paused as well reports its old role until it notices the loss of the session.
-//! Its status alone therefore does not justify restoring a virtual IP, or a 200 from the health URL.
+//! Its status alone therefore does not justify restoring a virtual IP,
+//! or a 200 from the health URL.
 
 use super::{IDLE_TICK, Mirror};
 use std::time::{Duration, Instant};
 
-/// The pauses of one module's thread. The address manager reads it too, because it may resume first.
+/// The pauses of one module's thread. The address manager reads it too,
+/// because it may resume first.
 pub(super) struct PauseDetector {
     /// The longest interval between two ticks that does not count as a pause.
     max_gap: Duration,

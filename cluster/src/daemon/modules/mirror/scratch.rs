@@ -1,5 +1,5 @@
-//! Covers the write-protected directories with scratch layers while package scripts may run, so that
-//! the scripts succeed without modifying the replica (ADR 98).
+//! Covers the write-protected directories with scratch layers while package scripts may run, so
+//! that the scripts succeed without modifying the replica (ADR 98).
 
 use super::Mirror;
 use super::mount_check::MountCheck;
@@ -16,7 +16,8 @@ use uuid::Uuid;
 /// The state of a module's scratch layers.
 #[derive(Default)]
 pub(super) struct ScratchLayers {
-    /// True if no layer can exist. It is false at first, because an earlier daemon may have left one.
+    /// True if no layer can exist. It is false at first, because an earlier daemon may
+    /// have left one.
     is_clean: bool,
     check: Option<MountCheck>,
     /// The reason why a layer could not be mounted.
@@ -144,7 +145,8 @@ fn generate_layer_name() -> String {
     format!("{}.{}", *PROCESS_ID, NEXT_SERIAL.fetch_add(1, SeqCst))
 }
 
-/// Returns true if this process has created the layer `name` with at least the serial number `first`.
+/// Returns true if this process has created the layer `name` with at least the serial
+/// number `first`.
 fn is_created_since(name: &str, first: u64) -> bool {
     name.split_once('.').is_some_and(|(process, serial)| {
         process == PROCESS_ID.to_string() && serial.parse().is_ok_and(|serial: u64| serial >= first)

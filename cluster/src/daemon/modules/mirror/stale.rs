@@ -192,8 +192,8 @@ impl StaleGuard {
         Ok(())
     }
 
-    /// Gives the application's services the module's host name, or takes a previous one from them. An error
-    /// fails the start, because the application would not find its data.
+    /// Gives the application's services the module's host name, or takes a previous one from them.
+    /// An error fails the start, because the application would not find its data.
     pub(super) fn apply_hostname_to_units(&self) -> Result<(), DropInError> {
         let (Some(inspector), name) = (&self.inspector, &self.module.name) else {
             return Ok(());

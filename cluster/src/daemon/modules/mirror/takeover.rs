@@ -1,5 +1,5 @@
-//! Records when the application last ran on this node, and the obstacles to running it on either node
-//! (ADR 130).
+//! Records when the application last ran on this node, and the obstacles to running it on either
+//! node (ADR 130).
 
 use super::Mirror;
 use crate::daemon::mailbox::{ModuleSnapshot, format_rfc3339};
@@ -58,7 +58,8 @@ impl Mirror {
         }
     }
 
-    /// Forgets a failed start, because an operator has removed its cause, and examines the node again.
+    /// Forgets a failed start, because an operator has removed its cause,
+    /// and examines the node again.
     pub(super) fn reset_obstacles(&mut self) {
         self.takeover.record.local.failed_start = None;
         self.audit.iter().for_each(|audit| audit.repeat());

@@ -1,6 +1,7 @@
 //! Compares the copies periodically and after an exposure, and remembers the results (ADR 125).
 //!
-//! A node is exposed while the daemon's audit finds a container that can modify its replica without replication.
+//! A node is exposed while the daemon's audit finds a container that can modify its replica
+//! without replication.
 
 use super::Mirror;
 use super::mount_problems::MAX_LISTED_PATHS;
@@ -16,7 +17,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// The time after which an automatic verify is started again if it has not completed.
 const RETRY_DELAY: Duration = Duration::from_secs(3600);
-/// The time for which the result of a verify is not replaced, so that the operator's command can read it.
+/// The time for which the result of a verify is not replaced, so that the operator's command can
+/// read it.
 const RESULT_LIFETIME: Duration = Duration::from_secs(60);
 /// The module's thread must not wait long for an engine that hangs.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(200);
@@ -129,7 +131,8 @@ impl Mirror {
         self.status_store.log_notice(&self.module.name, text, code);
     }
 
-    /// Merges the peer's record, and notes whether a container can bypass replication on either node.
+    /// Merges the peer's record, and notes whether a container can bypass replication on
+    /// either node.
     fn record_exposures(&mut self) {
         let (state, config, name) = (&mut self.verification, &self.node.config, &self.module.name);
         let known_exposures = state.record.count_exposures();
@@ -220,7 +223,8 @@ impl Mirror {
         }
     }
 
-    /// Starts an automatic verify if one is due, and if the peer has been reachable for the `settle` time.
+    /// Starts an automatic verify if one is due, and if the peer has been reachable for the
+    /// `settle` time.
     pub(super) fn start_verify_if_due(&mut self) {
         let (Some(interval), Some((_, engine))) = (self.module.verify_interval, &self.engine)
         else {
@@ -274,8 +278,8 @@ impl Mirror {
         let differences = record.count_differences().max(view.unrepaired_differences);
         if differences > 0 {
             let text = format!(
-                "The copies of {name} differ (differences found by the last verify: {differences}), and \
-                 either may be the damaged one."
+                "The copies of {name} differ (differences found by the last verify: \
+                 {differences}), and either may be the damaged one."
             );
             (status.conditions).push(Condition::new(ConditionCode::CopiesDiffer, name, "", text));
         }
@@ -296,8 +300,8 @@ impl Mirror {
                  them, or restore them from a backup if neither can. Then verify again."
             )))
         } else if record.has_unverified_exposure() {
-            // This is published during the exposure too. The peer's condition ends before this thread
-            // learns of that, and the status must not be OK in between.
+            // This is published during the exposure too. The peer's condition ends before this
+            // thread learns of that, and the status must not be OK in between.
             let cause =
                 "since a container or mount namespace could modify them without replication";
             Some(describe(cause).with_item(EXPOSURE_ITEM))

@@ -12,9 +12,9 @@ use rustix::process::Signal;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-/// Creates the missing image directories, or the internal directory of a mirror without data, inside
-/// the state directory `state`. A directory elsewhere is left to the operator, because its disk may
-/// not be mounted.
+/// Creates the missing image directories, or the internal directory of a mirror without data,
+/// inside the state directory `state`. A directory elsewhere is left to the operator, because its
+/// disk may not be mounted.
 pub(super) fn create_default_directories(
     module: &str,
     directories: &[DirectoryOptions],

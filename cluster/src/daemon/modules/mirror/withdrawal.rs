@@ -1,5 +1,5 @@
-//! Measures what the controller needs to withdraw the virtual IPs of a suspended primary, and removes
-//! and restores them.
+//! Measures what the controller needs to withdraw the virtual IPs of a suspended primary, and
+//! removes and restores them.
 
 use super::Mirror;
 use cluster_core::controller::{Input, ScriptContext};

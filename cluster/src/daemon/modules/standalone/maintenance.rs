@@ -34,8 +34,8 @@ impl Standalone {
         })
     }
 
-    /// Begins or ends the module's maintenance, according to the desired state. It ends only when it
-    /// is known whether the application is running.
+    /// Begins or ends the module's maintenance, according to the desired state. It ends only when
+    /// it is known whether the application is running.
     pub(super) fn update_module_maintenance(&mut self) {
         let was_on = self.machine.is_in_maintenance();
         if self.maintenance.reconcile(was_on, true) == Some(true) {

@@ -120,7 +120,10 @@ impl Monitor {
         if self.ticks_until_refresh == 0 {
             if let Err(err) = self.refresh() {
                 if !std::mem::replace(&mut self.is_refresh_failing, true) {
-                    tracing::warn!(%err, "failed to read the state of the client network; retrying");
+                    tracing::warn!(
+                        %err,
+                        "failed to read the state of the client network; retrying"
+                    );
                 }
                 // An outdated link state is not evidence.
                 return;

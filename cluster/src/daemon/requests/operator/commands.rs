@@ -417,7 +417,8 @@ pub fn run_local_command(
                     );
                 }
                 format!(
-                    "to accept the possible loss, run `understudy promote {module} --accept {accept}`"
+                    "to accept the possible loss, run `understudy promote {module} \
+                     --accept {accept}`"
                 )
             };
             let advice = match required {

@@ -116,8 +116,9 @@ pub fn collect_local_facts_for_node_comparison(node: &Node) -> NodeFacts {
     }
 }
 
-/// Fails if another node has different files. `config apply` transfers all of them, so a command that adds
-/// or removes one module would change more than that. `operation` is the failed operation in the error.
+/// Fails if another node has different files. `config apply` transfers all of them, so a command
+/// that adds or removes one module would change more than that. `operation` is the failed operation
+/// in the error.
 pub(super) fn require_equal_config(node: &Arc<Node>, operation: &str) -> Result<(), Failure> {
     let differences = diff_config_with_nodes(node, None)?.nodes;
     let Some(other) = differences

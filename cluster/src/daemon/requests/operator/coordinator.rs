@@ -36,8 +36,8 @@ impl Daemon for LocalDaemon<'_> {
     }
 }
 
-/// Runs `body` in this thread, as an operation on all modules. `title` is the failed operation in the
-/// errors, and `timeout` limits each wait.
+/// Runs `body` in this thread, as an operation on all modules. `title` is the failed operation in
+/// the errors, and `timeout` limits each wait.
 pub(super) fn run_in_thread<T>(
     node: &Arc<Node>,
     kind: OperationKind,

@@ -375,8 +375,8 @@ pub fn validate_first_start_source(
     )
 }
 
-/// Refuses a first start if the data would belong to other accounts on the peer of `target`. A peer that does
-/// not respond is compared later, by the audit.
+/// Refuses a first start if the data would belong to other accounts on the peer of `target`. A peer
+/// that does not respond is compared later, by the audit.
 fn refuse_different_ids(node: &Node, handle: &ModuleHandle, target: NodeId) -> Result<(), Failure> {
     let query = |id: NodeId| match id == node.config.local_id {
         true => Some(super::config::collect_local_facts_for_node_comparison(node)),

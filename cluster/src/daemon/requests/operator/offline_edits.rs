@@ -175,7 +175,8 @@ pub(super) fn prepare_start(
     Ok(source.map(|id| node.config.cluster.node_name(id).to_owned()))
 }
 
-/// Returns the stopped node that must become primary, if any, or the reason and the hint of a refusal.
+/// Returns the stopped node that must become primary, if any, or the reason and the hint
+/// of a refusal.
 fn choose_source(
     module: &str,
     members: &[Member<'_>; 2],
@@ -184,7 +185,8 @@ fn choose_source(
     let [first, second] = members;
     let choose = || {
         format!(
-            "choose the files to use with `understudy start {module} --source NODE`; the other node saves its versions as a conflict copy"
+            "choose the files to use with `understudy start {module} --source NODE`; \
+             the other node saves its versions as a conflict copy"
         )
     };
     let (source, other) = match (chosen, first.edits(), second.edits()) {
@@ -211,7 +213,8 @@ fn choose_source(
     };
     let (name, peer) = (source.name, other.name);
     let discard = format!(
-        "to give up the edits, run `understudy start {module} --source {peer}`, which saves them as a conflict copy"
+        "to give up the edits, run `understudy start {module} --source {peer}`, \
+         which saves them as a conflict copy"
     );
     let (ours, theirs) = match (&source.report, &other.report) {
         (Some(ours), _) if !ours.is_stopped => return Ok(None),

@@ -1,4 +1,5 @@
-//! Plans `understudy protect` and `understudy unprotect`, and performs their steps on this node (ADR 130).
+//! Plans `understudy protect` and `understudy unprotect`, and performs their steps on this node
+//! (ADR 130).
 
 use super::first_start::{
     check_initial_sync_source_for_likely_mistake, describe_source_problem, is_clearly_older,
@@ -127,7 +128,8 @@ fn find_protecting_module(
             (Some(_), None, name) => return Ok(Some(name.clone())),
             (Some(unit), Some(other), name) => {
                 let hint = format!(
-                    "add {other} to `units` in its module.toml, or run `understudy unprotect {name}` first"
+                    "add {other} to `units` in its module.toml, \
+                     or run `understudy unprotect {name}` first"
                 );
                 return Err(build_refusal_failure(
                     title,
@@ -140,7 +142,8 @@ fn find_protecting_module(
     Ok(None)
 }
 
-/// Fails unless the existing `module` has the name, address, directories and host name that `request` asks for.
+/// Fails unless the existing `module` has the name, address, directories and host name that
+/// `request` asks for.
 fn require_same_choices(
     module: &cluster_config::Module,
     request: &ProtectRequest,
@@ -342,8 +345,8 @@ fn assess_application(plan: &mut ProtectionPlan, facts: &ApplicationFacts) {
     let node = &plan.task.node;
     if !facts.units.iter().any(|unit| unit.is_in_use()) {
         let text = format!(
-            "The application is not running on {node}, so it cannot be inspected. Start it, or run the \
-             command on the node where it runs."
+            "The application is not running on {node}, so it cannot be inspected. Start it, \
+             or run the command on the node where it runs."
         );
         add_problem(plan, text);
     }
@@ -391,8 +394,9 @@ fn assess_nodes(plan: &mut ProtectionPlan, reports: &[TrialReport; 2]) {
             count => format!(" and {count} more"),
         };
         let text = format!(
-            "The application would behave differently on {}, because the nodes differ in {}{more}. Make \
-             each equal, replicate its directory with --directory, or accept the difference with --local.",
+            "The application would behave differently on {}, because the nodes differ in {}{more}. \
+             Make each equal, replicate its directory with --directory, \
+             or accept the difference with --local.",
             names[1],
             files.join(", ")
         );
@@ -452,14 +456,15 @@ fn assess_data(
             describe_source_problem(problem, &node, &peer)
         )),
         None if is_clearly_older(&local.data, &other.data) => plan.warnings.push(format!(
-            "{peer} has less data than {node}, but has changed it more recently. That is normal after an \
-             installation. If clients use {peer}, run the command there instead."
+            "{peer} has less data than {node}, but has changed it more recently. That is normal \
+             after an installation. If clients use {peer}, run the command there instead."
         )),
         None => {}
     }
 }
 
-/// Checks that this node can give `module` back to systemd. The operation checks the replicas under its lock.
+/// Checks that this node can give `module` back to systemd. The operation checks the replicas under
+/// its lock.
 pub fn plan_unprotection(node: &Arc<Node>, name: &str) -> Result<UnprotectTask, Failure> {
     let title = format!("cannot give {name} back to systemd");
     let refuse = |reason: String, hint: &str| Err(build_refusal_failure(&title, reason, hint));
@@ -504,7 +509,8 @@ pub fn plan_unprotection(node: &Arc<Node>, name: &str) -> Result<UnprotectTask, 
         let hint = format!("run the command there, or first run `understudy swap {name}`");
         return refuse(format!("{peer_name} is the primary"), &hint);
     }
-    // The mount hides the metadata, so only the engine can tell. The operation checks again after the stop.
+    // The mount hides the metadata, so only the engine can tell. The operation checks again after
+    // the stop.
     let copies = super::status::local_conflict_copies(&node.config, &handle);
     if !copies.conflict_copies.is_empty() {
         let hint = format!("export or remove them; see `understudy conflicts {name}`");

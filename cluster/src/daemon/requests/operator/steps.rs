@@ -25,8 +25,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use uuid::Uuid;
 
-/// The timeout of a step that only reads. It is far below the timeout of a lock, so that an unresponsive
-/// node does not make the locks of the others expire.
+/// The timeout of a step that only reads. It is far below the timeout of a lock, so that an
+/// unresponsive node does not make the locks of the others expire.
 pub const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout of any other step.
 const STEP_TIMEOUT: Duration = Duration::from_secs(25);

@@ -39,7 +39,8 @@ fn is_loaded(node: &Node, module: &Module, table: &ReplicateConfig) -> bool {
     })
 }
 
-/// Returns false if no engine has served or received `dir`. An engine registers it before it does either.
+/// Returns false if no engine has served or received `dir`. An engine registers it before it
+/// does either.
 fn may_be_replicated(node: &Node, dir: &Path) -> bool {
     let registry = Registry::new(&node.config.paths.state);
     // The mount of an engine may block.

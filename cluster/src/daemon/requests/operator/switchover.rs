@@ -58,8 +58,8 @@ pub(super) fn resolve_direction(
     }
 }
 
-/// Starts the switchover unless the target is primary or is taking that role. The outcome is that of
-/// the target if it already has the role, and otherwise that of the other node.
+/// Starts the switchover unless the target is primary or is taking that role. The outcome is that
+/// of the target if it already has the role, and otherwise that of the other node.
 pub(super) fn switch_over(
     args: &ModuleCommand,
     direction: Direction,
@@ -106,11 +106,12 @@ pub(super) fn explain_if_redundant(
     }
 }
 
-/// Repeats the audit on the primary, and describes the risks of a switchover: data that it would leave
-/// behind, and obstacles on the secondary.
+/// Repeats the audit on the primary, and describes the risks of a switchover: data that it would
+/// leave behind, and obstacles on the secondary.
 ///
 /// # Errors
-/// There is such a risk or the audit has no result, and the command is neither confirmed nor a dry run.
+/// There is such a risk or the audit has no result, and the command is neither confirmed nor
+/// a dry run.
 pub(super) fn check_risks(
     node: &Arc<Node>,
     handle: &ModuleHandle,

@@ -37,7 +37,8 @@ pub(super) fn read_drift_values(
         .map_or(Ok(result.drift_values), |err| Err(err.to_string()))
 }
 
-/// Returns the facts to compare, without the digests of the files, which the caller compares by itself.
+/// Returns the facts to compare, without the digests of the files, which the caller
+/// compares by itself.
 pub(super) fn collect_facts(config: &LocalConfig, module: &Module) -> NodeFacts {
     let facts = collect_node_properties_for_comparison(
         &config.cluster,
@@ -52,7 +53,8 @@ pub(super) fn collect_facts(config: &LocalConfig, module: &Module) -> NodeFacts 
     }
 }
 
-/// Handles [`cluster_api::Request::TryModule`]. A missing directory is no finding, because it can be created.
+/// Handles [`cluster_api::Request::TryModule`]. A missing directory is no finding, because it can
+/// be created.
 pub(super) fn try_module(
     config: &LocalConfig,
     trial: &TrialRequest,

@@ -90,7 +90,8 @@ impl Actor {
         }
     }
 
-    /// Returns false if there is no stop script. If it cannot be started, the application is killed.
+    /// Returns false if there is no stop script. If it cannot be started,
+    /// the application is killed.
     pub(super) fn run_stop_script(&mut self) -> bool {
         let Some(Launch::Scripts { stop, .. }) = self.launch_method() else {
             return false;

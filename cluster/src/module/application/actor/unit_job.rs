@@ -18,8 +18,9 @@ pub(super) struct UnitJob {
 impl Actor {
     pub(super) fn start_units(&mut self) {
         if self.spec.systemd.is_none() {
-            let reason = "`units` needs systemd, which is not running on this node; in the module's \
-                          configuration, replace it with a `run` command or with start and stop scripts";
+            let reason = "`units` needs systemd, which is not running on this node; in the \
+                          module's configuration, replace it with a `run` command or with start \
+                          and stop scripts";
             return self.on_failed(reason.to_owned());
         }
         match self.save_record(self.leader, false) {

@@ -300,9 +300,10 @@ fn connecting_side_receives_sanitized_refusal_reason() {
         },
         far,
     );
-    assert!(
-        matches!(near, Err(HandshakeError::Refused(reason)) if reason == "not empty [2J: give --discard-local")
-    );
+    assert!(matches!(
+        near,
+        Err(HandshakeError::Refused(reason)) if reason == "not empty [2J: give --discard-local"
+    ));
     assert!(matches!(far, Err(HandshakeError::Refusing(_))));
 }
 
@@ -571,13 +572,28 @@ proptest! {
         known in any::<bool>(), zero in any::<bool>(),
         keyed in any::<bool>(), raw in any::<bool>(),
     ) {
-        let auth = if keyed { auth_with_keys(&[1]) } else { Auth::Insecure };
+        let auth = if keyed {
+            auth_with_keys(&[1])
+        } else {
+            Auth::Insecure
+        };
         let bytes = |magic| {
             let greeting = Greeting {
-                magic, oldest: 1.into(), newest: newest.into(), mode, channel, status, reserved: 0,
-                key_id: [known.into(); 16], nonce,
+                magic,
+                oldest: 1.into(),
+                newest: newest.into(),
+                mode,
+                channel,
+                status,
+                reserved: 0,
+                key_id: [known.into(); 16],
+                nonce,
             };
-            let mut all = if raw { vec![] } else { greeting.as_bytes().to_vec() };
+            let mut all = if raw {
+                vec![]
+            } else {
+                greeting.as_bytes().to_vec()
+            };
             if zero {
                 // An invalid ephemeral key.
                 all.extend_from_slice(&[0; 32]);
@@ -585,10 +601,21 @@ proptest! {
             all.extend_from_slice(&random);
             all
         };
-        let far = run_acceptor_handshake(&mut Playback(&bytes(super::CONNECTOR_MAGIC), 0), VERSIONS, &auth, hello_handler_that_must_not_be_called);
+        let far = run_acceptor_handshake(
+            &mut Playback(&bytes(super::CONNECTOR_MAGIC), 0),
+            VERSIONS,
+            &auth,
+            hello_handler_that_must_not_be_called,
+        );
         prop_assert!(far.is_err());
         let mut connector = Playback(&bytes(super::ACCEPTOR_MAGIC), 0);
-        prop_assert!(run_connector_handshake(&mut connector, VERSIONS, &auth, Channel::Ordered, b"secret").is_err());
-        prop_assert!(connector.1 <= GREETING_LEN + noise::MESSAGE_LEN, "a hello was sent to an unauthenticated acceptor");
+        prop_assert!(
+            run_connector_handshake(&mut connector, VERSIONS, &auth, Channel::Ordered, b"secret")
+                .is_err()
+        );
+        prop_assert!(
+            connector.1 <= GREETING_LEN + noise::MESSAGE_LEN,
+            "a hello was sent to an unauthenticated acceptor"
+        );
     }
 }

@@ -3,7 +3,8 @@
 //!
 //! The first checkpoint flushes the data of other programs too, so it can take long. Without this
 //! replacement, the next resync would repeat the previous one, which after an initial sync means
-//! comparing everything. The secondary's half is its flush for SYNC_DONE, so it need not be present.
+//! comparing everything. The secondary's half is its flush for SYNC_DONE,
+//! so it need not be present.
 
 use super::checkpoint::wait_for_pre_checkpoint_operations;
 use super::{PrimaryDirectory, PrimaryShared};

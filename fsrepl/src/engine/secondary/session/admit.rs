@@ -144,9 +144,9 @@ impl Secondary {
                         "connect again",
                     ));
                 }
-                // The primary sends operations once it has this response. From then on, the previous
-                // session number means a rollback, even from the same process: a virtual machine
-                // can be restored together with its memory.
+                // The primary sends operations once it has this response. From then on, the
+                // previous session number means a rollback, even from the same process: a virtual
+                // machine can be restored together with its memory.
                 *self.unused_session.lock() = None;
                 Ok(op::encode(&Welcome::default()))
             }
@@ -247,8 +247,8 @@ impl Secondary {
         ))
     }
 
-    /// Returns true if only one of the nodes has moved directory `index` into a volume. Without a cluster, a
-    /// secondary is not told what it receives.
+    /// Returns true if only one of the nodes has moved directory `index` into a volume. Without a
+    /// cluster, a secondary is not told what it receives.
     fn has_other_form(&self, index: usize, sender: &Identity, hello: &DirectoryHello) -> bool {
         let is_same_set =
             |own: Identity| own.directories[index].set == sender.directories[index].set;
@@ -353,7 +353,8 @@ impl Secondary {
                 Sender {
                     identity: sender,
                     lost_power,
-                    // The positions of a retry belong to the previous session, and were judged then.
+                    // The positions of a retry belong to the previous session,
+                    // and were judged then.
                     log_positions: match retried {
                         None => hellos[directory.index].log_positions,
                         Some(_) => LogPositions::default(),

@@ -248,7 +248,8 @@ impl SecondaryDirectory {
             tracing::info!(
                 id = tree.id,
                 files = tree.files,
-                "made a conflict copy of the last writes before a power cut; see `understudy conflicts`"
+                "made a conflict copy of the last writes before a power cut; \
+                 see `understudy conflicts`"
             );
         } else if let Some(tree) = copy {
             tracing::warn!(

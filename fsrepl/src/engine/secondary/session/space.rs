@@ -28,8 +28,8 @@ pub(super) struct Shortage {
     /// The reason why the resync cannot proceed with a snapshot, or `None` if that is worth trying.
     snapshot_failure: Option<String>,
     /// The space that the resync can reuse in each directory, once it has been measured. The trees
-    /// do not change while the resync waits. The number of files that conflict copies pinned at that
-    /// time reveals the removal of a copy.
+    /// do not change while the resync waits. The number of files that conflict copies pinned at
+    /// that time reveals the removal of a copy.
     reclaimable: Option<(Vec<Space>, usize)>,
     /// The reason why the last session was declined.
     obstacle: Option<Arc<SpaceError>>,

@@ -88,7 +88,10 @@ impl View {
     fn delete(&self) {
         for part in &self.parts {
             if let Err(err) = snapshot::view::delete_view(&part.directory.meta_dir, self.id) {
-                tracing::warn!(%err, "failed to delete the data of a backup's view; the next start retries");
+                tracing::warn!(
+                    %err,
+                    "failed to delete the data of a backup's view; the next start retries"
+                );
             }
             let writer: Arc<dyn SnapshotWriter> = part.snapshot.clone();
             part.objects.remove_snapshot_writer(&writer);

@@ -21,13 +21,14 @@ fn set_address(rig: &Rig, keys: &str) {
     rig.set_in_last(MODULE, "virtual_ip", keys);
 }
 
-/// Returns the line of `ip address` for `address` on a node, which is empty if it lacks the address.
+/// Returns the line of `ip address` for `address` on a node, which is empty if it lacks
+/// the address.
 fn show_address(rig: &Rig, index: usize, address: &str) -> String {
     rig.run_on(index, &format!("ip -o address show to {address}"))
 }
 
-/// Returns true if a connection to the virtual IP is still established on the previous primary after
-/// a switchover. The connection does not belong to the application, which would close it.
+/// Returns true if a connection to the virtual IP is still established on the previous primary
+/// after a switchover. The connection does not belong to the application, which would close it.
 fn survives_switchover(rig: &Rig) -> bool {
     let primary = rig.primary();
     let path = format!("/proc/{}/ns/net", rig.site.nodes[primary].host.init_pid());

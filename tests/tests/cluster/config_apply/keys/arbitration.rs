@@ -65,9 +65,9 @@ pub(super) const QUORUM: Suite = Suite {
             observe: |rig| assert_timing(rig, "degrade", 11_000),
         },
         Case {
-            keys: "times.heartbeat_interval times.degrade times.promote times.consent_timeout times.resend \
-                   times.witness_timeout times.witness_poll_interval times.startup_wait times.suspend_timeout times.settle \
-                   times.disk_timeout",
+            keys: "times.heartbeat_interval times.degrade times.promote times.consent_timeout \
+                   times.resend times.witness_timeout times.witness_poll_interval \
+                   times.startup_wait times.suspend_timeout times.settle times.disk_timeout",
             class: Live,
             change: |rig| {
                 // With these values, the observation would time out.

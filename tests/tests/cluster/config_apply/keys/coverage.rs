@@ -79,7 +79,13 @@ fn list_documented_keys(manual: &str) -> BTreeSet<(String, Class)> {
 /// Returns the keys that the parser accepts. The error for an unknown key lists those of its table.
 fn list_parsed_keys() -> BTreeSet<String> {
     const CLUSTER_TABLES: &str = "? = 1\nnode = [{ ? = 1, addresses = [{ ? = 1 }] }]\n\
-        quorum.? = 1\ntimes.? = 1\nports.? = 1\nhttp.? = 1\nconsole.? = 1\nfence.? = 1\nnotify.? = 1";
+                                  quorum.? = 1\n\
+                                  times.? = 1\n\
+                                  ports.? = 1\n\
+                                  http.? = 1\n\
+                                  console.? = 1\n\
+                                  fence.? = 1\n\
+                                  notify.? = 1";
     const MODULE_TABLES: [&str; 2] = [
         "? = 1\nkind = 'mirror'\nreplicate = [{ ? = 1 }]\nvolume = [{ ? = 1, mount = '/mnt' }]\n\
          virtual_ip = [{ ? = 1 }]\napplication.? = 1\nbackup.? = 1\ncheck = [{ ? = 1 }]",

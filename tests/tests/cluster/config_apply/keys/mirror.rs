@@ -211,7 +211,8 @@ pub(super) const SUITE: Suite = Suite {
             keys: "module.audit",
             class: Live,
             change: |rig| {
-                let script = "echo \"colour = $UNDERSTUDY_NODE\"; echo \"$UNDERSTUDY_LOCAL_PATHS\" >> $LAB/local";
+                let script = "echo \"colour = $UNDERSTUDY_NODE\"; echo \"$UNDERSTUDY_LOCAL_PATHS\" \
+                              >> $LAB/local";
                 rig.write_module_script("audit", script);
                 rig.set_module("audit = 'audit'");
             },

@@ -1,7 +1,7 @@
 //! Changes every configuration key on a running cluster, and observes the new behaviour.
 //!
-//! Each [`Suite`] is a table of cases that share a cluster and run in order. `coverage` compares the
-//! tables with the manual and the parser, so a key without a case fails even in the quick tier.
+//! Each [`Suite`] is a table of cases that share a cluster and run in order. `coverage` compares
+//! the tables with the manual and the parser, so a key without a case fails even in the quick tier.
 
 mod addresses;
 mod arbitration;

@@ -351,7 +351,9 @@ fn smaller_incompatible_farm_yields_after_a_partition() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(testbed::scale_case_count_to_test_tier(20) as u32))]
+    #![proptest_config(ProptestConfig::with_cases(
+        testbed::scale_case_count_to_test_tier(20) as u32
+    ))]
 
     /// Servers with up to three incompatible configurations start together or shortly after each
     /// other. Exactly one of them becomes the ARP owner.
@@ -365,7 +367,9 @@ proptest! {
         farm.rng_state = rng_state;
         // Compatible servers that have not met yet behave like a partitioned farm.
         farm.check_overlap = false;
-        for member in 0..4 { farm.kill_server(member) }
+        for member in 0..4 {
+            farm.kill_server(member)
+        }
         for (member, (variant, delay)) in order.into_iter().zip(starts) {
             farm.restart_with_address(member, variant);
             farm.run_without_rival_arp_owners(Duration::from_millis(delay));

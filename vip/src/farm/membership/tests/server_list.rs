@@ -514,13 +514,17 @@ fn arbitrary_list() -> impl Strategy<Value = String> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(testbed::scale_case_count_to_test_tier(20) as u32))]
+    #![proptest_config(ProptestConfig::with_cases(
+        testbed::scale_case_count_to_test_tier(20) as u32
+    ))]
 
     /// Reloads the daemons in any order. The change may be rolled back after any step.
     #[test]
     fn reloads_in_any_order_keep_all_clients_served(
         (old, new) in (arbitrary_list(), arbitrary_list())
-            .prop_filter("a server must remain", |(old, new)| old.chars().any(|name| new.contains(name))),
+            .prop_filter("a server must remain", |(old, new)| {
+                old.chars().any(|name| new.contains(name))
+            }),
         order in Just(vec!['a', 'b', 'c', 'd', 'e']).prop_shuffle(),
         rollback_after in prop::option::of(1_usize..=5),
         pause_ms in prop_oneof![0_u64..100, 0_u64..3_000],
@@ -545,7 +549,9 @@ proptest! {
     #[test]
     fn any_change_and_rollback_keeps_all_clients_served(
         (old, new) in (arbitrary_list(), arbitrary_list())
-            .prop_filter("a server must remain", |(old, new)| old.chars().any(|name| new.contains(name))),
+            .prop_filter("a server must remain", |(old, new)| {
+                old.chars().any(|name| new.contains(name))
+            }),
         order in Just(vec!['a', 'b', 'c', 'd', 'e']).prop_shuffle(),
         rollback_after in prop::option::of(1_usize..=5),
         downtime_ms in prop_oneof![0_u64..300, 0_u64..2_000],

@@ -1,7 +1,7 @@
 //! Runs backups on the secondary, on a schedule and for clients (ADR 99).
 //!
-//! Each backup is a process of its own, `understudy backup --here`. A scheduled one writes its result
-//! to a file, so it survives a restart of the daemon.
+//! Each backup is a process of its own, `understudy backup --here`. A scheduled one writes its
+//! result to a file, so it survives a restart of the daemon.
 
 mod record;
 mod scheduler;
@@ -55,8 +55,8 @@ pub(super) fn perform_step(node: &Arc<Node>, request: &BackupRequest) -> Result<
     Ok(json!(engine::Confirmed { schema: SCHEMA }))
 }
 
-/// Returns the in-sync secondary. If that is this node, it first receives the writes that the primary
-/// may still buffer.
+/// Returns the in-sync secondary. If that is this node, it first receives the writes that the
+/// primary may still buffer.
 fn locate_secondary(node: &Arc<Node>, module: &Module) -> Result<BackupLocation, Failure> {
     let (name, operation) = (&module.name, format!("cannot back up {}", module.name));
     if module.kind != ModuleKind::Mirror || module.is_dataless {

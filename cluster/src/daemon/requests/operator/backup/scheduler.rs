@@ -24,7 +24,8 @@ const RESPAWN_DELAY: Duration = Duration::from_secs(30);
 /// The size in bytes at which the output of a backup is truncated.
 const MAX_LOG_BYTES: u64 = 4 << 20;
 
-/// Starts the thread, which also cancels abandoned sessions. It runs for as long as the daemon does.
+/// Starts the thread, which also cancels abandoned sessions. It runs for as long as the
+/// daemon does.
 pub fn spawn_scheduler(node: &Arc<Node>) -> io::Result<()> {
     let node = Arc::downgrade(node);
     let poll_loop = move || {
@@ -236,7 +237,8 @@ impl ModuleSchedule {
     fn limit_log_size(&self) {
         let path = self.files.log_path();
         if fs::metadata(&path).is_ok_and(|metadata| metadata.len() > MAX_LOG_BYTES) {
-            // The backup appends, so it continues at the start. A failure is retried at the next poll.
+            // The backup appends, so it continues at the start. A failure is retried at
+            // the next poll.
             let _ = File::options().write(true).truncate(true).open(path);
         }
     }
