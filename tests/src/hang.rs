@@ -14,7 +14,8 @@ my %seen;
 while (my @threads = grep { !$seen{$_}++ } map { /(\d+)$/ } glob "/proc/$pid/task/*") {
     for my $thread (@threads) {
         for my $request (0x4206, 0x4207) {
-            syscall($ptrace, $request, $thread + 0, 0, 0) == 0 or $thread != $pid or die "ptrace: $!";
+            syscall($ptrace, $request, $thread + 0, 0, 0) == 0
+                or $thread != $pid or die "ptrace: $!";
         }
     }
 }

@@ -13,7 +13,8 @@ const REOWN_FUNCTION: &str = concat!(
     "reown() { find /usr -xdev -type f -perm /6000 $1 $2 -exec ",
     r#"sh -c 'm=$(stat -c %a "$1"); chown "$0" "$1"; chmod $m "$1"' $3 {} \; ; "#,
     "find / $(findmnt -nlo TARGET -O rw -t ext4,xfs,btrfs,zfs,tmpfs) -xdev ",
-    r"-regex '/var/lib/\(container[ds]\|docker\|lxc\|machines\)\(/.*\)?' -prune -o $1 $2 -execdir chown -h $3 {} +; }"
+    r"-regex '/var/lib/\(container[ds]\|docker\|lxc\|machines\)\(/.*\)?' -prune ",
+    "-o $1 $2 -execdir chown -h $3 {} +; }"
 );
 /// The lowest ID of an ordinary user, and the lowest ID above those.
 const ID_LIMITS: [u32; 2] = [1000, 60_000];

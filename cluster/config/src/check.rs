@@ -11,6 +11,7 @@ use cluster_core::quorum::fence::longest_io_suspension;
 use fsrepl::engine::mount::{labels, scratch};
 use fsrepl_net::wire::keys::{KeyError, KeyRing};
 use fsrepl_types::report::{FailureKind, format_bytes};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fmt;
@@ -23,7 +24,7 @@ use vip::host::{FindError, Snapshot, is_in_network};
 
 /// The severity of a configuration check's result.
 #[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema,
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {

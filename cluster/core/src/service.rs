@@ -4,15 +4,17 @@
 //! |---|---|---|---|
 //! | Stopped | start | Starting | |
 //! | Starting | started | Up | |
-//! | Starting, Up | failure or start timeout | Stopping, then Starting | reported as `exhausted` beyond `max_restarts` |
+//! | Starting, Up | failure or start timeout | Stopping, then Starting | see below |
 //! | Starting, Up | restart | Stopping, then Starting | requested by the operator |
 //! | Starting, Up | stop, or a check with the `stop` policy | Stopping, then Stopped | |
 //! | Starting, Up | a check with the `wait` policy | Stopping, then Waiting | |
 //! | Waiting | wait cleared | Starting | |
 //! | Stopping | stopped | the planned state | repeated failures back off first |
-//! | Backoff | delay over, restart or reset | Starting | Waiting instead if the service is suspended |
+//! | Backoff | delay over, restart or reset | Starting | Waiting if the service is suspended |
 //! | Stopping | timeout | Stopping | stops with force, then kills |
 //! | Up | missing application | Stopping, then Starting | not counted as a failure |
+//!
+//! A failure beyond `max_restarts` is reported as `exhausted`.
 //!
 //! During maintenance, failures are ignored, and every start leads to Waiting instead.
 

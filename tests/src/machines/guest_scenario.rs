@@ -27,7 +27,8 @@ for name in proc sys dev; do $b mount --move /$name $name; done
 $b ln -s /run var/run
 export PATH=/usr/sbin:/usr/bin UNDERSTUDY_IN_GUEST=1
 exec $b switch_root . /bin/sh -c 'cat "$UNDERSTUDY_BIN" > /dev/null
-mkfs.ext4 -q -E nodiscard,assume_storage_prezeroed=1 $DISK && mount $DISK /var/tmp && "$PROGRAM" --exact "$TEST" --nocapture --color never > /dev/ttyS1 2>&1
+mkfs.ext4 -q -E nodiscard,assume_storage_prezeroed=1 $DISK && mount $DISK /var/tmp &&
+    "$PROGRAM" --exact "$TEST" --nocapture --color never > /dev/ttyS1 2>&1
 stty -F /dev/ttyS1 sane # returns when all is sent
 echo b > /proc/sysrq-trigger'
 "#;

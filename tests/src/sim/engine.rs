@@ -127,7 +127,8 @@ impl Engine {
         matches!(
             &self.role,
             EngineRole::Primary(primary)
-                if !self.fails_requests && primary.pending.iter().any(|pending| !pending.acked_early)
+                if !self.fails_requests
+                    && primary.pending.iter().any(|pending| !pending.acked_early)
         )
     }
 

@@ -91,8 +91,8 @@ fn assert_unreplicated_file_in_conflict_copy(site: &Site) {
         "{response}"
     );
     let lag = || {
-        crate::console::call_api_as_admin(site, 0, &format!("modules/{MODULE}/lag"), &[])["lag"]["bytes"]
-            .as_u64()
+        let path = format!("modules/{MODULE}/lag");
+        crate::console::call_api_as_admin(site, 0, &path, &[])["lag"]["bytes"].as_u64()
     };
     tests::engine::poll_until_some(REACTION_TIMEOUT, lag)
         .expect("the secondary's console reports the replication lag");

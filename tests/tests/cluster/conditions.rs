@@ -95,7 +95,8 @@ fn start_with_audit(site: &mut Site) {
         run(
             node,
             r#"touch codes; cd $CONFIG/modules/ledger; sed -i '1a audit = "audit"' module.toml
-            printf '#!/bin/sh\n[ $UNDERSTUDY_SERVING = 0 ] || cat %s/codes\n' $LAB > audit; chmod 755 audit"#,
+            printf '#!/bin/sh\n[ $UNDERSTUDY_SERVING = 0 ] || cat %s/codes\n' $LAB > audit
+            chmod 755 audit"#,
         );
     }
     site.perform_first_start();
@@ -359,7 +360,8 @@ fn stalled_commits_on_a_congested_link_are_reported() {
         for node in &site.nodes {
             wait_until(
                 node,
-                r"fails 1 '' understudy status --check && understudy status | grep -E '\[(writes_stalled|congested)]'",
+                r"fails 1 '' understudy status --check &&
+                    understudy status | grep -E '\[(writes_stalled|congested)]'",
             );
         }
         assert!(writers.try_wait().expect("poll the writers").is_none());
@@ -409,7 +411,8 @@ fn module_on_one_node_passes_the_configuration_check() {
         run(
             &site.nodes[0],
             r#"mkdir $CONFIG/modules/only; cd $CONFIG/modules/only
-            printf 'schema = 1\nkind = "service"\nnodes = ["a"]\n[application]\nrun = ["/bin/sleep", "600"]\n' > module.toml
+            printf '%s\n' 'schema = 1' 'kind = "service"' 'nodes = ["a"]' \
+                '[application]' 'run = ["/bin/sleep", "600"]' > module.toml
             understudy config apply"#,
         );
         (site.nodes.iter()).for_each(|node| drop(node.run_cli(["config", "check"])));

@@ -31,7 +31,8 @@ for program in "$hand" /bin/sh /bin/cat /bin/rm; do
         cp -L "$file" "$root$file"
     done
 done
-mkdir -p "$root/bin" "$root/data" "$root/proc" "$root/dev" "$root/sys" "$root/etc" "$root/run" "$root/tmp"
+mkdir -p "$root/bin" "$root/data" "$root/proc" "$root/dev" "$root/sys" \
+    "$root/etc" "$root/run" "$root/tmp"
 cp -L /bin/sh /bin/cat /bin/rm "$root/bin/"
 for name in changed removed; do echo image > "$root/etc/$name.txt"; done
 strip -o "$root/bin/hand" "$hand"
@@ -136,12 +137,17 @@ fn fail_over_and_switch_back(mut site: Site, name: &str) {
 /// A script that mounts Debian's Docker (`$1`) over any other installation. It uses crun, because
 /// runc requires cgroups.
 const INSTALL_DOCKER: &str = r#"set -e
-for own in /run /dev/shm /etc/docker /opt/containerd /var/lib/containers; do mkdir -p $own; mount -t tmpfs -o mode=755 tmpfs $own; done
+for own in /run /dev/shm /etc/docker /opt/containerd /var/lib/containers; do
+    mkdir -p $own
+    mount -t tmpfs -o mode=755 tmpfs $own
+done
 umount -l /sys/fs/cgroup || :
 mount -t cgroup2 none /sys/fs/cgroup
 mount -o remount,bind,ro /sys/fs/cgroup
 mount --bind "$1" /usr/local/bin
-echo '{"default-runtime": "crun", "runtimes": {"crun": {"path": "/usr/bin/crun", "runtimeArgs": ["--cgroup-manager=disabled"]}}}' > /etc/docker/daemon.json
+echo '{"default-runtime": "crun", "runtimes": {
+    "crun": {"path": "/usr/bin/crun", "runtimeArgs": ["--cgroup-manager=disabled"]}
+}}' > /etc/docker/daemon.json
 "#;
 
 fn run_shell_script(host: &Host, script: &str, path: &Path) -> String {

@@ -19,7 +19,10 @@ pub fn start_with_gate(lab: &Arc<Lab>, setup: Setup) -> Site {
 
 pub fn add_gate(lab: &Lab, site: &Site) {
     let wrapper = format!(
-        r#"run = ["/bin/sh", "-c", "trap 'while [ -e {}/gate ]; do sleep 0.05; done; kill $!; wait; exit' TERM; \"$@\" & wait $!", "sh", "#,
+        concat!(
+            r#"run = ["/bin/sh", "-c", "trap 'while [ -e {}/gate ]; do sleep 0.05; done; "#,
+            r#"kill $!; wait; exit' TERM; \"$@\" & wait $!", "sh", "#
+        ),
         lab.dir.display()
     );
     for node in &site.nodes {

@@ -32,7 +32,9 @@ settings.load("/dev/null")
 login.guess(settings)
 login.parse_string(user + "%secret")
 share = libsmb_samba_internal.Conn(server, "share", settings, login)
-at, copy, source = share.list("", name)[0]["size"], share.create(name, DesiredAccess=SEC_FILE_WRITE_DATA), open(source, "rb")
+at = share.list("", name)[0]["size"]
+copy = share.create(name, DesiredAccess=SEC_FILE_WRITE_DATA)
+source = open(source, "rb")
 source.seek(at)
 while piece := source.read(1 << 20):
     at += share.write(copy, piece, at)

@@ -15,10 +15,13 @@ verb=$1
 shift
 for unit; do :; done
 pid=$(cat "$STAND_IN/pids/$unit" 2> /dev/null)
-lives() { [ -n "$pid" ] && kill -0 "$pid" 2> /dev/null && ! grep -q '^State:.Z' "/proc/$pid/status"; }
+lives() {
+    [ -n "$pid" ] && kill -0 "$pid" 2> /dev/null && ! grep -q '^State:.Z' "/proc/$pid/status"
+}
 case $verb in
     cat) [ -e "$STAND_IN/units/$unit" ] ;;
-    is-enabled) if [ -e "$STAND_IN/enabled/$unit" ]; then echo enabled; else echo disabled; exit 1; fi ;;
+    is-enabled)
+        if [ -e "$STAND_IN/enabled/$unit" ]; then echo enabled; else echo disabled; exit 1; fi ;;
     disable) rm "$STAND_IN/enabled/$unit" ;;
     is-active) if lives; then echo active; else echo inactive; exit 3; fi ;;
     start)

@@ -219,7 +219,8 @@ case $text in
             printf 'ORA-01157: cannot identify/lock data file 4\n'
             exit 1
         fi
-        setsid bash -c 'exec -a ora_pmon_SHOP "$0" 600' "$STAND_IN/ora_pmon_shop" < /dev/null > /dev/null 2>&1 &
+        setsid bash -c 'exec -a ora_pmon_SHOP "$0" 600' "$STAND_IN/ora_pmon_shop" \
+            < /dev/null > /dev/null 2>&1 &
         echo $! > "$STAND_IN/open"
         printf 'SALES\nSTOCK\n' > "$STAND_IN/closed"
         ;;
@@ -230,7 +231,9 @@ case $text in
     *'"SALES" OPEN'*) echo STOCK > "$STAND_IN/closed" ;;
     *'"STOCK" OPEN'*) echo ORA-01157; exit 1 ;;
     *SHUTDOWN*)
-        case $text in *IMMEDIATE*) [ ! -e "$STAND_IN/backup" ] || { echo ORA-01149; exit 1; } ;; esac
+        case $text in
+            *IMMEDIATE*) [ ! -e "$STAND_IN/backup" ] || { echo ORA-01149; exit 1; } ;;
+        esac
         open && kill "$(cat "$STAND_IN/open")"; rm -f "$STAND_IN/open" ;;
     *'v$instance'*) open || refused; echo OPEN ;;
     *open_mode*) open || refused; [ ! -e "$STAND_IN/hangs" ] || sleep 600; cat "$STAND_IN/mode" ;;
@@ -352,9 +355,13 @@ const SQLCMD: &str = r#"
 for text; do :; done
 pid=$(cat "$STAND_IN/server" 2> /dev/null)
 [ -n "$pid" ] && kill -0 "$pid" 2> /dev/null || { echo 'TCP Provider: Error code 0x2749'; exit 1; }
-[ "$SQLCMDUSER" = watcher ] && [ "$SQLCMDPASSWORD" = secret ] || { echo "Login failed for user '$SQLCMDUSER'."; exit 1; }
+[ "$SQLCMDUSER" = watcher ] && [ "$SQLCMDPASSWORD" = secret ] ||
+    { echo "Login failed for user '$SQLCMDUSER'."; exit 1; }
 case $text in
-    *state_desc*) echo 'standby RESTORING'; echo >> "$STAND_IN/looked"; [ "$(wc -l < "$STAND_IN/looked")" -gt 2 ] || echo 'shop RECOVERING' ;;
+    *state_desc*)
+        echo 'standby RESTORING'
+        echo >> "$STAND_IN/looked"
+        [ "$(wc -l < "$STAND_IN/looked")" -gt 2 ] || echo 'shop RECOVERING' ;;
     *master_files*) printf '/var/opt/mssql/data/master.mdf\n/srv/far/shop.ldf\n' ;;
     *delayed_durability*) echo shop ;;
     *page_verify*) ;;
@@ -442,9 +449,14 @@ case "$1 $2" in
     "kubectl --kubeconfig") printf system:node:one ;;
     "kubectl get")
         pid=$(cat "$STAND_IN/server" 2> /dev/null)
-        [ -n "$pid" ] && kill -0 "$pid" 2> /dev/null || { echo 'The connection to the server was refused' >&2; exit 1; }
+        [ -n "$pid" ] && kill -0 "$pid" 2> /dev/null ||
+            { echo 'The connection to the server was refused' >&2; exit 1; }
         case $* in
-            *--raw*) if [ ! -e "$STAND_IN/looked" ]; then touch "$STAND_IN/looked"; echo '[-]etcd failed'; exit 1; fi; echo ok ;;
+            *--raw*)
+                if [ ! -e "$STAND_IN/looked" ]; then
+                    touch "$STAND_IN/looked"; echo '[-]etcd failed'; exit 1
+                fi
+                echo ok ;;
             *"node one "*) cat "$STAND_IN/node" ;;
         esac
         ;;
@@ -618,9 +630,13 @@ case $1 in
     define) [ -e "$state" ] || echo 'shut off' > "$state" ;;
     domstate) [ -e "$state" ] || exit 1; cat "$state"; echo ;;
     start) echo running > "$state" ;;
-    shutdown) if [ -e "$STAND_IN/pressed" ]; then echo 'shut off' > "$state"; else touch "$STAND_IN/pressed"; fi ;;
+    shutdown)
+        if [ -e "$STAND_IN/pressed" ]; then echo 'shut off' > "$state"
+        else touch "$STAND_IN/pressed"; fi ;;
     destroy) echo 'shut off' > "$state" ;;
-    domblklist) printf 'file disk vda %s/disk.qcow2\nfile cdrom sda -\nblock disk vdb /dev/sdz\n' "$IMAGES" ;;
+    domblklist)
+        printf 'file disk vda %s/disk.qcow2\nfile cdrom sda -\nblock disk vdb /dev/sdz\n' \
+            "$IMAGES" ;;
     dumpxml) cat "$IMAGES/domain.xml" ;;
     qemu-agent-command) [ -e "$STAND_IN/agent" ] ;;
 esac

@@ -10,22 +10,31 @@ use tests::pair::Pair;
 /// A Perl script that creates an idmapped mount of `$ARGV[0]` at `/mnt`. Debian 12's mount(8)
 /// cannot do that, so it calls `open_tree`, `mount_setattr` and `move_mount` by number.
 const MOUNT_SCRIPT: &str = r#"
-my $pid = open(my $child, "-|", "unshare", "--user", "sh", "-c", "echo; exec sleep 60") or die; <$child>;
-for (qw(uid gid)) { open(my $map, ">", "/proc/$pid/${_}_map") or die; syswrite($map, "0 100000 65536") or die "map: $!" }
+my $pid = open(my $child, "-|", "unshare", "--user", "sh", "-c", "echo; exec sleep 60") or die;
+<$child>;
+for (qw(uid gid)) {
+    open(my $map, ">", "/proc/$pid/${_}_map") or die;
+    syswrite($map, "0 100000 65536") or die "map: $!"
+}
 open(my $users, "<", "/proc/$pid/ns/user") or die; kill "KILL", $pid;
 my ($none, $to, $idmap) = ("", "/mnt", pack("Q4", 0x100000, 0, 0, fileno $users));
 my $tree = syscall(428, -100, $ARGV[0], 1);
-syscall(442, $tree, $none, 0x1000, $idmap, 32) == 0 and syscall(429, $tree, $none, -100, $to, 4) == 0 or die "mount: $!""#;
+syscall(442, $tree, $none, 0x1000, $idmap, 32) == 0
+    and syscall(429, $tree, $none, -100, $to, 4) == 0 or die "mount: $!""#;
 
 const WORKLOAD_SCRIPT: &str = r#"set -e; cd /mnt
 as() { setpriv --reuid="$1" --regid="$1" --clear-groups sh -ec "$2"; }
-as 100000 'umask 0; mkdir open; for name in written cut grown by-root; do echo x > $name; chmod 6777 $name; done'
-as 101000 'umask 22; echo x > open/own; echo x >> written; truncate -s 1 cut; fallocate -l 9000 grown'
+as 100000 'umask 0; mkdir open
+    for name in written cut grown by-root; do echo x > $name; chmod 6777 $name; done'
+as 101000 'umask 22; echo x > open/own
+    echo x >> written; truncate -s 1 cut; fallocate -l 9000 grown'
 as 101000 'mkdir open/team; chmod 2775 open/team; setfacl -d -m u:100005:rx open/team'
 if as 101000 'touch forbidden'; then exit 1; fi
 echo x >> by-root; truncate -s 1 by-root; chown 100033 open
-setfattr -n trusted.mark -v 1 cut; getfattr -m - cut | grep -q mark; [ -z "$(as 101000 'getfattr -m - cut')" ]
-# The tree checker runs outside the engine's PID namespace, counts as unprivileged, and would not see this attribute.
+setfattr -n trusted.mark -v 1 cut; getfattr -m - cut | grep -q mark
+[ -z "$(as 101000 'getfattr -m - cut')" ]
+# The tree checker runs outside the engine's PID namespace, counts as unprivileged,
+# and would not see this attribute.
 setfattr -x trusted.mark cut"#;
 
 const STAT_SCRIPT: &str =

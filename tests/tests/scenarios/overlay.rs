@@ -10,7 +10,9 @@ use tests::pair::Pair;
 /// `$1` is the host's scratch directory, and `$2` the replicated directory.
 const MOUNT_SCRIPT: &str = r#"set -e
 cd "$1"; mkdir -p lower/dir/below merged "$2/upper" "$2/work"
-for name in kept changed removed renamed covered dir/inner dir/below/deep; do echo "lower $name" > "lower/$name"; done
+for name in kept changed removed renamed covered dir/inner dir/below/deep; do
+    echo "lower $name" > "lower/$name"
+done
 mount -t overlay overlay -o "lowerdir=lower,upperdir=$2/upper,workdir=$2/work" merged"#;
 
 const WORKLOAD_SCRIPT: &str = r#"set -e
@@ -25,7 +27,9 @@ for n in $(seq 1 2 200); do mv "file$n" "dir/file$n"; done
 ln dir/file1 link; chmod 4750 link; setfattr -n user.colour -v red link
 for n in $(seq 50); do echo "$n" > kept.new; mv kept.new kept; done"#;
 
-const LIST_SCRIPT: &str = r#"cd "$1/merged"; find . -type f | sort | xargs grep -H ''; find . -printf '%p %y %m %n\n' | grep -v '^\. ' | sort"#;
+const LIST_SCRIPT: &str = r#"cd "$1/merged"
+find . -type f | sort | xargs grep -H ''
+find . -printf '%p %y %m %n\n' | grep -v '^\. ' | sort"#;
 
 fn run_script(host: &Host, script: &str, dir: &Path) -> String {
     host.run([

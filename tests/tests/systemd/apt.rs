@@ -17,7 +17,8 @@ echo 'deb [trusted=yes] file:/repo ./' > /etc/apt/sources.list
 index() {
     for deb in *.deb; do
         dpkg-deb -f $deb
-        printf 'Filename: ./%s\nSize: %s\nSHA256: %s\n\n' $deb $(stat -c %s $deb) $(sha256sum $deb | cut -c -64)
+        printf 'Filename: ./%s\nSize: %s\nSHA256: %s\n\n' \
+            $deb $(stat -c %s $deb) $(sha256sum $deb | cut -c -64)
     done > Packages
 }
 repack() {
@@ -26,7 +27,8 @@ repack() {
 }
 create() {
     mkdir -p /tmp/$1/DEBIAN
-    printf 'Package: %s\nVersion: 1\nArchitecture: all\nMaintainer: none\nDepends: %s\nDescription: test\n' \
+    printf 'Package: %s\nVersion: 1\nArchitecture: all\nMaintainer: none
+Depends: %s\nDescription: test\n' \
         $1 "$2" > /tmp/$1/DEBIAN/control
     printf '#!/bin/sh\n%s\n' "$3" > /tmp/$1/DEBIAN/postinst; chmod 755 /tmp/$1/DEBIAN/postinst
     dpkg-deb -Znone -b /tmp/$1 .
@@ -36,7 +38,8 @@ DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends memcac
 repack memcached 's/^Version: .*/Version: 9:1/'
 repack anacron 's/^Depends: /Depends: crash, /'
 create wanted 'memcached (>= 9:1), nginx-light, rpcbind' 'kill -INT -$(cat /run/installer)'
-create crash dpkg '[ -e /crashed ] || { touch /crashed; kill -KILL -$(cat /run/installer) $PPID 0; }'
+create crash dpkg \
+    '[ -e /crashed ] || { touch /crashed; kill -KILL -$(cat /run/installer) $PPID 0; }'
 index
 printf '#!/bin/sh\nexit 0\n' > /usr/sbin/policy-rc.d; chmod 755 /usr/sbin/policy-rc.d"#;
 

@@ -10,7 +10,7 @@
 //! | `set_up` | both nodes | Configures and starts the application, as on a single server |
 //! | `store ITEM` | the secondary | Stores the item |
 //! | `list` | the secondary | Prints all items; alternatively `list_on_primary` |
-//! | `is_durable ITEM` | the primary | Optional: succeeds once an application that writes lazily has saved the item |
+//! | `is_durable ITEM` | the primary | Optional: succeeds once a lazy writer has saved the item |
 //! | `administer` | the primary | Optional: runs an administration tool |
 
 use super::{Machine, Pair, REACTION_TIMEOUT};

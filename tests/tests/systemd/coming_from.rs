@@ -20,10 +20,12 @@ my $port = IO::Socket::INET->new(LocalPort => 8800, Listen => 9, ReuseAddr => 1)
 $SIG{PIPE} = "IGNORE";
 while (my $client = $port->accept) {
     syswrite($orders, " $1") if <$client> =~ /(\w+)/;
-    sysseek($orders, 0, 0); sysread($orders, my $all, 999); print $client hostname, ":$all"; close $client;
+    sysseek($orders, 0, 0); sysread($orders, my $all, 999);
+    print $client hostname, ":$all"; close $client;
 }
 END
-printf '[Service]\nUser=shop\nExecStart=/usr/bin/perl /opt/shop/serve\n[Install]\nWantedBy=multi-user.target\n' > /etc/systemd/system/shop.service
+printf '[Service]\nUser=shop\nExecStart=/usr/bin/perl /opt/shop/serve
+[Install]\nWantedBy=multi-user.target\n' > /etc/systemd/system/shop.service
 systemctl daemon-reload"#;
 
 const KEEPALIVED: &str = r#"set -e; cat > /etc/keepalived/keepalived.conf <<END
@@ -45,12 +47,14 @@ vrrp_instance VI_1 {
     }
 }
 END
-own=$(ip -o address show to 10.0.0.0/24 | cut -d ' ' -f 2); ip link set "$own" down; ip link set "$own" name eth0 up"#;
+own=$(ip -o address show to 10.0.0.0/24 | cut -d ' ' -f 2)
+ip link set "$own" down; ip link set "$own" name eth0 up"#;
 
 const PACEMAKER: &str = r#"set -e; rm /srv/shop/orders; install -d -o shop /srv/drbd0
 pcs cluster cib /run/cib; pcs='pcs -f /run/cib'
 $pcs property set stonith-enabled=false
-$pcs resource create shop-files ocf:heartbeat:Filesystem device=/srv/drbd0 directory=/srv/shop fstype=none options=bind --group shop
+$pcs resource create shop-files ocf:heartbeat:Filesystem \
+    device=/srv/drbd0 directory=/srv/shop fstype=none options=bind --group shop
 $pcs resource create shop-address ocf:heartbeat:IPaddr2 ip=10.0.0.100 cidr_netmask=24 --group shop
 $pcs resource create shop-server systemd:shop --group shop
 pcs cluster cib-push /run/cib --config"#;

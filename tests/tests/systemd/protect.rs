@@ -18,7 +18,8 @@ systemctl daemon-reload; systemctl enable --now shop";
 /// given number. It fails if the operation has fewer steps.
 const KILL_WORKER: &str = r#"alarm 300;
 sub pause { select undef, undef, undef, 0.002 }
-pause until ($path) = grep { index($ARGV[1], $_) < 0 } glob "/run/understudy/node/operations/*.journal";
+pause until ($path) = grep { index($ARGV[1], $_) < 0 }
+    glob "/run/understudy/node/operations/*.journal";
 open $journal, "<", $path or die $!;
 until ($text =~ /"event":"finished"/) {
     pause unless sysread $journal, $text, 65536, length $text;

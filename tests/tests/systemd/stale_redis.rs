@@ -21,7 +21,8 @@ while (accept(my $client, $socket)) { print $client $value; close $client; }
 END
 cd /etc/systemd/system
 printf '[Socket]\nListenStream=8800\n' > word.socket
-printf '[Unit]\nRequires=word.socket\nAfter=word.socket\n[Service]\nExecStart=/usr/bin/perl /opt/word\n' > word.service
+printf '[Unit]\nRequires=word.socket\nAfter=word.socket
+[Service]\nExecStart=/usr/bin/perl /opt/word\n' > word.service
 systemctl daemon-reload
 cat > /etc/understudy/modules/word/module.toml <<'END'
 schema = 1

@@ -22,9 +22,13 @@ until [ -e /run/offline-$1 ]; do sleep 0.1; done
 END
 chmod 755 /opt/serve
 cd /etc/systemd/system
-server() { printf '[Service]\nType=notify\nNotifyAccess=all\nKillMode=mixed\nExecStart=/opt/serve %s %s\n' $1 $2; }
+server() {
+    printf '[Service]\nType=notify\nNotifyAccess=all\nKillMode=mixed
+ExecStart=/opt/serve %s %s\n' $1 $2
+}
 printf '[Service]\nType=oneshot\nExecStart=/bin/sleep 3\n' > shop-prepare.service
-{ server db 0; printf '[Unit]\nRequires=shop-prepare.service\nAfter=shop-prepare.service\n'; } > shop-db.service
+{ server db 0; printf '[Unit]\nRequires=shop-prepare.service\nAfter=shop-prepare.service\n'; } \
+    > shop-db.service
 { server web 3; printf '[Unit]\nPartOf=shop.target\n'; } > shop-web.service
 printf '[Unit]\nWants=shop-web.service\n' > shop.target
 printf '[Unit]\nStartLimitIntervalSec=0\n[Service]\nRestart=always\nRestartSec=1\n%s\n' \
@@ -47,7 +51,10 @@ directory = "/srv/shop"
 [[virtual_ip]]
 address = "10.0.0.100/24"
 [application]
-units = ["shop-db.service", "shop.target", "shop-recorder.service", "shop-api.socket", "shop-api.service", "shop-job.timer"]
+units = [
+    "shop-db.service", "shop.target", "shop-recorder.service",
+    "shop-api.socket", "shop-api.service", "shop-job.timer"
+]
 [[check]]
 name = "recorder"
 kind = "unit"

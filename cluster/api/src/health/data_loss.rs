@@ -108,12 +108,11 @@ mod tests {
             "the current content of /srv/db on b, which is replaced by a copy from a, the sync \
              source"
         );
-        assert!(
-            describe_data_loss(Accept::Outdated, &module, "a", Some("2026-01-02T03:04:05Z")).contains(
-                "everything that b wrote after a was last up to date (at 2026-01-02T03:04:05Z or \
+        let loss = describe_data_loss(Accept::Outdated, &module, "a", Some("2026-01-02T03:04:05Z"));
+        assert!(loss.contains(
+            "everything that b wrote after a was last up to date (at 2026-01-02T03:04:05Z or \
                  later)"
-            )
-        );
+        ));
         assert!(
             describe_data_loss(Accept::Inconsistent, &module, "a", None)
                 .contains("a resync is incomplete or a disk was replaced or restored")

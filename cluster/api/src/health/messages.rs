@@ -16,7 +16,7 @@
 //! | `{retry}` | ` at 17:44:30 UTC`, the time of the next attempt, if it is known |
 //! | `{swap}` | [`SWAP_TO_FIXED_PEER`], if the peer is an in-sync secondary |
 //! | `{why}` | the cause of the failure, with the application's last output |
-//! | `{followed}`, `{complete}` | [`STILL_REPLICATING`] and [`describe_guarantee`], where they apply |
+//! | `{followed}`, `{complete}` | [`STILL_REPLICATING`] and [`describe_guarantee`], if any |
 //! | `{lost}` | the known data loss while a node is serving; see [`data_loss_text`] |
 
 use super::ConditionCode;

@@ -244,7 +244,8 @@ fn template_manifests_match_their_files() {
 #[test]
 fn template_defines_all_variables_of_templates_it_includes() {
     let variables = |template| {
-        parse_module(&render_template(template, &example_values(template, |_| true)).unwrap()).1["variables"]
+        let files = render_template(template, &example_values(template, |_| true)).unwrap();
+        parse_module(&files).1["variables"]
             .as_table()
             .unwrap()
             .clone()

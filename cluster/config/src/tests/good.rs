@@ -173,15 +173,24 @@ name = "c"
 key_file = "/etc/keys/c"
 profile = "wan"
 node = [
-    { name = "a", addresses = [{ bind = "192.168.0.1", advertise = "203.0.113.1", roles = ["heartbeat"] }, "fd00::1"] },
+    { name = "a", addresses = [
+        { bind = "192.168.0.1", advertise = "203.0.113.1", roles = ["heartbeat"] },
+        "fd00::1"
+    ] },
     { name = "b", addresses = [{ bind = "203.0.113.2", roles = ["heartbeat"] }, "fd00::2"] },
 ]
 times = { heartbeat_interval = "500ms", settle = "2m" }
 ports = { heartbeat = 7500, http = 8080 }
 quorum = { kind = "tiebreaker", address = "192.168.0.254" }
 fence = { command = ["fence/ipmi", "--off"], timeout = "10s" }
-notify = { command = ["/bin/tell"], webhook = "https://hooks.example.org/x", mail_server = "smtps://u:p@mail.example.org", mail_from = "a@example.org", mail_to = ["Ops <b@example.org>"] }
 http = { tls_port = 7443, certificate = "tls.pem", key = "tls.key", token_file = "token" }
+
+[notify]
+command = ["/bin/tell"]
+webhook = "https://hooks.example.org/x"
+mail_server = "smtps://u:p@mail.example.org"
+mail_from = "a@example.org"
+mail_to = ["Ops <b@example.org>"]
 "#,
     );
     let cluster = dir.load_cluster_config();

@@ -19,26 +19,26 @@ use std::path::{Path, PathBuf};
 pub(super) const CLUSTER: &str = r#"schema = 1
 name = "demo"
 key_file = "cluster.key"
-profile = "lan"                            # lan | virtual | wan | fast: detection times; each can be set
+profile = "lan"                            # lan | virtual | wan | fast: detection times
 
 [[node]]
 name = "node1"
-addresses = ["10.0.0.1", "10.1.0.1"]       # in order of networks; or a table per network with roles, bind and advertise addresses
+addresses = ["10.0.0.1", "10.1.0.1"]       # in order of networks; or a table per network
 
 [[node]]
 name = "node2"
 addresses = ["10.0.0.2", "10.1.0.2"]
 
-[quorum]                                   # optional: without it, isolation lets both go on, and is healed afterwards by rule
+[quorum]                                   # optional: without it, isolated nodes both continue
 kind = "witness"                           # witness | etcd | tiebreaker (a ping, weaker, said so)
 address = "10.0.0.9:7409"
-key_file = "witness.key"                   # authorises voting and nothing else; the witness holds one per cluster in --keys DIR
+key_file = "witness.key"                   # authorises voting and nothing else
 "#;
 
 pub(super) const MODULE: &str = r#"schema = 1
 kind = "mirror"                            # mirror | farm | service (one node, restart only)
 nodes = ["node1", "node2"]
-preferred_node = "node1"                   # optional; with failback = true it returns there once in sync
+preferred_node = "node1"                   # optional; the target of a failback
 boot = "last"                              # on | off | last
 ack = "memory"
 
@@ -54,9 +54,9 @@ address = "10.0.0.100/24"
 interface = "eth0"                         # optional: found by subnet
 
 [application]
-start = "start"                            # executable in the module's folder; returns when the application is started
-stop = "stop"                              # called again with UNDERSTUDY_FORCE=1 when it outlives stop_timeout
-# or: units = ["postgresql.service"]       # or: run = ["/usr/bin/thing", "--flag"]  (kept in the foreground, watched)
+start = "start"                            # executable in the module's folder
+stop = "stop"                              # called again with UNDERSTUDY_FORCE=1 after a timeout
+# or: units = ["postgresql.service"]       # or: run = ["/usr/bin/thing", "--flag"]
 start_timeout = "60s"
 stop_timeout = "60s"
 max_restarts = 3
@@ -64,7 +64,7 @@ restart_window = "24h"
 
 [[check]]
 name = "sql"
-kind = "tcp"                               # tcp | ping | interface | process | http | unit | script | module
+kind = "tcp"                               # tcp | ping | interface | process | http | unit | ...
 address = "10.0.0.100:5432"
 interval = "5s"
 timeout = "3s"

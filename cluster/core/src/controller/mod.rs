@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! Input ─→ engine.rs  interprets the engine's reports        ─┐
-//!       ├─→ lease.rs   manages the failover lease              ├─→ failover::Machine ─→ Step ─→ Effect
+//!       ├─→ lease.rs   manages the failover lease              ├─→ failover::Machine ─→ Effect
 //!       └─→ mod.rs     peer requests, grants, operator commands ─┘
 //! ```
 //!

@@ -166,12 +166,14 @@ pub fn list_conditions(node: &Node) -> Vec<Condition> {
     (node.running.outdated_sessions.lock().iter())
         .filter(|(_, since)| since.elapsed() >= WARNING_DELAY)
         .map(|(module, _)| {
-            let text = format!("The replication connection of {module} still uses an earlier key, \
-                                address or timeout.");
-            Condition::new(ConditionCode::ConfigNotApplied, module, node.name(), text).with_next_step(
-                "It is reopened when the module is in sync and the daemons of both nodes run the \
-                 same cluster.toml.",
-            )
+            let text = format!(
+                "The replication connection of {module} still uses an earlier key, \
+                 address or timeout."
+            );
+            let step = "It is reopened when the module is in sync and the daemons of both nodes \
+                        run the same cluster.toml.";
+            Condition::new(ConditionCode::ConfigNotApplied, module, node.name(), text)
+                .with_next_step(step)
         })
         .collect()
 }

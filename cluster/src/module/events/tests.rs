@@ -197,7 +197,10 @@ fn long_texts_are_truncated() {
 
 #[test]
 fn unknown_event_kinds_are_accepted() {
-    let line = r#"{"schema":1,"seq":1,"time":"t","node":"n","module":"m","kind":"new","reason":"r","reason_code":"c","more":1}"#;
+    let line = concat!(
+        r#"{"schema":1,"seq":1,"time":"t","node":"n","module":"m","kind":"new","#,
+        r#""reason":"r","reason_code":"c","more":1}"#
+    );
     assert_eq!(
         serde_json::from_str::<Entry>(line).unwrap().kind,
         EventKind::Other

@@ -1116,7 +1116,8 @@ mod tests {
     /// Engines of an earlier version keep running while the daemon is upgraded.
     #[test]
     fn engine_status_from_earlier_version_is_decoded() {
-        let encoded = r#"{"version":3,"pid":9,"role":"primary","state":"WAIT","data":"uptodate","reason_code":"x","reason":"y","serving":true,
+        let encoded = r#"{"version":3,"pid":9,"role":"primary","state":"WAIT","data":"uptodate",
+            "reason_code":"x","reason":"y","serving":true,
             "session":false,"in_sync":false,"suspension":null,"identity":null,"resync":null}"#;
         let view: EngineView = serde_json::from_str(encoded).unwrap();
         assert_eq!(

@@ -20,14 +20,16 @@ use tests::lab::understudy_binary;
 const FUNCTIONS: &str = r#"
 fails() {
     code=$1 text=$2; shift 2; status=0; output=$("$@" 2>&1) || status=$?
-    [ $status = $code ] && [[ $output == *"$text"* ]] || { echo "$*: exit $status: $output" >&2; exit 1; }
+    [ $status = $code ] && [[ $output == *"$text"* ]] ||
+        { echo "$*: exit $status: $output" >&2; exit 1; }
 }
 listing() {
     (cd "$1" && find . -mindepth 1 -name '.understudy*' -prune -o -printf '%p %y %m %U %G %l\n' \
         -type f -printf '%p %n %s %T@\n' -exec md5sum {} + | sort)
 }
 worker() {
-    grep -o '"pid":[0-9]*' "$(ls -t $CONFIG/../run/node/operations/*.journal | head -n 1)" | tail -n 1 | cut -d: -f2
+    grep -o '"pid":[0-9]*' "$(ls -t $CONFIG/../run/node/operations/*.journal | head -n 1)" |
+        tail -n 1 | cut -d: -f2
 }
 trap 'echo "failed: $BASH_COMMAND" >&2' ERR
 "#;

@@ -11,14 +11,22 @@ use tests::sql::find_postgresql_program;
 /// four sums.
 const FUNCTIONS: &str = r#"
 export RESTIC_REPOSITORY=$LAB/repository RESTIC_PASSWORD=secret RESTIC_CACHE_DIR=$LAB/cache
-pg() { setpriv --reuid postgres --regid postgres --clear-groups env -C / LC_ALL=C PGHOST=$LAB/pg "$BIN/$1" "${@:2}"; }
-start() { pg pg_ctl start -w -t 200 -D $1 -l $LAB/pg/$2.log -o "-h '' -k $LAB/pg -p $2 -c max_wal_size=48MB -c shared_buffers=8MB $3"; }
+pg() {
+    setpriv --reuid postgres --regid postgres --clear-groups \
+        env -C / LC_ALL=C PGHOST=$LAB/pg "$BIN/$1" "${@:2}"
+}
+start() {
+    pg pg_ctl start -w -t 200 -D $1 -l $LAB/pg/$2.log \
+        -o "-h '' -k $LAB/pg -p $2 -c max_wal_size=48MB -c shared_buffers=8MB $3"
+}
 check() {
     chmod -R go+X restore; chmod 700 restore$DATA/pg
     ln -sfn $LAB/restore$SECOND/pg restore$DATA/pg/pg_wal
     start $LAB/restore$DATA/pg 5433 '-c fsync=off' || { cat pg/5433.log >&2; return 1; }
-    sums=$(pg psql -p 5433 -Atc 'SELECT sum(abalance) FROM pgbench_accounts UNION SELECT sum(tbalance) FROM pgbench_tellers
-        UNION SELECT sum(bbalance) FROM pgbench_branches UNION SELECT sum(delta) FROM pgbench_history' | wc -l)
+    sums=$(pg psql -p 5433 -Atc 'SELECT sum(abalance) FROM pgbench_accounts
+        UNION SELECT sum(tbalance) FROM pgbench_tellers
+        UNION SELECT sum(bbalance) FROM pgbench_branches
+        UNION SELECT sum(delta) FROM pgbench_history' | wc -l)
     pg pg_amcheck -p 5433 --install-missing --heapallindexed -d postgres; amcheck=$?
     pg pg_ctl stop -m immediate -D $LAB/restore$DATA/pg
     [ $sums = 1 ] && [ $amcheck = 0 ]

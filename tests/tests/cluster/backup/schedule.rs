@@ -20,8 +20,11 @@ fn missed_backup_is_reported_and_made_up_for() {
         run(
             a,
             r#"understudy stop ledger --node b; cd $CONFIG
-            printf '#!/bin/sh\necho $UNDERSTUDY_EVENT $UNDERSTUDY_CODE >> %s/events\n' $LAB > $LAB/notify; chmod 755 $LAB/notify
-            printf '[backup]\nschedule = "0 3 * * *"\ncommand = ["/bin/true"]\n' >> modules/ledger/module.toml
+            printf '#!/bin/sh\necho $UNDERSTUDY_EVENT $UNDERSTUDY_CODE >> %s/events\n' $LAB \
+                > $LAB/notify
+            chmod 755 $LAB/notify
+            printf '[backup]\nschedule = "0 3 * * *"\ncommand = ["/bin/true"]\n' \
+                >> modules/ledger/module.toml
             printf '[notify]\ncommand = ["%s/notify"]\n' $LAB >> cluster.toml
             understudy config apply"#,
         );
@@ -34,7 +37,8 @@ fn missed_backup_is_reported_and_made_up_for() {
             run(
                 node,
                 &format!(
-                    r#"sed -i 's/"since":"[^"]*"/"since":"'$(date -ud '2 days ago' +%FT%TZ)'"/' {history}"#
+                    r#"sed -i 's/"since":"[^"]*"/"since":"'$(date -ud '2 days ago' +%FT%TZ)'"/' \
+                        {history}"#
                 ),
             );
             node.reexecute_daemon();
@@ -63,11 +67,14 @@ fn schedule_follows_the_secondary_and_reports_failures() {
         run(
             a,
             r#"cd $CONFIG
-            printf '#!/bin/sh\necho $UNDERSTUDY_NODE >> %s/runs\nwhile [ -e %s/hold ]; do sleep 0.1; done\n[ ! -e %s/broken ]\n' \
+            printf '#!/bin/sh\necho $UNDERSTUDY_NODE >> %s/runs
+                while [ -e %s/hold ]; do sleep 0.1; done\n[ ! -e %s/broken ]\n' \
                 $LAB $LAB $LAB > modules/ledger/backup
-            printf '#!/bin/sh\necho $UNDERSTUDY_EVENT $UNDERSTUDY_CODE >> %s/events\n' $LAB > $LAB/notify
+            printf '#!/bin/sh\necho $UNDERSTUDY_EVENT $UNDERSTUDY_CODE >> %s/events\n' $LAB \
+                > $LAB/notify
             chmod 755 modules/ledger/backup $LAB/notify
-            printf '[backup]\nschedule = "*/2 * * * * *"\ncommand = ["backup"]\n' >> modules/ledger/module.toml
+            printf '[backup]\nschedule = "*/2 * * * * *"\ncommand = ["backup"]\n' \
+                >> modules/ledger/module.toml
             printf '[notify]\ncommand = ["%s/notify"]\n' $LAB >> cluster.toml
             understudy config apply"#,
         );

@@ -55,14 +55,17 @@ fn view_is_frozen_while_the_pair_stays_in_sync() {
         run(
             b,
             r#"diff before seen; export DATA
-            understudy backup ledger -- sh -ec '[ ! -e $DATA/.understudy ]; ls -A $DATA | grep -vq understudy'
+            understudy backup ledger -- \
+                sh -ec '[ ! -e $DATA/.understudy ]; ls -A $DATA | grep -vq understudy'
             fails 1 'Read-only' understudy backup ledger -- touch $DATA/written
             chmod 600 $DATA/tree/private 2> /dev/null && exit 1
             fails 1 'no-such-program' understudy backup ledger -- no-such-program
             fails 4 'did not finish' understudy backup ledger --timeout 200ms -- sleep 60
             # Regression tests: processes in another mount namespace were not terminated.
-            fails 4 'did not finish' understudy backup ledger --timeout 200ms -- unshare -m sleep infinity
-            orphan=$(understudy backup ledger -- sh -c 'unshare -m sh -c "sleep infinity > /dev/null 2>&1 & echo \$!"')
+            fails 4 'did not finish' \
+                understudy backup ledger --timeout 200ms -- unshare -m sleep infinity
+            orphan=$(understudy backup ledger -- \
+                sh -c 'unshare -m sh -c "sleep infinity > /dev/null 2>&1 & echo \$!"')
             [ ! -e /proc/$orphan/cwd ]
             identify() { understudy backup ledger -- find $DATA/tree -printf '%p %i %C@\n'; }
             [ "$(identify)" = "$(identify)" ]"#,
@@ -247,8 +250,10 @@ fn second_restic_backup_reads_no_content() {
         run(
             &site.nodes[0],
             r#"mkdir $DATA/tree; for n in $(seq 200); do echo $n > $DATA/tree/$n; done
-            export RESTIC_REPOSITORY=$LAB/repository RESTIC_PASSWORD=secret RESTIC_CACHE_DIR=$LAB/cache
-            restic init; back_up() { understudy backup ledger -- restic backup --json $DATA/tree | tail -n 1; }
+            export RESTIC_REPOSITORY=$LAB/repository RESTIC_PASSWORD=secret
+            export RESTIC_CACHE_DIR=$LAB/cache
+            restic init
+            back_up() { understudy backup ledger -- restic backup --json $DATA/tree | tail -n 1; }
             back_up | grep '"files_new":200,'
             back_up | grep '"files_changed":0,"files_unmodified":200,'
             touch -r $DATA/tree/7 time; echo 8 > $DATA/tree/7; touch -r time $DATA/tree/7

@@ -14,7 +14,8 @@ const GUEST_SCRIPT: &str = r#"$b stty -F /dev/ttyS1 raw
 say() { $b echo "$*" > /dev/ttyS1; }
 $b mount -t ext4 /dev/vda /disk || say broken: cannot mount the disk
 for port in /sys/class/virtio-ports/*; do
-    [ "$($b cat $port/name)" = org.qemu.guest_agent.0 ] && /bin/qemu-ga -m virtio-serial -p /dev/${port##*/} -t /run &
+    [ "$($b cat $port/name)" = org.qemu.guest_agent.0 ] &&
+        /bin/qemu-ga -m virtio-serial -p /dev/${port##*/} -t /run &
 done
 for device in /dev/input/event*; do
     { $b dd if=$device of=/dev/null bs=24 count=1 2> /dev/null; $b touch /down; } &

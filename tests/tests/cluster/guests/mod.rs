@@ -59,7 +59,8 @@ for file in passwd group; do
     cp "/etc/$file" "$own/$file"
     mount --bind "$own/$file" "/etc/$file"
 done
-grep -q '^libvirt-qemu:' /etc/passwd || echo 'libvirt-qemu:x:64055:64055::/:/usr/sbin/nologin' >> /etc/passwd
+grep -q '^libvirt-qemu:' /etc/passwd ||
+    echo 'libvirt-qemu:x:64055:64055::/:/usr/sbin/nologin' >> /etc/passwd
 grep -q '^libvirt-qemu:' /etc/group || echo 'libvirt-qemu:x:64055:' >> /etc/group
 cat > /etc/libvirt/qemu.conf <<'END'
 user = "root"
@@ -70,7 +71,8 @@ security_driver = "none"
 remember_owner = 0
 namespaces = []
 END
-printf 'unix_sock_group = "root"\nauth_unix_ro = "none"\nauth_unix_rw = "none"\n' > /etc/libvirt/libvirtd.conf
+printf 'unix_sock_group = "root"\nauth_unix_ro = "none"\nauth_unix_rw = "none"\n' \
+    > /etc/libvirt/libvirtd.conf
 exec libvirtd -d
 "#;
 

@@ -158,7 +158,8 @@ fn prometheus_scrapes_a_pair_and_evaluates_the_rules_and_the_dashboard() {
             r#"cd $CONFIG
             printf '#!/bin/sh\n[ ! -e %s/broken ]\n' $LAB > modules/ledger/backup
             chmod 755 modules/ledger/backup
-            printf '[backup]\nschedule = "*/5 * * * * *"\ncommand = ["backup"]\n' >> modules/ledger/module.toml
+            printf '[backup]\nschedule = "*/5 * * * * *"\ncommand = ["backup"]\n' \
+                >> modules/ledger/module.toml
             understudy config apply"#,
         );
         prometheus.wait_for("count(understudy_space_size_bytes) == 2");

@@ -153,7 +153,10 @@ fn every_metric_is_exported() {
         r#"understudy_http_connections_refused_total{port="public"} 6"#,
         r#"understudy_module_health_level{module="pg"} 1"#,
         r#"understudy_module_health_info{module="pg",code="failover_off"} 1"#,
-        r#"understudy_condition{module="",node="node2",code="network_failed",level="warning",acknowledged="false"} 1"#,
+        concat!(
+            r#"understudy_condition{module="",node="node2",code="network_failed","#,
+            r#"level="warning",acknowledged="false"} 1"#
+        ),
         r#"understudy_module_state{module="pg",state="PRIM"} 1"#,
         r#"understudy_module_state{module="pg",state="ALONE"} 0"#,
         r#"understudy_module_info{module="pg",kind="mirror",reason_code="in_sync"} 1"#,
