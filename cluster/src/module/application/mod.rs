@@ -335,7 +335,7 @@ fn current_boot_id() -> String {
 ///
 /// Holders in `spared`, this process and PID 1 are exempt. Returns the processes that remain after
 /// [`limits::KILL_ROUNDS`] rounds.
-pub fn kill_application_and_processes_using_directories(
+pub fn kill_directory_users(
     leaders: &[ProcessIdentity],
     directories: &[PathBuf],
     spared: &dyn Fn() -> Vec<u32>,

@@ -782,11 +782,7 @@ struct ConfigComparison {
 /// Files are edited on one node, pushed, and then reloaded on one node after the other. The peer
 /// may therefore match either the configuration that this node runs (`running`) or its current
 /// files (`files`). `peer` is `None` if the peer has not reported its configuration.
-fn peer_config_matches_neither_running_nor_files(
-    peer: Option<&str>,
-    running: &str,
-    files: Option<&str>,
-) -> bool {
+fn is_peer_config_stale(peer: Option<&str>, running: &str, files: Option<&str>) -> bool {
     peer.is_some_and(|peer| peer != running && Some(peer) != files)
 }
 
@@ -797,11 +793,7 @@ impl Mirror {
         let peer_digest = self
             .status_store
             .remote_config_digest(self.peer, &self.module.name);
-        let differs = peer_config_matches_neither_running_nor_files(
-            peer_digest.as_deref(),
-            &self.module.digest,
-            None,
-        );
+        let differs = is_peer_config_stale(peer_digest.as_deref(), &self.module.digest, None);
         let comparison = &mut self.configuration;
         if !differs {
             comparison.files = None;
@@ -821,11 +813,7 @@ impl Mirror {
             .files
             .as_ref()
             .and_then(|(_, files)| files.as_deref());
-        let stale = peer_config_matches_neither_running_nor_files(
-            peer_digest.as_deref(),
-            &self.module.digest,
-            files,
-        );
+        let stale = is_peer_config_stale(peer_digest.as_deref(), &self.module.digest, files);
         if std::mem::replace(&mut comparison.stale, stale) != stale {
             self.feed_event_to_controller(Event::PeerStale(stale));
         }
@@ -834,31 +822,27 @@ impl Mirror {
 
 #[cfg(test)]
 mod tests {
-    use super::peer_config_matches_neither_running_nor_files;
+    use super::is_peer_config_stale;
 
     /// Regression test: the files were pushed to both nodes but reloaded only on the primary. A
     /// switchover then ran the old files and failed four times.
     #[test]
     fn peer_config_that_differs_from_running_and_on_disk_config_is_detected() {
-        assert!(peer_config_matches_neither_running_nor_files(
-            Some("old"),
-            "new",
-            Some("new")
-        ));
+        assert!(is_peer_config_stale(Some("old"), "new", Some("new")));
         assert!(
-            !peer_config_matches_neither_running_nor_files(Some("new"), "old", Some("new")),
+            !is_peer_config_stale(Some("new"), "old", Some("new")),
             "the secondary reloaded first, and the switchover reloads this node too"
         );
         assert!(
-            !peer_config_matches_neither_running_nor_files(Some("old"), "old", Some("new")),
+            !is_peer_config_stale(Some("old"), "old", Some("new")),
             "neither node has reloaded yet"
         );
         assert!(
-            peer_config_matches_neither_running_nor_files(Some("own"), "old", Some("old")),
+            is_peer_config_stale(Some("own"), "old", Some("old")),
             "the files were edited only on the peer"
         );
         assert!(
-            !peer_config_matches_neither_running_nor_files(None, "old", Some("old")),
+            !is_peer_config_stale(None, "old", Some("old")),
             "the peer has not reported a digest"
         );
     }

@@ -3,8 +3,7 @@
 use super::{Actor, ApplicationStage, ProcessPurpose};
 use crate::module::application::resume::resume_in_background;
 use crate::module::application::{
-    ActorMessage, AppEvent, ApplicationSpec, StartRecord,
-    kill_application_and_processes_using_directories,
+    ActorMessage, AppEvent, ApplicationSpec, StartRecord, kill_directory_users,
 };
 use crate::module::output::log_message;
 use crate::module::process::{ProcessExit, ProcessIdentity, signal_process, signal_session};
@@ -249,12 +248,7 @@ fn kill_remaining_processes(
     } else {
         Vec::new()
     };
-    let survivors = kill_application_and_processes_using_directories(
-        leaders,
-        &directories,
-        &*spec.spared,
-        &spec.log,
-    );
+    let survivors = kill_directory_users(leaders, &directories, &*spec.spared, &spec.log);
     if !survivors.is_empty() {
         return Some(describe_processes(&survivors));
     }
