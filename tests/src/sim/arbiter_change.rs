@@ -85,10 +85,10 @@ impl World {
 
     pub(super) fn notify_controller_of_arbiter(&mut self, node: usize) {
         let is_suspended = self.is_arbiter_suspended(node);
-        let known = self.hosts[node].daemon.as_ref().map(|daemon| {
-            let machine = daemon.controller.failover_state_machine();
-            machine.decision_inputs().is_arbiter_suspended
-        });
+        let known = self.hosts[node]
+            .daemon
+            .as_ref()
+            .map(|daemon| daemon.controller.inputs().is_arbiter_suspended);
         if known == Some(!is_suspended) {
             self.run_controller(node, Input::Event(Event::ArbiterSuspended(is_suspended)));
         }

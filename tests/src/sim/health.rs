@@ -164,7 +164,7 @@ impl World {
         let Some(daemon) = &host.daemon else {
             return;
         };
-        let known = daemon.controller.failover_state_machine().decision_inputs();
+        let known = daemon.controller.inputs();
         if known.damage.is_some() != host.is_damaged {
             let event = Event::Damaged(host.is_damaged);
             self.run_controller(node, Input::Event(event));
@@ -179,11 +179,7 @@ impl World {
         let Some(daemon) = &host.daemon else {
             return;
         };
-        let known = &daemon
-            .controller
-            .failover_state_machine()
-            .decision_inputs()
-            .health;
+        let known = &daemon.controller.inputs().health;
         let network = if now < host.client_network_failed_until {
             ComponentHealth::Failed("the client network has failed".into())
         } else {

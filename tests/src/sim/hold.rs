@@ -71,7 +71,7 @@ impl World {
         let view = host
             .daemon
             .as_ref()
-            .map(|daemon| daemon.controller.failover_state_machine().decision_inputs());
+            .map(|daemon| daemon.controller.inputs());
         if view.is_none_or(|view| view.is_in_maintenance == is_active) {
             return;
         }
@@ -99,11 +99,7 @@ impl World {
         } else {
             host.disk.hold
         };
-        let adopted = own.follow_peer(
-            daemon.controller.failover_state_machine().decision_inputs(),
-            state,
-            hold,
-        );
+        let adopted = own.follow_peer(daemon.controller.inputs(), state, hold);
         if !self.defects.never_adopts_hold || !adopted.is_active() {
             self.store_hold(node, adopted);
         }

@@ -78,13 +78,10 @@ impl World {
     }
 
     fn has_exhausted_restarts(&self, node: usize) -> bool {
-        self.hosts[node].daemon.as_ref().is_some_and(|daemon| {
-            daemon
-                .controller
-                .failover_state_machine()
-                .decision_inputs()
-                .has_exhausted_restarts()
-        })
+        self.hosts[node]
+            .daemon
+            .as_ref()
+            .is_some_and(|daemon| daemon.controller.inputs().has_exhausted_restarts())
     }
 
     /// Issues the routine operator commands, none of which accepts a data loss.
@@ -234,8 +231,7 @@ impl World {
         };
         let accept = daemon
             .controller
-            .failover_state_machine()
-            .decision_inputs()
+            .inputs()
             .accept_flag_required_for_promotion();
         self.issue_command(node, Command::Promote(accept));
     }

@@ -25,7 +25,7 @@ pub use fsrepl_types::report::Cause;
 pub use lease::LeaseState;
 
 use crate::failover::{
-    Accept, Action, Command, Event, Machine, OnFailure, Phase, ReasonCode, State, Step,
+    Accept, Action, Command, Event, Machine, OnFailure, Phase, ReasonCode, State, Step, View,
 };
 use crate::node_health::{Component, ComponentHealth};
 use crate::quorum::lease::{LeaseEvent, LeaseMessage};
@@ -478,6 +478,11 @@ impl Controller {
     /// Returns the failover state machine.
     pub fn failover_state_machine(&self) -> &Machine {
         &self.machine
+    }
+
+    /// Returns the inputs from which the failover state machine decides.
+    pub fn inputs(&self) -> &View {
+        self.machine.decision_inputs()
     }
 
     /// Returns the state of the failover lease, which determines whether the pair can survive the

@@ -6,8 +6,7 @@ use cluster_core::failover::Event;
 impl Mirror {
     /// Returns true if the controller does not use the quorum or the fence agent.
     pub(super) fn is_arbiter_suspended(&self) -> bool {
-        let machine = self.controller.failover_state_machine();
-        machine.decision_inputs().is_arbiter_suspended
+        self.controller.inputs().is_arbiter_suspended
     }
 
     /// Passes a suspension or confirmation of the arbiter to the controller.

@@ -254,7 +254,7 @@ impl Mirror {
 
     /// Returns true if an engine is running, and it or one of its disks is suspect or has failed.
     fn is_engine_write_likely_to_block(&self) -> bool {
-        let view = self.controller.failover_state_machine().decision_inputs();
+        let view = self.controller.inputs();
         self.engine.is_some() && !view.health.is_storage_healthy()
     }
 
@@ -413,8 +413,7 @@ impl Mirror {
         }
         candidate.replica = self
             .controller
-            .failover_state_machine()
-            .decision_inputs()
+            .inputs()
             .policy
             .adjust_for_arbitration(self.disk.replica_state());
         let (Some(set), Some(next)) = (self.disk.replica_set_id(), candidate.replica.intent) else {
@@ -538,7 +537,7 @@ impl Mirror {
         if self.ensure_application_stopped() {
             self.disk.read_from_disk();
             // An engine leaves its covers in place. After an unmount, they are still needed.
-            let inputs = self.controller.failover_state_machine().decision_inputs();
+            let inputs = self.controller.inputs();
             if !self.guarded && inputs.unmounted.is_none() && self.disk.unavailable.is_none() {
                 self.disk.make_directories_writable();
             }

@@ -219,13 +219,7 @@ impl Mirror {
     }
 
     fn notify_controller_if_verify_state_changed(&mut self, is_verifying: bool) {
-        if self
-            .controller
-            .failover_state_machine()
-            .decision_inputs()
-            .is_verifying
-            != is_verifying
-        {
+        if self.controller.inputs().is_verifying != is_verifying {
             self.feed_event_to_controller(Event::Verifying(is_verifying));
         }
     }

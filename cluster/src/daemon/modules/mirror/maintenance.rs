@@ -4,22 +4,18 @@
 use super::Mirror;
 use crate::daemon::mailbox::ApplicationSearch;
 use crate::module::presence::ApplicationPresence;
-use cluster_core::failover::{Command, Event, Phase, View};
+use cluster_core::failover::{Command, Event, Phase};
 use cluster_core::hold::Hold;
 use crossbeam::channel::Sender;
 
 impl Mirror {
-    fn decision_inputs(&self) -> &View {
-        self.controller.failover_state_machine().decision_inputs()
-    }
-
     fn is_established_primary(&self) -> bool {
-        matches!(self.decision_inputs().phase, Phase::Alone | Phase::Prim)
+        matches!(self.controller.inputs().phase, Phase::Alone | Phase::Prim)
     }
 
     /// Runs the checks unless they are disabled or the module is in maintenance.
     pub(super) fn update_check_enablement(&self) {
-        let is_enabled = self.checks_on && !self.decision_inputs().is_in_maintenance;
+        let is_enabled = self.checks_on && !self.controller.inputs().is_in_maintenance;
         self.checks.set_enabled(is_enabled);
         self.client_checks.set_enabled(is_enabled);
     }
@@ -27,7 +23,7 @@ impl Mirror {
     /// Begins or ends the module's maintenance, according to the desired state. On a primary, it
     /// ends only when it is known whether the application is running.
     pub(super) fn update_module_maintenance(&mut self) {
-        let was_on = self.decision_inputs().is_in_maintenance;
+        let was_on = self.controller.inputs().is_in_maintenance;
         let needs_search = self.is_established_primary();
         if let Some(is_on) = self.maintenance.reconcile(was_on, needs_search) {
             self.set_module_maintenance(is_on);
@@ -63,7 +59,7 @@ impl Mirror {
         self.status_store.update_desired_state(name, |desired| {
             let adopted = desired
                 .hold()
-                .follow_peer(self.decision_inputs(), state, hold);
+                .follow_peer(self.controller.inputs(), state, hold);
             has_changed = adopted != desired.hold();
             desired.set_hold(adopted);
         });
@@ -86,7 +82,7 @@ impl Mirror {
     /// Stops the module when the node enters maintenance, and starts it again afterwards.
     pub(super) fn update_node_maintenance(&mut self) {
         let is_on = self.node.maintenance.is_on();
-        if is_on != self.decision_inputs().is_node_in_maintenance {
+        if is_on != self.controller.inputs().is_node_in_maintenance {
             // Package scripts must not reach the replica even after `unguard`.
             let desired = self.status_store.desired_state(&self.module.name);
             if !desired.guard {
@@ -94,7 +90,7 @@ impl Mirror {
             }
             self.feed_event_to_controller(Event::NodeMaintenance(is_on));
         }
-        let is_stopped = self.decision_inputs().phase == Phase::Stopped;
+        let is_stopped = self.controller.inputs().phase == Phase::Stopped;
         if self.maintenance.take_pending_start(is_on, is_stopped) {
             // A stopped module refuses to start only during maintenance.
             let _ = self.run_command(Command::Start);
@@ -104,7 +100,7 @@ impl Mirror {
     /// Starts the module as soon as it has stopped, unless it is running normally.
     pub(super) fn resume(&mut self) {
         use Phase::{Leaving, Stopped, StoppingApplication, StoppingEngine};
-        let view = self.decision_inputs();
+        let view = self.controller.inputs();
         if view.stop_requested
             || matches!(
                 view.phase,
@@ -120,7 +116,7 @@ impl Mirror {
         self.reconcile_scratch_layers();
         if self.is_established_primary()
             && self.checks_on
-            && !self.decision_inputs().is_in_maintenance
+            && !self.controller.inputs().is_in_maintenance
         {
             self.maintenance.search_application(Some(waiter));
         }
@@ -132,7 +128,7 @@ impl Mirror {
             return;
         }
         let mut is_missing = search.presence == ApplicationPresence::Stopped;
-        if self.decision_inputs().is_in_maintenance {
+        if self.controller.inputs().is_in_maintenance {
             // A restart kills an instance that may predate the mount.
             is_missing =
                 search.presence != ApplicationPresence::Running || !self.stale.is_mount_verified();

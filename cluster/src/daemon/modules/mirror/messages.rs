@@ -22,14 +22,7 @@ impl Mirror {
         match message {
             ModuleMessage::Engine(id, engine_event) => self.handle_engine_event(id, engine_event),
             ModuleMessage::Peer(advertised) => {
-                if self
-                    .controller
-                    .failover_state_machine()
-                    .decision_inputs()
-                    .peer
-                    .as_ref()
-                    != Some(&*advertised)
-                {
+                if self.controller.inputs().peer.as_ref() != Some(&*advertised) {
                     self.feed_event_to_controller(Event::Peer(*advertised));
                 }
             }
@@ -152,11 +145,7 @@ impl Mirror {
     }
 
     pub(super) fn on_health_change(&mut self, component: Component, condition: ComponentHealth) {
-        let health = &self
-            .controller
-            .failover_state_machine()
-            .decision_inputs()
-            .health;
+        let health = &self.controller.inputs().health;
         if *health.get(component) == condition {
             return;
         }

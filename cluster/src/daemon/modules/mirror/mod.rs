@@ -352,12 +352,7 @@ impl Mirror {
     fn is_unchanged_peer_state(&self, message: &ModuleMessage) -> bool {
         match message {
             ModuleMessage::Peer(advertised) => {
-                self.controller
-                    .failover_state_machine()
-                    .decision_inputs()
-                    .peer
-                    .as_ref()
-                    == Some(&**advertised)
+                self.controller.inputs().peer.as_ref() == Some(&**advertised)
             }
             _ => false,
         }
@@ -367,7 +362,7 @@ impl Mirror {
     /// is woken by messages.
     fn tick_interval(&self) -> std::time::Duration {
         // No message announces a change of the peer's record, which may renew or end damage.
-        let inputs = self.controller.failover_state_machine().decision_inputs();
+        let inputs = self.controller.inputs();
         let is_peer_damaged = inputs.reachable_peer().is_some_and(|peer| peer.is_damaged);
         if !self.controller.has_no_pending_timer() || inputs.damage.is_some() || is_peer_damaged {
             return TICK;

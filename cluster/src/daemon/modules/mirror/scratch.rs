@@ -38,11 +38,7 @@ impl Mirror {
             _ => false,
         };
         // Mounting accesses the disk, which must not block this thread.
-        let health = &self
-            .controller
-            .failover_state_machine()
-            .decision_inputs()
-            .health;
+        let health = &self.controller.inputs().health;
         let is_usable = self.disk.unavailable.is_none() && health.is_storage_healthy();
         if !is_protected || !is_usable || !MountCheck::start_if_due(&mut self.scratch.check, phase)
         {

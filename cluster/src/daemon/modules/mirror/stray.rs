@@ -60,7 +60,7 @@ impl Mirror {
     }
 
     fn is_peer_holding_virtual_ips(&self) -> bool {
-        let view = self.controller.failover_state_machine().decision_inputs();
+        let view = self.controller.inputs();
         // A peer with another configuration may have other addresses.
         view.presence == Presence::Reachable
             && !view.peer_config_differs

@@ -36,7 +36,7 @@ impl Takeover {
 impl Mirror {
     /// Records the result of a start. A failure of the storage says nothing about the application.
     pub(super) fn record_start_result(&mut self, step: &Step) {
-        let inputs = self.controller.failover_state_machine().decision_inputs();
+        let inputs = self.controller.inputs();
         let failure = inputs.last_failure.as_ref().filter(|failure| {
             failure.component == FailedComponent::Application && inputs.health.is_storage_healthy()
         });

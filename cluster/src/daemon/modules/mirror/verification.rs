@@ -80,7 +80,7 @@ impl Mirror {
     /// Informs the controller when the damage of this node's disks begins or ends.
     pub(super) fn report_damage(&mut self) {
         let is_damaged = self.verification.record.is_damaged();
-        let inputs = self.controller.failover_state_machine().decision_inputs();
+        let inputs = self.controller.inputs();
         if inputs.damage.is_some() != is_damaged {
             self.feed_event_to_controller(Event::Damaged(is_damaged));
         }
