@@ -135,7 +135,7 @@ impl DemoEnv {
         let patterns = module
             .get("replicate")
             .and_then(|all| all.get(0))
-            .and_then(|one| one.get("exclude"))
+            .and_then(|table| table.get("exclude"))
             .and_then(|list| list.as_array());
         Ok(patterns
             .into_iter()

@@ -180,7 +180,7 @@ fn select_replicas(
     let is_unused = |other: &str| {
         name.is_none_or(|name| name == other)
             && cluster.module(other).is_none()
-            && !running.iter().any(|one| one == other)
+            && !running.iter().any(|name| name == other)
     };
     // Without a daemon, a module's replica would be mistaken for an unused one.
     if !cluster.node.is_empty() {

@@ -93,7 +93,11 @@ fn switch_module(name: &str, args: &MaintenanceArgs, global: &Global) -> EngineR
         print_dry_run(name, verb, &response, global);
         return Ok(());
     }
-    let nodes: Vec<&str> = response.nodes.iter().map(|one| one.node.as_str()).collect();
+    let nodes: Vec<&str> = response
+        .nodes
+        .iter()
+        .map(|reply| reply.node.as_str())
+        .collect();
     wait_until_settled(verb, &args.pace, || {
         find_pending_module_step(&node::fetch_module_status(global, name)?, &nodes, is_on)
     })?;
@@ -124,10 +128,11 @@ fn find_pending_module_step(
     nodes: &[&str],
     is_on: bool,
 ) -> Result<Option<String>, Failure> {
-    let states =
-        || (module.nodes.iter()).filter(|one| one.reachable && nodes.contains(&&*one.node));
-    let describe = |one: &ModuleOnNode| format!("{}: {}", one.node, one.reason);
-    if let Some(one) = states().find(|one| one.maintenance != is_on) {
+    let states = || {
+        (module.nodes.iter()).filter(|member| member.reachable && nodes.contains(&&*member.node))
+    };
+    let describe = |member: &ModuleOnNode| format!("{}: {}", member.node, member.reason);
+    if let Some(one) = states().find(|member| member.maintenance != is_on) {
         return Ok(Some(format!(
             "{} has not applied the setting yet",
             one.node
@@ -136,7 +141,7 @@ fn find_pending_module_step(
     if is_on || module.is_mirror() && states().any(ModuleOnNode::is_serving) {
         return Ok(None);
     }
-    if let Some(one) = states().find(|one| one.is_awaiting_retry()) {
+    if let Some(one) = states().find(|member| member.is_awaiting_retry()) {
         return Err(Failure::new(
             FailureKind::Failed,
             format!(
@@ -147,8 +152,9 @@ fn find_pending_module_step(
             format!("see `understudy log {}`", module.name),
         ));
     }
-    let is_pending =
-        |one: &&ModuleOnNode| one.state != State::Stop && !one.is_serving() && !one.is_drained();
+    let is_pending = |member: &&ModuleOnNode| {
+        member.state != State::Stop && !member.is_serving() && !member.is_drained()
+    };
     Ok(states().find(is_pending).map(describe))
 }
 
@@ -183,11 +189,11 @@ fn switch_node(args: &MaintenanceArgs, global: &Global) -> EngineResult {
             (false, true) => "accepted",
             (false, false) => "done",
         };
-        let effect = |one: &ModuleMaintenance| {
+        let effect = |module: &ModuleMaintenance| {
             json!({
-                "module": one.module,
-                "impact": is_on.then_some(one.impact),
-                "effect": describe_effect(one, is_on),
+                "module": module.module,
+                "impact": is_on.then_some(module.impact),
+                "effect": describe_effect(module, is_on),
             })
         };
         let modules: Vec<Value> = first.modules.iter().map(effect).collect();

@@ -151,7 +151,7 @@ fn render_plan(plan: &ProtectionPlan, shows_file: bool) -> Vec<String> {
     let directories = Vec::from_iter(
         directories
             .iter()
-            .map(|one| format!("{}: {}", one.path.display(), one.reason)),
+            .map(|directory| format!("{}: {}", directory.path.display(), directory.reason)),
     );
     let problems = plan.problems.iter().flat_map(|problem| {
         let commands = problem

@@ -173,7 +173,7 @@ const APPLICATION_RECORD_SUFFIX: &str = ".app.json";
 
 pub fn run_release_command(args: &ReleaseArgs, global: &Global) -> EngineResult {
     let is_selected =
-        |name: &str| args.names.is_empty() || args.names.iter().any(|one| one == name);
+        |name: &str| args.names.is_empty() || args.names.iter().any(|wanted| wanted == name);
     let managed_module = ensure_selected_replicas_stopped(&is_selected, global)?;
     let records: Vec<ReplicaRecord> = Registry::new(&global.state)
         .list()?

@@ -235,7 +235,11 @@ impl SettingCommand<'_> {
 
     fn print_result(&self, response: &CommandResponse, global: &Global) {
         let name = &self.args.module;
-        let nodes: Vec<&str> = response.nodes.iter().map(|one| one.node.as_str()).collect();
+        let nodes: Vec<&str> = response
+            .nodes
+            .iter()
+            .map(|reply| reply.node.as_str())
+            .collect();
         if global.json {
             output::print_json(&json!({
                 "event": "done",

@@ -90,7 +90,7 @@ pub fn remove_module(args: &ModuleRemoveArgs, global: &Global) -> EngineResult {
     let text = match plan
         .changes
         .iter()
-        .any(|one| one.module.as_ref() == Some(name))
+        .any(|change| change.module.as_ref() == Some(name))
     {
         true => format!(
             "{name} is removed. Any replicated directories keep their data, and are read-only \
@@ -139,9 +139,9 @@ pub fn move_module(args: &ModuleMoveArgs, global: &Global) -> EngineResult {
             format!("keep the data on {from}, and repeat the command when {to} is reachable");
         failure.wrap(format!("cannot confirm that {module} runs on {to}"), &hint)
     })?;
-    let is_unprotected = report.is_some_and(|one| {
-        one.kind == ModuleKind::Mirror
-            && (since.is_some() || (one.state != State::Stop && !is_protected(&one)))
+    let is_unprotected = report.is_some_and(|report| {
+        report.kind == ModuleKind::Mirror
+            && (since.is_some() || (report.state != State::Stop && !is_protected(&report)))
     });
     match is_unprotected {
         true => wait_until_protected(args, since, global),

@@ -412,12 +412,12 @@ fn read_configured_volumes(name: &str, global: &Global) -> Vec<VolumeStatus> {
     let Some(module) = load_module(name, global) else {
         return Vec::new();
     };
-    let describe = |one: &cluster_config::ReplicateConfig| {
-        let (options, device) = (one.volume.as_ref()?, device_path(name, &one.name));
+    let describe = |table: &cluster_config::ReplicateConfig| {
+        let (options, device) = (table.volume.as_ref()?, device_path(name, &table.name));
         Some(VolumeStatus {
-            size: one.read_image_size().unwrap_or(options.size),
-            allocated_bytes: (one.read_image_metadata()).map(|image| image.blocks() * 512),
-            ..VolumeStatus::from_options(&one.name, device, options)
+            size: table.read_image_size().unwrap_or(options.size),
+            allocated_bytes: (table.read_image_metadata()).map(|image| image.blocks() * 512),
+            ..VolumeStatus::from_options(&table.name, device, options)
         })
     };
     module.replicate.iter().filter_map(describe).collect()

@@ -681,8 +681,10 @@ fn fields_for_change_detection(on: &ModuleOnNode) -> (&str, Readiness, &str, &st
 /// If `only` names a module, the conditions of the nodes are omitted.
 pub fn render_monitoring_output(status: &ClusterStatus, only: Option<&str>) -> (u8, String) {
     let mut conditions = status.conditions.clone();
-    conditions.retain(|one| {
-        !one.acknowledged && one.level != Level::Ok && only.is_none_or(|name| one.module == name)
+    conditions.retain(|condition| {
+        !condition.acknowledged
+            && condition.level != Level::Ok
+            && only.is_none_or(|name| condition.module == name)
     });
     let describe = |cause: Cause| {
         let parts = [cause.text]

@@ -34,10 +34,10 @@ pub struct Consent {
 impl Consent {
     /// Returns true if `wanted` has no effect beyond these.
     pub fn covers(&self, wanted: &Consent) -> bool {
-        let is_confirmed = |one: &Interruption| {
+        let is_confirmed = |interruption: &Interruption| {
             self.interruptions.iter().any(|other| {
-                other.module == one.module
-                    && (other.stops_application() || !one.stops_application())
+                other.module == interruption.module
+                    && (other.stops_application() || !interruption.stops_application())
             })
         };
         (&self.revision, &self.nodes) == (&wanted.revision, &wanted.nodes)
@@ -132,7 +132,7 @@ impl History {
     /// Returns the history that supersedes all of `earlier` and ends with `id`.
     pub fn merge<'a>(earlier: impl IntoIterator<Item = &'a History>, id: Uuid) -> History {
         let mut ids = Vec::new();
-        for id in earlier.into_iter().flat_map(|one| &one.0).chain([&id]) {
+        for id in earlier.into_iter().flat_map(|entry| &entry.0).chain([&id]) {
             ids.retain(|other| other != id);
             ids.push(*id);
         }

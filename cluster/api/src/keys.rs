@@ -62,7 +62,10 @@ impl KeyUpdate {
             let mut keys = ring.iter().chain(&added);
             keys.find(|key| compute_key_fingerprint(key) == *fingerprint)
         };
-        let keys = self.order.iter().map(|one| find(one).cloned());
+        let keys = self
+            .order
+            .iter()
+            .map(|fingerprint| find(fingerprint).cloned());
         KeyRing::new(keys.collect::<Option<_>>()?)
     }
 }

@@ -81,7 +81,7 @@ impl ProtectTask {
     pub fn list_paths(&self) -> Vec<PathBuf> {
         self.directories
             .iter()
-            .map(|one| one.path.clone())
+            .map(|directory| directory.path.clone())
             .collect()
     }
 }

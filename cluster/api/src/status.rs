@@ -502,14 +502,21 @@ impl ClusterStatus {
 
     /// Returns the worst level of the unacknowledged conditions.
     pub fn level(&self) -> Level {
-        let active = self.conditions.iter().filter(|one| !one.acknowledged);
-        active.map(|one| one.level).max().unwrap_or(Level::Ok)
+        let active = self
+            .conditions
+            .iter()
+            .filter(|condition| !condition.acknowledged);
+        active
+            .map(|condition| condition.level)
+            .max()
+            .unwrap_or(Level::Ok)
     }
 
     /// Removes the other modules and their conditions.
     pub fn retain_module(&mut self, name: &str) {
         self.modules.retain(|module| module.name == name);
-        (self.conditions).retain(|one| one.module.is_empty() || one.module == name);
+        (self.conditions)
+            .retain(|condition| condition.module.is_empty() || condition.module == name);
         self.causes = group_by_cause(&self.conditions);
         self.operations
             .retain(|operation| operation.scope.includes(name));
@@ -520,8 +527,10 @@ impl ClusterStatus {
         self.modules
             .iter_mut()
             .for_each(ModuleStatus::remove_file_names);
-        self.conditions.iter_mut().for_each(|one| one.paths.clear());
-        self.causes.iter_mut().for_each(|one| one.paths.clear());
+        self.conditions
+            .iter_mut()
+            .for_each(|condition| condition.paths.clear());
+        self.causes.iter_mut().for_each(|cause| cause.paths.clear());
     }
 
     /// Returns the module with the given name.
@@ -556,8 +565,8 @@ impl ModuleStatus {
         let states = self
             .nodes
             .iter()
-            .filter(|one| one.reachable)
-            .map(|one| one.restore);
+            .filter(|member| member.reachable)
+            .map(|member| member.restore);
         let rank = |state: &RestoreState| {
             (
                 state.is_emptied(),

@@ -80,7 +80,7 @@ impl VolumeAddition {
     /// Returns the path of the new volume's image.
     pub fn image_path(&self) -> PathBuf {
         let added = self.module.replicate.last();
-        added.map_or_else(PathBuf::new, |one| one.directory.join(IMAGE_FILE))
+        added.map_or_else(PathBuf::new, |table| table.directory.join(IMAGE_FILE))
     }
 
     /// Returns the change as an edit that an operation can apply to an existing module.

@@ -305,7 +305,11 @@ fn compare_directories(found: &mut KeyChanges, old: &[ReplicateConfig], new: &[R
     let table_key = |table: &ReplicateConfig| format!("{}.{}", table.table_name(), table.name);
     // A path that takes the place of another must hold its data before the module starts.
     let has_other_path = |ours: &[ReplicateConfig], theirs: &[ReplicateConfig]| {
-        (ours.iter()).any(|one| theirs.iter().all(|other| other.directory != one.directory))
+        (ours.iter()).any(|table| {
+            theirs
+                .iter()
+                .all(|other| other.directory != table.directory)
+        })
     };
     // A volume receives the data of its source at that start.
     let is_copied = |table: &ReplicateConfig| {
@@ -389,8 +393,8 @@ fn compare_virtual_ips(
     let reacquire = at_least.max(Switchover);
     // An application may listen only on the address that it found when it started. After a
     // replacement, it would then have no address at all.
-    let has_address_missing_from = |one: &[VirtualIp], other: &[VirtualIp]| {
-        (one.iter()).any(|ip| other.iter().all(|known| known.address != ip.address))
+    let has_address_missing_from = |first: &[VirtualIp], other: &[VirtualIp]| {
+        (first.iter()).any(|ip| other.iter().all(|known| known.address != ip.address))
     };
     let is_replaced = has_address_missing_from(old, new) && has_address_missing_from(new, old);
     for (key, before, after) in pair_tables(old, new, |ip| {

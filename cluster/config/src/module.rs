@@ -134,8 +134,8 @@ impl Module {
 
     /// Returns the device nodes of the volumes.
     pub fn volume_devices(&self) -> Vec<PathBuf> {
-        (self.replicate.iter().filter(|one| one.volume.is_some()))
-            .map(|one| device_path(&self.name, &one.name))
+        (self.replicate.iter().filter(|table| table.volume.is_some()))
+            .map(|table| device_path(&self.name, &table.name))
             .collect()
     }
 
@@ -252,7 +252,10 @@ impl ReplicateConfig {
 
     /// Returns the paths on which something is mounted, each with its key in the table.
     pub fn mounted_paths(&self) -> impl Iterator<Item = (&'static str, &Path)> {
-        let mount = self.volume.as_ref().and_then(|one| one.mount.as_deref());
+        let mount = self
+            .volume
+            .as_ref()
+            .and_then(|volume| volume.mount.as_deref());
         std::iter::once(("directory", &*self.directory)).chain(mount.map(|path| ("mount", path)))
     }
 
@@ -275,7 +278,7 @@ impl ReplicateConfig {
         let source = self
             .volume
             .as_ref()
-            .and_then(|one| one.copy_from.as_deref());
+            .and_then(|volume| volume.copy_from.as_deref());
         source
             .filter(|_| self.is_image_missing())
             .unwrap_or(&self.directory)

@@ -380,7 +380,7 @@ fn validate_key_files(keys: &[FileImage]) -> Result<(), PushError> {
     match keys.iter().enumerate().find(|(at, key)| {
         !beside(&key.path)
             || !contains_private_key(&key.bytes)
-            || keys[..*at].iter().any(|one| one.path == key.path)
+            || keys[..*at].iter().any(|earlier| earlier.path == key.path)
     }) {
         Some((_, key)) => Err(file_refused_error(
             &key.path,
@@ -571,9 +571,9 @@ pub fn list_access_differences(
         all.collect::<BTreeMap<&Path, Access>>()
     });
     second.remove(Path::new(""));
-    let compare = |(path, one): (&Path, Access)| {
-        let other = second.remove(path).filter(|other| *other != one)?;
-        Some((path.display().to_string(), one, other))
+    let compare = |(path, access): (&Path, Access)| {
+        let other = second.remove(path).filter(|other| *other != access)?;
+        Some((path.display().to_string(), access, other))
     };
     first.into_iter().filter_map(compare).collect()
 }

@@ -30,7 +30,7 @@ pub fn adopt_volume_creation_keys(old: &Module, new: &Module) -> (Module, Vec<St
     let (mut module, mut messages) = (old.clone(), Vec::new());
     for ReplicateConfig { name, volume, .. } in &mut module.replicate {
         let other = new.replicate.iter().find(|other| other.name == *name);
-        if let (Some(before), Some(after)) = (volume, other.and_then(|one| one.volume.as_ref()))
+        if let (Some(before), Some(after)) = (volume, other.and_then(|table| table.volume.as_ref()))
             && (before.size, &before.copy_from) != (after.size, &after.copy_from)
         {
             (before.size, before.copy_from) = (after.size, after.copy_from.clone());

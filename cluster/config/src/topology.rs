@@ -113,7 +113,7 @@ fn list_nodes(module: &DocumentMut) -> impl Iterator<Item = &str> {
 }
 
 fn lists_node(module: &DocumentMut, node: &str) -> bool {
-    list_nodes(module).any(|one| one == node)
+    list_nodes(module).any(|member| member == node)
 }
 
 /// Returns the names of the nodes of each mirror in `files`. An invalid file is skipped.
@@ -130,10 +130,10 @@ pub fn list_mirror_nodes(files: &[FileImage]) -> BTreeMap<String, Vec<String>> {
 fn node_tables(cluster: &mut DocumentMut) -> Vec<&mut dyn toml_edit::TableLike> {
     match cluster.get_mut("node") {
         Some(Item::ArrayOfTables(tables)) => (tables.iter_mut())
-            .map(|one: &mut Table| one as _)
+            .map(|table: &mut Table| table as _)
             .collect(),
         Some(Item::Value(Value::Array(values))) => (values.iter_mut())
-            .filter_map(|one| Some(one.as_inline_table_mut()? as _))
+            .filter_map(|value| Some(value.as_inline_table_mut()? as _))
             .collect(),
         _ => Vec::new(),
     }

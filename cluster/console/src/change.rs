@@ -138,7 +138,8 @@ pub(crate) fn start_protection(
     user: &str,
 ) -> Result<String, Failure> {
     let mut pending = exclude_other_changes(daemon)?;
-    let confirmed = pending.take_if(|one| one.id == id && one.planned_at.elapsed() < PLAN_LIFETIME);
+    let confirmed =
+        pending.take_if(|change| change.id == id && change.planned_at.elapsed() < PLAN_LIFETIME);
     let task = confirmed
         .ok_or_else(|| {
             refuse(

@@ -216,10 +216,11 @@ fn select_virtual_ips(modules: &[Arc<Module>], node: &NodeConfig) -> impl Iterat
         .iter()
         .filter(|module| module.nodes.contains(&node.id));
     (local.flat_map(|module| &module.virtual_ips))
-        .filter(|one| {
-            one.script.is_none()
-                && (node.networks.iter())
-                    .any(|network| vip::host::is_in_network(one.address, network.bind, one.prefix))
+        .filter(|virtual_ip| {
+            virtual_ip.script.is_none()
+                && (node.networks.iter()).any(|network| {
+                    vip::host::is_in_network(virtual_ip.address, network.bind, virtual_ip.prefix)
+                })
         })
-        .map(|one| one.address)
+        .map(|virtual_ip| virtual_ip.address)
 }

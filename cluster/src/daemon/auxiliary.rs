@@ -129,7 +129,7 @@ impl AuxiliaryFaults {
             Condition::new(feature.describe_fault().0, "", node, text)
                 .with_item(format!("{feature:?}"))
         };
-        (faults.chunk_by(|one, other| one.0 == other.0))
+        (faults.chunk_by(|first, other| first.0 == other.0))
             .map(to_condition)
             .collect()
     }

@@ -97,7 +97,7 @@ pub(super) fn spawn(node: &Arc<Node>) -> io::Result<()> {
 
 fn react_to_status(node: &Node, status: &ClusterStatus, tracker: &mut IncidentTracker) {
     let now = Instant::now();
-    if status.nodes.iter().all(|one| one.reachable) {
+    if status.nodes.iter().all(|member| member.reachable) {
         (node.health).update_acknowledgements(|all| all.forget_ended(&status.conditions, now));
     }
     if !node.notify.is_configured() {

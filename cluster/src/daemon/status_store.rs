@@ -859,8 +859,9 @@ impl StatusStore {
                     .and_then(|before| before.modules.get(name)?.snapshot.failing_for_ms);
                 entry.update_last_success(previous, &current.snapshot);
                 if current.snapshot.runs_managed_application() {
-                    let is_unreplicated = |one: &&Condition| {
-                        one.module == *name && one.code == ConditionCode::UnreplicatedData
+                    let is_unreplicated = |condition: &&Condition| {
+                        condition.module == *name
+                            && condition.code == ConditionCode::UnreplicatedData
                     };
                     entry.peer_unreplicated_data = other
                         .conditions

@@ -110,8 +110,9 @@ fn parse_problem(line: &str) -> Option<(ConditionCode, String)> {
 pub fn sanitize(text: &str) -> String {
     let end =
         (0..=limits::MAX_AUDIT_TEXT_BYTES.min(text.len())).rfind(|&at| text.is_char_boundary(at));
-    let is_control = |one: char| {
-        one.is_control() || matches!(one, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+    let is_control = |character: char| {
+        character.is_control()
+            || matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
     };
     let text = text[..end.unwrap_or(0)].replace('`', "'");
     text.replace(is_control, " ").trim().to_owned()

@@ -29,33 +29,33 @@ pub struct Application {
 /// that templates recognise, and that belong neither to one of those services nor to a module.
 pub fn discover_applications(modules: &[Arc<Module>]) -> Vec<Application> {
     let mut found = parse_services(&list_running_services().unwrap_or_default());
-    let is_managed = |one: &Application| {
+    let is_managed = |application: &Application| {
         modules.iter().any(|module| {
             let has_template =
-                module.template.is_some() && module.template == one.template.as_deref();
+                module.template.is_some() && module.template == application.template.as_deref();
             has_template
-                || one
+                || application
                     .unit
                     .as_ref()
                     .is_some_and(|unit| module.units().contains(unit))
         })
     };
-    found.retain(|one| !is_managed(one));
+    found.retain(|application| !is_managed(application));
     let is_replicated = |directory: &PathBuf| {
         let mut replicated = modules.iter().flat_map(|module| &module.replicate);
-        replicated.any(|one| directory.starts_with(&one.directory))
+        replicated.any(|table| directory.starts_with(&table.directory))
     };
     for template in all_templates() {
         if found
             .iter()
-            .any(|one| one.template.as_deref() == Some(template.name))
+            .any(|application| application.template.as_deref() == Some(template.name))
         {
             continue;
         }
         for key in &template.keys {
             for directory in list_application_directories(key)
                 .iter()
-                .filter(|one| !is_replicated(one))
+                .filter(|directory| !is_replicated(directory))
             {
                 found.push(Application {
                     template: Some(template.name.to_owned()),
@@ -98,7 +98,7 @@ fn parse_services(listing: &str) -> Vec<Application> {
             values: Values::new(),
             unit: Some(unit.to_owned()),
             can_be_protected: template
-                .is_none_or(|one| one.proven && one.kind == ModuleKind::Mirror),
+                .is_none_or(|template| template.proven && template.kind == ModuleKind::Mirror),
         }
     };
     let units = listing
@@ -106,7 +106,7 @@ fn parse_services(listing: &str) -> Vec<Application> {
         .filter_map(|line| line.split_whitespace().next());
     let units = units.filter(|unit| unit.ends_with(".service") && !is_system_unit(unit));
     let mut services = Vec::from_iter(units.map(describe));
-    services.sort_by_key(|one| one.template.is_none());
+    services.sort_by_key(|application| application.template.is_none());
     services
 }
 

@@ -43,7 +43,11 @@ pub fn list_missing(module: &Module, units: &[String]) -> Result<Vec<String>, Sy
             state => drop(missing.insert(format!("a usable unit {} ({state})", unit.name()))),
         }
     }
-    if let Some(Launch::Run(command)) = module.application.as_ref().map(|one| &one.launch) {
+    if let Some(Launch::Run(command)) = module
+        .application
+        .as_ref()
+        .map(|application| &application.launch)
+    {
         programs.extend(command.first().map(Path::new));
     }
     // A replicated program moves with the data.

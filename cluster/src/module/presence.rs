@@ -26,7 +26,9 @@ pub fn find_application(inspector: &Inspector, record: &Path) -> ApplicationPres
     let running_or = |is_running: bool, otherwise| if is_running { Running } else { otherwise };
     let leader = (StartRecord::read(record).ok().flatten()).and_then(|record| record.leader);
     match (&inspector.application.launch, &inspector.context.systemd) {
-        (Launch::Run(_), _) => running_or(leader.is_some_and(|one| one.is_alive()), Stopped),
+        (Launch::Run(_), _) => {
+            running_or(leader.is_some_and(|process| process.is_alive()), Stopped)
+        }
         (Launch::Units(units) | Launch::Scripts { units, .. }, Some(systemd))
             if !units.is_empty() =>
         {

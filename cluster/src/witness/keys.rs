@@ -118,7 +118,11 @@ impl RotationStore {
     /// Returns the keys that are accepted for the cluster with this key file, oldest first. Returns
     /// `None` if there are none or too many.
     pub fn find_accepted_keys(&self, file: &KeyRing) -> Option<KeyRing> {
-        let Some(rotation) = self.rotations.iter().find(|one| one.applies_to(file)) else {
+        let Some(rotation) = self
+            .rotations
+            .iter()
+            .find(|rotation| rotation.applies_to(file))
+        else {
             return Some(file.clone());
         };
         let kept = file
@@ -132,11 +136,14 @@ impl RotationStore {
 
     /// Durably records the keys that are accepted for the cluster with this key file.
     pub fn store(&mut self, file: &KeyRing, accepted: &KeyRing) -> io::Result<()> {
-        let is_replaced = |one: &Rotation| {
-            one.applies_to(file) || one.added_keys().any(|key| file.find(&key.id).is_some())
+        let is_replaced = |rotation: &Rotation| {
+            rotation.applies_to(file)
+                || rotation
+                    .added_keys()
+                    .any(|key| file.find(&key.id).is_some())
         };
         let mut rotations = self.rotations.clone();
-        rotations.retain(|one| !is_replaced(one));
+        rotations.retain(|rotation| !is_replaced(rotation));
         let retired = file.iter().filter(|key| accepted.find(&key.id).is_none());
         let added = accepted.iter().filter(|key| file.find(&key.id).is_none());
         rotations.push(Rotation {
@@ -156,7 +163,7 @@ impl RotationStore {
 
 fn decode_rotations(bytes: &[u8]) -> Option<Vec<Rotation>> {
     let file: RotationsFile = serde_json::from_slice(bytes).ok()?;
-    let is_valid = |one: &Rotation| one.added_keys().count() == one.added.len();
+    let is_valid = |rotation: &Rotation| rotation.added_keys().count() == rotation.added.len();
     (file.schema == SCHEMA && file.rotations.iter().all(is_valid)).then_some(file.rotations)
 }
 

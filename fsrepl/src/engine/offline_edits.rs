@@ -124,7 +124,11 @@ impl EditRecord {
                 ))
             })?;
         let registry = Registry::new(state);
-        let recorded: Vec<_> = (record.directories.iter().map(|one| one.path.clone())).collect();
+        let recorded: Vec<_> = (record
+            .directories
+            .iter()
+            .map(|directory| directory.path.clone()))
+        .collect();
         let find_new_path = |identity: &str| {
             let id = identity::parse_directory_id(identity.as_bytes())?;
             let has_id = |path: &&PathBuf| {
@@ -133,13 +137,13 @@ impl EditRecord {
                     .and_then(|root| read_identity_text(&root))
                     .is_some_and(|text| identity::parse_directory_id(text.as_bytes()) == Some(id))
             };
-            (directories.iter().map(|one| &one.path))
+            (directories.iter().map(|directory| &directory.path))
                 .filter(|path| !recorded.contains(path))
                 .find(has_id)
         };
         record.directories.retain_mut(|directory| {
             let path = &mut directory.path;
-            if directories.iter().any(|one| one.path == *path) {
+            if directories.iter().any(|directory| directory.path == *path) {
                 let canonical = canonicalize_or_original(path);
                 return !matches!(registry.lookup(&canonical), Ok(None));
             }
@@ -235,8 +239,14 @@ impl EditRecord {
     /// which it does to record consent.
     fn is_metadata_intact(&self, directory: &DirectoryRecord, root: &File) -> bool {
         let position = |text: &str| {
-            identity::parse_identity(text.as_bytes())
-                .map(|one| (one.node, one.current, one.session, one.checkpoint))
+            identity::parse_identity(text.as_bytes()).map(|identity| {
+                (
+                    identity.node,
+                    identity.current,
+                    identity.session,
+                    identity.checkpoint,
+                )
+            })
         };
         let check = || -> io::Result<bool> {
             let meta_dir = open_meta_dir(root)?;
@@ -257,8 +267,9 @@ impl EditRecord {
 
     /// Returns the recorded identity if the one on disk has been replaced or removed.
     pub fn find_lost_identity(&self) -> Option<Identity> {
-        let damaged = self.directories.iter().find(|one| {
-            !open_configured_dir(&one.path).is_ok_and(|root| self.is_metadata_intact(one, &root))
+        let damaged = self.directories.iter().find(|directory| {
+            !open_configured_dir(&directory.path)
+                .is_ok_and(|root| self.is_metadata_intact(directory, &root))
         })?;
         identity::parse_identity(damaged.identity.as_bytes())
     }

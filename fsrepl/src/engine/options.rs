@@ -272,7 +272,10 @@ impl ReceiveOptions {
     /// Returns the current timeout of a session whose primary uses `primary_timeout`. It is the
     /// longer of the two, so that neither side times out sooner than it is configured to.
     pub(super) fn session_timeout(&self, primary_timeout: Duration) -> Duration {
-        let current = self.clustered.as_ref().map(|one| one.peer_timeout());
+        let current = self
+            .clustered
+            .as_ref()
+            .map(|cluster| cluster.peer_timeout());
         current.unwrap_or(self.peer_timeout).max(primary_timeout)
     }
 }

@@ -172,7 +172,8 @@ impl Differences {
         let has_ranges = kind == DifferenceKind::Content || kind.is_unreadable();
         if has_ranges && !self.with_ranges.entry(kind).or_default().insert(id) {
             let mut listed = self.listed.iter_mut();
-            if let Some(first) = listed.rfind(|one| one.kind == kind && one.path == difference.path)
+            if let Some(first) =
+                listed.rfind(|listed| listed.kind == kind && listed.path == difference.path)
             {
                 for range in difference.ranges {
                     append_range(&mut first.ranges, range);

@@ -31,8 +31,8 @@ pub struct Cause {
 /// Returns the condition of a node that explains `condition`, or else `condition` itself.
 pub(crate) fn find_root<'a>(condition: &'a Condition, all: &'a [Condition]) -> &'a Condition {
     let find = |code: ConditionCode| {
-        (all.iter()).find(|one| {
-            one.code == code && one.module.is_empty() && one.node == condition.cause_node
+        (all.iter()).find(|other| {
+            other.code == code && other.module.is_empty() && other.node == condition.cause_node
         })
     };
     if condition.cause_node.is_empty() {
@@ -81,15 +81,18 @@ pub fn group_by_cause(conditions: &[Condition]) -> Vec<Cause> {
 
 /// Describes `root` and the conditions of its `group`, which may include it.
 pub(crate) fn describe_cause(root: &Condition, group: &[&Condition]) -> Cause {
-    let others = group.iter().copied().filter(|one| *one != root);
+    let others = group.iter().copied().filter(|condition| *condition != root);
     let (consequences, repetitions): (Vec<_>, Vec<_>) =
-        others.partition(|one| !one.cause_node.is_empty());
-    let by_code = group_by(consequences, |one| one.code.clone());
+        others.partition(|condition| !condition.cause_node.is_empty());
+    let by_code = group_by(consequences, |condition| condition.code.clone());
     let details = (by_code.iter().map(|same| describe_consequence(root, same)))
         .chain(describe_repetitions(&repetitions));
     Cause {
         id: identify_cause(root),
-        level: group.iter().map(|one| one.level).fold(root.level, Ord::max),
+        level: group
+            .iter()
+            .map(|condition| condition.level)
+            .fold(root.level, Ord::max),
         code: root.code.clone(),
         node: root.node.clone(),
         modules: list_modules(group),
@@ -122,7 +125,7 @@ fn describe_repetitions(conditions: &[&Condition]) -> Option<String> {
 }
 
 fn list_modules(conditions: &[&Condition]) -> Vec<String> {
-    let modules = conditions.iter().map(|one| one.module.clone());
+    let modules = conditions.iter().map(|condition| condition.module.clone());
     let mut modules = Vec::from_iter(modules.filter(|name| !name.is_empty()));
     modules.sort();
     modules.dedup();

@@ -131,9 +131,12 @@ pub(crate) fn set_start_times(
     previous: &[Condition],
     now: SystemTime,
 ) {
-    for condition in conditions.iter_mut().filter(|one| one.since.is_empty()) {
+    for condition in conditions
+        .iter_mut()
+        .filter(|condition| condition.since.is_empty())
+    {
         let id = condition.id();
-        condition.since = match previous.iter().find(|one| one.id() == id) {
+        condition.since = match previous.iter().find(|earlier| earlier.id() == id) {
             Some(earlier) => earlier.since.clone(),
             None => humantime::format_rfc3339_millis(now).to_string(),
         };

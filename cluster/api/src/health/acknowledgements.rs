@@ -26,7 +26,8 @@ pub struct AcknowledgeRequest {
 
 impl AcknowledgeRequest {
     pub fn selects(&self, condition: &Condition) -> bool {
-        let matches = |filter: &Option<String>, name| filter.as_ref().is_none_or(|one| one == name);
+        let matches =
+            |filter: &Option<String>, name| filter.as_ref().is_none_or(|wanted| wanted == name);
         condition.code.as_str() == self.code
             && matches(&self.module, &condition.module)
             && matches(&self.node, &condition.node)

@@ -302,14 +302,14 @@ fn list_operator_states(module: &ModuleStatus) -> Vec<Condition> {
         let text = format!("The files that a restore of {name} has replaced still use space.");
         found.push(Condition::new(Code::RestorePreserved, name, "", text));
     }
-    if (module.nodes.iter()).any(|one| one.maintenance && !one.restore.is_in_progress()) {
+    if (module.nodes.iter()).any(|member| member.maintenance && !member.restore.is_in_progress()) {
         let text = format!("{name} is in maintenance.");
         found.push(Condition::new(Code::Maintenance, name, "", text));
     }
     for member in module
         .nodes
         .iter()
-        .filter(|one| one.reachable && one.unguarded)
+        .filter(|member| member.reachable && member.unguarded)
     {
         let node = &member.node;
         let text =
@@ -339,7 +339,7 @@ fn list_node_problems(node: &NodeStatus) -> Vec<Condition> {
     let actions = config
         .pending
         .iter()
-        .map(|one| one.activation.known().unwrap_or(Activation::Reload));
+        .map(|change| change.activation.known().unwrap_or(Activation::Reload));
     if let Some(action) = actions.max() {
         let describe = |change: &PendingChange| match &change.module {
             Some(module) => format!("{} of {module}", change.key),

@@ -13,17 +13,19 @@ pub(super) fn reclassify<'a>(
     found: Classification<'a>,
 ) -> Classification<'a> {
     let (case, node, peer) = found;
-    let is_absent = |one: Option<&ModuleOnNode>| one.is_some_and(|one| one.node_maintenance);
+    let is_absent =
+        |other: Option<&ModuleOnNode>| other.is_some_and(|member| member.node_maintenance);
     // An unreachable or failed server is a more urgent problem.
-    let is_intended = |one: &ModuleOnNode| {
-        one.is_serving()
-            || one.is_drained()
-            || one.reachable && (one.node_maintenance || one.reason_code == ReasonCode::Maintenance)
+    let is_intended = |member: &ModuleOnNode| {
+        member.is_serving()
+            || member.is_drained()
+            || member.reachable
+                && (member.node_maintenance || member.reason_code == ReasonCode::Maintenance)
     };
-    let unmanaged = module.nodes.iter().find(|one| one.maintenance);
+    let unmanaged = module.nodes.iter().find(|member| member.maintenance);
     // Of two nodes in maintenance, only the one with the newest data can serve alone.
-    let absent = (module.nodes.iter().filter(|one| one.node_maintenance))
-        .min_by_key(|one| one.data_state() != Some(DataState::Uptodate));
+    let absent = (module.nodes.iter().filter(|member| member.node_maintenance))
+        .min_by_key(|member| member.data_state() != Some(DataState::Uptodate));
     let is_ok = health_message_template_for(case).0.definition().severity == Severity::Info;
     let is_explained =
         matches!(case, Case::PartlyUp | Case::Down) && module.nodes.iter().all(is_intended);

@@ -65,12 +65,12 @@ impl Assessor {
         // A comparison proves nothing while replication can be bypassed.
         let bypassed = conditions
             .iter()
-            .filter(|one| one.code == ConditionCode::ReplicationBypassed);
-        let bypassed = BTreeSet::from_iter(bypassed.map(|one| one.module.clone()));
-        conditions.retain(|one| {
-            let is_exposure =
-                one.code == ConditionCode::CopiesUnverified && one.item == EXPOSURE_ITEM;
-            !is_exposure || !bypassed.contains(&one.module)
+            .filter(|condition| condition.code == ConditionCode::ReplicationBypassed);
+        let bypassed = BTreeSet::from_iter(bypassed.map(|condition| condition.module.clone()));
+        conditions.retain(|condition| {
+            let is_exposure = condition.code == ConditionCode::CopiesUnverified
+                && condition.item == EXPOSURE_ITEM;
+            !is_exposure || !bypassed.contains(&condition.module)
         });
         for condition in &mut conditions {
             condition.acknowledged = self.acknowledgements.covers(condition);
@@ -83,10 +83,10 @@ impl Assessor {
             states.extend((state.level != Level::Ok).then_some(state));
         }
         // A state may have the code of a condition, and then makes it redundant.
-        conditions.retain(|one| {
+        conditions.retain(|condition| {
             !states
                 .iter()
-                .any(|state| (&state.module, &state.code) == (&one.module, &one.code))
+                .any(|state| (&state.module, &state.code) == (&condition.module, &condition.code))
         });
         conditions.splice(..0, states);
         condition::set_start_times(&mut conditions, &self.previous, now);

@@ -18,15 +18,15 @@ pub fn describe_steps_for_command_preview(
     let with_code = |codes: &[ReasonCode]| -> Vec<(&str, &ModuleOnNode)> {
         let matching = first_steps
             .iter()
-            .filter(|one| codes.iter().any(|code| one.reason_code == *code));
+            .filter(|reply| codes.iter().any(|code| reply.reason_code == *code));
         matching
-            .filter_map(|one| Some((one.node.as_str(), module.other_node(&one.node)?)))
+            .filter_map(|reply| Some((reply.node.as_str(), module.other_node(&reply.node)?)))
             .collect()
     };
     let addresses: Vec<&str> = module
         .virtual_ips
         .iter()
-        .map(|one| one.address.as_str())
+        .map(|virtual_ip| virtual_ip.address.as_str())
         .collect();
     let address = |verb: &str| {
         if addresses.is_empty() {
@@ -206,9 +206,9 @@ fn describe_switch(request: &Request) -> Option<&'static str> {
 /// Returns a sentence about the previous outage, for a command that interrupts the service. That
 /// outage may have been a switchover, a failure or a stop.
 pub fn describe_last_outage(module: &ModuleStatus, first_steps: &[NodeOutcome]) -> Option<String> {
-    let ending = first_steps.iter().find(|one| {
+    let ending = first_steps.iter().find(|reply| {
         matches!(
-            one.reason_code.known(),
+            reply.reason_code.known(),
             Some(ReasonCode::Swap | ReasonCode::HandingOver | ReasonCode::Stopping)
         )
     })?;

@@ -50,11 +50,13 @@ pub(super) fn summarize_module(
         summary.situation += " The module is in maintenance, so its application may be stopped.";
     }
     let active = || {
-        let is_active = |one: &&Condition| one.module == module.name && !one.acknowledged;
+        let is_active =
+            |condition: &&Condition| condition.module == module.name && !condition.acknowledged;
         conditions.iter().filter(is_active)
     };
-    let is_doubt = |one: &Condition| {
-        one.module == module.name && DOUBTS_ABOUT_DATA.iter().any(|code| one.code == *code)
+    let is_doubt = |condition: &Condition| {
+        condition.module == module.name
+            && DOUBTS_ABOUT_DATA.iter().any(|code| condition.code == *code)
     };
     let claims_no_loss = [WriteGuarantee::Acknowledged, WriteGuarantee::Flushed]
         .map(|guarantee| messages::describe_guarantee(Some(guarantee)))
@@ -74,12 +76,20 @@ pub(super) fn summarize_module(
             summary.situation.clone(),
         )
     };
-    let is_symptom = |one: &Condition| {
-        (one.code.known().and_then(ConditionCode::probable_cause))
-            .is_some_and(|cause| active().any(|other| other.code == cause))
+    let is_symptom = |condition: &Condition| {
+        (condition
+            .code
+            .known()
+            .and_then(ConditionCode::probable_cause))
+        .is_some_and(|cause| active().any(|other| other.code == cause))
     };
     // Of equally severe conditions, the first that is not a symptom is reported.
-    let worst = active().min_by_key(|one| (std::cmp::Reverse(one.severity()), is_symptom(one)));
+    let worst = active().min_by_key(|condition| {
+        (
+            std::cmp::Reverse(condition.severity()),
+            is_symptom(condition),
+        )
+    });
     if let Some(worst) = worst.filter(|worst| worst.level > summary.level) {
         let template = match module.nodes.iter().any(ModuleOnNode::is_serving) {
             true if module.is_mirror() => "{module} is running on {node}{since}, but",
@@ -255,7 +265,7 @@ fn is_starting_first_time(module: &ModuleStatus, node: &ModuleOnNode) -> bool {
         peer.reachable && (!peer.has_data() || peer.data_state() == Some(DataState::Inconsistent))
     };
     module.served_until.is_none()
-        && (module.nodes.iter()).all(|one| one.last_failure.is_none())
+        && (module.nodes.iter()).all(|member| member.last_failure.is_none())
         && module.other_node(&node.node).is_some_and(has_no_copy)
 }
 

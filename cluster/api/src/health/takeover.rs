@@ -90,7 +90,7 @@ pub fn list_obstacles(
         if let Some(failure) = installation
             .failed_start
             .as_ref()
-            .filter(|one| one.config == config)
+            .filter(|failure| failure.config == config)
         {
             let text = format!(
                 "The last start of {module} on {node} failed: {}.",

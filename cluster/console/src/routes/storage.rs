@@ -23,7 +23,7 @@ pub async fn list_volumes(
 ) -> Result<VolumeList, HttpFailure> {
     let module = console.daemon.find_module(&path_params.module)?;
     let mut primary: Option<EngineResponse<engine::Status>> = None;
-    if module.replicate.iter().any(|one| one.volume.is_some()) {
+    if module.replicate.iter().any(|table| table.volume.is_some()) {
         let request = Request::Engine(EngineRequest {
             module: path_params.module,
             node: None,
@@ -35,14 +35,14 @@ pub async fn list_volumes(
         let response = console.run_blocking(Workload::Lag, query).await?;
         primary = (response.ok()).and_then(|value| serde_json::from_value(value).ok());
     }
-    let volumes = module.replicate.iter().filter_map(|one| {
-        let options = one.volume.as_ref()?;
+    let volumes = module.replicate.iter().filter_map(|table| {
+        let options = table.volume.as_ref()?;
         let active = (primary.iter().flat_map(|primary| &primary.answer.volumes))
-            .find(|volume| volume.name == one.name);
+            .find(|volume| volume.name == table.name);
         Some(Volume {
-            name: one.name.clone(),
-            device: device_path(&module.name, &one.name),
-            directory: one.directory.clone(),
+            name: table.name.clone(),
+            device: device_path(&module.name, &table.name),
+            directory: table.directory.clone(),
             node: (active.and(primary.as_ref())).map(|primary| primary.node.clone()),
             size: active.map_or(options.size, |volume| volume.size),
             thin: options.thin,

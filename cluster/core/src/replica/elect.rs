@@ -96,8 +96,8 @@ pub fn elect_primary(
     if !are_interchangeable(local_candidate, peer) {
         return by_data;
     }
-    let has_consent = |one: &Candidate, other: &Candidate| {
-        one.replica.intent.is_some() && one.replica.intent == other.replica.yielded_to
+    let has_consent = |candidate: &Candidate, other: &Candidate| {
+        candidate.replica.intent.is_some() && candidate.replica.intent == other.replica.yielded_to
     };
     match (local_candidate.willing, peer.willing, by_data) {
         (true, false, _) => Election::Local,
@@ -116,13 +116,13 @@ pub fn elect_primary(
 /// Returns true if either node may be elected regardless of its generation, because the module has
 /// no data and no primary.
 fn are_interchangeable(local: &Candidate, peer: &Candidate) -> bool {
-    let is_eligible = |one: &Candidate, other: &Candidate| {
-        let replica = &one.replica;
+    let is_eligible = |candidate: &Candidate, other: &Candidate| {
+        let replica = &candidate.replica;
         // A clone may be serving in a generation that neither node has.
         let is_successor_known = replica
             .yielded_to
             .is_none_or(|next| other.replica.knows_generation(next));
-        replica.is_dataless && replica.current.is_some() && !one.serving && is_successor_known
+        replica.is_dataless && replica.current.is_some() && !candidate.serving && is_successor_known
     };
     is_eligible(local, peer)
         && is_eligible(peer, local)

@@ -88,7 +88,9 @@ pub(crate) fn apply_edit(
         ));
     }
     let mut others = plan.clone();
-    others.interruptions.retain(|one| one.module != module);
+    others
+        .interruptions
+        .retain(|interruption| interruption.module != module);
     require_no_confirmation(&others)?;
     coordinator.execute(&plan.to_consent())
 }
@@ -111,11 +113,10 @@ fn build_expectation(survey: &Survey, plan: &Plan) -> Expectation {
     let is_changed = |module: &&String| {
         plan.changes
             .iter()
-            .any(|one| one.module.as_ref() == Some(module))
-            && !plan
-                .interruptions
-                .iter()
-                .any(|one| one.module == **module && one.stops_application())
+            .any(|change| change.module.as_ref() == Some(module))
+            && !plan.interruptions.iter().any(|interruption| {
+                interruption.module == **module && interruption.stops_application()
+            })
     };
     let modules = list_modules(survey);
     Expectation {
@@ -384,7 +385,7 @@ impl<'a> Coordinator<'a> {
         for node in local_preview
             .members
             .iter()
-            .filter(|one| **one != local.node)
+            .filter(|name| **name != local.node)
         {
             // The daemon cannot reach a node that is new in the files.
             let is_known = local.members.contains(node);
@@ -422,7 +423,7 @@ impl<'a> Coordinator<'a> {
 }
 
 fn list_modules(survey: &Survey) -> std::collections::BTreeMap<String, Vec<String>> {
-    (survey.previews.last()).map_or_else(Default::default, |(_, one)| one.modules.clone())
+    (survey.previews.last()).map_or_else(Default::default, |(_, preview)| preview.modules.clone())
 }
 
 fn describe_cause(failure: &Failure) -> String {

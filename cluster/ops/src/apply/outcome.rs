@@ -42,14 +42,15 @@ impl Expectation {
     /// missing in `now` are ignored. While the run or an operator has stopped a module, only
     /// failures count, because others may depend on it.
     pub fn assess(&self, now: &[NodeReport]) -> Progress {
-        let has_stopped_module = |one: &NodeReport| {
-            !one.stopped.is_empty() || one.modules.keys().any(|name| one.held.contains(name))
+        let has_stopped_module = |report: &NodeReport| {
+            !report.stopped.is_empty()
+                || report.modules.keys().any(|name| report.held.contains(name))
         };
         let is_complete = !now.iter().any(has_stopped_module);
         let modules =
             (self.modules.iter()).flat_map(|(name, nodes)| self.assess_module(name, nodes, now));
         let faults = now.iter().filter_map(|report| self.find_new_fault(report));
-        let counts = |one: &Progress| match one {
+        let counts = |progress: &Progress| match progress {
             Progress::Failed(_) => !self.ignores_failures,
             _ => is_complete,
         };
@@ -65,12 +66,13 @@ impl Expectation {
     pub fn assess_at_end(&self, now: &[NodeReport]) -> Progress {
         let blocked = self.modules.keys().find_map(|name| {
             let (before, now) = (select(&self.before, name), select(now, name));
-            let could_fail_over = |one: &&ModuleReport| one.is_primary() && one.can_fail_over.now;
+            let could_fail_over =
+                |report: &&ModuleReport| report.is_primary() && report.can_fail_over.now;
             let report = (now.values())
-                .find(|one| is_failover_blocked(one))
+                .find(|report| is_failover_blocked(report))
                 .filter(|_| {
                     before.values().any(could_fail_over)
-                        && now.values().any(|one| one.is_standing_by())
+                        && now.values().any(|report| report.is_standing_by())
                 })?;
             Some(format!(
                 "{name} cannot fail over: {}",
@@ -81,7 +83,10 @@ impl Expectation {
     }
 
     fn find_new_fault(&self, report: &NodeReport) -> Option<String> {
-        let before = self.before.iter().find(|one| one.node == report.node)?;
+        let before = self
+            .before
+            .iter()
+            .find(|earlier| earlier.node == report.node)?;
         let fault = (report.faults.iter()).find(|fault| !before.faults.contains(fault))?;
         Some(format!("on {}, {fault}", report.node))
     }
@@ -95,12 +100,12 @@ impl Expectation {
         let describe = || {
             let states = now
                 .iter()
-                .map(|(node, one)| format!("{node}: {}", one.reason));
+                .map(|(node, report)| format!("{node}: {}", report.reason));
             states.collect::<Vec<_>>().join("; ")
         };
-        let was = |is: fn(&ModuleReport) -> bool| before.values().any(|one| is(one));
-        let is = |is: fn(&ModuleReport) -> bool| now.values().any(|one| is(one));
-        let is_farm = is(|one| one.kind == ModuleKind::Farm);
+        let was = |is: fn(&ModuleReport) -> bool| before.values().any(|report| is(report));
+        let is = |is: fn(&ModuleReport) -> bool| now.values().any(|report| is(report));
+        let is_farm = is(|report| report.kind == ModuleKind::Farm);
         let has_stopped_serving = |(node, report): (&&str, &&ModuleReport)| {
             // An added server is stopped until a later step starts it.
             let must_serve =
@@ -120,16 +125,18 @@ impl Expectation {
         }
         let has_all_nodes = nodes.iter().all(|node| now.contains_key(&**node));
         let is_in_sync = is(ModuleReport::is_standing_by)
-            && is(|one| one.state == State::Prim && !one.has_outdated_session);
+            && is(|report| report.state == State::Prim && !report.has_outdated_session);
         let has_new_node = now.keys().any(|node| !before.contains_key(node));
-        let needs_secondary = is(|one| one.kind == ModuleKind::Mirror)
+        let needs_secondary = is(|report| report.kind == ModuleKind::Mirror)
             && has_all_nodes
             && (was(ModuleReport::is_standing_by) || has_new_node && was(ModuleReport::is_serving));
         if needs_secondary && !is_in_sync {
-            found.push(match is(|one| one.is_primary() && one.is_resyncing) {
-                true => Progress::Resyncing(format!("{name} is being resynchronised")),
-                false => Progress::Settling(format!("{name} is not in sync ({})", describe())),
-            });
+            found.push(
+                match is(|report| report.is_primary() && report.is_resyncing) {
+                    true => Progress::Resyncing(format!("{name} is being resynchronised")),
+                    false => Progress::Settling(format!("{name} is not in sync ({})", describe())),
+                },
+            );
         }
         found
     }

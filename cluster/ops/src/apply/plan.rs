@@ -354,7 +354,7 @@ impl Survey {
         }
         let was_unresponsive = |module: &String| {
             (self.previews.iter())
-                .any(|(at, one)| at == node && one.unconfirmed_engines.contains(module))
+                .any(|(at, preview)| at == node && preview.unconfirmed_engines.contains(module))
         };
         (now.unconfirmed_engines
             .iter()
@@ -371,12 +371,14 @@ impl Survey {
     }
 
     fn should_run(&self, node: &str, module: &str) -> bool {
-        self.report(node).is_some_and(|one| one.should_run(module))
+        self.report(node)
+            .is_some_and(|report| report.should_run(module))
     }
 
     /// Returns the state of `module` on each node that has it.
     fn hosts<'a>(&'a self, module: &'a str) -> impl Iterator<Item = (&'a str, &'a ModuleReport)> {
-        (self.reports.iter()).filter_map(move |one| Some((&*one.node, one.modules.get(module)?)))
+        (self.reports.iter())
+            .filter_map(move |report| Some((&*report.node, report.modules.get(module)?)))
     }
 
     fn is_running_anywhere(&self, module: &str) -> bool {
@@ -384,15 +386,17 @@ impl Survey {
     }
 
     fn is_in_sync(&self, module: &str) -> bool {
-        let has_primary = |(_, one): (&str, &ModuleReport)| one.state == State::Prim;
+        let has_primary = |(_, report): (&str, &ModuleReport)| report.state == State::Prim;
         self.hosts(module).any(has_primary)
-            && self.hosts(module).any(|(_, one)| one.is_standing_by())
+            && self
+                .hosts(module)
+                .any(|(_, report)| report.is_standing_by())
     }
 
     /// Returns every change with its node.
     fn changes(&self) -> impl Iterator<Item = (&str, &PreviewedChange)> {
         (self.previews.iter())
-            .flat_map(|(node, preview)| preview.changes.iter().map(move |one| (&**node, one)))
+            .flat_map(|(node, preview)| preview.changes.iter().map(move |change| (&**node, change)))
     }
 
     /// Returns the nodes that receive the configuration, and lose `module` with it.
@@ -407,20 +411,25 @@ impl Survey {
     /// Returns the nodes of `module` in the configuration.
     fn wanted_nodes(&self, module: &str) -> &[String] {
         let preview = self.previews.last();
-        (preview.and_then(|(_, one)| one.modules.get(module))).map_or(&[], Vec::as_slice)
+        (preview.and_then(|(_, preview)| preview.modules.get(module))).map_or(&[], Vec::as_slice)
     }
 
     /// Returns the node that the configuration replaces in a mirror that has or may have data.
     fn find_leaving_replica<'a>(&'a self, module: &'a str) -> Option<&'a String> {
         let wanted = self.wanted_nodes(module);
-        let has_data =
-            |one: &ModuleReport| one.replica.as_ref().is_some_and(|it| it.current.is_some());
-        let with_data = self.hosts(module).filter(|(_, one)| has_data(one));
-        let mut memberships: Vec<&Vec<String>> = with_data.map(|(_, one)| &one.nodes).collect();
+        let has_data = |report: &ModuleReport| {
+            report
+                .replica
+                .as_ref()
+                .is_some_and(|it| it.current.is_some())
+        };
+        let with_data = self.hosts(module).filter(|(_, report)| has_data(report));
+        let mut memberships: Vec<&Vec<String>> =
+            with_data.map(|(_, report)| &report.nodes).collect();
         if memberships.is_empty() {
             // The data may be on a node that has not responded.
             let applied =
-                (self.previews.iter()).flat_map(|(_, one)| one.applied_mirrors.get(module));
+                (self.previews.iter()).flat_map(|(_, preview)| preview.applied_mirrors.get(module));
             let is_silent = |node: &String| self.report(node).is_none();
             memberships.extend(applied.filter(|nodes| nodes.iter().any(is_silent)));
         }
@@ -430,10 +439,10 @@ impl Survey {
 
     /// Returns the nodes that gain `module`.
     fn list_joining_nodes(&self, module: &str) -> Vec<String> {
-        let found = self.changes().filter(|(_, one)| {
-            one.module.as_deref() == Some(module)
-                && one.key == WHOLE_MODULE
-                && one.change == ChangeKind::Added
+        let found = self.changes().filter(|(_, change)| {
+            change.module.as_deref() == Some(module)
+                && change.key == WHOLE_MODULE
+                && change.change == ChangeKind::Added
         });
         found.map(|(node, _)| node.to_owned()).collect()
     }
@@ -441,8 +450,8 @@ impl Survey {
     /// Returns the most disruptive action that `module` needs on `node`.
     fn activation(&self, node: &str, module: Option<&str>) -> Option<Activation> {
         (self.changes())
-            .filter(|(at, one)| *at == node && one.module.as_deref() == module)
-            .map(|(_, one)| activation_of(one))
+            .filter(|(at, change)| *at == node && change.module.as_deref() == module)
+            .map(|(_, change)| activation_of(change))
             .max()
     }
 
@@ -450,8 +459,13 @@ impl Survey {
     fn list_dependents<'a>(&'a self, node: &str, module: &'a str) -> Vec<&'a str> {
         let (mut found, mut visited) = (vec![module], 0);
         while let Some(&required) = found.get(visited) {
-            for (name, report) in self.report(node).into_iter().flat_map(|one| &one.modules) {
-                if report.depends_on.iter().any(|one| one == required) && !found.contains(&&**name)
+            for (name, report) in self
+                .report(node)
+                .into_iter()
+                .flat_map(|report| &report.modules)
+            {
+                if report.depends_on.iter().any(|name| name == required)
+                    && !found.contains(&&**name)
                 {
                     found.push(name);
                 }
@@ -462,8 +476,11 @@ impl Survey {
     }
 
     fn module_names(&self) -> BTreeSet<&str> {
-        let loaded = self.reports.iter().flat_map(|one| one.modules.keys());
-        let configured = self.previews.iter().flat_map(|(_, one)| one.modules.keys());
+        let loaded = self.reports.iter().flat_map(|report| report.modules.keys());
+        let configured = self
+            .previews
+            .iter()
+            .flat_map(|(_, preview)| preview.modules.keys());
         loaded.chain(configured).map(String::as_str).collect()
     }
 }
@@ -500,7 +517,7 @@ impl Planner<'_> {
             let is_new = |node: &&String| {
                 survey
                     .hosts(module)
-                    .all(|(_, one)| !one.nodes.contains(node))
+                    .all(|(_, report)| !report.nodes.contains(node))
             };
             let mut added = survey.wanted_nodes(module).iter().filter(is_new);
             if is_relocated && let Some(node) = added.find(|node| survey.absent.contains(node)) {
@@ -545,13 +562,19 @@ impl Planner<'_> {
     fn check_maintenance(&self) -> Result<(), PlanError> {
         let survey = self.survey;
         for Interruption { module, .. } in &self.plan.interruptions {
-            if survey.hosts(module).any(|(_, one)| one.is_in_maintenance) {
+            if survey
+                .hosts(module)
+                .any(|(_, report)| report.is_in_maintenance)
+            {
                 let module = module.clone();
                 return Err(PlanError::ModuleInMaintenance { module });
             }
         }
-        let is_in_maintenance =
-            |node: &&String| survey.report(node).is_some_and(|one| one.is_in_maintenance);
+        let is_in_maintenance = |node: &&String| {
+            survey
+                .report(node)
+                .is_some_and(|report| report.is_in_maintenance)
+        };
         for step in &self.plan.steps {
             let (module, nodes) = match step {
                 Step::Start { module, nodes } => (module, &nodes[..]),
@@ -572,7 +595,7 @@ impl Planner<'_> {
             return Err(PlanError::NodeAbsent { key, node });
         }
         let is_unprotected = |module: &&str| {
-            (survey.hosts(module)).any(|(_, one)| one.kind == ModuleKind::Mirror)
+            (survey.hosts(module)).any(|(_, report)| report.kind == ModuleKind::Mirror)
                 && survey.is_running_anywhere(module)
                 && !survey.is_in_sync(module)
         };
@@ -587,11 +610,14 @@ impl Planner<'_> {
 
     fn add_steps(&mut self) -> Result<(), PlanError> {
         let (survey, all) = (self.survey, self.plan.nodes.clone());
-        let is_coordinated =
-            (survey.changes()).any(|(_, one)| coordination_of(one) > Coordination::Independent);
-        let needs_new_daemon = survey.previews.iter().any(|(_, one)| one.needs_new_daemon);
-        let restarts_cluster =
-            (survey.changes()).any(|(_, one)| activation_of(one) == Activation::ClusterRestart);
+        let is_coordinated = (survey.changes())
+            .any(|(_, change)| coordination_of(change) > Coordination::Independent);
+        let needs_new_daemon = survey
+            .previews
+            .iter()
+            .any(|(_, preview)| preview.needs_new_daemon);
+        let restarts_cluster = (survey.changes())
+            .any(|(_, change)| activation_of(change) == Activation::ClusterRestart);
         let modules = survey.module_names();
 
         self.plan
@@ -627,10 +653,12 @@ impl Planner<'_> {
             self.plan.steps.extend(deferred_starts);
             modules
                 .iter()
-                .for_each(|one| self.restart_where_changed(one));
+                .for_each(|module| self.restart_where_changed(module));
             self.restart_daemons(self.list_outdated_daemons(), is_coordinated);
         }
-        modules.iter().for_each(|one| self.start_where_added(one));
+        modules
+            .iter()
+            .for_each(|module| self.start_where_added(module));
         self.plan
             .steps
             .extend(is_coordinated.then_some(Step::UnpinLeases));
@@ -643,9 +671,9 @@ impl Planner<'_> {
         let survey = self.survey;
         let in_sync = survey
             .hosts(module)
-            .filter(|(_, one)| one.state == State::Prim);
-        let absent =
-            (in_sync.flat_map(|(_, one)| &one.nodes)).find(|one| survey.absent.contains(one));
+            .filter(|(_, report)| report.state == State::Prim);
+        let absent = (in_sync.flat_map(|(_, report)| &report.nodes))
+            .find(|name| survey.absent.contains(name));
         match absent {
             Some(node) if self.is_new_change() && !self.list_affected_nodes(module).is_empty() => {
                 let (module, node) = (module.into(), node.clone());
@@ -669,8 +697,8 @@ impl Planner<'_> {
             return Ok(());
         }
         let module = module.to_owned();
-        let remaining = (survey.hosts(&module)).find(|(node, one)| {
-            survey.wanted_nodes(&module).contains(&(*node).into()) && one.nodes.contains(leaving)
+        let remaining = (survey.hosts(&module)).find(|(node, report)| {
+            survey.wanted_nodes(&module).contains(&(*node).into()) && report.nodes.contains(leaving)
         });
         let Some((node, report)) = remaining else {
             return Err(PlanError::NoCurrentCopy { module });
@@ -712,7 +740,7 @@ impl Planner<'_> {
             return Ok(());
         }
         let is_configured =
-            (survey.previews.iter()).any(|(_, one)| one.modules.contains_key(module));
+            (survey.previews.iter()).any(|(_, preview)| preview.modules.contains_key(module));
         if !is_configured
             && self.is_new_change()
             && *self.purpose != Purpose::Relocate(module.into())
@@ -722,7 +750,7 @@ impl Planner<'_> {
         }
         let is_mirror = survey
             .hosts(module)
-            .any(|(_, one)| one.kind == ModuleKind::Mirror);
+            .any(|(_, report)| report.kind == ModuleKind::Mirror);
         if is_mirror && is_configured && *self.purpose != Purpose::CatchUp {
             // `hand_over_replica` has stopped a node that has data.
             let is_stopped =
@@ -732,8 +760,10 @@ impl Planner<'_> {
             }
         }
         let is_taken_over = is_configured
-            && (survey.hosts(module)).any(|(node, one)| {
-                one.kind == ModuleKind::Farm && one.is_serving() && !nodes.contains(&node.into())
+            && (survey.hosts(module)).any(|(node, report)| {
+                report.kind == ModuleKind::Farm
+                    && report.is_serving()
+                    && !nodes.contains(&node.into())
             });
         if !is_taken_over {
             self.add_interruption(module, InterruptionKind::Stop, &nodes);
@@ -758,7 +788,7 @@ impl Planner<'_> {
         });
         nodes.sort_by_key(|node| {
             let report = survey.module(node, module);
-            let was_primary = (report.and_then(|one| one.replica.as_ref()))
+            let was_primary = (report.and_then(|report| report.replica.as_ref()))
                 .is_some_and(|replica| replica.role == cluster_core::replica::Role::Primary);
             (!report.is_some_and(ModuleReport::is_primary), !was_primary)
         });
@@ -771,7 +801,7 @@ impl Planner<'_> {
         nodes.retain(|node| !self.restarted.contains(&(module.into(), node.clone())));
         nodes.retain(|node| {
             survey.activation(node, Some(module)) >= Some(Activation::Switchover)
-                || (survey.report(node)).is_some_and(|one| one.held.contains(module))
+                || (survey.report(node)).is_some_and(|report| report.held.contains(module))
         });
         nodes
     }
@@ -788,7 +818,7 @@ impl Planner<'_> {
         };
         let is_rolling =
             affected.iter().filter_map(activation).max() <= Some(Activation::Switchover);
-        let primary = survey.hosts(module).find(|(_, one)| one.is_primary());
+        let primary = survey.hosts(module).find(|(_, report)| report.is_primary());
         match (first.kind.known(), primary) {
             _ if self.new_primaries.iter().any(|(name, _)| name == module) => {
                 self.restart_everywhere(module)
@@ -796,7 +826,7 @@ impl Planner<'_> {
             (Some(ModuleKind::Farm), _) if is_rolling => {
                 let kind = match survey
                     .hosts(module)
-                    .filter(|(_, one)| one.is_serving())
+                    .filter(|(_, report)| report.is_serving())
                     .count()
                 {
                     0 | 1 => InterruptionKind::Restart,
@@ -883,8 +913,8 @@ impl Planner<'_> {
         if *self.purpose == Purpose::Relocate(module.into()) {
             // An interrupted move may have added the mirror to its new node without starting it.
             let survey = self.survey;
-            let stopped = survey.hosts(module).filter(|(node, one)| {
-                one.kind == ModuleKind::Mirror
+            let stopped = survey.hosts(module).filter(|(node, report)| {
+                report.kind == ModuleKind::Mirror
                     && survey.wanted_nodes(module).contains(&(*node).into())
                     && !survey.should_run(node, module)
             });
@@ -910,7 +940,7 @@ impl Planner<'_> {
         };
         let mut nodes = self.plan.nodes.clone();
         nodes.retain(|node| {
-            (survey.changes()).any(|(at, one)| at == node && needs_restart(at, one))
+            (survey.changes()).any(|(at, change)| at == node && needs_restart(at, change))
         });
         nodes
     }
@@ -933,7 +963,9 @@ impl Planner<'_> {
                 .iter()
                 .flat_map(|node| self.survey.list_dependents(node, &module));
             for dependent in on_each.collect::<BTreeSet<_>>() {
-                if (self.plan.interruptions.iter()).all(|one| one.module != dependent) {
+                if (self.plan.interruptions.iter())
+                    .all(|interruption| interruption.module != dependent)
+                {
                     self.add_interruption(dependent, InterruptionKind::Dependency, &nodes);
                 }
             }
@@ -945,7 +977,8 @@ impl Planner<'_> {
             if let Some(module) = &change.module
                 && change.change == ChangeKind::Removed
                 && change.key.starts_with(VIRTUAL_IP_KEY_PREFIX)
-                && (self.plan.interruptions.iter()).all(|one| one.module != *module)
+                && (self.plan.interruptions.iter())
+                    .all(|interruption| interruption.module != *module)
             {
                 self.add_interruption(module, InterruptionKind::AddressRemoved, &change.nodes);
             }

@@ -28,7 +28,11 @@ impl Steps<'_> {
 
     /// Makes the following waits query the nodes that have responded to `survey`.
     pub(super) fn watch_nodes(&mut self, survey: &Survey) {
-        self.watched = survey.reports.iter().map(|one| one.node.clone()).collect();
+        self.watched = survey
+            .reports
+            .iter()
+            .map(|report| report.node.clone())
+            .collect();
     }
 
     /// Performs all steps of `plan`. The nodes must be locked.
@@ -109,11 +113,11 @@ impl Steps<'_> {
         self.wait_for_nodes(Duration::ZERO, |reports| {
             let locked = reports.iter().filter(|report| nodes.contains(&report.node));
             let mut modules = locked.flat_map(|report| &report.modules);
-            let unpinned = modules.find(|(_, one)| {
-                let holder = one.replica.as_ref().map(|replica| replica.lease_holder);
-                one.kind == ModuleKind::Mirror
-                    && (!one.is_arbiter_suspended
-                        || one.is_primary() && holder == Some(LeaseHolder::Quorum))
+            let unpinned = modules.find(|(_, report)| {
+                let holder = report.replica.as_ref().map(|replica| replica.lease_holder);
+                report.kind == ModuleKind::Mirror
+                    && (!report.is_arbiter_suspended
+                        || report.is_primary() && holder == Some(LeaseHolder::Quorum))
             });
             unpinned.map_or(Progress::Done, |(name, _)| {
                 Progress::Settling(format!("the primary of {name} lacks the failover lease"))
@@ -156,14 +160,16 @@ impl Steps<'_> {
                     module: module.into(),
                 },
             )?;
-            let is_mirror =
-                (report.modules.get(module)).is_some_and(|one| one.kind == ModuleKind::Mirror);
+            let is_mirror = (report.modules.get(module))
+                .is_some_and(|report| report.kind == ModuleKind::Mirror);
             // A node that starts while the previous primary is still stopped would take its role.
             if is_mirror && index + 1 < nodes.len() {
                 let clock = self.operation.daemon.clock();
                 let started_at = clock.now();
                 self.wait_for_nodes(Duration::ZERO, |reports| {
-                    let is_primary = select(reports, module).values().any(|one| one.is_primary());
+                    let is_primary = select(reports, module)
+                        .values()
+                        .any(|report| report.is_primary());
                     match is_primary || clock.now() - started_at >= HEAD_START {
                         true => Progress::Done,
                         false => Progress::Settling(format!("{module} has no primary")),
@@ -243,8 +249,8 @@ impl Steps<'_> {
         };
         self.wait_for_nodes(Duration::ZERO, |reports| {
             let pending = plan.nodes.iter().find_map(find_pending_change);
-            let failure =
-                Some(expected.assess(reports)).filter(|one| matches!(one, Progress::Failed(_)));
+            let failure = Some(expected.assess(reports))
+                .filter(|progress| matches!(progress, Progress::Failed(_)));
             failure.unwrap_or(pending.map_or(Progress::Done, Progress::Settling))
         })?;
         let progress =

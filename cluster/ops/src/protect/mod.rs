@@ -259,9 +259,10 @@ impl<'a> Run<'a> {
                 Vec::from_iter(reasons).join("; ")
             );
             Ok(
-                match has(|one| one.state == State::Prim) && has(ModuleReport::is_standing_by) {
+                match has(|report| report.state == State::Prim) && has(ModuleReport::is_standing_by)
+                {
                     true => Progress::Done,
-                    false if has(|one| one.is_resyncing) => Progress::Working(text),
+                    false if has(|report| report.is_resyncing) => Progress::Working(text),
                     false => Progress::Settling(text),
                 },
             )

@@ -179,7 +179,9 @@ impl<'a> ModuleControl<'a> {
         } else {
             Some(Obstacle::RemovedRoot(target.root.clone()))
         };
-        obstacle.map_or(Ok(()), |one| Err(self.refuse(&one.to_string(), one.hint())))
+        obstacle.map_or(Ok(()), |obstacle| {
+            Err(self.refuse(&obstacle.to_string(), obstacle.hint()))
+        })
     }
 
     pub fn refuse(&self, reason: &str, hint: &str) -> Failure {

@@ -169,7 +169,7 @@ impl Plan {
                 .filter(|table| target.is_whole_directory() && table.directory == target.root);
             if let Some(missing) = tables
                 .flat_map(|table| &table.require)
-                .find(|one| path.join(one).symlink_metadata().is_err())
+                .find(|name| path.join(name).symlink_metadata().is_err())
             {
                 return Err(unusable(format!(
                     "{} lacks the required path {}",

@@ -108,7 +108,11 @@ pub fn list_pending_changes(node: &Node, files: &Files) -> Vec<(Option<String>, 
                     found.compare("files", &handle.module.digest, &module.digest, Reload);
                 }
                 // The keys above explain any difference in the processes that this thread started.
-                if found.changes.iter().all(|one| one.activation < Switchover) {
+                if found
+                    .changes
+                    .iter()
+                    .all(|change| change.activation < Switchover)
+                {
                     compare_application(&mut found, node, module);
                     compare_engine(&mut found, node, files, module);
                 }
@@ -297,8 +301,9 @@ fn compare_engine(found: &mut KeyChanges, node: &Node, files: &Files, module: &M
         Switchover,
     );
     // A change of a `[[virtual_ip]]` table explains this difference, and needs the same action.
-    if !(found.changes.iter()).any(|one| {
-        one.key
+    if !(found.changes.iter()).any(|change| {
+        change
+            .key
             .starts_with(cluster_config::changes::VIRTUAL_IP_KEY_PREFIX)
     }) {
         found.compare(
@@ -313,7 +318,7 @@ fn compare_engine(found: &mut KeyChanges, node: &Node, files: &Files, module: &M
 /// Clears the settings of volumes that apply only when an image is created.
 fn without_creation_keys(directories: &[DirectoryOptions]) -> Vec<DirectoryOptions> {
     let mut directories = directories.to_vec();
-    for volume in directories.iter_mut().flat_map(|one| &mut one.volume) {
+    for volume in directories.iter_mut().flat_map(|table| &mut table.volume) {
         (volume.size, volume.copy_from) = (0, None);
     }
     directories

@@ -130,7 +130,7 @@ fn is_pair_ready(node: &Node, module: &str, peer: NodeId, setting: OutdatedSetti
         && local.is_some_and(|local| {
             local.state == State::Prim && local.readiness != Readiness::Transient
         })
-        && (remote.modules.get(module)).is_some_and(|one| one.snapshot.state == State::Second)
+        && (remote.modules.get(module)).is_some_and(|entry| entry.snapshot.state == State::Second)
         && heartbeats.node_reachability(peer) == Presence::Reachable
         && (heartbeats.link_states_to(peer).iter()).any(|link| link.state == LinkState::Up)
 }

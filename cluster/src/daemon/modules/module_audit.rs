@@ -52,7 +52,7 @@ impl ModuleAudit {
         let has_program = module
             .application
             .as_ref()
-            .is_some_and(|one| matches!(one.launch, Launch::Run(_)));
+            .is_some_and(|application| matches!(application.launch, Launch::Run(_)));
         if !examines_application && !has_program && module.owners.is_empty() {
             // The record may be that of an earlier configuration.
             let _ = mailbox.send(ModuleMessage::Installed(Installation::default()));
@@ -85,7 +85,7 @@ impl ModuleAudit {
                 let delay = match has_failed
                     || installed
                         .as_ref()
-                        .is_some_and(|one| !one.missing.is_empty())
+                        .is_some_and(|installation| !installation.missing.is_empty())
                 {
                     true => limits::AUDIT_RETRY_INTERVAL,
                     false => limits::AUDIT_INTERVAL,
@@ -159,7 +159,7 @@ pub(crate) enum Occasion {
 /// Returns the published conditions of the module's audit, including one for a missing result.
 pub(crate) fn list_conditions(node: &Node, module: &str) -> Vec<Condition> {
     let mut conditions = node.status_store.local_conditions();
-    conditions.retain(|one| one.module == module && one.item.starts_with(ITEM));
+    conditions.retain(|condition| condition.module == module && condition.item.starts_with(ITEM));
     conditions
 }
 
@@ -210,10 +210,10 @@ fn sample_open_files(node: &Node, module: &Module) -> Result<Option<Condition>, 
     let mut found = sample_unreplicated_directories(&systemd, module.units(), &known)?;
     let earlier = list_conditions(node, &module.name)
         .into_iter()
-        .filter(|one| one.item == OPEN_FILES_ITEM);
+        .filter(|condition| condition.item == OPEN_FILES_ITEM);
     found.extend(
         earlier
-            .flat_map(|one| one.paths)
+            .flat_map(|condition| condition.paths)
             .map(PathBuf::from)
             .filter(|path| path.exists()),
     );
@@ -273,8 +273,8 @@ pub(crate) fn run_and_publish(node: &Node, module: &Module, occasion: Occasion) 
     let mut lifetime = service.map(|_| limits::AUDIT_LIFETIME);
     if result.error.is_some() {
         let mut earlier = list_conditions(node, name);
-        earlier.retain(|one| {
-            !is_missing_result(one) && conditions.iter().all(|new| new.id() != one.id())
+        earlier.retain(|condition| {
+            !is_missing_result(condition) && conditions.iter().all(|new| new.id() != condition.id())
         });
         conditions.extend(earlier);
         lifetime = Some(Duration::ZERO);

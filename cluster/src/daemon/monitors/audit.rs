@@ -48,7 +48,7 @@ fn audit_scripts(node: &Node) {
     let known = node.status_store.local_conditions();
     for new in found
         .iter()
-        .filter(|one| !known.iter().any(|other| other.id() == one.id()))
+        .filter(|condition| !known.iter().any(|other| other.id() == condition.id()))
     {
         tracing::warn!("{} {}", new.text, new.next_step);
     }

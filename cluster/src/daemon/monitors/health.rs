@@ -17,7 +17,7 @@ pub fn store_acknowledgements(node: &Node, conditions: &[Condition], is_acknowle
     node.health.update_acknowledgements(|all| {
         conditions
             .iter()
-            .for_each(|one| all.set(one, is_acknowledged));
+            .for_each(|condition| all.set(condition, is_acknowledged));
         true
     });
     node.status_store.record_change();

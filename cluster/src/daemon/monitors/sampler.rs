@@ -156,7 +156,7 @@ impl Sampler<'_> {
             .collect();
         let is_complete = space.len() == module.replicate.len();
         // A file system without a limit reports a size of 0.
-        space.retain(|one| one.total_bytes > 0);
+        space.retain(|space| space.total_bytes > 0);
         let volumes = status.iter().flat_map(|status| &status.volumes);
         space.extend(volumes.filter_map(|volume| self.describe_volume(volume)));
         let low_space = find_low_space(module, &space, self.is_space_low);

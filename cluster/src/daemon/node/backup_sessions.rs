@@ -148,7 +148,7 @@ impl BackupSessions {
         self.0.lock().retain(|_, session| {
             let Some(mut session) = session
                 .try_lock()
-                .filter(|one| one.polled_at.elapsed() > IDLE_TIMEOUT)
+                .filter(|session| session.polled_at.elapsed() > IDLE_TIMEOUT)
             else {
                 return true;
             };

@@ -41,6 +41,10 @@ impl RunningConfig {
     pub fn directories_of_engine(&self, module: &str, pid: u32) -> Option<Vec<PathBuf>> {
         let settings = self.engines.get(module, pid)?;
         let directories = settings.spec.directories.iter();
-        Some(directories.map(|one| one.path.clone()).collect())
+        Some(
+            directories
+                .map(|directory| directory.path.clone())
+                .collect(),
+        )
     }
 }

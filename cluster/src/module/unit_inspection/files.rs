@@ -157,14 +157,14 @@ fn contains_word(text: &str, word: &str) -> bool {
 pub(super) fn is_transient(file: &Path) -> bool {
     let has_extension = |list: &[&str]| {
         file.extension()
-            .is_some_and(|found| list.iter().any(|one| found == *one))
+            .is_some_and(|found| list.iter().any(|entry| found == *entry))
     };
     // The first components are those of the application's directory, such as /srv/cache.
     let is_below = |list: &[&str]| {
         file.parent().is_some_and(|dir| {
             dir.iter()
                 .skip(3)
-                .any(|name| list.iter().any(|one| name == *one))
+                .any(|name| list.iter().any(|entry| name == *entry))
         })
     };
     let is_in_sticky_dir = file

@@ -285,7 +285,7 @@ fn resolve_directory(path: &Path) -> Option<PathBuf> {
     let mut path = path.to_owned();
     for _ in 0..MAX_LINKS {
         let ancestors = Vec::from_iter(path.ancestors());
-        let Some(link) = ancestors.into_iter().rev().find(|one| one.is_symlink()) else {
+        let Some(link) = ancestors.into_iter().rev().find(|path| path.is_symlink()) else {
             return match fs::canonicalize(&path) {
                 // It may hold data, so the plan must not omit it.
                 Err(err) if is_media_error(&err) => Some(path.clone()),

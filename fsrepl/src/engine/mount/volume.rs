@@ -94,7 +94,8 @@ pub fn remove_stale_mount(directory: &DirectoryOptions) {
 /// running. The number of a detached loop device can be assigned again, so the node must not
 /// outlive it.
 pub fn remove_stale_node(node: &Path) {
-    if read_device_number(node).is_some_and(|one| !attachments::belongs_to_another_node(&one)) {
+    if read_device_number(node).is_some_and(|device| !attachments::belongs_to_another_node(&device))
+    {
         let _ = fs::remove_file(node);
     }
 }

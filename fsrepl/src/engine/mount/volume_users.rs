@@ -99,7 +99,8 @@ impl UserScan {
         let mut devices = HashSet::from_iter(list_overlays(device));
         let mut overlay_mounts = HashSet::new();
         if !devices.is_empty() {
-            let mounts = holders::list_mount_namespaces().flat_map(|one| read_mount_table(&one));
+            let mounts =
+                holders::list_mount_namespaces().flat_map(|namespace| read_mount_table(&namespace));
             let overlays = mounts.filter(|mount| devices.contains(&mount.device));
             overlay_mounts.extend(overlays.map(|mount| mount.id));
         }

@@ -221,7 +221,8 @@ fn run_replicated(
         registry.register(&options.name, tree.path(), set)?;
     }
     registry.retire_volume_sources(&options.name, &options.directories)?;
-    let probed = (shared.directories.iter()).map(|one| (&*one.options.path, &one.meta_dir));
+    let probed = (shared.directories.iter())
+        .map(|directory| (&*directory.options.path, &directory.meta_dir));
     let probes = DiskProbes::new(probed)
         .and_then(|disks| write_probe::WriteProbe::start(shared.clone(), disks))
         .map_err(|err| replication_failure(options.first_path(), err))?;

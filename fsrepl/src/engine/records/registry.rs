@@ -169,7 +169,7 @@ impl Registry {
         let mut all: Vec<ReplicaRecord> = paths
             .filter_map(|path| self.read_record(&path).transpose())
             .collect::<Result<_, _>>()?;
-        all.sort_by(|one, other| one.dir.cmp(&other.dir));
+        all.sort_by(|first, other| first.dir.cmp(&other.dir));
         Ok(all)
     }
 

@@ -87,7 +87,8 @@ pub fn run(options: ReceiveOptions, report: Reporter) -> EngineResult {
             .and_then(|()| spawn_read_only_mount_watchdog(guard, directory, &secondary, &stop))
             .map_err(|err| build_receive_failure(&directory.path, err))?;
     }
-    let probed = (secondary.directories.iter()).map(|one| (&*one.options.path, &one.meta_dir));
+    let probed = (secondary.directories.iter())
+        .map(|directory| (&*directory.options.path, &directory.meta_dir));
     let probes =
         DiskProbes::new(probed).map_err(|err| build_receive_failure(trees[0].path(), err))?;
     let control_secondary = secondary.clone();
@@ -427,7 +428,12 @@ fn wait_for_status_change(secondary: &Arc<Secondary>, seen: u64, timeout: Durati
         disk_errors: secondary
             .directories
             .iter()
-            .filter_map(|one| Some((one.options.name.clone(), one.disk_errors.report()?)))
+            .filter_map(|directory| {
+                Some((
+                    directory.options.name.clone(),
+                    directory.disk_errors.report()?,
+                ))
+            })
             .collect(),
         role: Role::Secondary.into(),
         serving: true,

@@ -315,7 +315,12 @@ fn find_orphaned_image(options: &MountOptions, directory: &Path) -> Option<PathB
         .ok()?
         .flatten()
         .map(|entry| entry.path()))
-    .filter(|path| options.directories.iter().all(|one| one.path != *path))
+    .filter(|path| {
+        options
+            .directories
+            .iter()
+            .all(|directory| directory.path != *path)
+    })
     .map(|path| path.join(IMAGE_FILE))
     .find(|image| {
         image

@@ -216,7 +216,7 @@ fn signal_other_processes(signal: Option<Signal>) -> usize {
         .filter_map(|pid| Some((pid, pidfd_open(pid, PidfdFlags::empty()).ok()?)))
         // A process that has exited has no namespace. A sandbox gives its processes another one.
         .filter(|(pid, _)| {
-            read_namespace(*pid).is_some_and(|one| one == own || is_descendant(*pid))
+            read_namespace(*pid).is_some_and(|namespace| namespace == own || is_descendant(*pid))
         })
         .filter(|(_, process)| {
             signal.is_none_or(|signal| pidfd_send_signal(process, signal).is_ok())

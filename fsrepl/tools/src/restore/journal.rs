@@ -122,7 +122,8 @@ impl Journal {
 
     /// Returns true if the pending `operation` installs preserved files, and not those of a backup.
     pub(super) fn is_reversal(&self, operation: &Operation) -> bool {
-        (self.restores.iter().chain(&self.undos)).any(|one| one.outgoing == operation.incoming)
+        (self.restores.iter().chain(&self.undos))
+            .any(|recorded| recorded.outgoing == operation.incoming)
     }
 
     /// Records that the pending `operation` is complete.
@@ -157,7 +158,7 @@ impl Journal {
                 .chain(&journal.pending);
             journal.schema == SCHEMA
                 && operations
-                    .flat_map(|one| &one.targets)
+                    .flat_map(|operation| &operation.targets)
                     .all(Target::is_valid)
         };
         let cause = match durable::read_json_at(work_area, FILE, MAX_BYTES) {

@@ -52,7 +52,10 @@ pub fn find_obstacle(
 ) -> io::Result<Option<Obstacle>> {
     let (Incoming::Backup(top) | Incoming::Preserved(top)) = incoming;
     let is_preserved = matches!(incoming, Incoming::Preserved(_));
-    let is_directory = |path: &Path| path.symlink_metadata().is_ok_and(|one| one.is_dir());
+    let is_directory = |path: &Path| {
+        path.symlink_metadata()
+            .is_ok_and(|metadata| metadata.is_dir())
+    };
     // The restore of a backup creates the parents.
     if let Some(parent) = target.path.parent().filter(|_| is_preserved)
         && !parent.as_os_str().is_empty()

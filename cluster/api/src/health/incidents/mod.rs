@@ -105,15 +105,18 @@ impl Subject {
 fn is_measured(status: &ClusterStatus, module: &str, node: &str) -> bool {
     let is_involved = |name: &str| node.is_empty() || name == node;
     let is_running = status.module(module).is_none_or(|module| {
-        let is_idle =
-            |one: &ModuleOnNode| one.maintenance || one.node == node && one.state == State::Stop;
+        let is_idle = |member: &ModuleOnNode| {
+            member.maintenance || member.node == node && member.state == State::Stop
+        };
         find_serving_node(module).is_some() && !module.nodes.iter().any(is_idle)
     });
-    let is_unknown = |one: &Condition| {
-        one.code == ConditionCode::StatusUnknown && one.module == module && is_involved(&one.node)
+    let is_unknown = |condition: &Condition| {
+        condition.code == ConditionCode::StatusUnknown
+            && condition.module == module
+            && is_involved(&condition.node)
     };
     is_running
-        && (status.nodes.iter()).all(|one| one.reachable || !is_involved(&one.node))
+        && (status.nodes.iter()).all(|member| member.reachable || !is_involved(&member.node))
         && !status.conditions.iter().any(is_unknown)
 }
 
@@ -171,9 +174,10 @@ impl Debouncer {
             }
             .to_owned(),
         };
-        let is_retrying = |one: &Condition| {
-            one.cause_node.is_empty()
-                && (one.code == ConditionCode::Exhausted || one.code == ConditionCode::PartlyUp)
+        let is_retrying = |condition: &Condition| {
+            condition.cause_node.is_empty()
+                && (condition.code == ConditionCode::Exhausted
+                    || condition.code == ConditionCode::PartlyUp)
         };
         if condition.is_some_and(is_retrying) {
             self.retrying_at = Some(now);
@@ -181,7 +185,7 @@ impl Debouncer {
         let is_same_outage = reported.problem.is_some()
             && current.level() <= reported.level()
             && self.retrying_at.is_some_and(|at| now - at < RETRY_HOLD);
-        let is_acknowledged = condition.is_some_and(|one| one.acknowledged);
+        let is_acknowledged = condition.is_some_and(|condition| condition.acknowledged);
         self.was_acknowledged |= is_acknowledged;
         let is_known = current == *reported && !self.was_acknowledged;
         if policy == NotifyPolicy::Never || is_acknowledged || is_same_outage || is_known {
@@ -283,7 +287,7 @@ impl IncidentTracker {
         for condition in status
             .conditions
             .iter()
-            .filter(|one| one.level != Level::Ok)
+            .filter(|condition| condition.level != Level::Ok)
         {
             let subject = match condition.is_state() {
                 true => Subject::Module(condition.module.clone()),
@@ -376,7 +380,8 @@ impl IncidentTracker {
         self.open.retain(|id, open| {
             // If another problem has replaced this one, a resolution would read as an all-clear.
             let has_problem = |subject| {
-                (self.subjects.get(subject)).is_some_and(|one| one.reported.problem.is_some())
+                (self.subjects.get(subject))
+                    .is_some_and(|incident| incident.reported.problem.is_some())
             };
             let is_open = match open.subjects.is_empty() {
                 true => !is_settled || may_continue(status, id, open),
@@ -395,9 +400,9 @@ impl IncidentTracker {
 
 /// Returns false if `status` shows that an incident from before a restart is over.
 fn may_continue(status: &ClusterStatus, id: &str, open: &OpenIncident) -> bool {
-    let continues = |one: &Condition| {
-        identify_cause(find_root(one, &status.conditions)) == id
-            || one.is_state() && open.modules.contains(&one.module)
+    let continues = |condition: &Condition| {
+        identify_cause(find_root(condition, &status.conditions)) == id
+            || condition.is_state() && open.modules.contains(&condition.module)
     };
     let mut modules = open.modules.iter().map(String::as_str).chain([""]);
     status.conditions.iter().any(continues)
@@ -419,8 +424,8 @@ fn select_sender<'a>(
         let reachable = status
             .nodes
             .iter()
-            .filter(|one| one.reachable)
-            .map(|one| one.node.as_str());
+            .filter(|member| member.reachable)
+            .map(|member| member.node.as_str());
         reachable.filter(|name| module.is_none_or(|module| module.state_on_node(name).is_some()))
     };
     (module.and_then(find_serving_node))
@@ -486,7 +491,10 @@ fn describe_incident<'a>(
             level: cause.level,
             code: cause.code,
             situation: Vec::from_iter(sentences.chain(cause.details)).join(" "),
-            data_loss: describe_data_loss(status, conditions.iter().filter(|one| one.is_state())),
+            data_loss: describe_data_loss(
+                status,
+                conditions.iter().filter(|condition| condition.is_state()),
+            ),
             next_step: cause.next_step,
         },
         modules: cause.modules,

@@ -91,8 +91,10 @@ pub fn import_module(
         });
     }
     let globals = || {
-        let blocks = all.iter().filter(|one| one.keyword() == "global_defs");
-        blocks.flat_map(|one| &one.block)
+        let blocks = all
+            .iter()
+            .filter(|statement| statement.keyword() == "global_defs");
+        blocks.flat_map(|statement| &statement.block)
     };
     let mut reader = InstanceReader {
         notes,
@@ -101,7 +103,8 @@ pub fn import_module(
         files: Vec::new(),
         context,
         script_user: Account::take_from_block(globals(), "script_user"),
-        has_script_security: globals().any(|one| one.keyword() == "enable_script_security"),
+        has_script_security: globals()
+            .any(|statement| statement.keyword() == "enable_script_security"),
         has_start_command: (parts.iter())
             .any(|part| part.find("notify_master").or(part.find("notify")).is_some()),
     };
@@ -259,7 +262,11 @@ impl<'a> InstanceReader<'a> {
                     }
                 }
                 "track_interface" => {
-                    for name in inner.take_block().iter().filter_map(|one| one.take(0)) {
+                    for name in inner
+                        .take_block()
+                        .iter()
+                        .filter_map(|statement| statement.take(0))
+                    {
                         self.draft.add_check(Check {
                             name: name.into(),
                             kind: "interface",
@@ -342,7 +349,9 @@ impl<'a> InstanceReader<'a> {
     /// Converts a tracked `vrrp_script` to a check.
     fn convert_tracked_script_to_check(&mut self, tracked: &Statement) {
         let name = tracked.keyword();
-        let is_named = |one: &&Statement| one.keyword() == "vrrp_script" && one.name() == name;
+        let is_named = |statement: &&Statement| {
+            statement.keyword() == "vrrp_script" && statement.name() == name
+        };
         let Some(script) = self.all.iter().rfind(is_named) else {
             let text = "there is no vrrp_script of that name, so no check was created";
             return tracked.report_action(&mut self.notes, text);
@@ -351,8 +360,8 @@ impl<'a> InstanceReader<'a> {
         if script.is_used() {
             return tracked.report_info(&mut self.notes, "the module already has this check");
         }
-        let Some((line, text)) =
-            (script.find("script")).and_then(|one| Some((one.line, one.take(1)?)))
+        let Some((line, text)) = (script.find("script"))
+            .and_then(|statement| Some((statement.line, statement.take(1)?)))
         else {
             let text = "it has no `script`, so no check was created";
             return tracked.report_action(&mut self.notes, text);

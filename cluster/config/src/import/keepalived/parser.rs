@@ -97,7 +97,10 @@ impl Statement {
 /// Adds a note for each statement and argument that has been neither consumed nor reported.
 pub(super) fn report_unused(statements: &[Statement], notes: &mut Notes) {
     const ADVICE: &str = "Check what it does and whether you need it";
-    for statement in statements.iter().filter(|one| !one.is_reported.get()) {
+    for statement in statements
+        .iter()
+        .filter(|statement| !statement.is_reported.get())
+    {
         let keyword = statement.keyword();
         if keyword.starts_with(['$', '@']) {
             let text = "`$` definitions and `@` conditions are not supported: expand them \

@@ -179,10 +179,10 @@ impl<'a> Reader<'a> {
         );
         let values = node
             .attributes()
-            .map(|one| {
+            .map(|attribute| {
                 (
-                    one.name().to_owned(),
-                    self.expand_macros(line, &element, one.value()),
+                    attribute.name().to_owned(),
+                    self.expand_macros(line, &element, attribute.value()),
                 )
             })
             .collect();

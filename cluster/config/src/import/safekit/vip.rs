@@ -80,8 +80,9 @@ fn read_interface<'a>(
                 continue;
             }
         }
-        child_elements(child)
-            .for_each(|one| read_address(reader, one, draft, (name.as_deref(), checked), shared));
+        child_elements(child).for_each(|element| {
+            read_address(reader, element, draft, (name.as_deref(), checked), shared)
+        });
     }
 }
 

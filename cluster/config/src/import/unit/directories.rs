@@ -32,7 +32,12 @@ pub(super) fn add_directories(
     local_paths: &[PathBuf],
     proposal: &mut Proposal,
 ) {
-    let given = Vec::from_iter(proposal.directories.iter().map(|one| one.path.clone()));
+    let given = Vec::from_iter(
+        proposal
+            .directories
+            .iter()
+            .map(|directory| directory.path.clone()),
+    );
     let mut candidates = BTreeMap::<PathBuf, Signs<'_>>::new();
     let (mut system, mut enclosing, mut logs) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
     let has_packaged_files = |directory: &Path| {
@@ -105,7 +110,7 @@ pub(super) fn add_directories(
         if proposal
             .directories
             .iter()
-            .any(|one| candidate.starts_with(&one.path))
+            .any(|directory| candidate.starts_with(&directory.path))
         {
             continue;
         }
@@ -119,7 +124,11 @@ pub(super) fn add_directories(
             path,
         });
     }
-    for directory in proposal.directories.iter().filter(|one| !one.is_declared) {
+    for directory in proposal
+        .directories
+        .iter()
+        .filter(|directory| !directory.is_declared)
+    {
         let path = directory.path.display();
         proposal.doubts.push(format!(
             "No unit, package or template declares {path}. Confirm it with `--directory {path}`, \
@@ -129,7 +138,7 @@ pub(super) fn add_directories(
     for directory in proposal
         .directories
         .iter()
-        .filter(|one| has_packaged_files(&one.path))
+        .filter(|directory| has_packaged_files(&directory.path))
     {
         proposal.warnings.push(format!(
             "{} contains files of a package, which can therefore be upgraded only on the primary.",
@@ -140,7 +149,7 @@ pub(super) fn add_directories(
         proposal
             .directories
             .iter()
-            .any(|one| path.starts_with(&one.path))
+            .any(|directory| path.starts_with(&directory.path))
     };
     let enclosed = join_paths(local_paths.iter().filter(is_replicated));
     if !enclosed.is_empty() {
@@ -153,7 +162,7 @@ pub(super) fn add_directories(
         proposal
             .directories
             .iter()
-            .all(|one| !path.starts_with(&one.path))
+            .all(|directory| !path.starts_with(&directory.path))
     });
     if !logs.is_empty() {
         proposal.warnings.push(format!(

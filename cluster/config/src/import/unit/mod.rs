@@ -143,7 +143,12 @@ pub fn propose_module(
     };
     let mut proposal = Proposal::default();
     add_replicated_directories(&mut module, facts, options, &mut proposal)?;
-    let contents = Vec::from_iter(proposal.directories.iter().map(|one| scan(&one.path)));
+    let contents = Vec::from_iter(
+        proposal
+            .directories
+            .iter()
+            .map(|directory| scan(&directory.path)),
+    );
     add_owners(&mut module, &contents);
     add_hostname(&mut module, facts, options, &contents, &mut proposal);
     if !options.local_paths.is_empty() {
@@ -327,7 +332,7 @@ fn add_replicated_directories(
         if !proposal
             .directories
             .iter()
-            .any(|one| path.starts_with(&one.path))
+            .any(|directory| path.starts_with(&directory.path))
         {
             proposal
                 .directories
@@ -359,10 +364,13 @@ fn add_owners(module: &mut DocumentMut, contents: &[Contents]) {
     let listed = listed
         .filter_map(|owner| Account::parse_owner(owner.as_str()?))
         .flatten();
-    let found = contents.iter().flat_map(|one| one.owners.iter().cloned());
+    let found = contents
+        .iter()
+        .flat_map(|content| content.owners.iter().cloned());
     let accounts = BTreeSet::from_iter(listed.chain(found));
-    let has =
-        |kind, name: &str| Account::new(kind, name).is_some_and(|one| accounts.contains(&one));
+    let has = |kind, name: &str| {
+        Account::new(kind, name).is_some_and(|account| accounts.contains(&account))
+    };
     let names = BTreeSet::from_iter(accounts.iter().map(|account| &account.name));
     let format = |name: &String| match (has(AccountKind::User, name), has(AccountKind::Group, name))
     {
@@ -384,7 +392,7 @@ fn add_hostname(
 ) {
     let evidence = contents
         .iter()
-        .find_map(|one| one.named_after_host.as_ref());
+        .find_map(|content| content.named_after_host.as_ref());
     let (name, reason) = match (options.hostname.as_deref(), evidence) {
         (Some(NO_HOSTNAME), _) | (None, None) => return,
         (Some(name), _) => (name, String::new()),
@@ -505,7 +513,7 @@ fn add_compared_settings(
         proposal
             .directories
             .iter()
-            .any(|one| path.starts_with(&one.path))
+            .any(|directory| path.starts_with(&directory.path))
     };
     let files = facts.settings.iter().filter(|path| !is_replicated(path));
     let files = files.filter_map(|path| path.to_str());

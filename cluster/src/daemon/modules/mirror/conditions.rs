@@ -37,13 +37,13 @@ impl Mirror {
     fn find_data_left_behind(&self) -> Option<Condition> {
         let all = (self.status_store).list_unreplicated_data_of_peer(&self.module.name);
         let (name, node, peer) = (&self.module.name, self.node.name(), &all.first()?.node);
-        let reports = Vec::from_iter(all.iter().map(|one| one.text.as_str())).join(" ");
+        let reports = Vec::from_iter(all.iter().map(|report| report.text.as_str())).join(" ");
         let text = format!(
             "{name} has moved to {node} without some of its data, \
              which is still on {peer}. {reports}"
         );
         let condition = self.build_condition(ConditionCode::DataLeftBehind, text);
-        Some(condition.with_paths(all.iter().flat_map(|one| one.paths.clone()).collect()))
+        Some(condition.with_paths(all.iter().flat_map(|report| report.paths.clone()).collect()))
     }
 
     /// Lists the other holders of the virtual IPs if this node should hold them, and otherwise the

@@ -167,7 +167,10 @@ impl LocalReplica {
             self.directories.clone(),
             self.state.clone(),
         );
-        let paths: Vec<PathBuf> = directories.iter().map(|one| one.path.clone()).collect();
+        let paths: Vec<PathBuf> = directories
+            .iter()
+            .map(|directory| directory.path.clone())
+            .collect();
         // A record that is written to a scratch layer would be discarded with it.
         let run =
             move || mount::scratch::run_below(&paths, || operation(&module, &directories, &state));

@@ -47,7 +47,11 @@ impl Mirror {
         // A primary that is starting or stopping has devices without a node.
         let may_be_primary =
             self.engine.is_some() && self.view.as_ref().is_none_or(|view| view.is_primary());
-        let has_volumes = self.module.replicate.iter().any(|one| one.volume.is_some());
+        let has_volumes = self
+            .module
+            .replicate
+            .iter()
+            .any(|table| table.volume.is_some());
         let problems = &mut self.mount_problems;
         if !is_serving && (may_be_primary || !has_volumes) {
             *problems = MountProblems::default();

@@ -110,8 +110,9 @@ pub fn discard_scratch_layers(config: &LocalConfig, module: &Module) -> bool {
 /// Returns the paths that are write-protected on a node that is not the primary.
 fn list_covered_paths(module: &Module) -> Vec<PathBuf> {
     let directories = module.directory_options();
-    let paths = (directories.iter())
-        .flat_map(|one| std::iter::once(&*one.path).chain(one.volume_mount_point()));
+    let paths = (directories.iter()).flat_map(|directory| {
+        std::iter::once(&*directory.path).chain(directory.volume_mount_point())
+    });
     paths.map(Path::to_owned).collect()
 }
 

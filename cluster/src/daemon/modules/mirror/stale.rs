@@ -199,7 +199,10 @@ impl StaleGuard {
             return Ok(());
         };
         let hostname = inspector.context.environment.hostname.as_ref();
-        match (hostname.filter(|one| !one.is_native()), &self.drop_ins) {
+        match (
+            hostname.filter(|hostname| !hostname.is_native()),
+            &self.drop_ins,
+        ) {
             (Some(hostname), Some(drop_ins)) => {
                 let found = inspector.find_application_units_and_processes()?;
                 let units = Vec::from_iter(found.units.iter().map(|unit| unit.name.as_str()));
@@ -361,7 +364,8 @@ fn install_drop_ins(
 ) -> Result<Findings, DropInError> {
     let found = inspector.find_application_units_and_processes()?;
     let units: Vec<&str> = found.units.iter().map(|unit| unit.name.as_str()).collect();
-    let directories: Vec<_> = (module.replicate.iter().map(|one| one.directory.clone())).collect();
+    let directories: Vec<_> =
+        (module.replicate.iter().map(|table| table.directory.clone())).collect();
     let changed = {
         let current = current.lock();
         *current == revision && drop_ins.install(&module.name, &units, &directories)?
@@ -375,7 +379,7 @@ fn install_drop_ins(
         .environment
         .hostname
         .as_ref()
-        .filter(|one| !one.is_native())
+        .filter(|hostname| !hostname.is_native())
     {
         let current = current.lock();
         if *current == revision {

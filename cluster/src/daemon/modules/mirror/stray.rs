@@ -31,7 +31,7 @@ impl Mirror {
             // A mistake in module.toml must not cost this node its own address.
             let local = config.control_addresses_of(config.local_id, |_| true);
             let is_found_by_subnet = (self.module.virtual_ips.iter())
-                .any(|one| one.address == ip && one.interface.is_none());
+                .any(|virtual_ip| virtual_ip.address == ip && virtual_ip.interface.is_none());
             if local.iter().any(|local| local.ip() == ip)
                 || is_found_by_subnet && is_own_address_in_network(ip)
             {

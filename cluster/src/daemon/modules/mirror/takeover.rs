@@ -79,7 +79,7 @@ impl Mirror {
             && let Some(reported) = remote
                 .modules
                 .get(&module.name)
-                .and_then(|one| one.snapshot.installation.as_ref())
+                .and_then(|entry| entry.snapshot.installation.as_ref())
         {
             takeover.record.peer.clone_from(reported);
         }

@@ -156,8 +156,9 @@ impl Mirror {
         }
         let mut remote_conditions = remote.iter().flat_map(|remote| &remote.conditions);
         let is_exposed = views.is_some()
-            || remote_conditions
-                .any(|one| one.module == *name && one.code == ConditionCode::ReplicationBypassed);
+            || remote_conditions.any(|condition| {
+                condition.module == *name && condition.code == ConditionCode::ReplicationBypassed
+            });
         state.writable_views = views.unwrap_or_default();
         // An exposure of the peer may have begun and ended since the last update.
         let is_unchanged = state.record.count_exposures() == known_exposures;

@@ -70,7 +70,10 @@ impl VolumeLeftovers {
     /// Call this before the stale mounts are removed, which makes their users untraceable.
     pub fn find(module: &str, directories: &[DirectoryOptions]) -> VolumeLeftovers {
         let (mut nodes, mut users) = (Vec::new(), Vec::new());
-        for directory in directories.iter().filter(|one| one.volume.is_some()) {
+        for directory in directories
+            .iter()
+            .filter(|directory| directory.volume.is_some())
+        {
             let node = device_path(module, &directory.name);
             let devices = attachments::list_devices(directory);
             users.extend(devices.iter().flat_map(|device| find_users(device, &node)));

@@ -86,7 +86,7 @@ pub(super) fn acknowledge_warnings(
     if !request.dry_run {
         conditions
             .iter_mut()
-            .for_each(|one| one.acknowledged = !request.undo);
+            .for_each(|condition| condition.acknowledged = !request.undo);
     }
     Ok(AcknowledgeResponse {
         schema: SCHEMA,

@@ -61,7 +61,11 @@ pub fn preview_config(
         has_local_edits: !is_installed
             && (current.ok()).is_none_or(|local| node.changes.applied.has_local_edits(&local)),
         needs_new_daemon,
-        members: cluster.nodes.iter().map(|one| one.name.clone()).collect(),
+        members: cluster
+            .nodes
+            .iter()
+            .map(|member| member.name.clone())
+            .collect(),
         modules: staged_modules.iter().map(name_nodes).collect(),
         applied_mirrors: list_mirror_nodes(&node.changes.applied.files()),
         changes: Vec::new(),

@@ -105,11 +105,11 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
             &pair[1].node,
             list_differences_between_nodes(&pair[0], &pair[1]),
         );
-        report.findings.extend(differences.iter().map(|one| {
+        report.findings.extend(differences.iter().map(|finding| {
             build_validation_finding_for_form_field(
                 node,
-                one.severity,
-                format!("{}; {}", one.text, one.hint),
+                finding.severity,
+                format!("{}; {}", finding.text, finding.hint),
                 &new.values,
             )
         }));
@@ -327,9 +327,12 @@ fn validate_module_on_node(
             return checked;
         }
     };
-    check_module(&module)
-        .iter()
-        .for_each(|one| add(one.severity, format!("{}; {}", one.text, one.hint)));
+    check_module(&module).iter().for_each(|finding| {
+        add(
+            finding.severity,
+            format!("{}; {}", finding.text, finding.hint),
+        )
+    });
     if let Some(unit) = find_enabled_unit(template) {
         add(
             Severity::Warning,

@@ -68,7 +68,10 @@ pub fn forward_to_engine(
     match control::call_engine(&config.paths.run, &module.name, &addressed, timeout) {
         Err(failure) if failure.kind == FailureKind::Unreachable && works_offline => {
             ensure_no_engine_mount(&directories)?;
-            let paths: Vec<_> = directories.iter().map(|one| one.path.clone()).collect();
+            let paths: Vec<_> = directories
+                .iter()
+                .map(|directory| directory.path.clone())
+                .collect();
             let handle =
                 || conflict_commands::handle_offline_request(&directories, &selected, request);
             scratch::run_below(&paths, handle).map_err(|err| {

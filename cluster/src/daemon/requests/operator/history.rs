@@ -48,7 +48,7 @@ pub fn collect_history(node: &Node, module: &str) -> Result<History, Failure> {
     }
     combined
         .space
-        .sort_by(|one, other| one.node.cmp(&other.node));
+        .sort_by(|first, other| first.node.cmp(&other.node));
     Ok(History {
         schema: SCHEMA,
         interval: SAMPLE_INTERVAL.as_secs(),

@@ -181,7 +181,7 @@ pub fn inspect_keys(node: &Node, kind: KeyKind) -> Result<NodeKeys, Failure> {
     }
     if let Ok((witness_file, _)) = locate_keys(node, KeyKind::Witness)
         && (witness_file.canonicalize())
-            .is_ok_and(|one| running.key_file.canonicalize().ok() == Some(one))
+            .is_ok_and(|path| running.key_file.canonicalize().ok() == Some(path))
     {
         return Err(build_refusal_failure(
             kind.operation(),

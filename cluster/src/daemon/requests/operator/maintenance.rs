@@ -104,7 +104,9 @@ pub(super) fn handle_node_request(
     let mut changed = false;
     if is_on != was_on {
         let operation = format_operation(node.name(), is_on);
-        let outage = modules.iter().find(|one| one.impact == Impact::Outage);
+        let outage = modules
+            .iter()
+            .find(|module| module.impact == Impact::Outage);
         if let Some(one) = outage.filter(|_| is_on && !request.accepts_outage) {
             let name = &one.module;
             let (reason, remedy) = match node.status_store.desired_state(name).maintenance {
@@ -220,8 +222,9 @@ pub(super) fn handle_package_run(node: &Node, pid: u32, is_finished: bool) {
         return;
     }
     let _ = require_known_state(node, &node.modules.names(), FIRST_REPORT_TIMEOUT);
-    let serves =
-        |name: &String| (node.status_store.local_module_status(name)).is_some_and(|one| one.serves);
+    let serves = |name: &String| {
+        (node.status_store.local_module_status(name)).is_some_and(|status| status.serves)
+    };
     let serving: Vec<String> = node.modules.names().into_iter().filter(serves).collect();
     let (waiter, released) = bounded(0);
     for handle in node.modules.list() {
@@ -235,8 +238,8 @@ pub(super) fn handle_package_run(node: &Node, pid: u32, is_finished: bool) {
     let _ = released.recv_deadline(deadline);
     // The scripts of the next run must not interfere with a start of the application.
     let is_starting = |name: &String| {
-        (node.status_store.local_module_status(name)).is_some_and(|one| {
-            !one.serves && one.state != State::Second && one.state != State::Stop
+        (node.status_store.local_module_status(name)).is_some_and(|status| {
+            !status.serves && status.state != State::Second && status.state != State::Stop
         })
     };
     while serving.iter().any(is_starting) && Instant::now() < deadline {

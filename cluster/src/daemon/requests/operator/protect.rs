@@ -118,9 +118,11 @@ fn find_protecting_module(
     for module in node.modules.list().iter().map(|handle| &handle.module) {
         let template = module.template.and_then(|name| find_template(name).ok());
         // The module does not tell which instance of the application its scripts run.
-        let template = template.filter(|one| module.units().is_empty() || !one.uses_service());
+        let template =
+            template.filter(|template| module.units().is_empty() || !template.uses_service());
         let is_listed = |unit: &&String| {
-            module.units().contains(unit) || template.is_some_and(|one| one.has_service(unit))
+            module.units().contains(unit)
+                || template.is_some_and(|template| template.has_service(unit))
         };
         let (listed, others): (Vec<_>, Vec<_>) = units.iter().partition(is_listed);
         match (listed.first(), others.first(), &module.name) {
@@ -151,7 +153,10 @@ fn require_same_choices(
 ) -> Result<(), Failure> {
     let has_address = |text: &String| {
         let ip = text.split('/').next().and_then(|ip| ip.parse().ok());
-        module.virtual_ips.iter().any(|one| Some(one.address) == ip)
+        module
+            .virtual_ips
+            .iter()
+            .any(|virtual_ip| Some(virtual_ip.address) == ip)
     };
     let replicated = module.application_directories();
     let is_replicated = |path: &PathBuf| {
@@ -220,7 +225,7 @@ fn build_options(node: &Node, request: &ProtectRequest, title: &str) -> Result<O
             .cluster
             .nodes
             .iter()
-            .map(|one| &one.name)
+            .map(|member| &member.name)
             .filter(|name| *name != node.name()),
     );
     let peer = match (&request.peer, &others[..]) {
@@ -587,22 +592,24 @@ pub(super) fn control_unit(
             }
             UnitAction::Stop => {
                 let states = query()?;
-                let running = states.iter().filter(|one| one.has_job || !one.is_stopped());
+                let running = states
+                    .iter()
+                    .filter(|unit| unit.has_job || !unit.is_stopped());
                 systemd.control_units(
                     &["stop", "--no-block"],
-                    &Vec::from_iter(running.map(|one| &*one.name)),
+                    &Vec::from_iter(running.map(|unit| &*unit.name)),
                 )?;
             }
         }
         let states = query()?;
-        let is_busy = states.iter().any(|one| one.has_job);
+        let is_busy = states.iter().any(|unit| unit.has_job);
         Ok(UnitReport {
             is_enabled: action == UnitAction::Query && systemd.is_enabled(unit),
             is_running: is_busy || states.running().next().is_some(),
             is_busy,
             failure: states
                 .find_failure()
-                .map(|one| format!("{} {}", one.name, one.describe())),
+                .map(|unit| format!("{} {}", unit.name, unit.describe())),
         })
     };
     control().map_err(|err: SystemdError| {

@@ -320,7 +320,7 @@ fn build_module_status(
             .and_then(|pid| node.running.directories_of_engine(&module.name, pid))
             .unwrap_or_else(|| {
                 let configured = module.replicate.iter();
-                configured.map(|one| one.directory.clone()).collect()
+                configured.map(|table| table.directory.clone()).collect()
             }),
         dataless: module.is_dataless,
         directory_states: snapshot.directories.clone(),

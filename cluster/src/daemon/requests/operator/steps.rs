@@ -315,7 +315,11 @@ pub fn build_report(node: &Node) -> NodeReport {
     );
     NodeReport {
         node: node.name().to_owned(),
-        members: cluster.nodes.iter().map(|one| one.name.clone()).collect(),
+        members: cluster
+            .nodes
+            .iter()
+            .map(|member| member.name.clone())
+            .collect(),
         epoch: (node.peers.heartbeats.get()).map_or(0, HeartbeatService::epoch),
         arbiter: node.changes.arbiter.fingerprint.clone(),
         history: node.changes.applied.history(),

@@ -126,18 +126,19 @@ pub(super) fn check_risks(
     }
     module_audit::run_and_publish(node, &handle.module, Occasion::Switchover);
     let mut conditions = module_audit::list_conditions(node, module);
-    conditions.retain(|one| {
-        one.code == ConditionCode::UnreplicatedData || module_audit::is_missing_result(one)
+    conditions.retain(|condition| {
+        condition.code == ConditionCode::UnreplicatedData
+            || module_audit::is_missing_result(condition)
     });
     conditions.extend(mirror::find_unreplicated_mounts(
         &handle.module,
         node.name(),
     ));
     let mut obstacles = node.status_store.local_conditions();
-    obstacles.retain(|one| {
-        one.module == *module
-            && one.code == ConditionCode::TakeoverObstacle
-            && one.node != node.name()
+    obstacles.retain(|condition| {
+        condition.module == *module
+            && condition.code == ConditionCode::TakeoverObstacle
+            && condition.node != node.name()
     });
     let risks = [
         (
@@ -153,7 +154,7 @@ pub(super) fn check_risks(
         .iter()
         .filter(|(_, conditions)| !conditions.is_empty());
     let risks = Vec::from_iter(risks.map(|(risk, conditions)| {
-        let texts = Vec::from_iter(conditions.iter().map(|one| one.text.as_str()));
+        let texts = Vec::from_iter(conditions.iter().map(|condition| condition.text.as_str()));
         format!("{risk}. {}", texts.join(" ").trim_end_matches('.'))
     }));
     let reason = risks.join("; also, ");

@@ -70,11 +70,11 @@ pub(super) fn try_module(
             )
         })?;
     let directories = module.replicate.iter();
-    let data = summarize_directories(directories.map(|one| {
+    let data = summarize_directories(directories.map(|table| {
         (
-            &*one.directory,
-            Some(one.directory.clone()),
-            &one.exclude[..],
+            &*table.directory,
+            Some(table.directory.clone()),
+            &table.exclude[..],
         )
     }))?;
     let (facts, drift_values) = (
@@ -108,7 +108,7 @@ pub(super) fn try_module(
     }
     module
         .replicate
-        .retain(|one| one.directory.symlink_metadata().is_ok());
+        .retain(|table| table.directory.symlink_metadata().is_ok());
     let units =
         Systemd::detect().and_then(|systemd| query_units_and_members(&systemd, &trial.units).ok());
     for directory in module.application_directories() {
@@ -125,8 +125,8 @@ pub(super) fn try_module(
             );
         }
         let mut holders = find_processes_using_dir(&directory).into_iter();
-        if let Some(holder) = holders.find(|one| {
-            find_unit_of_process(units.as_deref().unwrap_or_default(), one.pid).is_none()
+        if let Some(holder) = holders.find(|holder| {
+            find_unit_of_process(units.as_deref().unwrap_or_default(), holder.pid).is_none()
         }) {
             let text = format!("{shown} is also used by {holder}");
             add(

@@ -413,7 +413,9 @@ impl Secondary {
         // A snapshot would lack the files of the replica that are moved into a conflict copy.
         let can_be_restored = |local: &&Identity| {
             let mut members = local.directories.iter().zip(&accepted);
-            !members.any(|(member, one)| member.has_data() && one.preserve == Preserve::Everything)
+            !members.any(|(member, accepted)| {
+                member.has_data() && accepted.preserve == Preserve::Everything
+            })
         };
         let has_space = rollback::prepare_snapshots(
             &meta_dirs,

@@ -129,7 +129,7 @@ impl Secondary {
         if let Some(reason) = self
             .directories
             .iter()
-            .find_map(|one| describe_low_space(one))
+            .find_map(|directory| describe_low_space(directory))
         {
             return Err(refuse(&reason, "free some space on this node"));
         }
@@ -177,7 +177,7 @@ impl Secondary {
         let devices = (self
             .directories
             .iter()
-            .map(|one| Ok(fstat(&one.meta_dir)?.st_dev)))
+            .map(|directory| Ok(fstat(&directory.meta_dir)?.st_dev)))
         .collect::<io::Result<Vec<_>>>()?;
         let create_part = |directory: &Arc<SecondaryDirectory>| {
             let budget = max_bytes.map_or_else(
@@ -186,7 +186,7 @@ impl Secondary {
             )?;
             let sharing = devices
                 .iter()
-                .filter(|one| **one == devices[directory.index])
+                .filter(|device| **device == devices[directory.index])
                 .count();
             Ok(ViewPart {
                 directory: directory.clone(),

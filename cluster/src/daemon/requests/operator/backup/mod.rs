@@ -69,7 +69,7 @@ fn locate_secondary(node: &Arc<Node>, module: &Module) -> Result<BackupLocation,
     }
     let scope = Scope::for_module(OperationKind::Backup, name);
     super::locks::admit(node, uuid::Uuid::nil(), &scope, &operation)?;
-    let is_secondary = |one: &ModuleOnNode| one.reachable && one.state == State::Second;
+    let is_secondary = |member: &ModuleOnNode| member.reachable && member.state == State::Second;
     if node
         .status_store
         .desired_state(name)

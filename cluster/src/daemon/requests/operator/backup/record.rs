@@ -84,7 +84,9 @@ impl AttemptRecord {
     /// Records that a backup of `module` begins on `node`, whose state directory is `state`.
     pub fn begin(state: &Path, module: &str, node: &str) -> io::Result<AttemptRecord> {
         let (files, now) = (BackupFiles::new(state, module), SystemTime::now());
-        let merged = files.read_history().and_then(|one| one.last_attempt);
+        let merged = files
+            .read_history()
+            .and_then(|history| history.last_attempt);
         let millis = now
             .duration_since(UNIX_EPOCH)
             .unwrap_or_default()

@@ -155,14 +155,14 @@ impl ModuleSchedule {
             let remote = node.status_store.remote_status(id);
             if let Some(status) = remote
                 .as_ref()
-                .and_then(|one| one.modules.get(&module.name)?.snapshot.backup.as_ref())
+                .and_then(|status| status.modules.get(&module.name)?.snapshot.backup.as_ref())
             {
                 self.history.merge(&status.history);
                 let name = node.config.cluster.node_name(id);
                 running = status
                     .running
                     .clone()
-                    .filter(|one| one.node == name && node.is_reachable(id));
+                    .filter(|attempt| attempt.node == name && node.is_reachable(id));
             }
         }
         let merged = self.history.last_attempt.clone();
