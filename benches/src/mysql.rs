@@ -242,7 +242,9 @@ impl Database {
         };
         let status = self.source.run_sql("SHOW BINARY LOG STATUS;")?;
         let mut fields = status.split_whitespace();
-        let (file, position) = (fields.next().zip(fields.next()))
+        let (file, position) = fields
+            .next()
+            .zip(fields.next())
             .with_context(|| format!("cannot parse the binary log status: {status}"))?;
         let result = replica.run_sql(&format!(
             "SELECT SOURCE_POS_WAIT('{file}', {position}, {});",

@@ -227,7 +227,8 @@ impl Rig {
 
     fn take_pair(&mut self, configuration: BenchConfig) -> Result<Pair> {
         let is_selected = |pair: &mut Pair| pair.config.configuration == configuration;
-        (self.pair.take_if(is_selected))
+        self.pair
+            .take_if(is_selected)
             .or_else(|| self.other_pairs.extract_if(.., is_selected).next())
             .context("the pair is not running")
     }
@@ -247,7 +248,8 @@ impl Rig {
     /// Stops the pair of `configuration`, fails unless its replicas are equal, and starts it again.
     pub fn compare_replicas_and_restart(&mut self, configuration: BenchConfig) -> Result<()> {
         self.stop_pair(configuration);
-        let [primary, secondary] = (PairConfig::find(configuration)?.directory_names())
+        let [primary, secondary] = PairConfig::find(configuration)?
+            .directory_names()
             .map(|name| self.path_in_benchmark_dir(&name));
         // Whether an unwritten extent counts as a hole depends on the page cache.
         let ignore = Ignore {
@@ -337,7 +339,9 @@ impl Rig {
 
     /// Returns the running pair of `configuration`, if there is one.
     pub fn find_pair(&self, configuration: BenchConfig) -> Option<&Pair> {
-        (self.pair.iter().chain(&self.other_pairs))
+        self.pair
+            .iter()
+            .chain(&self.other_pairs)
             .find(|pair| pair.config.configuration == configuration)
     }
 
@@ -647,7 +651,8 @@ const PAIRS: [PairConfig; 8] = [
 
 impl PairConfig {
     fn find(configuration: BenchConfig) -> Result<PairConfig> {
-        (PAIRS.into_iter())
+        PAIRS
+            .into_iter()
             .find(|config| config.configuration == configuration)
             .with_context(|| format!("the column {} has no replicated pair", configuration.name()))
     }
@@ -1117,7 +1122,8 @@ impl Pair {
         let extents =
             run_and_capture_stdout(Command::new("filefrag").args(["-e", "-b1024"]).arg(&path))?;
         // The first extent is listed as `0: LOGICAL..LOGICAL: PHYSICAL..PHYSICAL: ...`.
-        let block: u64 = (extents.lines())
+        let block: u64 = extents
+            .lines()
             .find(|line| line.trim_start().starts_with("0:"))
             .and_then(|line| {
                 line.split(':')

@@ -282,7 +282,9 @@ pub fn render_conflict_copy(parts: &[&ConflictCopyInfo], directory_names: &[Stri
         return String::new();
     };
     let (name, id) = (first.module.as_deref().unwrap_or("?"), &first.id);
-    let node = (first.node.as_ref())
+    let node = first
+        .node
+        .as_ref()
         .map(|node| format!(" on {node}"))
         .unwrap_or_default();
     let mut lines = vec![
@@ -293,7 +295,8 @@ pub fn render_conflict_copy(parts: &[&ConflictCopyInfo], directory_names: &[Stri
     for part in parts {
         lines.extend(render_one_directory_of_conflict_copy(part, &node));
     }
-    let missing: Vec<String> = (directory_names.iter())
+    let missing: Vec<String> = directory_names
+        .iter()
         .filter(|&name| {
             !parts
                 .iter()
@@ -333,8 +336,11 @@ fn render_one_directory_of_conflict_copy(tree: &ConflictCopyInfo, node: &str) ->
             "directory",
         ),
     };
-    let mut lines =
-        Vec::from_iter((tree.directory.as_ref()).map(|name| format_row("directory", name)));
+    let mut lines = Vec::from_iter(
+        tree.directory
+            .as_ref()
+            .map(|name| format_row("directory", name)),
+    );
     if let Some(image) = tree.image {
         let (size, saved) = (format_bytes(image.size), format_bytes(tree.bytes));
         lines.push(format_row(

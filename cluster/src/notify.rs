@@ -200,7 +200,9 @@ impl Notifier {
                 format!("A notification via {channel} has failed on {node} and is being retried.");
             Condition::new(ConditionCode::NotifyFailed, "", node, text).with_item(channel)
         };
-        (self.workers.lock().iter())
+        self.workers
+            .lock()
+            .iter()
             .filter(|worker| worker.queue.lock().is_failing)
             .map(to_condition)
             .collect()

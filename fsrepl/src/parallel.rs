@@ -26,9 +26,9 @@ pub(crate) fn map_in_parallel<T: Sync, R: Send>(
         let mut results = vec![operation(first)];
         for (thread, item) in threads.into_iter().zip(others) {
             results.push(match thread {
-                Ok(thread) => {
-                    (thread.join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-                }
+                Ok(thread) => thread
+                    .join()
+                    .unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
                 Err(_) => operation(item),
             });
         }

@@ -38,7 +38,9 @@ pub fn receive_without_spinning<T>(
 ) -> Result<T, RecvTimeoutError> {
     let mut select = Select::new();
     select.recv(receiver);
-    let ready = (select.select_deadline(deadline)).map_err(|_| RecvTimeoutError::Timeout)?;
+    let ready = select
+        .select_deadline(deadline)
+        .map_err(|_| RecvTimeoutError::Timeout)?;
     Ok(ready.recv(receiver)?)
 }
 

@@ -15,7 +15,8 @@ fn check_every_release(part: &str) {
     testbed::require_root();
     let frozen = Path::new(env!("CARGO_MANIFEST_DIR")).join("frozen");
     let entries = fs::read_dir(&frozen).expect("list the releases");
-    let releases: Vec<_> = (entries.map(|entry| entry.expect("read an entry").path()))
+    let releases: Vec<_> = entries
+        .map(|entry| entry.expect("read an entry").path())
         .filter(|path| path.is_dir())
         .collect();
     assert!(!releases.is_empty());

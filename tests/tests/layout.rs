@@ -343,7 +343,9 @@ fn api_crate_performs_no_io() {
         .into_iter()
         .find(|source| source.crate_name == "cluster/api");
     for (module, text) in source.expect("the crate exists").modules {
-        let text = (text.replace("std::net::IpAddr", "")).replace("std::net::SocketAddr", "");
+        let text = text
+            .replace("std::net::IpAddr", "")
+            .replace("std::net::SocketAddr", "");
         let bad: Vec<_> = IMPURE.iter().filter(|word| text.contains(**word)).collect();
         assert!(bad.is_empty(), "{} uses {bad:?}", module.join("/"));
     }
@@ -374,7 +376,9 @@ fn evidence_for_the_readme_names_existing_tests() {
     let (mut source, mut count) = (String::new(), 0);
     for code in read("docs/evidence.md").split('`').skip(1).step_by(2) {
         let is_test_name = code.matches('_').count() >= 2
-            && (code.chars()).all(|one| one.is_ascii_alphanumeric() || one == '_');
+            && code
+                .chars()
+                .all(|one| one.is_ascii_alphanumeric() || one == '_');
         if Path::new(code).extension() == Some("rs".as_ref()) {
             source = read(code);
         } else if is_test_name {

@@ -135,5 +135,7 @@ fn parse_volume_size(text: &str) -> Result<u64, InvalidValue> {
 }
 
 fn parse_identifier(text: &str) -> Result<String, InvalidValue> {
-    (cluster_config::is_valid_name(text).then(|| text.into())).ok_or(InvalidValue::NodeName)
+    cluster_config::is_valid_name(text)
+        .then(|| text.into())
+        .ok_or(InvalidValue::NodeName)
 }

@@ -159,7 +159,7 @@ fn render_plan(plan: &Plan, lists_steps: bool) -> Vec<String> {
         ));
     }
     add_section("Changes", changes);
-    let absent = (plan.absent.iter()).map(|node| {
+    let absent = plan.absent.iter().map(|node| {
         format!(
             "{node} is unreachable; when it returns, it catches up unless that needs confirmation"
         )

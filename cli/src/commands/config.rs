@@ -212,10 +212,14 @@ fn check_config_directory(
             Err(problems) => report.problems.extend(problems),
         }
     }
-    (valid_modules.iter_mut()).for_each(|module| module.resolve_volume_directories(state));
+    valid_modules
+        .iter_mut()
+        .for_each(|module| module.resolve_volume_directories(state));
     report.modules = valid_modules.len();
     report.findings = check_local_prerequisites(&cluster, &valid_modules, state, args)?;
-    (report.findings).extend(check::check_writers(&cluster, &valid_modules, dir));
+    report
+        .findings
+        .extend(check::check_writers(&cluster, &valid_modules, dir));
     Ok(report)
 }
 

@@ -254,7 +254,8 @@ fn list_unused_replicas(
             replicas.entry(record.name).or_default().push(directory);
         }
     }
-    Ok((replicas.into_iter())
+    Ok(replicas
+        .into_iter()
         .map(|(name, directories)| CopyHolder::Unused(name, directories))
         .collect())
 }
@@ -604,7 +605,10 @@ fn remove_conflict_copy(
     // A dry run sends no request, so that an engine of another version cannot take it for a
     // removal.
     if args.dry_run {
-        if (parts.iter()).any(|part| part.moving.is_some_and(MoveStage::is_moving_files)) {
+        if parts
+            .iter()
+            .any(|part| part.moving.is_some_and(MoveStage::is_moving_files))
+        {
             return Err(Failure::new(
                 FailureKind::Refused,
                 format!("cannot remove conflict copy {id}"),
@@ -695,7 +699,12 @@ fn describe_export(export: &ExportResponse, node: Option<&str>) -> Vec<String> {
         (false, true) => format!("{subject} contains all directories of the module: {CAN_START}"),
         (false, false) => format!("{subject} is not a complete data set: {CANNOT_START}"),
     }];
-    lines.extend((export.paths.iter()).map(|path| format!("  exported   {}", path.display())));
+    lines.extend(
+        export
+            .paths
+            .iter()
+            .map(|path| format!("  exported   {}", path.display())),
+    );
     for (label, names, state) in [
         (
             "partial",

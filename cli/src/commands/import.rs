@@ -162,7 +162,9 @@ fn build_import_context(
         file_exists: |path| Path::new(path).exists(),
         user_exists: check::has_user,
         is_writable_by_others: |path| {
-            !(WriterPolicy::default().check_files([path.into()])).is_empty()
+            !WriterPolicy::default()
+                .check_files([path.into()])
+                .is_empty()
         },
         directories: options.directory.clone(),
     }

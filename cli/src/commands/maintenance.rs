@@ -129,7 +129,10 @@ fn find_pending_module_step(
     is_on: bool,
 ) -> Result<Option<String>, Failure> {
     let states = || {
-        (module.nodes.iter()).filter(|member| member.reachable && nodes.contains(&&*member.node))
+        module
+            .nodes
+            .iter()
+            .filter(|member| member.reachable && nodes.contains(&&*member.node))
     };
     let describe = |member: &ModuleOnNode| format!("{}: {}", member.node, member.reason);
     if let Some(one) = states().find(|member| member.maintenance != is_on) {
@@ -242,7 +245,9 @@ fn find_pending_node_step(
     for one in &now.modules {
         let name = &one.module;
         let is_moved = now.on
-            && (first.modules.iter())
+            && first
+                .modules
+                .iter()
                 .any(|before| before.module == *name && before.impact == Impact::Switchover);
         match &one.error {
             _ if !one.settled => return Ok(Some(format!("{name}: {}", one.reason))),

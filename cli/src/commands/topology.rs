@@ -133,7 +133,12 @@ pub fn move_module(args: &ModuleMoveArgs, global: &Global) -> EngineResult {
     let starts_new_node =
         |step: &Step| matches!(step, Step::Start { nodes, .. } if nodes.contains(to));
     // A repeated command does not know since when the module has been unprotected.
-    let since = (applied.plan.steps.iter().any(starts_new_node)).then_some(started_at);
+    let since = applied
+        .plan
+        .steps
+        .iter()
+        .any(starts_new_node)
+        .then_some(started_at);
     let report = inspect_module_on_new_node(args, global).map_err(|failure| {
         let hint =
             format!("keep the data on {from}, and repeat the command when {to} is reachable");

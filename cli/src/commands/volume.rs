@@ -93,7 +93,11 @@ fn create_volume(args: &VolumeCreateArgs, global: &Global) -> EngineResult {
     let (module, name) = (&args.module, &args.name);
     let operation = format!("cannot create volume {name}");
     let failure = |kind, reason: String, hint: &str| Failure::new(kind, &operation, reason, hint);
-    let file = (global.config.join(MODULES_DIR).join(module)).join(MODULE_FILE);
+    let file = global
+        .config
+        .join(MODULES_DIR)
+        .join(module)
+        .join(MODULE_FILE);
     match (file.exists(), args.nodes.is_empty()) {
         (false, true) => {
             let hint = "correct the name, or create the module by adding --nodes NODE,NODE";
@@ -159,7 +163,9 @@ fn create_volume(args: &VolumeCreateArgs, global: &Global) -> EngineResult {
         .chain(&addition.replaced_directory)
         .any(|path| is_replica(path));
     if !args.options.dry_run {
-        (addition.write()).map_err(|err| Failure::from_io(&operation, &err, ""))?;
+        addition
+            .write()
+            .map_err(|err| Failure::from_io(&operation, &err, ""))?;
     }
     let mut steps = vec!["config apply".to_owned()];
     steps.push(match has_history {
@@ -301,7 +307,9 @@ fn list_volumes(args: &VolumeListArgs, global: &Global) -> EngineResult {
     if entries.is_empty() {
         output::print_line("no volume is configured or active on this node");
     } else {
-        (render_table(&entries).iter()).for_each(|line| output::print_line(line));
+        render_table(&entries)
+            .iter()
+            .for_each(|line| output::print_line(line));
     }
     if !superseded.is_empty() {
         output::print_line("\nSuperseded data on this node, which is no longer replicated:");
@@ -338,13 +346,19 @@ fn list_superseded_data(
     let describe = |record: ReplicaRecord| {
         let module = modules.iter().find(|module| module.name == record.name)?;
         let path = PathBuf::from(record.dir);
-        let loaded = (statuses.iter())
+        let loaded = statuses
+            .iter()
             .filter(|status| status.name == record.name)
             .flat_map(|status| &status.directories);
-        let uncopied = (module.replicate.iter())
+        let uncopied = module
+            .replicate
+            .iter()
             .filter(|table| !record.retired || table.is_image_missing())
             .filter_map(|table| table.volume.as_ref()?.copy_from.as_ref());
-        let mut used = (module.replicate.iter().map(|table| &table.directory))
+        let mut used = module
+            .replicate
+            .iter()
+            .map(|table| &table.directory)
             .chain(loaded)
             .chain(uncopied);
         // The mount of an engine may block.
@@ -402,7 +416,9 @@ fn collect_volumes(
         active: is_active,
         node: route.node.filter(|_| is_active).map(str::to_owned),
     };
-    Ok((active.into_iter().map(|volume| to_entry(volume, true)))
+    Ok(active
+        .into_iter()
+        .map(|volume| to_entry(volume, true))
         .chain(inactive.into_iter().map(|volume| to_entry(volume, false)))
         .collect())
 }
@@ -416,7 +432,9 @@ fn read_configured_volumes(name: &str, global: &Global) -> Vec<VolumeStatus> {
         let (options, device) = (table.volume.as_ref()?, device_path(name, &table.name));
         Some(VolumeStatus {
             size: table.read_image_size().unwrap_or(options.size),
-            allocated_bytes: (table.read_image_metadata()).map(|image| image.blocks() * 512),
+            allocated_bytes: table
+                .read_image_metadata()
+                .map(|image| image.blocks() * 512),
             ..VolumeStatus::from_options(&table.name, device, options)
         })
     };
@@ -433,10 +451,17 @@ fn render_table(entries: &[VolumeEntry]) -> Vec<String> {
             format_bytes(volume.size),
             volume.allocated_bytes.map_or("-".into(), format_bytes),
             volume.free_bytes.map_or("-".into(), format_bytes),
-            (volume.filesystem).map_or("raw".into(), |kind| kind.to_string()),
+            volume
+                .filesystem
+                .map_or("raw".into(), |kind| kind.to_string()),
             if volume.thin { "thin" } else { "thick" }.into(),
             entry.node.as_deref().unwrap_or(unnamed_node).into(),
-            (volume.mount.as_ref().unwrap_or(&volume.device).display()).to_string(),
+            volume
+                .mount
+                .as_ref()
+                .unwrap_or(&volume.device)
+                .display()
+                .to_string(),
         ]
     };
     let header = [
@@ -457,7 +482,7 @@ fn render_table(entries: &[VolumeEntry]) -> Vec<String> {
         let width = rows.iter().map(|row| row[column].len()).max().unwrap_or(0);
         format!("{cell:width$}  ")
     };
-    (rows.iter())
+    rows.iter()
         .map(|row| row.iter().enumerate().map(pad).collect::<String>())
         .map(|line| line.trim_end().to_owned())
         .collect()

@@ -24,8 +24,10 @@ const WRAP_COLUMNS: usize = 100;
 pub fn render_cluster_status(status: &ClusterStatus, now: SystemTime, colours: bool) -> String {
     let mut lines = vec![render_heading(status)];
     lines.extend(render_operations(status));
-    let (problems, notes): (Vec<_>, Vec<_>) =
-        (status.causes.iter()).partition(|cause| cause.level != Level::Ok && !cause.acknowledged);
+    let (problems, notes): (Vec<_>, Vec<_>) = status
+        .causes
+        .iter()
+        .partition(|cause| cause.level != Level::Ok && !cause.acknowledged);
     let render = |cause: &&Cause| render_cause(cause, now, colours, WRAP_COLUMNS);
     lines.extend(problems.iter().flat_map(render));
     lines.push(String::new());
@@ -338,7 +340,9 @@ fn render_detail_lines(module: &ModuleStatus, now: SystemTime) -> Vec<String> {
     // All directories share one state, so only the one that is being resynchronised is named. The
     // progress covers the whole resync.
     if let Some(resync) = &module.resync {
-        let directory = (module.directory_states.iter())
+        let directory = module
+            .directory_states
+            .iter()
             .find(|directory| directory.resync.is_some())
             .map(|directory| format!("; now in directory {}", directory.name))
             .unwrap_or_default();
@@ -361,7 +365,12 @@ fn render_detail_lines(module: &ModuleStatus, now: SystemTime) -> Vec<String> {
         ));
     }
     lines.extend(format_replication_transports(module));
-    lines.extend((module.directories.iter()).map(|path| format!("  directory {}", path.display())));
+    lines.extend(
+        module
+            .directories
+            .iter()
+            .map(|path| format!("  directory {}", path.display())),
+    );
     lines.extend(
         module
             .local
@@ -431,7 +440,9 @@ fn format_last_runs(module: &ModuleStatus, now: SystemTime) -> Option<String> {
 fn format_verify_state(module: &ModuleStatus, now: SystemTime) -> Option<String> {
     let mut reachable = module.nodes.iter().filter(|on| on.reachable);
     let verify = reachable.find_map(|on| on.verify.as_ref())?;
-    let last = (verify.verified_at.as_ref())
+    let last = verify
+        .verified_at
+        .as_ref()
         .map(|at| format!("last result from {} ago", format_age_since(at, now)));
     let parts = Vec::from_iter(
         verify
@@ -487,7 +498,10 @@ fn format_health_check_result(check: &crate::model::CheckStatus) -> String {
 }
 
 fn format_backup(backup: &BackupStatus, now: SystemTime) -> String {
-    let last = (backup.history.last_success.as_ref())
+    let last = backup
+        .history
+        .last_success
+        .as_ref()
         .map_or("none has succeeded yet".to_owned(), |time| {
             format!("last success {} ago", format_age_since(time, now))
         });

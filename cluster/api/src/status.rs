@@ -515,7 +515,7 @@ impl ClusterStatus {
     /// Removes the other modules and their conditions.
     pub fn retain_module(&mut self, name: &str) {
         self.modules.retain(|module| module.name == name);
-        (self.conditions)
+        self.conditions
             .retain(|condition| condition.module.is_empty() || condition.module == name);
         self.causes = group_by_cause(&self.conditions);
         self.operations
@@ -576,7 +576,8 @@ impl ModuleStatus {
                 !state.is_none(),
             )
         };
-        (self.primary_node().map(|primary| primary.restore))
+        self.primary_node()
+            .map(|primary| primary.restore)
             .or_else(|| states.max_by_key(rank))
             .unwrap_or_default()
     }

@@ -56,8 +56,13 @@ impl VolumeAddition {
             result => result?,
         };
         let options = &volume.options;
-        let source = (options.copy_from.clone()).filter(|_| options.copy_from == options.mount);
-        let reduced = (source.as_ref()).and_then(|path| remove_replicate_table(&original, path));
+        let source = options
+            .copy_from
+            .clone()
+            .filter(|_| options.copy_from == options.mount);
+        let reduced = source
+            .as_ref()
+            .and_then(|path| remove_replicate_table(&original, path));
         let text = format!(
             "{}\n\n[[volume]]\n{}",
             reduced.as_ref().unwrap_or(&original).trim_end(),
@@ -129,7 +134,11 @@ fn build_table(volume: &NewVolume) -> Table {
         ("copy_from", path(&options.copy_from)),
         ("directory", path(&volume.directory)),
     ];
-    Table::from_iter((entries.into_iter()).filter_map(|(key, item)| Some((key, item?))))
+    Table::from_iter(
+        entries
+            .into_iter()
+            .filter_map(|(key, item)| Some((key, item?))),
+    )
 }
 
 /// Formats `bytes` for the configuration, in the largest unit that represents it exactly.

@@ -305,7 +305,7 @@ fn compare_directories(found: &mut KeyChanges, old: &[ReplicateConfig], new: &[R
     let table_key = |table: &ReplicateConfig| format!("{}.{}", table.table_name(), table.name);
     // A path that takes the place of another must hold its data before the module starts.
     let has_other_path = |ours: &[ReplicateConfig], theirs: &[ReplicateConfig]| {
-        (ours.iter()).any(|table| {
+        ours.iter().any(|table| {
             theirs
                 .iter()
                 .all(|other| other.directory != table.directory)
@@ -394,7 +394,9 @@ fn compare_virtual_ips(
     // An application may listen only on the address that it found when it started. After a
     // replacement, it would then have no address at all.
     let has_address_missing_from = |first: &[VirtualIp], other: &[VirtualIp]| {
-        (first.iter()).any(|ip| other.iter().all(|known| known.address != ip.address))
+        first
+            .iter()
+            .any(|ip| other.iter().all(|known| known.address != ip.address))
     };
     let is_replaced = has_address_missing_from(old, new) && has_address_missing_from(new, old);
     for (key, before, after) in pair_tables(old, new, |ip| {

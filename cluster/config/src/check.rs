@@ -154,7 +154,10 @@ pub fn check_module(module: &Module) -> Vec<ConfigFinding> {
     check_directories(module, &mut findings);
     check_virtual_ips(module, &mut findings);
     check_application(module, &mut findings);
-    if let Some(program) = (module.backup.as_ref()).and_then(|backup| backup.command.first())
+    if let Some(program) = module
+        .backup
+        .as_ref()
+        .and_then(|backup| backup.command.first())
         && let Some(reason) = system::find_executable_problem(Path::new(program))
     {
         // This is not an error, because the application runs without its backups.

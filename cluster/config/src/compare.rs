@@ -100,7 +100,8 @@ pub fn collect_node_properties_for_comparison(
             .iter()
             .map(|module| (module.name.clone(), module.digest.clone()))
             .collect(),
-        module_nodes: (modules.iter())
+        module_nodes: modules
+            .iter()
             .map(|module| {
                 let nodes = module
                     .nodes
@@ -199,7 +200,9 @@ fn compare_config_digests(a: &NodeFacts, b: &NodeFacts, all: &mut Vec<ConfigFind
             .filter(|name| !without.modules.contains_key(*name))
             // A daemon reports only the modules that it runs.
             .filter(|name| {
-                (with.module_nodes.get(*name)).is_none_or(|nodes| nodes.contains(&without.node))
+                with.module_nodes
+                    .get(*name)
+                    .is_none_or(|nodes| nodes.contains(&without.node))
             })
         {
             let text = format!(

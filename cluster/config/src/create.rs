@@ -170,11 +170,11 @@ pub fn write_module(dir_path: &Path, files: &[RenderedFile]) -> EngineResult {
         return Err(creation_error(io::ErrorKind::AlreadyExists.into()));
     }
     let modules = dir_path.parent().unwrap_or(Path::new("."));
-    (fs::DirBuilder::new()
+    fs::DirBuilder::new()
         .mode(0o755)
         .recursive(true)
-        .create(modules))
-    .map_err(creation_error)?;
+        .create(modules)
+        .map_err(creation_error)?;
     // Write the new directory next to the other modules first. A name that starts with a dot is
     // never loaded as a module.
     let new = modules.join(format!(".new-{}", uuid::Uuid::new_v4()));
@@ -199,14 +199,18 @@ fn write_files(dir_path: &Path, files: &[RenderedFile]) -> io::Result<()> {
         }
         access.apply(&File::open(&path)?)?;
         for parent in Path::new(&file.path).ancestors().skip(1) {
-            let directory = (directories.entry(parent)).or_insert(LocalAccess::from_mode(0o700));
+            let directory = directories
+                .entry(parent)
+                .or_insert(LocalAccess::from_mode(0o700));
             directory.mode |= readers | readers >> 2;
             if readers == 0o040 {
                 directory.gid = access.gid;
             }
         }
     }
-    (directories.iter().rev())
+    directories
+        .iter()
+        .rev()
         .try_for_each(|(path, access)| access.apply(&File::open(dir_path.join(path))?))
 }
 

@@ -85,7 +85,11 @@ fn edit_file(
     // when it is validated.
     let next = dir.join(format!(".{CLUSTER_FILE}.next"));
     let _ = fs::remove_file(&next);
-    let mut file = (File::options().write(true).create_new(true).mode(0o600)).open(&next)?;
+    let mut file = File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&next)?;
     LocalAccess::read(&path)?.apply(&file)?;
     file.write_all(text.as_bytes())
         .and_then(|()| file.sync_all())?;

@@ -134,7 +134,9 @@ impl Module {
 
     /// Returns the device nodes of the volumes.
     pub fn volume_devices(&self) -> Vec<PathBuf> {
-        (self.replicate.iter().filter(|table| table.volume.is_some()))
+        self.replicate
+            .iter()
+            .filter(|table| table.volume.is_some())
             .map(|table| device_path(&self.name, &table.name))
             .collect()
     }

@@ -144,7 +144,8 @@ pub fn pack_config_dir(dir: &Path) -> Result<Vec<FileImage>, PushError> {
 pub fn compute_revision(images: &[FileImage]) -> String {
     let mut hasher = blake3::Hasher::new();
     for image in images {
-        (hasher.update(blake3::hash(image.path.as_bytes()).as_bytes()))
+        hasher
+            .update(blake3::hash(image.path.as_bytes()).as_bytes())
             .update(&[u8::from(image.mode & 0o100 != 0)])
             .update(blake3::hash(&image.bytes).as_bytes());
     }
@@ -155,7 +156,8 @@ pub fn compute_revision(images: &[FileImage]) -> String {
 /// Unreadable files are skipped.
 pub fn list_private_keys(module_dir: &Path) -> Vec<PathBuf> {
     let files = list_module_files(module_dir).unwrap_or_default();
-    (files.into_iter())
+    files
+        .into_iter()
         .map(|(path, _)| module_dir.join(path))
         .filter(|path| read_limited(path).is_ok_and(|bytes| contains_private_key(&bytes)))
         .collect()
@@ -466,7 +468,10 @@ fn reason_to_reject_quorum_change(
 ) -> Option<&'static str> {
     // In a mount point, the local files stay in `dir`.
     let exists = |file: &Path| {
-        file.exists() || (file.strip_prefix(staged)).is_ok_and(|path| dir.join(path).exists())
+        file.exists()
+            || file
+                .strip_prefix(staged)
+                .is_ok_and(|path| dir.join(path).exists())
     };
     let current = load::load_cluster(dir).ok().and_then(|old| old.quorum);
     match (&current, &next.quorum) {

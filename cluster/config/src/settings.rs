@@ -62,7 +62,10 @@ pub fn apply_settings(text: &str, settings: &[Setting]) -> Result<String, Settin
             SettingValue::List(items) => Value::from_iter(items),
         });
         // A client that writes back what it has read must not overwrite a secret.
-        if (value.as_ref()).is_some_and(|value| value.to_string().contains(REMOVED)) {
+        if value
+            .as_ref()
+            .is_some_and(|value| value.to_string().contains(REMOVED))
+        {
             return Err(SettingError::Placeholder(number));
         }
         validate_variable(setting)?;
@@ -115,8 +118,13 @@ fn find_table<'a>(root: &'a mut Table, setting: &Setting) -> Option<&'a mut dyn 
         let item = root.entry(name).or_insert_with(toml_edit::table);
         return item.as_table_like_mut();
     };
-    let item = (root.entry(name)).or_insert_with(|| ArrayOfTables::new().into());
-    if let Some(tables) = (item.as_array_of_tables_mut()).filter(|tables| tables.len() == index) {
+    let item = root
+        .entry(name)
+        .or_insert_with(|| ArrayOfTables::new().into());
+    if let Some(tables) = item
+        .as_array_of_tables_mut()
+        .filter(|tables| tables.len() == index)
+    {
         tables.push(Table::new());
     }
     item.get_mut(index)?.as_table_like_mut()

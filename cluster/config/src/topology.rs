@@ -80,7 +80,8 @@ impl TopologyEdit {
             TopologyEdit::ReplaceFile { path, base, text } => {
                 let is_expected =
                     |bytes: &[u8]| bytes == text.as_bytes() || compute_text_digest(bytes) == *base;
-                let file = (files.iter_mut())
+                let file = files
+                    .iter_mut()
                     .find(|file| file.path == *path && is_expected(&file.bytes))
                     .ok_or_else(|| TopologyError::Outdated(path.clone()))?;
                 if has_new_secret(&String::from_utf8_lossy(&file.bytes), text) {
@@ -95,7 +96,7 @@ impl TopologyEdit {
 
 fn parse(file: &FileImage) -> Result<DocumentMut, TopologyError> {
     let text = std::str::from_utf8(&file.bytes).ok();
-    (text.and_then(|text| text.parse().ok()))
+    text.and_then(|text| text.parse().ok())
         .ok_or_else(|| TopologyError::Invalid(file.path.clone()))
 }
 
@@ -109,7 +110,10 @@ fn module_of(file: &FileImage) -> Option<&str> {
 
 fn list_nodes(module: &DocumentMut) -> impl Iterator<Item = &str> {
     let nodes = module.get("nodes").and_then(Item::as_array);
-    (nodes.into_iter().flat_map(Array::iter)).filter_map(Value::as_str)
+    nodes
+        .into_iter()
+        .flat_map(Array::iter)
+        .filter_map(Value::as_str)
 }
 
 fn lists_node(module: &DocumentMut, node: &str) -> bool {
@@ -129,10 +133,12 @@ pub fn list_mirror_nodes(files: &[FileImage]) -> BTreeMap<String, Vec<String>> {
 /// Returns the `[[node]]` tables, which may also be written as an array of inline tables.
 fn node_tables(cluster: &mut DocumentMut) -> Vec<&mut dyn toml_edit::TableLike> {
     match cluster.get_mut("node") {
-        Some(Item::ArrayOfTables(tables)) => (tables.iter_mut())
+        Some(Item::ArrayOfTables(tables)) => tables
+            .iter_mut()
             .map(|table: &mut Table| table as _)
             .collect(),
-        Some(Item::Value(Value::Array(values))) => (values.iter_mut())
+        Some(Item::Value(Value::Array(values))) => values
+            .iter_mut()
             .filter_map(|value| Some(value.as_inline_table_mut()? as _))
             .collect(),
         _ => Vec::new(),

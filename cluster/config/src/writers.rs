@@ -55,7 +55,8 @@ impl WriterPolicy {
     pub fn allow_writers_of(&mut self, program: &Path) {
         if let Ok(metadata) = fs::metadata(program) {
             self.users.push(metadata.uid());
-            (self.groups).extend((metadata.mode() & 0o020 != 0).then_some(metadata.gid()));
+            self.groups
+                .extend((metadata.mode() & 0o020 != 0).then_some(metadata.gid()));
         }
     }
 
@@ -216,7 +217,11 @@ fn read_interpreter(script: &Path) -> Option<PathBuf> {
     let mut options = File::options();
     let file = options.read(true).custom_flags(libc::O_NONBLOCK);
     let mut head = Vec::new();
-    (file.open(script).ok()?.take(256).read_to_end(&mut head)).ok()?;
+    file.open(script)
+        .ok()?
+        .take(256)
+        .read_to_end(&mut head)
+        .ok()?;
     let line = String::from_utf8_lossy(head.strip_prefix(b"#!")?);
     let word = line.split_whitespace().next()?;
     word.starts_with('/').then(|| word.into())

@@ -136,7 +136,10 @@ mod tests {
                 let parts = text.split(['{', '}']).skip(1).step_by(2);
                 parts.map(str::to_owned).collect()
             };
-            (texts.iter().map(|(key, text)| (key.clone(), names(text)))).collect()
+            texts
+                .iter()
+                .map(|(key, text)| (key.clone(), names(text)))
+                .collect()
         };
         let english = list_placeholders(include_str!("../web/locales/en.json"));
         for (path, json) in STATIC_FILES {

@@ -199,7 +199,8 @@ impl AuthorityStore {
         let stored =
             AuthorityKey::load(config).map_err(|err| build_key_failure(config, "read", &err))?;
         let is_new = stored.is_none();
-        let key = (stored.map_or_else(AuthorityKey::generate, Ok))
+        let key = stored
+            .map_or_else(AuthorityKey::generate, Ok)
             .map_err(|err| build_key_failure(config, "create", &err))?;
         state.is_file_outdated = is_new;
         self.set_key(&mut state, &key);
@@ -226,7 +227,8 @@ impl AuthorityStore {
     pub fn flush(&self, config: &Path) -> Result<(), Failure> {
         let mut state = self.state.lock();
         if let Some(key) = state.key.as_ref().filter(|_| state.is_file_outdated) {
-            (key.store(config)).map_err(|err| build_key_failure(config, "write", &err))?;
+            key.store(config)
+                .map_err(|err| build_key_failure(config, "write", &err))?;
         }
         state.is_file_outdated = false;
         Ok(())

@@ -197,7 +197,10 @@ fn load_unless_due(file: &Path) -> Option<Arc<ServerCertificate>> {
 }
 
 fn store_privately(dir: &Path, file: &Path, pem: &str) -> io::Result<()> {
-    (fs::DirBuilder::new().recursive(true).mode(0o700)).create(dir)?;
+    fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(dir)?;
     let mut options = fs::File::options();
     options.write(true).create(true).truncate(true).mode(0o600);
     options.open(file)?.write_all(pem.as_bytes())
@@ -214,13 +217,17 @@ fn build_name_constraints(scope: &Scope) -> NameConstraints {
         GeneralSubtree::IpAddress(CidrSubnet::from_addr_prefix(ip, prefix))
     };
     NameConstraints {
-        permitted_subtrees: (names.iter().cloned().map(GeneralSubtree::DnsName))
+        permitted_subtrees: names
+            .iter()
+            .cloned()
+            .map(GeneralSubtree::DnsName)
             .chain(scope.addresses.iter().chain(&LOOPBACK).map(to_host_subnet))
             // A type of name that is not listed is unconstrained. This domain is reserved.
             .chain([GeneralSubtree::Rfc822Name("invalid".into())])
             .collect(),
         // A name includes its subdomains, and a node may be called `shop`, like a top-level domain.
-        excluded_subtrees: (names.iter())
+        excluded_subtrees: names
+            .iter()
             .map(|name| GeneralSubtree::DnsName(format!(".{name}")))
             .collect(),
     }
@@ -379,7 +386,9 @@ mod tests {
         let is_trusted = |name: &str| {
             let leaf = issue(Some(&authority), "node", vec![name.into()]).unwrap();
             let (name, now) = (name.try_into().unwrap(), UnixTime::now());
-            (client.verify_server_cert(&leaf.chain()[0], &[], &name, &[], now)).is_ok()
+            client
+                .verify_server_cert(&leaf.chain()[0], &[], &name, &[], now)
+                .is_ok()
         };
         for name in ["shop", "10.0.0.1", "fd00::1", "localhost", "127.0.0.1"] {
             assert!(is_trusted(name), "{name}");

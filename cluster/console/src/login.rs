@@ -239,7 +239,7 @@ pub fn is_valid_metrics_token(users: &Users, token: &str) -> bool {
         let (name, given) = token.split_once(':')?;
         let given = blake3::Hash::from_hex(given).ok()?;
         // A hand-edited file may have a user without a valid hash, and so without a secret.
-        let user = (users.find_user(name)).filter(|user| {
+        let user = users.find_user(name).filter(|user| {
             PasswordHash::new(&user.password).is_ok_and(|hash| hash.salt.is_some())
         })?;
         Some(derive_metrics_secret(user) == given)

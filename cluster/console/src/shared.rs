@@ -53,7 +53,9 @@ impl SharedStore {
     /// Fails if the result cannot be stored. It is in effect nevertheless.
     pub fn merge(&self, config: &Path, received: &SharedState) -> Result<(), Failure> {
         let before = self.users.current();
-        let stored = (self.users).enforce(config, |users| users.merge(&received.users));
+        let stored = self
+            .users
+            .enforce(config, |users| users.merge(&received.users));
         let do_keys_differ = match &received.authority {
             Some(key) => self.authority.merge(config, key),
             None => self.authority.current().is_some(),

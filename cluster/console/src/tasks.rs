@@ -122,7 +122,8 @@ impl CertificateIssuer {
     /// Listens on the virtual IPs whether or not this node holds them, so that a failover needs no
     /// action by the console.
     fn listen_on_virtual_ips(&mut self, wanted: &BTreeSet<IpAddr>) {
-        (self.listeners.iter())
+        self.listeners
+            .iter()
             .filter(|(ip, _)| !wanted.contains(ip))
             .for_each(|(_, listener)| listener.abort());
         self.listeners.retain(|ip, _| wanted.contains(ip));
@@ -143,9 +144,15 @@ impl CertificateIssuer {
         virtual_ips: BTreeSet<IpAddr>,
     ) -> Result<(), CertificateError> {
         let (daemon, access) = (&self.console.daemon, &self.console.access);
-        let is_new_key = (self.issued_with.as_ref()).is_none_or(|(previous, ..)| *previous != key);
+        let is_new_key = self
+            .issued_with
+            .as_ref()
+            .is_none_or(|(previous, ..)| *previous != key);
         let is_due = is_new_key
-            || !(self.issued_at.elapsed()).is_ok_and(|age| age < limits::CERTIFICATE_RENEWAL_AGE);
+            || !self
+                .issued_at
+                .elapsed()
+                .is_ok_and(|age| age < limits::CERTIFICATE_RENEWAL_AGE);
         let inputs = (key, scope, virtual_ips);
         if !is_due && self.issued_with.as_ref() == Some(&inputs) {
             return Ok(());
@@ -215,10 +222,11 @@ fn select_virtual_ips(modules: &[Arc<Module>], node: &NodeConfig) -> impl Iterat
     let local = modules
         .iter()
         .filter(|module| module.nodes.contains(&node.id));
-    (local.flat_map(|module| &module.virtual_ips))
+    local
+        .flat_map(|module| &module.virtual_ips)
         .filter(|virtual_ip| {
             virtual_ip.script.is_none()
-                && (node.networks.iter()).any(|network| {
+                && node.networks.iter().any(|network| {
                     vip::host::is_in_network(virtual_ip.address, network.bind, virtual_ip.prefix)
                 })
         })

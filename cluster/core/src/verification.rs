@@ -90,8 +90,10 @@ impl VerifyRecord {
             merge_maxima(&mut self.exposures, &peer.exposures, nodes);
             merge_maxima(&mut self.directories, &peer.directories, directories);
         }
-        (self.exposures).retain(|name, _| nodes.contains(&name.as_str()));
-        (self.directories).retain(|name, _| directories.contains(&name.as_str()));
+        self.exposures
+            .retain(|name, _| nodes.contains(&name.as_str()));
+        self.directories
+            .retain(|name, _| directories.contains(&name.as_str()));
         self.disks
             .retain(|name, _| directories.contains(&name.as_str()));
         self.clear_covered_damage();
@@ -150,7 +152,10 @@ impl VerifyRecord {
     }
 
     pub fn count_exposures(&self) -> u64 {
-        (self.exposures.values().copied()).fold(0, u64::saturating_add)
+        self.exposures
+            .values()
+            .copied()
+            .fold(0, u64::saturating_add)
     }
 
     /// Starts the schedule of a directory that is in sync, unless it has one.
@@ -160,7 +165,9 @@ impl VerifyRecord {
         // The exposures that the other directories have been verified for preceded this copy.
         let covered = self.directories.values().map(|last| last.covered_exposures);
         first_copy.covered_exposures = covered.min().unwrap_or(0);
-        (self.directories.entry(directory.to_owned())).or_insert(first_copy);
+        self.directories
+            .entry(directory.to_owned())
+            .or_insert(first_copy);
     }
 
     /// Records a verify. `protected_since_ms` is the time since which no node has been exposed, if
@@ -197,11 +204,10 @@ impl VerifyRecord {
 
     /// Returns the number of differences that were found and not repaired.
     pub fn count_differences(&self) -> u64 {
-        (self
-            .directories
+        self.directories
             .values()
-            .map(|last| last.outcome.differences))
-        .fold(0, u64::saturating_add)
+            .map(|last| last.outcome.differences)
+            .fold(0, u64::saturating_add)
     }
 
     /// Returns the start of the oldest of the last verifies, or `None` if a directory has had none.
@@ -214,14 +220,18 @@ impl VerifyRecord {
     /// Returns true if a directory has not been compared since an exposure.
     pub fn has_unverified_exposure(&self) -> bool {
         let exposures = self.count_exposures();
-        (self.directories.values()).any(|last| last.covered_exposures != exposures)
+        self.directories
+            .values()
+            .any(|last| last.covered_exposures != exposures)
     }
 
     /// Returns true if a directory has not been compared for `interval`.
     pub fn is_due(&self, interval: Duration, now_ms: u64) -> bool {
         // A time that lies far in the future must not suspend the schedule.
         let age = |last: &Comparison| now_ms.abs_diff(last.outcome.started_at_ms);
-        (self.directories.values()).any(|last| Duration::from_millis(age(last)) >= interval)
+        self.directories
+            .values()
+            .any(|last| Duration::from_millis(age(last)) >= interval)
     }
 
     /// Returns true if a comparison has been due for another whole `interval`.

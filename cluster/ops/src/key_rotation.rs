@@ -221,7 +221,10 @@ fn plan_rotation(mut rings: Vec<KeyFingerprints>, key: &Key) -> Option<Vec<(usiz
     let first_keys: Vec<String> = first_keys.collect::<Option<_>>()?;
     // Keys that no node uses are dropped at once, so that interruptions do not fill the rings.
     let in_use: BTreeSet<&String> = first_keys.iter().collect();
-    if !(rings.iter()).all(|ring| in_use.iter().all(|used| ring.contains(used))) {
+    if !rings
+        .iter()
+        .all(|ring| in_use.iter().all(|used| ring.contains(used)))
+    {
         return None;
     }
     let (new, mut steps) = (compute_key_fingerprint(key), Vec::new());
@@ -315,7 +318,10 @@ mod tests {
             let mut rotations = [earlier, plan(&rings, 3).unwrap().into_iter()];
             for turn in 0..12 {
                 let rotation = &mut rotations[schedule >> turn & 1_usize];
-                if (rotation.next()).is_some_and(|step| !perform(&mut rings, &step)) {
+                if rotation
+                    .next()
+                    .is_some_and(|step| !perform(&mut rings, &step))
+                {
                     *rotation = Vec::new().into_iter();
                 }
             }

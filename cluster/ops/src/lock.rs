@@ -77,7 +77,9 @@ impl Lock {
 
     /// Asks the operation to end. The first reason is kept.
     pub fn interrupt(&mut self, reason: &str) {
-        (self.operation.interruption).get_or_insert_with(|| reason.to_owned());
+        self.operation
+            .interruption
+            .get_or_insert_with(|| reason.to_owned());
     }
 }
 

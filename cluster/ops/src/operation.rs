@@ -134,7 +134,8 @@ impl<'a> Operation<'a> {
         let result = std::thread::scope(|threads| {
             let _alive = alive;
             let thread = std::thread::Builder::new().name("renew-locks".into());
-            (thread.spawn_scoped(threads, renew))
+            thread
+                .spawn_scoped(threads, renew)
                 .map_err(|err| Failure::from_io(&self.title, &err, ""))?;
             body()
         });

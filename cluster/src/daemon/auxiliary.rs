@@ -82,7 +82,10 @@ impl AuxiliaryFaults {
     pub fn report(&self, feature: Feature, instance: &str, cause: impl Display) {
         let (code, summary) = feature.describe_fault();
         let text = format!("{summary}: {cause}");
-        let previous = (self.0.lock()).insert((feature, instance.to_owned()), text.clone());
+        let previous = self
+            .0
+            .lock()
+            .insert((feature, instance.to_owned()), text.clone());
         if previous.as_ref() != Some(&text) {
             tracing::warn!(%code, "{text}");
         }
@@ -129,7 +132,8 @@ impl AuxiliaryFaults {
             Condition::new(feature.describe_fault().0, "", node, text)
                 .with_item(format!("{feature:?}"))
         };
-        (faults.chunk_by(|first, other| first.0 == other.0))
+        faults
+            .chunk_by(|first, other| first.0 == other.0)
             .map(to_condition)
             .collect()
     }

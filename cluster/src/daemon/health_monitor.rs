@@ -36,7 +36,8 @@ struct IncidentFile {
 impl IncidentFile {
     fn open(run: &Path) -> IncidentFile {
         let path = socket_directory(run).join("incidents.json");
-        let content = (fs::read(&path).ok())
+        let content = fs::read(&path)
+            .ok()
             .and_then(|bytes| serde_json::from_slice::<IncidentFileContent>(&bytes).ok())
             .filter(|content| content.schema == SCHEMA);
         let write = move |content: IncidentFileContent, _| {
@@ -98,7 +99,8 @@ pub(super) fn spawn(node: &Arc<Node>) -> io::Result<()> {
 fn react_to_status(node: &Node, status: &ClusterStatus, tracker: &mut IncidentTracker) {
     let now = Instant::now();
     if status.nodes.iter().all(|member| member.reachable) {
-        (node.health).update_acknowledgements(|all| all.forget_ended(&status.conditions, now));
+        node.health
+            .update_acknowledgements(|all| all.forget_ended(&status.conditions, now));
     }
     if !node.notify.is_configured() {
         // A channel that is added later learns of the current problems.
@@ -106,10 +108,11 @@ fn react_to_status(node: &Node, status: &ClusterStatus, tracker: &mut IncidentTr
         return;
     }
     for incident in tracker.update(status, now) {
-        (node.notify).queue_notification(&crate::notify::Notification {
-            cluster: status.cluster.clone(),
-            node: status.node.clone(),
-            incident,
-        });
+        node.notify
+            .queue_notification(&crate::notify::Notification {
+                cluster: status.cluster.clone(),
+                node: status.node.clone(),
+                incident,
+            });
     }
 }

@@ -81,7 +81,8 @@ pub struct ClientPaths {
 impl ClientPaths {
     /// Returns the value of [`ModuleState::default_routes`].
     pub fn format_default_routes(&self) -> BTreeMap<String, bool> {
-        (self.default_routes.iter())
+        self.default_routes
+            .iter()
             .map(|(ip, exists)| (ip.to_string(), *exists))
             .collect()
     }

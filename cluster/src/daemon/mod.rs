@@ -292,8 +292,12 @@ fn require_local_address(cluster: &Cluster, local_id: NodeId) -> Result<(), Fail
     if local_nodes.iter().any(|node| node.id == local_id) {
         return Ok(());
     }
-    let node = (cluster.node_with_id(local_id)).expect("the local node should be in the cluster");
-    let addresses: Vec<String> = (node.networks.iter())
+    let node = cluster
+        .node_with_id(local_id)
+        .expect("the local node should be in the cluster");
+    let addresses: Vec<String> = node
+        .networks
+        .iter()
         .map(|network| network.bind.to_string())
         .collect();
     let cause = format!(

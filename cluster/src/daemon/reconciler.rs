@@ -128,7 +128,9 @@ impl CatchUp {
                 continue;
             };
             let applied = &node.changes.applied;
-            let same = (read_revision(node).ok()).filter(|local| local.revision == remote.revision);
+            let same = read_revision(node)
+                .ok()
+                .filter(|local| local.revision == remote.revision);
             if same.is_some() {
                 applied.mark_shared(remote.revision);
             }

@@ -561,7 +561,9 @@ impl StatusStore {
         let mut inner = self.inner.lock();
         // A monitor may outlive its module.
         if module.is_empty() || inner.local.contains_key(module) {
-            (inner.conditions).publish(monitor, module, conditions, expires_at);
+            inner
+                .conditions
+                .publish(monitor, module, conditions, expires_at);
         }
     }
 
@@ -569,7 +571,10 @@ impl StatusStore {
     /// advertised state if its conditions have changed.
     pub fn update_conditions(&self) -> Option<u64> {
         let mut inner = self.inner.lock();
-        if !(inner.conditions).update(&self.node, Instant::now(), SystemTime::now()) {
+        if !inner
+            .conditions
+            .update(&self.node, Instant::now(), SystemTime::now())
+        {
             return None;
         }
         inner.version += 1;
@@ -587,7 +592,8 @@ impl StatusStore {
     pub fn flush_age(&self, module: &str) -> Option<Duration> {
         let inner = self.inner.lock();
         let entry = inner.local.get(module)?;
-        (entry.write_confirmed_at)
+        entry
+            .write_confirmed_at
             .filter(|_| entry.status.snapshot.service.is_some())
             .map(|at| at.elapsed())
     }
@@ -755,7 +761,11 @@ impl StatusStore {
     /// Returns true if the module's thread has yet to report. The status shows `STOP` meanwhile,
     /// even if the thread is adopting a running application.
     pub fn is_status_pending(&self, module: &str) -> bool {
-        (self.inner.lock().local.get(module)).is_some_and(|entry| !entry.has_published)
+        self.inner
+            .lock()
+            .local
+            .get(module)
+            .is_some_and(|entry| !entry.has_published)
     }
 
     /// Waits until the threads of `modules` have reported. Returns one that has not
@@ -814,7 +824,10 @@ impl StatusStore {
     /// Returns true if `node` is reachable and serves `module`.
     pub fn is_served_by(&self, node: NodeId, module: &str) -> bool {
         let serves = |remote: Arc<RemoteStatus>| {
-            (remote.modules.get(module)).is_some_and(|status| status.snapshot.serves)
+            remote
+                .modules
+                .get(module)
+                .is_some_and(|status| status.snapshot.serves)
         };
         self.unreachable_since(node).is_none() && self.remote_status(node).is_some_and(serves)
     }
@@ -888,7 +901,9 @@ impl StatusStore {
     /// After a move, no node could detect that data again.
     pub fn list_unreplicated_data_of_peer(&self, module: &str) -> Vec<Condition> {
         let inner = self.inner.lock();
-        (inner.local.get(module))
+        inner
+            .local
+            .get(module)
             .map_or_else(Vec::new, |entry| entry.peer_unreplicated_data.clone())
     }
 

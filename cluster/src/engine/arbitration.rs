@@ -68,7 +68,9 @@ impl Arbiter for EngineArbiter {
             let has_peer_moved = || self.settings.peer_addresses() != addresses;
             // An engine receives no heartbeats, so the callback that reports whether the peer is
             // reachable always returns false.
-            let decision = (self.settings.load_current_arbiter())
+            let decision = self
+                .settings
+                .load_current_arbiter()
                 .expect("the settings of a primary include an arbiter")
                 .request_new_generation(
                     identity.set,

@@ -94,7 +94,9 @@ fn add_to_flush_ages(writes: WriteHealth, time: Duration) -> WriteHealth {
 /// Returns true if a request or the latest probe of the secondary is still pending.
 fn is_overdue(writes: WriteHealth) -> bool {
     writes.blocked_seconds > 0.0
-        || (writes.remote_flush_age_seconds).is_some_and(|age| age > OVERDUE_INTERVAL.as_secs_f64())
+        || writes
+            .remote_flush_age_seconds
+            .is_some_and(|age| age > OVERDUE_INTERVAL.as_secs_f64())
 }
 
 /// Returns the condition of the worst disk.

@@ -32,7 +32,9 @@ impl LinkAdvice {
     /// Reads the advice. A missing or invalid file yields an empty one.
     pub fn load(path: &Path) -> LinkAdvice {
         let bytes = std::fs::read(path).ok();
-        (bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok())).unwrap_or_default()
+        bytes
+            .and_then(|bytes| serde_json::from_slice(&bytes).ok())
+            .unwrap_or_default()
     }
 
     /// Replaces the file, or removes it if no network is lossy.
@@ -145,7 +147,9 @@ mod tests {
             .chain(5000..5010)
             .filter(|&second| {
                 let now = Duration::from_secs(second);
-                (policy.select_switch_target(now, &advice, &[address(0)], &[address(1)])).is_some()
+                policy
+                    .select_switch_target(now, &advice, &[address(0)], &[address(1)])
+                    .is_some()
             })
             .collect();
         assert_eq!(

@@ -244,7 +244,8 @@ impl Engine {
         let arguments = fs::read(format!("/proc/{}/cmdline", engine.pid)).ok()?;
         let spec = paths.spec_file(module);
         let is_engine = ProcessStat::read(engine.pid)?.has_exited()
-            || (arguments.split(|byte| *byte == 0))
+            || arguments
+                .split(|byte| *byte == 0)
                 .any(|argument| argument == spec.as_os_str().as_encoded_bytes());
         if !is_engine || !engine.is_alive() {
             return None;

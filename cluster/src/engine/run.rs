@@ -201,7 +201,9 @@ impl Dial for PeerDialer {
             return None;
         }
         let (now, advice) = (self.started.elapsed(), LinkAdvice::load(&self.advice_file));
-        (self.switch_policy.lock()).select_switch_target(now, &advice, current, &addresses)
+        self.switch_policy
+            .lock()
+            .select_switch_target(now, &advice, current, &addresses)
     }
 
     fn peer_label(&self) -> String {

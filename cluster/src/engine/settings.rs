@@ -151,7 +151,10 @@ impl LiveSettings {
         RunningSettings {
             // A reload may have replaced these keys before it failed.
             cluster_key: compute_ring_fingerprints(&keys),
-            outdated_session: (self.session.lock().as_ref())
+            outdated_session: self
+                .session
+                .lock()
+                .as_ref()
                 .and_then(|session| session.find_outdated(&current.settings.spec, &keys)),
             ..current.settings.clone()
         }
@@ -166,12 +169,18 @@ impl LiveSettings {
 
     /// Returns the timeout of the last session, or zero if there has been none.
     pub(super) fn session_timeout(&self) -> Duration {
-        (self.session.lock().as_ref()).map_or(Duration::ZERO, |session| session.timeout)
+        self.session
+            .lock()
+            .as_ref()
+            .map_or(Duration::ZERO, |session| session.timeout)
     }
 
     /// Returns the networks that the current session may use.
     pub(super) fn session_routes(&self) -> Vec<Route> {
-        (self.session.lock().as_ref()).map_or_else(Vec::new, |session| session.routes.clone())
+        self.session
+            .lock()
+            .as_ref()
+            .map_or_else(Vec::new, |session| session.routes.clone())
     }
 
     /// Returns the peer's current addresses for replication.

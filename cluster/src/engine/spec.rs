@@ -85,18 +85,23 @@ impl EngineSpec {
         let peer = peer.unwrap_or(local);
         let peer_addresses = |filter: fn(&Network) -> bool| {
             let node = cluster.node_with_id(peer);
-            (node.into_iter().flat_map(|node| &node.networks))
+            node.into_iter()
+                .flat_map(|node| &node.networks)
                 .filter(|network| filter(network))
                 .map(|network| SocketAddr::new(network.advertise, cluster.ports.control))
                 .collect()
         };
         let local_node = cluster.node_with_id(local);
-        let source_addresses = (local_node.into_iter().flat_map(|node| &node.networks))
+        let source_addresses = local_node
+            .into_iter()
+            .flat_map(|node| &node.networks)
             .filter(|network| network.replication)
             .map(|network| network.bind)
             .collect();
         let interface_ips = |filter: fn(&VirtualIp) -> bool| {
-            (module.virtual_ips.iter())
+            module
+                .virtual_ips
+                .iter()
                 .filter(|ip| ip.script.is_none() && filter(ip))
                 .map(|ip| ip.address)
                 .collect()
@@ -136,7 +141,9 @@ impl EngineSpec {
 
     /// Returns the networks that replication may use, in the configured order.
     pub(super) fn replication_routes(&self) -> Vec<Route> {
-        (self.replication_addresses.iter().enumerate())
+        self.replication_addresses
+            .iter()
+            .enumerate()
             .map(|(index, &peer)| Route {
                 peer,
                 local: self.source_addresses.get(index).copied(),
@@ -150,7 +157,8 @@ impl EngineSpec {
         // An engine keeps its peer until it is restarted.
         if (&self.cluster, self.me, self.peer) == (&new.cluster, new.me, new.peer) {
             self.peer_addresses.clone_from(&new.peer_addresses);
-            (self.replication_addresses).clone_from(&new.replication_addresses);
+            self.replication_addresses
+                .clone_from(&new.replication_addresses);
             self.source_addresses.clone_from(&new.source_addresses);
         }
     }

@@ -722,12 +722,15 @@ pub(super) fn admit_node(
 fn read_console_authority_key(dir: &Path) -> Option<FileImage> {
     let name = cluster_config::load::CONSOLE_AUTHORITY_FILE;
     let bytes = std::fs::read(dir.join(name)).ok()?;
-    (bytes.trim_ascii_end().ends_with(b"PRIVATE KEY-----")).then(|| FileImage {
-        path: name.to_owned(),
-        mode: 0o600,
-        bytes,
-        ..FileImage::default()
-    })
+    bytes
+        .trim_ascii_end()
+        .ends_with(b"PRIVATE KEY-----")
+        .then(|| FileImage {
+            path: name.to_owned(),
+            mode: 0o600,
+            bytes,
+            ..FileImage::default()
+        })
 }
 
 /// Returns true if `address` can belong to another machine. With two nodes on one machine, the

@@ -87,7 +87,9 @@ fn parse_output(output: &str) -> AuditResult {
         } else if let Some((_, rest)) = parts.filter(|(before, _)| before.trim().is_empty()) {
             result.error = Some(AuditError::InvalidCondition(sanitize(rest)));
         } else if let Some((name, value)) = line.split_once(" = ") {
-            (result.drift_values).insert(name.trim().to_owned(), value.trim().to_owned());
+            result
+                .drift_values
+                .insert(name.trim().to_owned(), value.trim().to_owned());
         }
     }
     if output.len() >= limits::AUDIT_OUTPUT_BYTES {

@@ -84,7 +84,10 @@ fn list_running_services() -> Option<String> {
         .args(&command[1..])
         .output()
         .ok()?;
-    (output.status.success()).then(|| String::from_utf8_lossy(&output.stdout).into_owned())
+    output
+        .status
+        .success()
+        .then(|| String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 /// Returns the services that are not part of the system. Those with a template come first.
@@ -121,7 +124,8 @@ mod tests {
              firebird3.0.service loaded active running Firebird\n\
              postgresql@15-main.service loaded active running PostgreSQL Cluster 15-main\n\
              systemd-journald.service loaded active running Journal Service\n";
-        let found: Vec<_> = (parse_services(listing).into_iter())
+        let found: Vec<_> = parse_services(listing)
+            .into_iter()
             .map(|one| format!("{} {}", one.unit.unwrap(), one.template.unwrap_or_default()))
             .collect();
         let expected = [

@@ -24,7 +24,10 @@ pub enum ApplicationPresence {
 pub fn find_application(inspector: &Inspector, record: &Path) -> ApplicationPresence {
     use ApplicationPresence::{Running, Stopped, Unconfirmed};
     let running_or = |is_running: bool, otherwise| if is_running { Running } else { otherwise };
-    let leader = (StartRecord::read(record).ok().flatten()).and_then(|record| record.leader);
+    let leader = StartRecord::read(record)
+        .ok()
+        .flatten()
+        .and_then(|record| record.leader);
     match (&inspector.application.launch, &inspector.context.systemd) {
         (Launch::Run(_), _) => {
             running_or(leader.is_some_and(|process| process.is_alive()), Stopped)
@@ -38,7 +41,10 @@ pub fn find_application(inspector: &Inspector, record: &Path) -> ApplicationPres
         }
         (Launch::Units(_), _) => Unconfirmed,
         (Launch::Scripts { .. }, _) => {
-            let found = (inspector.application.probe.as_ref())
+            let found = inspector
+                .application
+                .probe
+                .as_ref()
                 .and_then(|_| inspector.find_application_units_and_processes().ok());
             if found.as_ref().is_some_and(|found| found.is_complete()) {
                 return Running;

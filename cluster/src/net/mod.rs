@@ -123,7 +123,10 @@ impl Serials {
     /// Returns each node's serial number (raised when a server is replaced) from the configuration.
     pub fn from_config(cluster: &Cluster) -> Serials {
         let current = cluster.nodes.iter().map(|node| (node.id, node.serial));
-        let removed = (cluster.removed_nodes.iter()).map(|node| (node.id, REMOVED_SERIAL));
+        let removed = cluster
+            .removed_nodes
+            .iter()
+            .map(|node| (node.id, REMOVED_SERIAL));
         Serials(Arc::new(RwLock::new(current.chain(removed).collect())))
     }
 

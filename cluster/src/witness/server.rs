@@ -296,7 +296,7 @@ impl VoteHandler {
         if !cluster.try_count_key_request() {
             return Ok(KeyResponse::Throttled);
         }
-        (self.store.write().change_keys(key, request)).inspect_err(|error| {
+        self.store.write().change_keys(key, request).inspect_err(|error| {
             tracing::error!(%error, "failed to change the keys of {}", cluster.path().display())
         })
     }
@@ -458,7 +458,10 @@ impl ClusterStore {
     /// Carries out a request of the client that has authenticated with `key`.
     fn change_keys(&mut self, key: &KeyId, request: &KeyRequest) -> io::Result<KeyResponse> {
         self.reload_keys()?;
-        let found = (self.rings.iter()).find_map(|keys| Some((keys, keys.accepted.find(key)?)));
+        let found = self
+            .rings
+            .iter()
+            .find_map(|keys| Some((keys, keys.accepted.find(key)?)));
         let generated = Key::generate().map_err(io::Error::other)?;
         let Some((keys, next)) = found.and_then(|(keys, client)| {
             Some((
@@ -478,7 +481,9 @@ impl ClusterStore {
         }
         Ok(KeyResponse::Keys {
             accepted: compute_ring_fingerprints(&next),
-            added: (next.find(&generated.id)).map(|key| key.to_line().to_string()),
+            added: next
+                .find(&generated.id)
+                .map(|key| key.to_line().to_string()),
         })
     }
 

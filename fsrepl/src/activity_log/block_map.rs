@@ -86,7 +86,9 @@ impl DirtyBlocks {
 
 /// Splits dirty regions into parts whose blocks can be listed at once.
 pub fn split_regions(regions: &[Range]) -> impl Iterator<Item = Range> {
-    (regions.iter()).flat_map(|region| split_range(*region, BLOCK_MAP_LIST_BYTES as usize))
+    regions
+        .iter()
+        .flat_map(|region| split_range(*region, BLOCK_MAP_LIST_BYTES as usize))
 }
 
 /// Returns the number of dirty bytes in `regions` of a file of `size` bytes. `narrow` lists the
@@ -254,7 +256,10 @@ impl BlockMap {
             let block = block_bytes(level);
             let is_dirty = |offset: u64| is_bit_set(page, offset / block % PAGE_BITS);
             if level == UNSENT_LEVEL {
-                (unsent.iter_mut().zip(**page)).for_each(|(all, word)| *all |= word);
+                unsent
+                    .iter_mut()
+                    .zip(**page)
+                    .for_each(|(all, word)| *all |= word);
             } else if block < ACTIVITY_LOG_EXTENT {
                 let width = block / COMPARE_BLOCK as u64;
                 for offset in (start..end)

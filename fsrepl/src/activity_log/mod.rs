@@ -335,7 +335,10 @@ impl ActivityLog {
         }
         let mut start = from;
         while start < to {
-            start = (self.block_map.lock()).list_dirty_blocks(object, (start, to), blocks);
+            start = self
+                .block_map
+                .lock()
+                .list_dirty_blocks(object, (start, to), blocks);
         }
     }
 
@@ -738,7 +741,9 @@ fn read_block_map_file(dir: impl AsFd) -> io::Result<Vec<u8>> {
     let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let file = rustix::fs::openat(dir, BLOCK_MAP_FILE, flags, Mode::empty())?;
     let mut saved = Vec::new();
-    (std::fs::File::from(file).take(block_map::MAX_SAVED_BYTES as u64)).read_to_end(&mut saved)?;
+    std::fs::File::from(file)
+        .take(block_map::MAX_SAVED_BYTES as u64)
+        .read_to_end(&mut saved)?;
     Ok(saved)
 }
 

@@ -161,7 +161,7 @@ impl Exclude {
 
     /// Returns false if nothing below the relative directory `path` can be excluded.
     pub fn may_exclude_below(&self, path: &Path) -> bool {
-        (self.segments.as_ref()).is_none_or(|segments| {
+        self.segments.as_ref().is_none_or(|segments| {
             match_subtree(segments, path) != SubtreeMatch::Partial(BTreeSet::new())
         })
     }

@@ -57,7 +57,10 @@ impl ReplicatedDir {
         } else {
             FlushKind::Full
         };
-        let is_durable = (file.flush_history.lock()).is_durable(guard.change_count(), kind);
+        let is_durable = file
+            .flush_history
+            .lock()
+            .is_durable(guard.change_count(), kind);
         let ticket = file.flush_errors.take_ticket_for_earlier_writes();
         if is_durable && !file.flush_errors.has_failed_since(ticket) {
             // The kernel follows a blocking synchronous write with an FSYNC. It cannot be told from

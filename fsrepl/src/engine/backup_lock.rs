@@ -52,7 +52,10 @@ impl BackupLock {
     }
 
     fn try_acquire(run: &Path, name: &str) -> io::Result<Option<BackupLock>> {
-        let file = (File::options().create(true).truncate(false).write(true))
+        let file = File::options()
+            .create(true)
+            .truncate(false)
+            .write(true)
             .mode(0o600)
             .open(build_path(run, name))?;
         for _ in 0..ATTEMPTS {

@@ -53,7 +53,8 @@ impl DiskProbes {
         probes.iter_mut().for_each(DiskProbe::start_unless_pending);
         HealthResponse {
             schema: SCHEMA,
-            problems: (probes.iter_mut())
+            problems: probes
+                .iter_mut()
                 .filter_map(|probe| probe.wait_for_result(deadline))
                 .collect(),
             writes: None,
@@ -115,7 +116,10 @@ impl DiskProbe {
             self.requests = self.spawn_thread().ok();
         }
         let (reply, result) = sync_channel(1);
-        let is_sent = (self.requests.as_ref()).is_some_and(|thread| thread.try_send(reply).is_ok());
+        let is_sent = self
+            .requests
+            .as_ref()
+            .is_some_and(|thread| thread.try_send(reply).is_ok());
         self.pending = is_sent.then(|| PendingProbe {
             result,
             checked_at: Instant::now(),

@@ -188,7 +188,8 @@ impl OfflineReplica {
                 "the update is obsolete, because the connection or the data generation has changed",
             ));
         }
-        (self.store.store_change(identity, change))
+        self.store
+            .store_change(identity, change)
             .map_err(|failure| self.unavailable.clone().unwrap_or(failure))?;
         Ok(identity)
     }

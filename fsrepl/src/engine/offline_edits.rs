@@ -115,7 +115,8 @@ impl EditRecord {
             Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(None),
             read => read?,
         };
-        let mut record = (serde_json::from_slice::<EditRecord>(&bytes).ok())
+        let mut record = serde_json::from_slice::<EditRecord>(&bytes)
+            .ok()
             .filter(|record| record.schema == SCHEMA)
             .ok_or_else(|| {
                 io::Error::other(format!(
@@ -124,11 +125,11 @@ impl EditRecord {
                 ))
             })?;
         let registry = Registry::new(state);
-        let recorded: Vec<_> = (record
+        let recorded: Vec<_> = record
             .directories
             .iter()
-            .map(|directory| directory.path.clone()))
-        .collect();
+            .map(|directory| directory.path.clone())
+            .collect();
         let find_new_path = |identity: &str| {
             let id = identity::parse_directory_id(identity.as_bytes())?;
             let has_id = |path: &&PathBuf| {
@@ -137,7 +138,9 @@ impl EditRecord {
                     .and_then(|root| read_identity_text(&root))
                     .is_some_and(|text| identity::parse_directory_id(text.as_bytes()) == Some(id))
             };
-            (directories.iter().map(|directory| &directory.path))
+            directories
+                .iter()
+                .map(|directory| &directory.path)
                 .filter(|path| !recorded.contains(path))
                 .find(has_id)
         };
@@ -147,7 +150,9 @@ impl EditRecord {
                 let canonical = canonicalize_or_original(path);
                 return !matches!(registry.lookup(&canonical), Ok(None));
             }
-            (find_new_path(&directory.identity).map(|new| path.clone_from(new))).is_some()
+            find_new_path(&directory.identity)
+                .map(|new| path.clone_from(new))
+                .is_some()
         });
         Ok(Some(record).filter(|record| !record.directories.is_empty()))
     }

@@ -207,7 +207,9 @@ impl MountOptions {
 
     /// Begins an attempt to establish a session, and returns the session's timeout.
     pub(super) fn begin_session(&self) -> Duration {
-        (self.clustered.as_ref()).map_or(self.peer_timeout, |cluster| cluster.dial.begin_session())
+        self.clustered
+            .as_ref()
+            .map_or(self.peer_timeout, |cluster| cluster.dial.begin_session())
     }
 
     /// Returns the current resync rate limit in bytes per second, or 0 for no limit.

@@ -56,7 +56,9 @@ pub(super) fn prepare_snapshots(
     let lost_power = local.is_some_and(|local| local.has_lost_page_cache(&boot));
     // Give all snapshots the same timestamp, so that a restore can check that they belong together.
     let since = super::control::responses::format_rfc3339(std::time::SystemTime::now());
-    let devices = (meta_dirs.iter().map(|meta_dir| Ok(fstat(meta_dir)?.st_dev)))
+    let devices = meta_dirs
+        .iter()
+        .map(|meta_dir| Ok(fstat(meta_dir)?.st_dev))
         .collect::<io::Result<Vec<_>>>()?;
     for (meta_dir, device) in meta_dirs.iter().zip(&devices) {
         let record = FlushRecord::load(meta_dir);
@@ -203,7 +205,9 @@ pub(super) fn check_restorable(
     meta_dirs: &[&OwnedFd],
     identity: Option<Identity>,
 ) -> Result<Identity, Failure> {
-    let headers = (meta_dirs.iter().map(snapshot::read_header))
+    let headers = meta_dirs
+        .iter()
+        .map(snapshot::read_header)
         .collect::<io::Result<Vec<_>>>()
         .map_err(|cause| {
             build_restore_refusal(
@@ -341,7 +345,9 @@ impl OfflineReplica {
             )
         };
         let trees = self.all_trees()?;
-        let meta_dirs = (trees.iter().map(create_meta_dir))
+        let meta_dirs = trees
+            .iter()
+            .map(create_meta_dir)
             .collect::<io::Result<Vec<_>>>()
             .map_err(failed)?;
         let meta_dirs: Vec<&OwnedFd> = meta_dirs.iter().collect();
@@ -349,7 +355,9 @@ impl OfflineReplica {
         if dry_run {
             return Ok(None);
         }
-        let objects = (trees.iter().zip(&meta_dirs))
+        let objects = trees
+            .iter()
+            .zip(&meta_dirs)
             .map(|(tree, meta_dir)| {
                 Ok(Arc::new(Objects::open(
                     tree.duplicate_root_fd()?,

@@ -148,13 +148,16 @@ impl IdentityStore {
         if let Some(identity) = &mut identity {
             // Ignore a missing page cache marker on a newly added directory, which holds no
             // replicated data yet. The source of a new volume does.
-            let is_lost = (locations.iter().zip(&identity.directories)).any(
-                |(location, member)| match member.state {
-                    MemberState::Added => (location.source.as_ref())
+            let is_lost = locations
+                .iter()
+                .zip(&identity.directories)
+                .any(|(location, member)| match member.state {
+                    MemberState::Added => location
+                        .source
+                        .as_ref()
                         .is_some_and(|source| source.has_lost_cache_marker),
                     _ => has_lost_cache(location),
-                },
-            );
+                });
             if is_lost {
                 identity.state = identity.state.mark_page_cache_lost();
             }
@@ -165,12 +168,18 @@ impl IdentityStore {
             revisions.latest = revisions.latest.saturating_add(IDENTITY_UNSEEN_REVISIONS);
         }
         let predecessor =
-            (newest_record.as_ref().zip(identity.as_ref())).and_then(|(newest, identity)| {
-                Predecessor::find(sources, newest, &locations, identity)
-            });
-        let directories: Vec<StoredDirectory> = (locations.into_iter().enumerate())
+            newest_record
+                .as_ref()
+                .zip(identity.as_ref())
+                .and_then(|(newest, identity)| {
+                    Predecessor::find(sources, newest, &locations, identity)
+                });
+        let directories: Vec<StoredDirectory> = locations
+            .into_iter()
+            .enumerate()
             .map(|(index, location)| {
-                let id = (identity.as_ref())
+                let id = identity
+                    .as_ref()
                     .map_or_else(Uuid::new_v4, |found| found.directories[index].id);
                 StoredDirectory::new(id, location)
             })
@@ -224,8 +233,12 @@ impl IdentityStore {
     /// previous or the new identity.
     pub fn store(&self, identity: &Identity) -> Result<(), Failure> {
         // Fail before writing anything if a directory is already known to be unavailable.
-        (self.directories.iter()).try_for_each(|directory| directory.root().map(drop))?;
-        (self.write_all(identity).into_iter()).collect::<Result<(), _>>()?;
+        self.directories
+            .iter()
+            .try_for_each(|directory| directory.root().map(drop))?;
+        self.write_all(identity)
+            .into_iter()
+            .collect::<Result<(), _>>()?;
         *self.last_stored.lock() = Some(identity.clone());
         Ok(())
     }
@@ -291,7 +304,10 @@ impl IdentityStore {
     /// A new boot ID alone is no proof, because a container gets one at each start.
     pub fn is_unused_since_reboot(&self, identity: &Identity) -> bool {
         let is_remounted = |directory: &StoredDirectory| {
-            (directory.root.as_ref()).is_some_and(|root| cache_marker::was_never_set(root.as_fd()))
+            directory
+                .root
+                .as_ref()
+                .is_some_and(|root| cache_marker::was_never_set(root.as_fd()))
         };
         // An engine records another state before its first change.
         matches!(identity.state.last_activity(), Some(Activity::Mirrored(..)))
@@ -321,7 +337,10 @@ impl IdentityStore {
     fn write_all(&self, identity: &Identity) -> Vec<Result<(), Failure>> {
         let (mut revisions, mut predecessor) = (self.revisions.lock(), self.predecessor.lock());
         predecessor.take_if(|former| {
-            (former.empty.iter()).any(|&index| identity.directories[index].has_data())
+            former
+                .empty
+                .iter()
+                .any(|&index| identity.directories[index].has_data())
         });
         let mut targets = Vec::from_iter(&self.directories);
         let mut identity = Cow::Borrowed(identity);
@@ -373,7 +392,7 @@ impl StoredDirectory {
     }
 
     fn root(&self) -> Result<&OwnedFd, Failure> {
-        (self.root.as_ref()).ok_or_else(|| {
+        self.root.as_ref().ok_or_else(|| {
             self.write_failure(&std::io::Error::other(
                 "the replicated directory is unavailable; check that its disk is mounted",
             ))
@@ -421,8 +440,11 @@ fn reconcile_metadata_with_configured_directories(
         let id = location.record.as_ref()?.placement.directory;
         members.iter().find(|member| member.id == id)
     };
-    let is_present =
-        |member: &Member| (locations.iter()).any(|location| member_of(location) == Some(member));
+    let is_present = |member: &Member| {
+        locations
+            .iter()
+            .any(|location| member_of(location) == Some(member))
+    };
     let role = record.identity.state.role();
     let is_dropped = |member: &Member| {
         member.state != MemberState::Added
@@ -437,8 +459,9 @@ fn reconcile_metadata_with_configured_directories(
     for location in locations {
         ensure_same_replica(location, newest, members)?;
         let durable_revision = |member: &Member| placement.durable.get(&member.id).copied();
-        let missing =
-            (members.iter()).find(|member| member.name == location.name && !is_present(member));
+        let missing = members
+            .iter()
+            .find(|member| member.name == location.name && !is_present(member));
         let readded = recover_state_of_readded_directory(location, role);
         let (member, state) = match (member_of(location), missing) {
             (Some(member), _) => {
@@ -515,7 +538,8 @@ fn find_intact_source<'a>(
     newest: &Placement,
 ) -> Option<&'a Member> {
     let source = &location.source.as_ref()?.placement;
-    (members.iter())
+    members
+        .iter()
         .find(|member| member.id == source.directory)
         .filter(|member| member.state == MemberState::Current && !source.is_behind(newest))
 }

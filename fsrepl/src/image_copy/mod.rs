@@ -134,6 +134,9 @@ impl SavedBlocks {
     /// image. That copy must have been made before the stores were opened: any block that changed
     /// while it was read is then in a store.
     pub fn apply_to(&self, target: &File, size: u64) -> Sys<()> {
-        (self.base.iter().chain([&self.changed])).try_for_each(|store| store.apply_to(target, size))
+        self.base
+            .iter()
+            .chain([&self.changed])
+            .try_for_each(|store| store.apply_to(target, size))
     }
 }

@@ -169,10 +169,12 @@ impl BlockStore {
             fdatasync(&self.data)?;
         }
         inject_disk_fault_at("image-mark")?;
-        let old_maps: Vec<_> = (unsaved.iter())
+        let old_maps: Vec<_> = unsaved
+            .iter()
             .map(|range| self.read_map(*range))
             .collect::<Sys<_>>()?;
-        let marked = (unsaved.iter())
+        let marked = unsaved
+            .iter()
             .try_for_each(|range| self.mark_saved(*range))
             .and_then(|()| fdatasync(&self.map));
         if marked.is_err() {

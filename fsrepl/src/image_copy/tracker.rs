@@ -612,7 +612,8 @@ impl ImageTrackers {
     ) -> Sys<()> {
         self.update(subject, |trackers| {
             for tracker in trackers.iter().filter(|it| !it.protected.is_empty()) {
-                let ranges: Vec<Range> = (writes.iter())
+                let ranges: Vec<Range> = writes
+                    .iter()
                     .filter(|(offset, data)| !is_unchanged_by_write(image, *offset, data))
                     .map(|(offset, data)| (*offset, offset.saturating_add(data.len() as u64)))
                     .map(|range| align_range(range, tracker.size))

@@ -169,7 +169,8 @@ impl Objects {
     }
 
     fn save_image_blocks(&self, file: BorrowedFd<'_>, change: ImageChange<'_>) -> Sys<()> {
-        (self.list_image_subjects(file)?.into_iter())
+        self.list_image_subjects(file)?
+            .into_iter()
             .try_for_each(|subject| self.image_trackers.save(subject, file, change))
     }
 
@@ -181,7 +182,8 @@ impl Objects {
         writes: &[(u64, &[u8])],
     ) -> Sys<()> {
         self.check_ctime(file)?;
-        (self.list_image_subjects(file)?.into_iter())
+        self.list_image_subjects(file)?
+            .into_iter()
             .try_for_each(|subject| self.image_trackers.save_in_advance(subject, file, writes))
     }
 

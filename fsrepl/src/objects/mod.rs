@@ -159,7 +159,9 @@ impl Objects {
         &self,
         floor: ObjectId,
     ) -> (Vec<(ObjectId, Kind)>, FxHashSet<RegionKey>) {
-        let objects = (self.table).objects_in_range(ObjectId(floor.0 + 1), ObjectId(u64::MAX));
+        let objects = self
+            .table
+            .objects_in_range(ObjectId(floor.0 + 1), ObjectId(u64::MAX));
         let entries = objects
             .iter()
             .filter_map(|(id, _)| self.table.with_entry(*id, |entry| entry.parent))

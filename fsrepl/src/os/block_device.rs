@@ -123,7 +123,8 @@ impl Devices {
     fn list(&self) -> Option<Vec<PathBuf>> {
         match self {
             Devices::Single(path) => Some(vec![path.clone()]),
-            Devices::Listed(list) => (fs::read_dir(list).ok()?)
+            Devices::Listed(list) => fs::read_dir(list)
+                .ok()?
                 .map(|entry| Some(entry.ok()?.path()))
                 .collect(),
         }

@@ -345,7 +345,9 @@ pub fn run_in_disposable_thread<T: Send>(
             unshare_fs_attributes()?;
             operation()
         })?;
-        (thread.join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        thread
+            .join()
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
 }
 
@@ -785,7 +787,8 @@ pub fn find_data_end(fd: impl AsFd, offset: u64, limit: u64) -> Sys<u64> {
     let mut end = offset;
     while end < limit {
         let start = end;
-        for extent in (ExtentMap::read(fd.as_fd(), start, limit - start).iter())
+        for extent in ExtentMap::read(fd.as_fd(), start, limit - start)
+            .iter()
             .flat_map(ExtentMap::extents)
             .take_while(|extent| extent.flags & FIEMAP_EXTENT_UNWRITTEN == 0)
         {

@@ -213,7 +213,9 @@ impl<T> InFlight<T> {
         PeerProgress {
             applied: self.last_applied,
             completed_flushes: self.completed_flushes,
-            oldest_unapplied_end: (self.unacked.front())
+            oldest_unapplied_end: self
+                .unacked
+                .front()
                 .map(|sent| sent.stream_offset + sent.bytes),
             oldest_flush: flushes.filter(|seq| !self.checkpoints.contains(seq)).min(),
             oldest_checkpoint: self.checkpoints.first().copied(),

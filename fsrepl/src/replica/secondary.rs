@@ -380,7 +380,9 @@ impl Session {
 
     /// Creates a monitor for the flushes of each directory. This may block on the disks.
     pub(crate) fn create_flush_monitors(&self, peer_timeout: Duration) -> Vec<FlushMonitor> {
-        (self.directories.iter().zip(&self.flush_counters))
+        self.directories
+            .iter()
+            .zip(&self.flush_counters)
             .map(|(directory, counters)| {
                 FlushMonitor::new(counters.clone(), directory.objects.root(), peer_timeout)
             })
@@ -485,7 +487,9 @@ impl Session {
         let mut deadline = None;
         while lacks_space(&result) {
             // A view remains the snapshot of its directory until its space has been freed.
-            let views: Vec<_> = (self.directories.iter())
+            let views: Vec<_> = self
+                .directories
+                .iter()
                 .filter_map(|directory| directory.objects.snapshot_writer())
                 .collect();
             let is_first_failure = deadline.is_none();
@@ -631,7 +635,9 @@ impl Session {
                 }
             }
         }
-        let cause = (directory.objects.snapshot_writer())
+        let cause = directory
+            .objects
+            .snapshot_writer()
             .and_then(|writer| writer.failure())
             .unwrap_or_else(|| ended.to_string());
         if let SessionEnd::Apply(ApplyError::System { err, .. }) = ended {
@@ -734,7 +740,9 @@ impl Session {
     /// because no replicated data is affected. The disk probe decides whether the disk has failed.
     fn perform_probe(&self) {
         crate::faults::delay_flush(&self.directories[0].name);
-        let is_flushed = (self.directories.iter())
+        let is_flushed = self
+            .directories
+            .iter()
             .all(|directory| write_probe_file(&directory.meta_dir).is_ok());
         self.is_probing.store(false, SeqCst);
         if is_flushed {
@@ -799,7 +807,11 @@ impl Session {
         self.flush_file_systems()?;
         inject_fault_at("flushed-all");
         for (directory, high_water) in self.directories.iter().zip(high_water) {
-            (directory.objects.table.commit(*high_water)).map_err(FlushError::Commit)?;
+            directory
+                .objects
+                .table
+                .commit(*high_water)
+                .map_err(FlushError::Commit)?;
         }
         inject_fault_at("committed");
         match barrier {
@@ -807,7 +819,9 @@ impl Session {
             Barrier::InSync => {
                 let purgers = std::mem::take(&mut *self.purging.lock());
                 if purgers.iter().any(Purger::has_work) {
-                    (purgers.into_iter().try_for_each(Purger::wait_for_removals))
+                    purgers
+                        .into_iter()
+                        .try_for_each(Purger::wait_for_removals)
                         .map_err(FlushError::Purge)?;
                     self.flush_file_systems()?;
                 }
@@ -835,9 +849,12 @@ impl Session {
             crate::faults::block_while_held("syncfs");
             crate::io::flush_file_system(directory.objects.root())
         });
-        (results.into_iter().enumerate()).try_for_each(|(index, result)| {
-            result.map_err(|err| self.record_flush_failure(index, err))
-        })
+        results
+            .into_iter()
+            .enumerate()
+            .try_for_each(|(index, result)| {
+                result.map_err(|err| self.record_flush_failure(index, err))
+            })
     }
 
     /// Records a failed flush of `directory`, and returns the error to report.
@@ -902,7 +919,9 @@ impl InlineFlushPolicy {
                 .map(|stat| stat.st_dev)
         };
         InlineFlushPolicy {
-            is_enabled: (session.directories.windows(2))
+            is_enabled: session
+                .directories
+                .windows(2)
                 .all(|pair| device(&pair[0]) == device(&pair[1])),
             backoff: 0,
         }
@@ -1027,7 +1046,8 @@ impl Applier<'_> {
     /// Reads and saves the old data that applying `frames` will need.
     fn prepare_frames(&self, frames: &[Frame<'_>]) {
         for (index, directory) in self.session.directories.iter().enumerate() {
-            let ops: Vec<_> = (frames.iter())
+            let ops: Vec<_> = frames
+                .iter()
                 .filter(|frame| usize::from(frame.header.directory.get()) == index)
                 .filter_map(|frame| decode_frame(frame).ok())
                 .collect();

@@ -592,7 +592,9 @@ impl<'a> ResyncSource<'a> {
     /// Ends a round, and pauses if the application is busy. Must not be called with an
     /// object lock held.
     pub(super) fn yield_to_application(&mut self) -> Result<(), ResyncError> {
-        let pause = (self.pacer).end_step(Instant::now(), REQUESTS.has_pending_request());
+        let pause = self
+            .pacer
+            .end_step(Instant::now(), REQUESTS.has_pending_request());
         // The secondary can apply the round while this node pauses or reads the next one.
         if !self.stream.flush_pending() {
             return Err(ResyncError::Connection);

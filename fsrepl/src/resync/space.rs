@@ -88,7 +88,10 @@ pub fn measure_capacity(
         reclaimable.bytes = reclaimable.bytes.saturating_sub(retained);
     }
     // Files that are compressed or share blocks can add up to more than the file system holds.
-    let used_bytes = (usage.f_blocks.saturating_sub(usage.f_bfree)).saturating_mul(usage.f_frsize);
+    let used_bytes = usage
+        .f_blocks
+        .saturating_sub(usage.f_bfree)
+        .saturating_mul(usage.f_frsize);
     Ok(Space {
         bytes: count_free_bytes(&usage).saturating_add(reclaimable.bytes.min(used_bytes)),
         // XFS and Btrfs allocate inodes from the free blocks.

@@ -416,7 +416,9 @@ impl Failure {
 
     /// Returns the stable reason code, which `docs/reason-codes.md` explains.
     pub fn reason_code(&self) -> &str {
-        (self.specific_code.as_deref()).unwrap_or(self.kind.reason_code())
+        self.specific_code
+            .as_deref()
+            .unwrap_or(self.kind.reason_code())
     }
 
     /// Returns true if `code` is the reason code.

@@ -69,5 +69,8 @@ pub fn check_size(bytes: u64, filesystem: Option<Filesystem>) -> Result<(), Inva
         Some(Filesystem::Ext4) => 16 << 20,
         Some(Filesystem::Xfs) => 300 << 20,
     };
-    ((min..=MAX_SIZE).contains(&bytes).then_some(())).ok_or(InvalidSize { min })
+    (min..=MAX_SIZE)
+        .contains(&bytes)
+        .then_some(())
+        .ok_or(InvalidSize { min })
 }

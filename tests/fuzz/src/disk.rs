@@ -347,7 +347,12 @@ fn fuzz_restore_journal(input: &[u8]) -> bool {
     let Ok(journal) = Journal::peek(scratch.path()) else {
         return false;
     };
-    for operation in (journal.restores.iter().chain(&journal.undos)).chain(&journal.pending) {
+    for operation in journal
+        .restores
+        .iter()
+        .chain(&journal.undos)
+        .chain(&journal.pending)
+    {
         assert_eq!(
             operation.list_preserved_paths().len(),
             operation.targets.len()

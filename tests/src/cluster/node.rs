@@ -422,7 +422,9 @@ impl Node {
 
     /// Returns the settings that the running engine reports.
     pub fn query_engine_settings(&self) -> Result<Value, String> {
-        let sockets = (self.host).path_from_test_process(&self.dir_path("run/settings"));
+        let sockets = self
+            .host
+            .path_from_test_process(&self.dir_path("run/settings"));
         control::send_control_request(&sockets, MODULE, "report", &json!({}), REQUEST_TIMEOUT)
     }
 
@@ -495,7 +497,10 @@ impl Node {
 
     /// Sends SIGHUP to the daemon and waits until it has re-executed itself.
     pub fn reexecute_daemon(&self) {
-        let log = (self.host.dir).with_file_name(format!("{}-daemon.log", self.name));
+        let log = self
+            .host
+            .dir
+            .with_file_name(format!("{}-daemon.log", self.name));
         let count_starts = || {
             let text = fs::read_to_string(&log).expect("read the daemon's log");
             text.lines().filter(|&line| line == "ready").count()

@@ -149,7 +149,9 @@ impl Clients {
         let start_threads = || {
             for client in 0..CLIENTS {
                 let socket = UdpSocket::bind((client_address(client), 0)).expect("bind a client");
-                (socket.set_read_timeout(Some(TIMEOUT))).expect("set a timeout");
+                socket
+                    .set_read_timeout(Some(TIMEOUT))
+                    .expect("set a timeout");
                 let (connection, tcp, udp) = (shared.clone(), shared.clone(), shared.clone());
                 thread::spawn(move || connection.keep_connection(client));
                 thread::spawn(move || {

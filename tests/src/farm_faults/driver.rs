@@ -282,7 +282,11 @@ impl Driver {
     fn wait_for_one_arp_owner(&mut self) -> Option<Violation> {
         self.wait_until_resolved(|driver| {
             let responders = driver.rig.query_arp_responders();
-            driver.arp_owner = (driver.rig.macs.iter()).position(|mac| responders.contains(mac));
+            driver.arp_owner = driver
+                .rig
+                .macs
+                .iter()
+                .position(|mac| responders.contains(mac));
             check::check_arp(&responders, &driver.rig.macs)
         })
     }
@@ -341,10 +345,16 @@ impl Driver {
     /// checker would ignore a sample from any other time.
     fn sample_status_during_outage(&mut self) {
         let now = self.clients.now();
-        let is_overdue = (self.clients.lock_record().current_outages.values())
+        let is_overdue = self
+            .clients
+            .lock_record()
+            .current_outages
+            .values()
             .any(|outage| outage.first_failure + STATUS_DEADLINE <= now);
-        let is_due =
-            (self.samples.last()).is_none_or(|last| last.finished + SAMPLE_INTERVAL <= now);
+        let is_due = self
+            .samples
+            .last()
+            .is_none_or(|last| last.finished + SAMPLE_INTERVAL <= now);
         if !is_overdue || !is_due {
             return;
         }

@@ -225,7 +225,9 @@ impl Rig {
                 .expect("send a datagram");
             socket
         };
-        let socket = (self.observer.run_in_namespace(open_and_request))
+        let socket = self
+            .observer
+            .run_in_namespace(open_and_request)
             .expect("enter the observer's network");
         let read_replies = || {
             let mut macs: BTreeSet<Mac> = BTreeSet::new();

@@ -349,7 +349,9 @@ impl Rig {
         };
         let mut running = nodes.into_iter().filter(|&node| self.is_up(node));
         running.find_map(|node| {
-            let pid = (self.site.nodes[node].host).find_process(|line| line.contains(argument))?;
+            let pid = self.site.nodes[node]
+                .host
+                .find_process(|line| line.contains(argument))?;
             Some((node, pid))
         })
     }
@@ -766,10 +768,10 @@ fn list_advised_commands(module: &Value) -> Vec<String> {
         .as_str()
         .unwrap_or_default()
         .split(". ");
-    (sentences
+    sentences
         .map(list_commands)
-        .find(|commands| !commands.is_empty()))
-    .unwrap_or_default()
+        .find(|commands| !commands.is_empty())
+        .unwrap_or_default()
 }
 
 /// Runs `fail_disk` while the engines on `host` are stopped.

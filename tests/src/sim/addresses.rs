@@ -13,7 +13,9 @@ const WITHDRAWAL_TICKS: u32 = 6;
 impl World {
     pub(super) fn add_addresses(&mut self, node: usize) {
         let host = &mut self.hosts[node];
-        host.addresses |= (host.daemon.as_ref())
+        host.addresses |= host
+            .daemon
+            .as_ref()
             .is_some_and(|daemon| !daemon.controller.are_virtual_ips_withdrawn());
     }
 
@@ -21,10 +23,15 @@ impl World {
     pub(super) fn exchange_announcements(&mut self, node: usize) {
         let (now, peer) = (self.now, &self.hosts[1 - node]);
         let is_claimed = (peer.addresses || now < self.address_conflict_until)
-            && (self.hosts.iter()).all(|host| host.client_network_failed_until <= now);
+            && self
+                .hosts
+                .iter()
+                .all(|host| host.client_network_failed_until <= now);
         let is_peer_flushing = peer.paused_until[1] <= now
             && self.net.is_connected()
-            && (peer.engine.as_ref())
+            && peer
+                .engine
+                .as_ref()
                 .is_some_and(|engine| engine.is_secondary() && engine.is_in_sync());
         let host = &mut self.hosts[node];
         let local_time = host.clock.local_time(now);
@@ -52,7 +59,9 @@ impl World {
             );
             return self.record_failure(Rule::DuplicateAddress, text);
         }
-        if (daemon.controller.watches_claims_since())
+        if daemon
+            .controller
+            .watches_claims_since()
             .is_some_and(|since| host.claimed_at >= Some(since))
         {
             self.run_controller(node, Input::AddressClaimed("the address".into()));

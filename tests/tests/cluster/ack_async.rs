@@ -58,7 +58,7 @@ fn wait_in_sync(site: &Site, primary: usize) {
         REACTION_TIMEOUT,
         |status| {
             // A conflict copy is a warning, which would hide that status.
-            (site.nodes[primary]).try_run_cli(["acknowledge", "conflict_copies"]);
+            site.nodes[primary].try_run_cli(["acknowledge", "conflict_copies"]);
             status["summary"]["code"] == "asynchronous"
         },
     );

@@ -61,7 +61,9 @@ fn switchover_to_a_named_node_happens_once() {
         let is_changed = |node: &Node, command: &str| {
             let (code, lines) = run_json(node, command);
             let changed = lines.last().and_then(|last| last["changed"].as_bool());
-            (changed.filter(|_| code == Some(0))).unwrap_or_else(|| panic!("{command}: {lines:?}"))
+            changed
+                .filter(|_| code == Some(0))
+                .unwrap_or_else(|| panic!("{command}: {lines:?}"))
         };
         let count_switchovers = |node: &Node| {
             let codes = node.logged_reason_codes();

@@ -86,7 +86,9 @@ fn read_metrics(node: &Node) -> String {
 }
 
 pub fn wait_until_ok(site: &Site) {
-    (site.nodes.iter()).for_each(|node| wait_until(node, "understudy status --check"));
+    site.nodes
+        .iter()
+        .for_each(|node| wait_until(node, "understudy status --check"));
 }
 
 /// Starts a mirror whose audit reports the codes that [`publish`] has set.
@@ -300,7 +302,9 @@ fn problem_that_config_apply_ends_is_resolved() {
         let mut site = Site::create_without_starting(lab, WITH_WITNESS);
         let log = NotificationLog::configure(&site);
         const KEY: &str = "space_warning = '100%'\n";
-        (site.nodes.iter()).for_each(|node| node.edit_module(|text| format!("{KEY}{text}")));
+        site.nodes
+            .iter()
+            .for_each(|node| node.edit_module(|text| format!("{KEY}{text}")));
         site.perform_first_start();
         let wait_for_both_nodes = |event: &str| {
             let count = || log.read().iter().filter(|line| *line == event).count();
@@ -415,7 +419,9 @@ fn module_on_one_node_passes_the_configuration_check() {
                 '[application]' 'run = ["/bin/sleep", "600"]' > module.toml
             understudy config apply"#,
         );
-        (site.nodes.iter()).for_each(|node| drop(node.run_cli(["config", "check"])));
+        site.nodes
+            .iter()
+            .for_each(|node| drop(node.run_cli(["config", "check"])));
     });
 }
 

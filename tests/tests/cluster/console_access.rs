@@ -118,7 +118,8 @@ fn every_route_rejects_unknown_input() {
         let description = root.call(&site, 0, "GET openapi.json").1;
         let mut routes = vec!["GET openapi.json".to_owned()];
         for (path, methods) in description["paths"].as_object().expect("paths") {
-            let path = (path.trim_start_matches("/api/v1/"))
+            let path = path
+                .trim_start_matches("/api/v1/")
                 .replace("{module}", MODULE)
                 .replace("{verb}", "swap")
                 .replace("{node}", "a")
@@ -274,7 +275,7 @@ fn one_constrained_authority_outlives_the_cluster_key() {
                 format!("https://{host}:7482/"),
                 format!("own.test:7482:{a}"),
             );
-            (site.hub).run([
+            site.hub.run([
                 "curl",
                 "-fsSm20",
                 "--cacert",

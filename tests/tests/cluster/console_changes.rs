@@ -26,7 +26,8 @@ fn assert_roles_limit_changes(site: &Site, viewer: &Session, operator: &Session)
     let description = viewer.call(site, 0, "GET openapi.json").1;
     let mut allowed = Vec::new();
     for (template, methods) in description["paths"].as_object().expect("paths") {
-        let path = (template.trim_start_matches("/api/v1/"))
+        let path = template
+            .trim_start_matches("/api/v1/")
             .replace("{module}", MODULE)
             .replace("{verb}", "promote")
             .replace("{node}", "a")
@@ -77,7 +78,9 @@ fn assert_guesses_of_a_secret_are_not_confirmed(site: &Site, viewer: &Session, o
         });
         let maintenance = format!(r#"POST nodes/{encoded}/maintenance {{"on":true}}"#);
         let by_operator = commands.into_iter().chain([maintenance]);
-        let requests = (reads.into_iter().map(|request| (viewer, request)))
+        let requests = reads
+            .into_iter()
+            .map(|request| (viewer, request))
             .chain(by_operator.map(|request| (operator, request)));
         for (user, request) in requests {
             let response = user.call(site, 0, &request).1.to_string();

@@ -18,7 +18,9 @@ const SLOW: SlowSuite = SlowSuite {
 };
 
 fn read_on_both_nodes(site: &Site, file: &str) -> [String; 2] {
-    (site.nodes.each_ref()).map(|node| fs::read_to_string(node.config_file(file)).expect("read"))
+    site.nodes
+        .each_ref()
+        .map(|node| fs::read_to_string(node.config_file(file)).expect("read"))
 }
 
 fn review_and_apply(browser: &Browser<'_>) {

@@ -431,7 +431,9 @@ fn node_with_one_disk_restored_from_an_older_image_is_resynchronised() {
         wait_until_node_is_waiting_with_data_state(&rig.site.nodes[1], "inconsistent");
         let restored = format!("{} is older", rig.site.nodes[1].data[1].display());
         rig.site.nodes[1].wait_for_status(&restored, REACTION_TIMEOUT, |status| {
-            (status["reason"].as_str()).is_some_and(|reason| reason.contains(&restored))
+            status["reason"]
+                .as_str()
+                .is_some_and(|reason| reason.contains(&restored))
         });
         assert_promotion_refused(&rig.site.nodes[1]);
 

@@ -25,7 +25,9 @@ fn start_capture(site: &Site) -> OwnedFd {
             Some(eth::ALL),
         )
     };
-    let socket = (site.open_hub_network().run_in_namespace(open))
+    let socket = site
+        .open_hub_network()
+        .run_in_namespace(open)
         .expect("enter the hub's network")
         .expect("open a packet socket");
     sockopt::set_socket_recv_buffer_size_force(&socket, CAPTURE_BYTES).expect("enlarge the buffer");
@@ -37,7 +39,9 @@ fn read_capture(socket: &OwnedFd) -> (usize, bool) {
     let (mut frame, mut total, mut has_secret) = (vec![0; 1 << 17], 0, false);
     while let Ok((length, _)) = rustix::net::recv(socket, &mut frame[..], RecvFlags::empty()) {
         total += length;
-        has_secret |= (frame[..length].windows(SECRET.len())).any(|part| part == SECRET.as_bytes());
+        has_secret |= frame[..length]
+            .windows(SECRET.len())
+            .any(|part| part == SECRET.as_bytes());
     }
     (total, has_secret)
 }
@@ -69,7 +73,8 @@ fn captured_traffic_contains_no_names_contents_or_configuration() {
         // The control: the capture does reveal a datagram that is not encrypted.
         let (from, to) = (site.host_address(9), site.node_address(0, 0));
         let send = || UdpSocket::bind((from, 0))?.send_to(SECRET.as_bytes(), (to, 9));
-        (site.open_hub_network().run_in_namespace(send))
+        site.open_hub_network()
+            .run_in_namespace(send)
             .expect("enter the hub's network")
             .expect("send a datagram");
         poll_until_some(WORK_TIMEOUT, || read_capture(&capture).1.then_some(()))

@@ -35,7 +35,10 @@ fn wait_for_history(site: &Site, node_index: usize, is_done: impl Fn(&Value) -> 
 
 /// Returns the throughput of each sample that was taken under load.
 fn list_busy_samples(history: &Value) -> Vec<u64> {
-    (history["samples"].as_array().into_iter().flatten())
+    history["samples"]
+        .as_array()
+        .into_iter()
+        .flatten()
         .filter(|sample| sample["commit_latency"].as_f64() > Some(0.0))
         .filter(|sample| sample["lag_bytes"].is_u64())
         .filter_map(|sample| sample["throughput"].as_u64().filter(|rate| *rate > 0))

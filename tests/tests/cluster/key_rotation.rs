@@ -73,7 +73,10 @@ fn wait_for_key_warnings(node: &Node, expected: &[(&str, &str)]) {
     let mut last = json!(null);
     let found = poll_until_some(REACTION_TIMEOUT, || {
         last = node.send_daemon_request("status", &json!({})).ok()?["conditions"].take();
-        let warnings = (last.as_array().into_iter().flatten())
+        let warnings = last
+            .as_array()
+            .into_iter()
+            .flatten()
             .filter(|one| one["node"] == node.name)
             .filter_map(|one| Some((one["code"].as_str()?, one["text"].as_str()?)));
         let warnings: Vec<_> = warnings
@@ -190,7 +193,9 @@ fn failed_rotation_is_completed_from_the_other_node() {
 
         // A mount point cannot be replaced by a rename.
         let blocked = files[1].display().to_string();
-        (site.nodes[1].host).run(["mount", "--bind", &blocked, &blocked]);
+        site.nodes[1]
+            .host
+            .run(["mount", "--bind", &blocked, &blocked]);
         let (code, output) = site.nodes[0].try_run_cli(["key", "rotate"]);
         assert!(
             code == Some(1) && output.contains("`understudy key rotate` again"),
@@ -202,7 +207,9 @@ fn failed_rotation_is_completed_from_the_other_node() {
         site.wait_in_sync_with_primary(0);
 
         site.nodes[1].run_cli(["key", "rotate"]);
-        let texts = (files.each_ref()).map(|file| fs::read_to_string(file).expect("read the keys"));
+        let texts = files
+            .each_ref()
+            .map(|file| fs::read_to_string(file).expect("read the keys"));
         assert!(texts[0] == texts[1] && !texts[0].contains(&old));
         assert_eq!(
             texts[0].lines().count(),
@@ -287,7 +294,9 @@ fn witness_key_is_rotated_with_one_command() {
         // Interrupt a rotation before each node's step, and restart the processes that took part.
         for blocked in [0, 1] {
             let path = files[blocked].display().to_string();
-            (site.nodes[blocked].host).run(["mount", "--bind", &path, &path]);
+            site.nodes[blocked]
+                .host
+                .run(["mount", "--bind", &path, &path]);
             let (code, output) = site.nodes[0].try_run_cli(ROTATE);
             assert!(
                 code == Some(1) && output.contains("--witness` again"),

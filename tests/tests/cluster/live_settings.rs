@@ -26,7 +26,9 @@ pub fn list_pids(site: &Site) -> [Option<i32>; 2] {
 
 /// Returns the local address of each connection from the primary's node to the secondary's.
 fn list_connections(site: &Site) -> Vec<String> {
-    let sockets = (site.nodes[0].host).run(["ss", "-Htn", "state", "established", "dport", "7400"]);
+    let sockets = site.nodes[0]
+        .host
+        .run(["ss", "-Htn", "state", "established", "dport", "7400"]);
     let read_local_address = |line: &str| line.split_whitespace().nth(2).map(str::to_owned);
     sockets.lines().filter_map(read_local_address).collect()
 }

@@ -16,7 +16,8 @@ fn replicates_over_second_network(site: &Site) -> bool {
     let sockets = site.nodes[0]
         .host
         .run(["ss", "-Htni", "dst", peer.as_str()]);
-    (sockets.split_whitespace())
+    sockets
+        .split_whitespace()
         .filter_map(|field| field.strip_prefix("data_segs_out:")?.parse::<u64>().ok())
         .any(|segments| segments >= REPLICATION_SEGMENTS)
 }

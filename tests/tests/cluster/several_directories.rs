@@ -198,7 +198,9 @@ fn wait_for_conflict_copy_of_both_directories(site: &Site) -> String {
             .as_array()
             .filter(|parts| parts.len() == 2);
         parts.is_some_and(|parts| {
-            (parts.iter()).all(|part| part["moving"].is_null() && part["directory"].is_string())
+            parts
+                .iter()
+                .all(|part| part["moving"].is_null() && part["directory"].is_string())
         })
     };
     let status =

@@ -37,7 +37,9 @@ fn assert_rounds_pass(name: &str, seed: u64, rounds: Vec<(u64, Round)>) {
                 eprintln!("VIOLATION: {violation:?}");
                 failures.push(format!("round {number}: {round:?}: {violation:?}"));
             }
-            if (violations.iter()).any(|violation| matches!(violation, Violation::NotRecovered(_)))
+            if violations
+                .iter()
+                .any(|violation| matches!(violation, Violation::NotRecovered(_)))
             {
                 break;
             }
@@ -136,7 +138,8 @@ fn farm_checker_detects_status_ok_while_a_client_is_cut_off() {
         loaded.expect("load the rules");
         let undetected = driver.wait_until_resolved(|driver| {
             // A sample counts only after a later probe has failed.
-            let is_ready = (driver.first_sample_time())
+            let is_ready = driver
+                .first_sample_time()
                 .is_some_and(|time| time + Duration::from_secs(3) < driver.clients.now());
             (!is_ready || driver.check_status_samples().is_empty()).then_some(())
         });
@@ -201,7 +204,10 @@ fn farm_schedules_are_repeatable_safe_and_complete() {
         assert_eq!(round, generate_round(7, number, &Class::ALL));
         let members: BTreeSet<usize> = round.faults.iter().map(|fault| fault.member).collect();
         assert_eq!(members.len(), round.faults.len(), "{round:?}");
-        let removed = (round.faults.iter()).filter(|fault| fault.class.removes_member());
+        let removed = round
+            .faults
+            .iter()
+            .filter(|fault| fault.class.removes_member());
         assert!(removed.count() < 3, "{round:?}");
         classes.extend(round.faults.iter().map(|fault| fault.class));
     }

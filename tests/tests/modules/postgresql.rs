@@ -303,7 +303,10 @@ fn unreplicated_data_directory_prevents_the_start() {
     with_database("module-postgresql-unreplicated", |mut database| {
         let other = create_owned_dir(database.rig.host, "other", "postgres");
         database.rig.set_replicated_directories(&[&other]);
-        (database.rig.run_script("start").assert_failure())
+        database
+            .rig
+            .run_script("start")
+            .assert_failure()
             .assert_contains("which is not replicated")
             .assert_contains("Correct PG_DATA");
         database.rig.assert_not_running("postgres");
@@ -319,7 +322,10 @@ fn data_below_a_replicated_directory_with_a_colon_is_accepted() {
         fs::rename(&database.data, &data).unwrap();
         database.rig.set_variable("PG_DATA", path_as_str(&data));
         database.rig.set_replicated_directories(&[&replicated]);
-        (database.rig.run_script("start").assert_success())
+        database
+            .rig
+            .run_script("start")
+            .assert_success()
             .assert_does_not_contain("not replicated");
     });
 }
@@ -386,7 +392,10 @@ fn failed_check_omits_the_excerpt_of_its_query() {
         database.rig.run_script("start").assert_success();
         let query = format!("SELECT missing('{}')", "secret".repeat(20));
         database.rig.set_variable("CHECK_QUERY", &query);
-        (database.rig.run_script("check-sql").assert_failure())
+        database
+            .rig
+            .run_script("check-sql")
+            .assert_failure()
             .assert_contains("does not exist")
             .assert_does_not_contain("LINE 1");
     });

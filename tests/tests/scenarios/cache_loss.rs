@@ -165,7 +165,9 @@ fn conflict_copy_includes_a_file_that_the_last_checkpoint_just_missed() {
             poll_until_some(DEFAULT_TIMEOUT, is_held).expect("a checkpoint begins");
         };
         fs::write(&at_ids, "").expect("hold the first checkpoint");
-        let mount = (pair.primary_engine_command().args(["--ack", "memory"]))
+        let mount = pair
+            .primary_engine_command()
+            .args(["--ack", "memory"])
             .env("UNDERSTUDY_TEST_FLUSH_HOLD", &prefix)
             .env("UNDERSTUDY_TEST_CHECKPOINT", "100ms");
         pair.primary = Some(mount.spawn());

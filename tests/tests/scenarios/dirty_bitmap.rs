@@ -48,7 +48,10 @@ impl Rig {
     /// Starts the primary with the setting `fault` of `UNDERSTUDY_TEST_STEP`, if any.
     /// It may have exited.
     fn start_alone(&self, fault: &str) -> Engine {
-        let mut command = (self.pair.primary_engine_command().args(["--alone"]))
+        let mut command = self
+            .pair
+            .primary_engine_command()
+            .args(["--alone"])
             .env("UNDERSTUDY_TEST_BOOT_ID", &format!("boot-{}", self.boots));
         if !fault.is_empty() {
             command = command.env("UNDERSTUDY_TEST_STEP", fault);
@@ -162,7 +165,8 @@ fn no_write_is_missed_after_a_fault_at_any_step_of_a_restart() {
     run_scenario("bitmap-steps", 3 * LIMIT, |lab| {
         let mut rig = Rig::new(lab);
         let trace = run_cycle_with_fault(&mut rig, "trace");
-        let steps = (trace.lines())
+        let steps = trace
+            .lines()
             .filter_map(|line| line.strip_prefix("test step: "))
             .filter(|step| step.starts_with("log-") || step.starts_with("replace-"));
         let (mut counts, mut cases, mut log) = (HashMap::new(), 0, String::new());

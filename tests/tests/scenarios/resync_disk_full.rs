@@ -211,10 +211,9 @@ fn check_rollback_of_oversized_resync(name: &str, fs_type: &'static str, megabyt
                 .create(true)
                 .truncate(false)
                 .open(root.join(name));
-            (file
-                .expect("open")
-                .write_all_at(&vec![byte; mebibytes << 20], 0))
-            .expect("write");
+            file.expect("open")
+                .write_all_at(&vec![byte; mebibytes << 20], 0)
+                .expect("write");
         };
         for (name, mebibytes) in [("rewritten", 24), ("truncated", 6), ("removed", 2)] {
             write(name, 1, mebibytes);
@@ -238,7 +237,8 @@ fn check_rollback_of_oversized_resync(name: &str, fs_type: &'static str, megabyt
             matches!(event, OutputEvent::State { data, reason, .. }
                 if data == "outdated" && reason.contains("more free space"))
         };
-        (pair.secondary()).wait_for_event_since(0, "a waiting resync", LIMIT, is_held);
+        pair.secondary()
+            .wait_for_event_since(0, "a waiting resync", LIMIT, is_held);
         let differences =
             list_tree_differences(&expected, &pair.replica_path(), &Ignore::default());
         assert_eq!(differences, [""; 0]);

@@ -668,7 +668,10 @@ impl FilterWorker<'_> {
 
     /// Returns the script that detaches the rules from interfaces that are no longer used.
     fn build_stale_hook_removal_script(&self) -> String {
-        (self.locals.iter().zip(&self.applied_locals).enumerate())
+        self.locals
+            .iter()
+            .zip(&self.applied_locals)
+            .enumerate()
             .filter(|(_, (new, old))| {
                 new.interface != old.interface || new.interface_index != old.interface_index
             })

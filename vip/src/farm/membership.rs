@@ -394,7 +394,8 @@ impl Membership {
     /// heartbeat describes only the last second, so it expires independently of `lost_after`.
     pub fn list_classes_forwarded_here(&self, now: Duration) -> BTreeSet<u16> {
         let is_recent = |seen: Duration| now.saturating_sub(seen) < Duration::from_secs(1);
-        (self.peers.values())
+        self.peers
+            .values()
             .filter(|peer| peer.last_seen.is_some_and(is_recent))
             .flat_map(|peer| &peer.forwards_to)
             .filter_map(|(class, targets)| targets.contains(self.me).then_some(*class))
@@ -462,7 +463,10 @@ impl Membership {
     fn is_excluded_for_network(&self, member: Member, now: Duration) -> bool {
         (member == self.me || self.is_connected(member, now))
             && self.network_state_of(member) != NetworkState::Up
-            && (self.map.as_ref()).is_some_and(|map| map.find_member_entry(member).is_none())
+            && self
+                .map
+                .as_ref()
+                .is_some_and(|map| map.find_member_entry(member).is_none())
     }
 
     /// Returns the `connected` servers that may be members, given their access to the clients'
@@ -952,8 +956,10 @@ impl Peer {
         self.listed = heartbeat.listed;
         self.responding_runs = detached::list_responding_runs(heartbeat);
         self.arp_claim = ArpClaim::from_heartbeat(heartbeat);
-        self.has_serving_server =
-            (heartbeat.map.as_ref()).is_some_and(|map| !map.serving.is_empty());
+        self.has_serving_server = heartbeat
+            .map
+            .as_ref()
+            .is_some_and(|map| !map.serving.is_empty());
         self.forwards_to.clone_from(&heartbeat.forwards_to);
         is_new_run
     }

@@ -51,7 +51,9 @@ impl Parameters {
     /// Returns a digest by which the servers compare their parameters. It covers the servers' names
     /// instead of their numbers.
     pub fn compute_digest(&self, roster: &Roster) -> u64 {
-        let servers: Vec<(&str, u32)> = (self.shares.entries())
+        let servers: Vec<(&str, u32)> = self
+            .shares
+            .entries()
             .map(|(member, value)| (roster.name(member), value))
             .collect();
         let content = (self.shares.mode(), servers, &self.rules);

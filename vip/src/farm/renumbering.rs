@@ -22,7 +22,8 @@ impl Renumbering {
 
     /// Omits the servers that the target roster lacks.
     fn translate_set(&self, members: Members) -> Members {
-        (members.iter())
+        members
+            .iter()
             .filter_map(|member| self.translate(member))
             .collect()
     }
@@ -66,7 +67,8 @@ impl MembershipMap {
     /// Returns the servers to which the map refers.
     pub(super) fn list_referenced_servers(&self) -> Members {
         let current = self.live_members().union(self.parameters.shares.members());
-        (self.former.iter())
+        self.former
+            .iter()
             .map(PastDistribution::list_referenced_servers)
             .fold(current.with(self.stamp.by.0), Members::union)
     }
@@ -77,7 +79,8 @@ impl FarmHeartbeat {
     /// so that those of removed servers do not circulate forever.
     pub(super) fn list_required_servers(&self) -> Members {
         let senders = [self.from, self.loaded.by.0].into_iter().chain(self.lowest);
-        (self.map.iter())
+        self.map
+            .iter()
             .map(MembershipMap::list_referenced_servers)
             .fold(senders.collect(), Members::union)
     }

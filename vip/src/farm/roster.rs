@@ -20,7 +20,9 @@ pub struct Roster(Vec<String>);
 impl Roster {
     /// Numbers the servers in the order of `settings`.
     pub fn from_settings(settings: &Settings) -> Roster {
-        (settings.servers.iter())
+        settings
+            .servers
+            .iter()
             .map(|server| server.name.clone())
             .collect()
     }
@@ -49,7 +51,10 @@ impl Roster {
     /// Returns true if the names are unique and within the limits.
     pub fn is_valid(&self) -> bool {
         self.0.len() <= MAX_ROSTER_LEN
-            && (self.0.iter()).all(|name| (1..=MAX_NAME_LEN).contains(&name.len()))
+            && self
+                .0
+                .iter()
+                .all(|name| (1..=MAX_NAME_LEN).contains(&name.len()))
             && self.0.iter().collect::<BTreeSet<_>>().len() == self.0.len()
     }
 

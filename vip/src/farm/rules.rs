@@ -382,7 +382,9 @@ impl RulesetBuilder<'_> {
     /// Returns the numbers for which sets are declared: one for each configured server, and those
     /// of the servers in the plan, which may be higher after a change of the configuration.
     fn list_servers_with_sets(&self) -> Vec<Member> {
-        let planned = (self.plan.iter())
+        let planned = self
+            .plan
+            .iter()
             .flat_map(|plan| plan.joined.keys().copied().chain([plan.local_member]));
         let servers = self.settings.all_members().union(planned.collect());
         servers.iter().collect()

@@ -159,7 +159,8 @@ impl Farm {
         let record_path = record_directory
             .map(|directory| adoption::build_record_path(directory, &settings.module));
         let settings = settings.validate()?;
-        let local_member = (settings.find_member_by_name(node))
+        let local_member = settings
+            .find_member_by_name(node)
             .ok_or_else(|| build_unknown_server_error(&settings, node))?;
         let locals = addresses::resolve(&settings.addresses).or_else(|err| {
             let follow = |path| adoption::follow_recorded_addresses(path, &settings);
@@ -348,7 +349,9 @@ impl Farm {
             is_serving: self.is_serving(),
             forwarded_here: self.membership.list_classes_forwarded_here(now),
         };
-        let forwarded = (self.traffic).take_sample(&self.settings.module, &context, now);
+        let forwarded = self
+            .traffic
+            .take_sample(&self.settings.module, &context, now);
         self.membership.set_forwarded_requests(forwarded);
     }
 
@@ -517,7 +520,10 @@ impl Farm {
 
     /// Makes a change of this node's interfaces known to the other servers and to the clients.
     fn apply_placement(&mut self, placement: Placement, now: Duration) {
-        let since = (self.interface_fault.as_ref()).map_or(now, |(_, since)| *since);
+        let since = self
+            .interface_fault
+            .as_ref()
+            .map_or(now, |(_, since)| *since);
         self.interface_fault = placement.fault.map(|reason| (reason, since));
         if placement.locals != self.locals {
             info!(
@@ -536,7 +542,11 @@ impl Farm {
     }
 
     fn restart_announcements(&mut self, now: Duration) {
-        if (self.membership.loaded_plan()).is_some_and(|plan| plan.answers_arp) {
+        if self
+            .membership
+            .loaded_plan()
+            .is_some_and(|plan| plan.answers_arp)
+        {
             self.schedule.start(now);
         }
     }
@@ -572,7 +582,10 @@ impl Farm {
         drained: bool,
         now: Duration,
     ) -> Result<(), FarmError> {
-        let member = (self.membership.roster().find(node))
+        let member = self
+            .membership
+            .roster()
+            .find(node)
             .filter(|member| self.membership.list_current_servers().contains(*member))
             .ok_or_else(|| build_unknown_server_error(&self.settings, node))?;
         self.membership.set_drained(member, drained, now);
@@ -627,7 +640,9 @@ impl Farm {
     /// parameters in force since the previous call.
     pub fn take_change_messages(&mut self) -> Vec<String> {
         let roster = self.membership.roster();
-        let drained: share::Members = (roster.all_members().iter())
+        let drained: share::Members = roster
+            .all_members()
+            .iter()
             .filter(|member| self.membership.is_drained(*member))
             .collect();
         self.change_log.describe_changes(
@@ -655,7 +670,9 @@ impl Farm {
                 .map_or(0, |map| map.stamp.epoch),
             serving: self.is_serving(),
             servers,
-            error: (self.repair_error.clone())
+            error: self
+                .repair_error
+                .clone()
                 .or_else(|| self.load_error.clone())
                 .or_else(|| self.announce_error.clone()),
             conflicts: self
@@ -664,7 +681,9 @@ impl Farm {
                 .into_iter()
                 .map(|(name, reason)| format!("{name} is incompatible: {reason}"))
                 .collect(),
-            pending_settings: (roster.sort_by_name(pending).into_iter())
+            pending_settings: roster
+                .sort_by_name(pending)
+                .into_iter()
                 .map(|member| roster.name(member).to_owned())
                 .collect(),
         }
@@ -684,7 +703,9 @@ impl Farm {
     pub fn has_share(&self) -> bool {
         let owner = Some(self.membership.local_member());
         self.is_serving()
-            && (self.membership.loaded_plan())
+            && self
+                .membership
+                .loaded_plan()
                 .is_some_and(|plan| plan.ranges.iter().any(|range| range.owner == owner))
     }
 

@@ -76,7 +76,10 @@ impl Shares {
 
     /// Returns each server with its weight or priority, in name order.
     pub fn entries(&self) -> impl Iterator<Item = (Member, u32)> {
-        (self.members.iter().copied()).zip(self.values.iter().copied())
+        self.members
+            .iter()
+            .copied()
+            .zip(self.values.iter().copied())
     }
 
     /// Returns true if the table is valid for a roster of `servers` servers.

@@ -143,7 +143,9 @@ impl TrafficMonitor {
         let previous = std::mem::take(&mut self.previous);
         let old_silences = std::mem::take(&mut self.silences);
         let mut record = |fault: String, has_requests: bool| {
-            let mut silence = (old_silences.get(&fault).copied())
+            let mut silence = old_silences
+                .get(&fault)
+                .copied()
                 .filter(|silence| now < silence.last_request + EVIDENCE_LIFETIME);
             if has_requests {
                 silence = Some(Silence {
@@ -182,14 +184,15 @@ impl TrafficMonitor {
                 let have_refusals_ended = loss == Loss::Refused
                     && !has_requests
                     && has_counted(Stage::Answered)
-                    && (old_silences.get(&fault))
+                    && old_silences
+                        .get(&fault)
                         .is_some_and(|old| now >= old.last_request + REFUSAL_GAP);
                 if !have_refusals_ended {
                     record(fault, has_requests);
                 }
             }
             let is_target = |member: &Member| has_counted(Stage::Forwarded(*member));
-            let targets: Members = (context.servers.iter()).filter(is_target).collect();
+            let targets: Members = context.servers.iter().filter(is_target).collect();
             if !targets.is_empty() {
                 forwarded.push((class.id(), targets));
             }

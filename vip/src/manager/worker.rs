@@ -352,7 +352,9 @@ impl Worker {
         // Otherwise the addresses would appear to be missing until the next check.
         for entry in self.entries.iter().filter(is_requested) {
             let address = entry.address.clone();
-            (self.observations.lock_local_addresses()).insert(address.ip, address);
+            self.observations
+                .lock_local_addresses()
+                .insert(address.ip, address);
         }
         let held: Vec<AddressStatus> = self
             .entries

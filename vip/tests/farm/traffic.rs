@@ -200,7 +200,9 @@ fn frames_lost_in_forwarding_are_reported_for_each_service() {
         client.run_in_namespace(request).unwrap().unwrap();
         ipv4.exchange();
         ipv6.exchange().iter().eq(["n1"])
-            && (list_faults(&servers).iter()).any(|fault| fault.starts_with(&expected))
+            && list_faults(&servers)
+                .iter()
+                .any(|fault| fault.starts_with(&expected))
     });
     let status = servers.farm_status(1);
     assert!(status.servers.iter().all(|server| server.serving));

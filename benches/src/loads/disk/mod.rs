@@ -178,7 +178,8 @@ fn measure_cold_without_checks<T>(
     let result = work(rig);
     rig.set_latency_enabled(config, false)?;
     let after = rig.read_disk_counters(config)?;
-    let requests: Vec<_> = (after.into_iter())
+    let requests: Vec<_> = after
+        .into_iter()
         .map(|(disk, after)| after.since(before[&disk]))
         .collect();
     for (node, counters) in ["primary", "secondary"].into_iter().zip(&requests) {

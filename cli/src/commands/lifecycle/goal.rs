@@ -182,8 +182,10 @@ impl Goal {
             .known()
             .and_then(ReasonCode::obstacle)
             .is_some();
-        let was_unreachable =
-            (self.before.state_on_node(&node_status.node)).is_some_and(|before| !before.reachable);
+        let was_unreachable = self
+            .before
+            .state_on_node(&node_status.node)
+            .is_some_and(|before| !before.reachable);
         match node_status.state.known() {
             _ if self.has_failed_too_often(node_status) => Progress::Failed(reason()),
             // `last_failure` is set when the node keeps retrying and failing for the same reason.

@@ -137,7 +137,9 @@ pub fn format_conflict_copies(subject: &Subject, status: &VerifyStatus) -> Strin
     let mut text = String::new();
     for saved in &status.conflict_copies {
         let node = saved.node.clone();
-        let directory = (saved.directory.as_ref())
+        let directory = saved
+            .directory
+            .as_ref()
             .map(|name| format!(" of directory {name}"))
             .unwrap_or_default();
         text += &format!(

@@ -15,7 +15,7 @@ const MAX_CLOCK_SKEW: Duration = Duration::from_secs(900);
 
 impl BackupHistory {
     fn is_newer_than_last_attempt(&self, attempt: &BackupAttempt) -> bool {
-        (self.last_attempt.as_ref()).is_none_or(|last| {
+        self.last_attempt.as_ref().is_none_or(|last| {
             (last.sequence, &last.started) < (attempt.sequence, &attempt.started)
         })
     }
@@ -40,7 +40,9 @@ impl BackupHistory {
             self.since.clone_from(&other.since);
         }
         self.last_success = self.last_success.take().max(other.last_success.clone());
-        if (other.last_attempt.as_ref())
+        if other
+            .last_attempt
+            .as_ref()
             .is_some_and(|attempt| self.is_newer_than_last_attempt(attempt))
         {
             (self.last_attempt, self.failures) = (other.last_attempt.clone(), other.failures);
@@ -55,10 +57,10 @@ impl BackupHistory {
             self.since = format_rfc3339(now);
         }
         self.last_success.take_if(|time| !is_valid(time));
-        if (self
+        if self
             .last_attempt
-            .take_if(|last| !last.finished.as_deref().is_some_and(is_valid)))
-        .is_some()
+            .take_if(|last| !last.finished.as_deref().is_some_and(is_valid))
+            .is_some()
         {
             self.failures = 0;
         }
@@ -75,8 +77,10 @@ impl BackupHistory {
             .as_ref()
             .and_then(|last| last.finished.as_deref());
         let base = parse_time(finished.unwrap_or(&self.since))?;
-        let delay =
-            (self.failures.checked_sub(1)).and_then(|index| RETRY_DELAYS.get(index as usize));
+        let delay = self
+            .failures
+            .checked_sub(1)
+            .and_then(|index| RETRY_DELAYS.get(index as usize));
         next_occurrence(base)
             .into_iter()
             .chain(delay.map(|delay| base + *delay))

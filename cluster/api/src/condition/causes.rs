@@ -31,14 +31,15 @@ pub struct Cause {
 /// Returns the condition of a node that explains `condition`, or else `condition` itself.
 pub(crate) fn find_root<'a>(condition: &'a Condition, all: &'a [Condition]) -> &'a Condition {
     let find = |code: ConditionCode| {
-        (all.iter()).find(|other| {
+        all.iter().find(|other| {
             other.code == code && other.module.is_empty() && other.node == condition.cause_node
         })
     };
     if condition.cause_node.is_empty() {
         return condition;
     }
-    (find(ConditionCode::NodeUnreachable).or_else(|| find(ConditionCode::NodeMaintenance)))
+    find(ConditionCode::NodeUnreachable)
+        .or_else(|| find(ConditionCode::NodeMaintenance))
         .unwrap_or(condition)
 }
 
@@ -85,7 +86,9 @@ pub(crate) fn describe_cause(root: &Condition, group: &[&Condition]) -> Cause {
     let (consequences, repetitions): (Vec<_>, Vec<_>) =
         others.partition(|condition| !condition.cause_node.is_empty());
     let by_code = group_by(consequences, |condition| condition.code.clone());
-    let details = (by_code.iter().map(|same| describe_consequence(root, same)))
+    let details = by_code
+        .iter()
+        .map(|same| describe_consequence(root, same))
         .chain(describe_repetitions(&repetitions));
     Cause {
         id: identify_cause(root),

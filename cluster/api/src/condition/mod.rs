@@ -117,11 +117,15 @@ impl Condition {
     }
 
     pub fn notify_policy(&self) -> NotifyPolicy {
-        (self.code.known()).map_or(NotifyPolicy::Prompt, |code| code.definition().policy)
+        self.code
+            .known()
+            .map_or(NotifyPolicy::Prompt, |code| code.definition().policy)
     }
 
     pub fn title(&self) -> &'static str {
-        (self.code.known()).map_or("it has a problem", |code| code.definition().title)
+        self.code
+            .known()
+            .map_or("it has a problem", |code| code.definition().title)
     }
 }
 

@@ -31,8 +31,10 @@ pub(super) fn filter_published(
         }
         // A node reports only the modules that it runs.
         let module = status.module(&condition.module)?;
-        let has_failing_check =
-            (module.checks.iter()).any(|check| check.ok.map_or(check.unconfirmed, |ok| !ok));
+        let has_failing_check = module
+            .checks
+            .iter()
+            .any(|check| check.ok.map_or(check.unconfirmed, |ok| !ok));
         match condition.code.known() {
             // Before the first start, for example, the address may be in legitimate use elsewhere.
             Some(Code::AddressConflict | Code::ApplicationUnreachable) if !is_served(module) => {
@@ -229,7 +231,8 @@ pub fn describe_drift(
     (other, other_values): (&str, &BTreeMap<String, String>),
 ) -> Option<Condition> {
     let names: BTreeSet<&String> = values.keys().chain(other_values.keys()).collect();
-    let differing: Vec<String> = (names.into_iter())
+    let differing: Vec<String> = names
+        .into_iter()
         .filter(|name| values.get(*name) != other_values.get(*name))
         .cloned()
         .collect();
@@ -302,7 +305,11 @@ fn list_operator_states(module: &ModuleStatus) -> Vec<Condition> {
         let text = format!("The files that a restore of {name} has replaced still use space.");
         found.push(Condition::new(Code::RestorePreserved, name, "", text));
     }
-    if (module.nodes.iter()).any(|member| member.maintenance && !member.restore.is_in_progress()) {
+    if module
+        .nodes
+        .iter()
+        .any(|member| member.maintenance && !member.restore.is_in_progress())
+    {
         let text = format!("{name} is in maintenance.");
         found.push(Condition::new(Code::Maintenance, name, "", text));
     }

@@ -24,7 +24,10 @@ pub(super) fn reclassify<'a>(
     };
     let unmanaged = module.nodes.iter().find(|member| member.maintenance);
     // Of two nodes in maintenance, only the one with the newest data can serve alone.
-    let absent = (module.nodes.iter().filter(|member| member.node_maintenance))
+    let absent = module
+        .nodes
+        .iter()
+        .filter(|member| member.node_maintenance)
         .min_by_key(|member| member.data_state() != Some(DataState::Uptodate));
     let is_ok = health_message_template_for(case).0.definition().severity == Severity::Info;
     let is_explained =
@@ -43,7 +46,8 @@ pub(super) fn reclassify<'a>(
 /// Lists the nodes in maintenance.
 pub(super) fn list_nodes_in_maintenance(status: &ClusterStatus) -> Vec<Condition> {
     let members = status.modules.iter().flat_map(|module| &module.nodes);
-    let nodes: BTreeSet<&str> = (members.filter(|member| member.node_maintenance))
+    let nodes: BTreeSet<&str> = members
+        .filter(|member| member.node_maintenance)
         .map(|member| member.node.as_str())
         .collect();
     let describe = |node| {

@@ -15,7 +15,8 @@ const MAX_DEFAULT_BYTES: u64 = 10 << 30;
 /// does not flap.
 pub fn find_low_space(module: &Module, spaces: &[Space], was_low: bool) -> Option<Condition> {
     let thresholds = (module.space_warning, module.inode_warning);
-    let (texts, stages): (Vec<_>, Vec<_>) = (spaces.iter())
+    let (texts, stages): (Vec<_>, Vec<_>) = spaces
+        .iter()
         .filter_map(|space| describe_shortage(space, thresholds, was_low))
         .unzip();
     let node = &spaces.first().filter(|_| !texts.is_empty())?.node;

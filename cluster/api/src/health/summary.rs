@@ -77,11 +77,11 @@ pub(super) fn summarize_module(
         )
     };
     let is_symptom = |condition: &Condition| {
-        (condition
+        condition
             .code
             .known()
-            .and_then(ConditionCode::probable_cause))
-        .is_some_and(|cause| active().any(|other| other.code == cause))
+            .and_then(ConditionCode::probable_cause)
+            .is_some_and(|cause| active().any(|other| other.code == cause))
     };
     // Of equally severe conditions, the first that is not a symptom is reported.
     let worst = active().min_by_key(|condition| {
@@ -129,7 +129,11 @@ fn find_cause_node(module: &ModuleStatus, case: Case) -> String {
         Case::Stopped | Case::Restoring | Case::Maintenance => false,
         _ => !node.reachable,
     };
-    (module.nodes.iter().find(is_cause)).map_or_else(String::new, |node| node.node.clone())
+    module
+        .nodes
+        .iter()
+        .find(is_cause)
+        .map_or_else(String::new, |node| node.node.clone())
 }
 
 /// Returns the health summary for a node whose daemon is not running while the module's engine
@@ -163,7 +167,9 @@ fn classify_mirror_health(module: &ModuleStatus) -> Classification<'_> {
     }
     // A node in state PRIM depends on its peer. If the peer continues alone, the node has been
     // superseded and has not learned of it yet, which is not a split brain.
-    let has_degraded_primary = (module.nodes.iter())
+    let has_degraded_primary = module
+        .nodes
+        .iter()
         .any(|node_status| node_status.is_serving() && node_status.state == State::Alone);
     let serving: Vec<&ModuleOnNode> = module
         .nodes
@@ -265,7 +271,10 @@ fn is_starting_first_time(module: &ModuleStatus, node: &ModuleOnNode) -> bool {
         peer.reachable && (!peer.has_data() || peer.data_state() == Some(DataState::Inconsistent))
     };
     module.served_until.is_none()
-        && (module.nodes.iter()).all(|member| member.last_failure.is_none())
+        && module
+            .nodes
+            .iter()
+            .all(|member| member.last_failure.is_none())
         && module.other_node(&node.node).is_some_and(has_no_copy)
 }
 
@@ -493,7 +502,8 @@ impl MessageRenderer<'_> {
             .zip(since(&service.since))
             .is_some_and(|(silent, began)| silent <= began);
         // The resync can create its conflict copy while the application is still starting.
-        let outage = (service.downtime_seconds)
+        let outage = service
+            .downtime_seconds
             .and_then(|seconds| Duration::try_from_secs_f64(seconds + 1.0).ok())
             .unwrap_or(ASSUMED_START_DURATION);
         let later = |(kept, began): (SystemTime, SystemTime)| {
@@ -516,8 +526,9 @@ impl MessageRenderer<'_> {
         } else {
             // After a failed flush, the disk may lack writes that the node had when it started.
             let has_failed_flush = self.node.is_some_and(|node| node.flush_failed);
-            let had_all_writes =
-                (service.had_all_acked_writes).filter(|had_all| !(*had_all && has_failed_flush));
+            let had_all_writes = service
+                .had_all_acked_writes
+                .filter(|had_all| !(*had_all && has_failed_flush));
             let guarantee = service.guarantee.as_ref().and_then(OpenEnum::known);
             messages::data_loss_text(had_all_writes, no_split_brain, guarantee)
         };

@@ -103,7 +103,10 @@ fn every_part_of_safekit_files_is_translated_or_reported() {
                 import(&changed).as_ref() != Some(&original)
             };
             let has_note = |part: &str| {
-                (original.1.iter()).any(|note| note.line == line && note.to_string().contains(part))
+                original
+                    .1
+                    .iter()
+                    .any(|note| note.line == line && note.to_string().contains(part))
             };
             if ["failover", "splitbrain", "telemetry"].contains(&name) {
                 assert!(has_note(name), "{name}");

@@ -61,7 +61,9 @@ pub fn load_cluster_for_startup(dir: &Path) -> Result<(Cluster, Vec<&'static str
         Err(problems) => problems,
     };
     let has_problem = |table: &&str| {
-        (problems.iter()).any(|problem| problem.key.split('.').next() == Some(*table))
+        problems
+            .iter()
+            .any(|problem| problem.key.split('.').next() == Some(*table))
     };
     let skipped: Vec<_> = cluster::AUXILIARY_TABLES
         .into_iter()

@@ -184,9 +184,11 @@ fn read_template(value: &Value<'_>) -> Option<&'static Template> {
 }
 
 fn read_backup(section: &Section<'_>, module_dir: &Path) -> Option<Backup> {
-    let schedule = (section.require("schedule", Schedule::EXPECTED))
+    let schedule = section
+        .require("schedule", Schedule::EXPECTED)
         .and_then(|value| value.parse_with(Schedule::EXPECTED, Schedule::parse));
-    let command = (section.require("command", "a list of a program and its arguments"))
+    let command = section
+        .require("command", "a list of a program and its arguments")
         .and_then(|value| load::read_command(&value, module_dir));
     let timeout = section
         .get("timeout")
@@ -324,7 +326,10 @@ fn read_mirror_settings(
     let read_threshold = |key, expected, parse_amount: fn(&str) -> Option<u64>| {
         root.get(key)?
             .parse_with(expected, |text| match text.strip_suffix('%') {
-                Some(number) => (number.trim().parse().ok())
+                Some(number) => number
+                    .trim()
+                    .parse()
+                    .ok()
                     .filter(|percent| *percent <= 100)
                     .map(Threshold::Percent),
                 None => parse_amount(text).map(Threshold::Absolute),
@@ -340,8 +345,9 @@ fn read_mirror_settings(
         path.is_absolute() && path.file_name().is_some() && !text.contains([':', '\n'])
     };
     let expected = "an absolute path below the root, without a colon";
-    let local_paths =
-        (root.get("local_paths")).and_then(|value| value.read_text_list(expected, is_local_path));
+    let local_paths = root
+        .get("local_paths")
+        .and_then(|value| value.read_text_list(expected, is_local_path));
     let local_paths = local_paths
         .into_iter()
         .flatten()
@@ -531,7 +537,9 @@ fn check_directory_overlap(module: &Module, other: &Module, problems: &mut Vec<(
 
 /// Returns the mounted paths of `others` that are `path`, contain it or are inside it.
 fn list_overlapping_paths<'a>(path: &Path, others: &'a [ReplicateConfig]) -> Vec<&'a Path> {
-    (others.iter().flat_map(ReplicateConfig::mounted_paths))
+    others
+        .iter()
+        .flat_map(ReplicateConfig::mounted_paths)
         .map(|(_, other)| other)
         .filter(|other| path.starts_with(other) || other.starts_with(path))
         .collect()
@@ -681,10 +689,10 @@ fn check_directory_path_and_name_are_unique(
     taken: &[ReplicateConfig],
 ) -> bool {
     // Default directories overlap only if the names are equal, which has a clearer message.
-    let overlap = (replicate
+    let overlap = replicate
         .mounted_paths()
-        .filter(|(_, path)| path.is_absolute()))
-    .find_map(|(_, path)| Some((path, *list_overlapping_paths(path, taken).first()?)));
+        .filter(|(_, path)| path.is_absolute())
+        .find_map(|(_, path)| Some((path, *list_overlapping_paths(path, taken).first()?)));
     if let Some((path, other)) = overlap {
         section.report_problem(
             format!(

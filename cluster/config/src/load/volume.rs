@@ -12,10 +12,13 @@ pub(super) fn read_volume_table(
     context: &ModuleContext<'_>,
 ) -> Option<ReplicateConfig> {
     let read_path = |key| {
-        let path = (section.get(key)).map(|value| read_directory_path(&value, context));
+        let path = section
+            .get(key)
+            .map(|value| read_directory_path(&value, context));
         load::none_if_setting_is_invalid(path)
     };
-    let name = (section.require("name", parse::NAME))
+    let name = section
+        .require("name", parse::NAME)
         .and_then(|value| value.read_validated_text(parse::NAME, parse::is_valid_name));
     let [directory, mount, copy_from] = ["directory", "mount", "copy_from"].map(read_path);
     let needs_filesystem = section.get("mount").or(section.get("copy_from")).is_some();
@@ -24,11 +27,16 @@ pub(super) fn read_volume_table(
         None => Some(needs_filesystem.then_some(Filesystem::Ext4)),
     };
     let size = read_size(section, filesystem.flatten());
-    let thin = (section.get("thin")).map_or(Some(false), |value| value.parse_boolean());
+    let thin = section
+        .get("thin")
+        .map_or(Some(false), |value| value.parse_boolean());
     let mount_options = read_mount_options(section);
     section.report_unknown_keys();
     if let Some(Some(directory)) = &directory
-        && let Some(path) = ([&mount, &copy_from].into_iter().flatten().flatten())
+        && let Some(path) = [&mount, &copy_from]
+            .into_iter()
+            .flatten()
+            .flatten()
             .find(|path| path.starts_with(directory) || directory.starts_with(path))
     {
         let text = format!("{} overlaps the directory of the image", path.display());
@@ -56,7 +64,9 @@ fn read_size(section: &Section<'_>, filesystem: Option<Filesystem>) -> Option<u6
     let value = section.require("size", expected)?;
     let size = value.parse_with(expected, parse::parse_size)?;
     let checked = check_size(size, filesystem);
-    (checked.map_err(|err| value.report_problem(err.to_string(), ""))).ok()?;
+    checked
+        .map_err(|err| value.report_problem(err.to_string(), ""))
+        .ok()?;
     Some(align_size(size))
 }
 

@@ -36,7 +36,9 @@ pub(super) fn contains_private_key(bytes: &[u8]) -> bool {
         (0..4).any(|skipped| {
             let mut aligned = run[skipped..].to_owned();
             aligned.extend(std::iter::repeat_n('A', 4 - aligned.len() % 4));
-            (BASE64_STANDARD_NO_PAD.decode(aligned)).is_ok_and(|decoded| is_key(&decoded))
+            BASE64_STANDARD_NO_PAD
+                .decode(aligned)
+                .is_ok_and(|decoded| is_key(&decoded))
         })
     };
     let unwrapped: String = text.lines().map(str::trim).collect();

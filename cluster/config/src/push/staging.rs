@@ -131,7 +131,8 @@ impl<'a> Staging<'a> {
         for name in &names {
             let (from, text) = (modules.join(name), name.to_string_lossy());
             let is_received = |name: &str| self.directories.contains_key(&modules.join(name));
-            let returning = (text.strip_prefix('.'))
+            let returning = text
+                .strip_prefix('.')
                 .and_then(|rest| rest.strip_suffix(".removed"))
                 .filter(|module| is_received(module) && !exists(module));
             let (to, selection) = if let Some(module) = returning {

@@ -116,7 +116,9 @@ impl Values<'_> {
                 }
             }
             scalar => {
-                let text = (scalar.as_str()).map_or_else(|| scalar.to_string(), str::to_owned);
+                let text = scalar
+                    .as_str()
+                    .map_or_else(|| scalar.to_string(), str::to_owned);
                 if let Some(replacement) = self.classify(table, key, text) {
                     *scalar = Value::String(replacement);
                 }

@@ -131,7 +131,10 @@ fn decode_percent_escapes(text: &str) -> String {
     let mut pieces = text.split('%');
     let mut bytes = Vec::from(pieces.next().unwrap_or_default());
     for piece in pieces {
-        match (piece.get(..2)).and_then(|digits| u8::from_str_radix(digits, 16).ok()) {
+        match piece
+            .get(..2)
+            .and_then(|digits| u8::from_str_radix(digits, 16).ok())
+        {
             Some(byte) => bytes.extend([byte].into_iter().chain(piece[2..].bytes())),
             None => bytes.extend("%".bytes().chain(piece.bytes())),
         }
@@ -149,7 +152,9 @@ fn mask_credentials_in_word(word: &str) -> String {
     };
     let is_credential = |&(at, _): &(usize, &str)| {
         let name = text[..at].to_ascii_lowercase();
-        (["password", "passwd", "secret", "token"].iter()).any(|end| name.ends_with(end))
+        ["password", "passwd", "secret", "token"]
+            .iter()
+            .any(|end| name.ends_with(end))
     };
     match text.match_indices('=').find(is_credential) {
         Some((at, _)) => format!("{}={REMOVED}{space}", &text[..at]),

@@ -53,7 +53,9 @@ impl SecretSources {
     pub fn read(dir: &Path) -> SecretSources {
         let modules = list_module_names(dir).unwrap_or_default();
         let in_modules = |file: &'static str| {
-            (modules.iter()).map(move |module| format!("{MODULES_DIR}/{module}/{file}"))
+            modules
+                .iter()
+                .map(move |module| format!("{MODULES_DIR}/{module}/{file}"))
         };
         let read = |name: &String| read_text(&dir.join(name)).ok();
         let settings = std::iter::once(CLUSTER_FILE.to_owned()).chain(in_modules(MODULE_FILE));

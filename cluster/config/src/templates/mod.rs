@@ -275,7 +275,10 @@ fn find_variable_definitions(name: &str) -> &'static [Option<&'static Key>] {
     static DEFINITIONS: LazyLock<BTreeMap<&str, Vec<Option<&Key>>>> = LazyLock::new(|| {
         let mut definitions = BTreeMap::<_, Vec<_>>::new();
         for template in all_templates() {
-            let (_, table) = (template.module.split_once("\n[variables]")).unwrap_or_default();
+            let (_, table) = template
+                .module
+                .split_once("\n[variables]")
+                .unwrap_or_default();
             let lines = table.lines().map(split_off_leading_template_conditions);
             for (name, value) in lines.filter_map(|(_, line)| line.split_once(" = ")) {
                 let key = find_sole_placeholder(value)
@@ -291,7 +294,10 @@ fn find_variable_definitions(name: &str) -> &'static [Option<&'static Key>] {
 /// Returns the key's name if `value` begins with a TOML string that consists of one placeholder.
 fn find_sole_placeholder(value: &str) -> Option<&str> {
     let (placeholder, rest) = value.strip_prefix("\"{{")?.split_once("}}")?;
-    (placeholder.split('|').next()).filter(|_| rest.starts_with('"'))
+    placeholder
+        .split('|')
+        .next()
+        .filter(|_| rest.starts_with('"'))
 }
 
 /// Returns true if a template defines the variable `name` as a path, name or number. Its variables

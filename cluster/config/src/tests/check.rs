@@ -302,7 +302,9 @@ fn virtual_ip_of_a_service_is_reported_as_unused() {
     let module = crate::load_module(dir.path(), "app", &dir.load_cluster_config()).unwrap();
     let findings = check_module(&module);
     assert!(
-        (findings.iter()).any(|found| found.text.contains("never adds its virtual IP")),
+        findings
+            .iter()
+            .any(|found| found.text.contains("never adds its virtual IP")),
         "{findings:?}"
     );
 }

@@ -155,7 +155,9 @@ pub async fn list_users(
     Call { console, .. }: ConsoleCall<NoParams, NoParams>,
 ) -> Result<UserList, HttpFailure> {
     let current = console.access.shared.users.current();
-    let users = (current.user.iter())
+    let users = current
+        .user
+        .iter()
         .map(|user| AuthenticatedUser {
             name: user.name.clone(),
             role: user.role,

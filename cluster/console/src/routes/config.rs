@@ -27,7 +27,12 @@ use std::cell::LazyCell;
 /// Returns the path and the text of a module's file, or of `cluster.toml`.
 fn read_file(daemon: &DaemonHandle, module: Option<&str>) -> Result<(String, String), Failure> {
     let dir = daemon.config_dir();
-    let exists = |name| (list_module_names(dir).iter().flatten()).any(|other| other == name);
+    let exists = |name| {
+        list_module_names(dir)
+            .iter()
+            .flatten()
+            .any(|other| other == name)
+    };
     let path = match module {
         Some(name) if exists(name) => format!("{MODULES_DIR}/{name}/{MODULE_FILE}"),
         Some(name) => return Err(daemon.build_unknown_module_failure(name)),

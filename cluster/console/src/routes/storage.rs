@@ -33,17 +33,23 @@ pub async fn list_volumes(
         // Pages send this request automatically, so a hanging engine must not block other reads.
         let query = move |daemon: &DaemonHandle| daemon.execute(request);
         let response = console.run_blocking(Workload::Lag, query).await?;
-        primary = (response.ok()).and_then(|value| serde_json::from_value(value).ok());
+        primary = response
+            .ok()
+            .and_then(|value| serde_json::from_value(value).ok());
     }
     let volumes = module.replicate.iter().filter_map(|table| {
         let options = table.volume.as_ref()?;
-        let active = (primary.iter().flat_map(|primary| &primary.answer.volumes))
+        let active = primary
+            .iter()
+            .flat_map(|primary| &primary.answer.volumes)
             .find(|volume| volume.name == table.name);
         Some(Volume {
             name: table.name.clone(),
             device: device_path(&module.name, &table.name),
             directory: table.directory.clone(),
-            node: (active.and(primary.as_ref())).map(|primary| primary.node.clone()),
+            node: active
+                .and(primary.as_ref())
+                .map(|primary| primary.node.clone()),
             size: active.map_or(options.size, |volume| volume.size),
             thin: options.thin,
             filesystem: options.filesystem.map(|kind| kind.to_string()),

@@ -110,7 +110,8 @@ impl Controller {
         let is_pinned = self.machine.decision_inputs().is_arbiter_suspended;
         if let Some((session, lease)) = &mut self.lease.primary {
             let mut actions = lease.set_pinned(self.now, is_pinned).into_iter();
-            (self.effects).extend(lease_actions_to_effects(*session, false, &mut actions));
+            self.effects
+                .extend(lease_actions_to_effects(*session, false, &mut actions));
         }
     }
 

@@ -43,8 +43,9 @@ impl Controller {
     /// permission to continue alone, or the peer has acknowledged a flush since then.
     pub fn is_role_confirmed_since(&self, since: Moment) -> bool {
         let report = &self.report;
-        let is_replicating =
-            (self.flush_confirmed_at).is_some_and(|at| at > since + ACKNOWLEDGEMENT_MARGIN);
+        let is_replicating = self
+            .flush_confirmed_at
+            .is_some_and(|at| at > since + ACKNOWLEDGEMENT_MARGIN);
         report.is_acknowledging_writes() && (report.alone || is_replicating)
     }
 

@@ -205,7 +205,11 @@ impl Machine {
             }
             Event::Peer(advertised) => {
                 view.track_peer_failovers(advertised.failovers);
-                if (view.peer.as_ref()).is_some_and(|peer| !peer.health.is_healthy()) {
+                if view
+                    .peer
+                    .as_ref()
+                    .is_some_and(|peer| !peer.health.is_healthy())
+                {
                     view.defer_trust_in_peer_health();
                 }
                 view.peer = Some(advertised);

@@ -436,7 +436,9 @@ impl Link {
         {
             return false;
         }
-        let follows_gap = (self.last_received).is_some_and(|last| heartbeat.seq - last.seq > 1);
+        let follows_gap = self
+            .last_received
+            .is_some_and(|last| heartbeat.seq - last.seq > 1);
         self.inbound_loss.record_heartbeat(follows_gap);
         self.outbound_loss = heartbeat.loss;
         self.last_received = Some(HeartbeatId {

@@ -423,7 +423,10 @@ impl<'a> Coordinator<'a> {
 }
 
 fn list_modules(survey: &Survey) -> std::collections::BTreeMap<String, Vec<String>> {
-    (survey.previews.last()).map_or_else(Default::default, |(_, preview)| preview.modules.clone())
+    survey
+        .previews
+        .last()
+        .map_or_else(Default::default, |(_, preview)| preview.modules.clone())
 }
 
 fn describe_cause(failure: &Failure) -> String {

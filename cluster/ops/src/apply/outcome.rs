@@ -47,18 +47,20 @@ impl Expectation {
                 || report.modules.keys().any(|name| report.held.contains(name))
         };
         let is_complete = !now.iter().any(has_stopped_module);
-        let modules =
-            (self.modules.iter()).flat_map(|(name, nodes)| self.assess_module(name, nodes, now));
+        let modules = self
+            .modules
+            .iter()
+            .flat_map(|(name, nodes)| self.assess_module(name, nodes, now));
         let faults = now.iter().filter_map(|report| self.find_new_fault(report));
         let counts = |progress: &Progress| match progress {
             Progress::Failed(_) => !self.ignores_failures,
             _ => is_complete,
         };
-        (modules
+        modules
             .chain(faults.map(Progress::Failed))
             .filter(counts)
-            .max())
-        .unwrap_or(Progress::Done)
+            .max()
+            .unwrap_or(Progress::Done)
     }
 
     /// Like [`Expectation::assess`], but a mirror that could fail over must be able to do so again.
@@ -68,7 +70,8 @@ impl Expectation {
             let (before, now) = (select(&self.before, name), select(now, name));
             let could_fail_over =
                 |report: &&ModuleReport| report.is_primary() && report.can_fail_over.now;
-            let report = (now.values())
+            let report = now
+                .values()
                 .find(|report| is_failover_blocked(report))
                 .filter(|_| {
                     before.values().any(could_fail_over)
@@ -79,7 +82,8 @@ impl Expectation {
                 report.can_fail_over.reason
             ))
         });
-        (self.assess(now)).max(blocked.map_or(Progress::Done, Progress::Settling))
+        self.assess(now)
+            .max(blocked.map_or(Progress::Done, Progress::Settling))
     }
 
     fn find_new_fault(&self, report: &NodeReport) -> Option<String> {
@@ -87,7 +91,10 @@ impl Expectation {
             .before
             .iter()
             .find(|earlier| earlier.node == report.node)?;
-        let fault = (report.faults.iter()).find(|fault| !before.faults.contains(fault))?;
+        let fault = report
+            .faults
+            .iter()
+            .find(|fault| !before.faults.contains(fault))?;
         Some(format!("on {}, {fault}", report.node))
     }
 
@@ -108,8 +115,9 @@ impl Expectation {
         let is_farm = is(|report| report.kind == ModuleKind::Farm);
         let has_stopped_serving = |(node, report): (&&str, &&ModuleReport)| {
             // An added server is stopped until a later step starts it.
-            let must_serve =
-                (before.get(node)).map_or(report.state != State::Stop, |old| old.is_serving());
+            let must_serve = before
+                .get(node)
+                .map_or(report.state != State::Stop, |old| old.is_serving());
             must_serve && !report.is_serving()
         };
         let is_down = match is_farm {
@@ -160,7 +168,9 @@ impl Expectation {
             )));
         }
         for check in &report.checks {
-            let was_failing = (before.into_iter().flat_map(|old| &old.checks))
+            let was_failing = before
+                .into_iter()
+                .flat_map(|old| &old.checks)
                 .any(|old| old.name == check.name && old.outcome > CheckOutcome::Passed);
             let subject = format!("the check `{}` of {name}", check.name);
             let failed =

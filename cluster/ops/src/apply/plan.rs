@@ -303,7 +303,9 @@ fn summarize(survey: &Survey, purpose: &Purpose) -> Plan {
     for (node, preview) in &survey.previews {
         plan.revision.clone_from(&preview.revision);
         plan.nodes.push(node.clone());
-        let has_later_run = (survey.report(node).zip(survey.reports.last()))
+        let has_later_run = survey
+            .report(node)
+            .zip(survey.reports.last())
             .is_some_and(|(report, local)| !local.history.includes(&report.history));
         if !preview.is_installed {
             plan.outdated.push(node.clone());
@@ -312,7 +314,8 @@ fn summarize(survey: &Survey, purpose: &Purpose) -> Plan {
             }
         }
         let warnings = preview.warnings.iter();
-        (plan.warnings).extend(warnings.map(|warning| format!("{node}: {warning}")));
+        plan.warnings
+            .extend(warnings.map(|warning| format!("{node}: {warning}")));
         plan.warnings
             .extend(preview.unconfirmed_engines.iter().map(|module| {
                 format!(
@@ -353,13 +356,14 @@ impl Survey {
             ));
         }
         let was_unresponsive = |module: &String| {
-            (self.previews.iter())
+            self.previews
+                .iter()
                 .any(|(at, preview)| at == node && preview.unconfirmed_engines.contains(module))
         };
-        (now.unconfirmed_engines
+        now.unconfirmed_engines
             .iter()
-            .find(|module| !was_unresponsive(module)))
-        .map(|module| format!("the engine of {module} on {node} does not report its settings"))
+            .find(|module| !was_unresponsive(module))
+            .map(|module| format!("the engine of {module} on {node} does not report its settings"))
     }
 
     fn report(&self, node: &str) -> Option<&NodeReport> {
@@ -377,7 +381,8 @@ impl Survey {
 
     /// Returns the state of `module` on each node that has it.
     fn hosts<'a>(&'a self, module: &'a str) -> impl Iterator<Item = (&'a str, &'a ModuleReport)> {
-        (self.reports.iter())
+        self.reports
+            .iter()
             .filter_map(move |report| Some((&*report.node, report.modules.get(module)?)))
     }
 
@@ -395,7 +400,8 @@ impl Survey {
 
     /// Returns every change with its node.
     fn changes(&self) -> impl Iterator<Item = (&str, &PreviewedChange)> {
-        (self.previews.iter())
+        self.previews
+            .iter()
             .flat_map(|(node, preview)| preview.changes.iter().map(move |change| (&**node, change)))
     }
 
@@ -403,7 +409,10 @@ impl Survey {
     fn list_leaving_nodes(&self, module: &str) -> Vec<String> {
         let leaving = self.previews.iter().filter(|(node, preview)| {
             self.module(node, module).is_some()
-                && (preview.modules.get(module)).is_none_or(|nodes| !nodes.contains(node))
+                && preview
+                    .modules
+                    .get(module)
+                    .is_none_or(|nodes| !nodes.contains(node))
         });
         leaving.map(|(node, _)| node.clone()).collect()
     }
@@ -411,7 +420,9 @@ impl Survey {
     /// Returns the nodes of `module` in the configuration.
     fn wanted_nodes(&self, module: &str) -> &[String] {
         let preview = self.previews.last();
-        (preview.and_then(|(_, preview)| preview.modules.get(module))).map_or(&[], Vec::as_slice)
+        preview
+            .and_then(|(_, preview)| preview.modules.get(module))
+            .map_or(&[], Vec::as_slice)
     }
 
     /// Returns the node that the configuration replaces in a mirror that has or may have data.
@@ -428,12 +439,16 @@ impl Survey {
             with_data.map(|(_, report)| &report.nodes).collect();
         if memberships.is_empty() {
             // The data may be on a node that has not responded.
-            let applied =
-                (self.previews.iter()).flat_map(|(_, preview)| preview.applied_mirrors.get(module));
+            let applied = self
+                .previews
+                .iter()
+                .flat_map(|(_, preview)| preview.applied_mirrors.get(module));
             let is_silent = |node: &String| self.report(node).is_none();
             memberships.extend(applied.filter(|nodes| nodes.iter().any(is_silent)));
         }
-        (memberships.into_iter().flatten())
+        memberships
+            .into_iter()
+            .flatten()
             .find(|node| !wanted.is_empty() && !wanted.contains(node))
     }
 
@@ -449,7 +464,7 @@ impl Survey {
 
     /// Returns the most disruptive action that `module` needs on `node`.
     fn activation(&self, node: &str, module: Option<&str>) -> Option<Activation> {
-        (self.changes())
+        self.changes()
             .filter(|(at, change)| *at == node && change.module.as_deref() == module)
             .map(|(_, change)| activation_of(change))
             .max()
@@ -491,7 +506,10 @@ fn activation_of(change: &PreviewedChange) -> Activation {
 }
 
 fn coordination_of(change: &PreviewedChange) -> Coordination {
-    (change.coordination.known()).unwrap_or(Coordination::Arbitration)
+    change
+        .coordination
+        .known()
+        .unwrap_or(Coordination::Arbitration)
 }
 
 struct Planner<'a> {
@@ -595,7 +613,9 @@ impl Planner<'_> {
             return Err(PlanError::NodeAbsent { key, node });
         }
         let is_unprotected = |module: &&str| {
-            (survey.hosts(module)).any(|(_, report)| report.kind == ModuleKind::Mirror)
+            survey
+                .hosts(module)
+                .any(|(_, report)| report.kind == ModuleKind::Mirror)
                 && survey.is_running_anywhere(module)
                 && !survey.is_in_sync(module)
         };
@@ -610,23 +630,31 @@ impl Planner<'_> {
 
     fn add_steps(&mut self) -> Result<(), PlanError> {
         let (survey, all) = (self.survey, self.plan.nodes.clone());
-        let is_coordinated = (survey.changes())
+        let is_coordinated = survey
+            .changes()
             .any(|(_, change)| coordination_of(change) > Coordination::Independent);
         let needs_new_daemon = survey
             .previews
             .iter()
             .any(|(_, preview)| preview.needs_new_daemon);
-        let restarts_cluster = (survey.changes())
+        let restarts_cluster = survey
+            .changes()
             .any(|(_, change)| activation_of(change) == Activation::ClusterRestart);
         let modules = survey.module_names();
 
         self.plan
             .steps
             .extend(is_coordinated.then_some(Step::PinLeases));
-        (modules.iter()).try_for_each(|module| self.require_peer_for_restart(module))?;
-        (modules.iter()).try_for_each(|module| self.hand_over_replica(module))?;
+        modules
+            .iter()
+            .try_for_each(|module| self.require_peer_for_restart(module))?;
+        modules
+            .iter()
+            .try_for_each(|module| self.hand_over_replica(module))?;
         // Stopping a module needs its scripts, which the installation may remove.
-        (modules.iter()).try_for_each(|module| self.stop_where_removed(module))?;
+        modules
+            .iter()
+            .try_for_each(|module| self.stop_where_removed(module))?;
         let deferred_starts = self.commit_new_storage(restarts_cluster || needs_new_daemon)?;
         let is_installed = |node: &String| {
             let installs =
@@ -672,7 +700,8 @@ impl Planner<'_> {
         let in_sync = survey
             .hosts(module)
             .filter(|(_, report)| report.state == State::Prim);
-        let absent = (in_sync.flat_map(|(_, report)| &report.nodes))
+        let absent = in_sync
+            .flat_map(|(_, report)| &report.nodes)
             .find(|name| survey.absent.contains(name));
         match absent {
             Some(node) if self.is_new_change() && !self.list_affected_nodes(module).is_empty() => {
@@ -697,7 +726,7 @@ impl Planner<'_> {
             return Ok(());
         }
         let module = module.to_owned();
-        let remaining = (survey.hosts(&module)).find(|(node, report)| {
+        let remaining = survey.hosts(&module).find(|(node, report)| {
             survey.wanted_nodes(&module).contains(&(*node).into()) && report.nodes.contains(leaving)
         });
         let Some((node, report)) = remaining else {
@@ -739,8 +768,10 @@ impl Planner<'_> {
         if nodes.is_empty() {
             return Ok(());
         }
-        let is_configured =
-            (survey.previews.iter()).any(|(_, preview)| preview.modules.contains_key(module));
+        let is_configured = survey
+            .previews
+            .iter()
+            .any(|(_, preview)| preview.modules.contains_key(module));
         if !is_configured
             && self.is_new_change()
             && *self.purpose != Purpose::Relocate(module.into())
@@ -760,7 +791,7 @@ impl Planner<'_> {
             }
         }
         let is_taken_over = is_configured
-            && (survey.hosts(module)).any(|(node, report)| {
+            && survey.hosts(module).any(|(node, report)| {
                 report.kind == ModuleKind::Farm
                     && report.is_serving()
                     && !nodes.contains(&node.into())
@@ -788,7 +819,8 @@ impl Planner<'_> {
         });
         nodes.sort_by_key(|node| {
             let report = survey.module(node, module);
-            let was_primary = (report.and_then(|report| report.replica.as_ref()))
+            let was_primary = report
+                .and_then(|report| report.replica.as_ref())
                 .is_some_and(|replica| replica.role == cluster_core::replica::Role::Primary);
             (!report.is_some_and(ModuleReport::is_primary), !was_primary)
         });
@@ -801,7 +833,9 @@ impl Planner<'_> {
         nodes.retain(|node| !self.restarted.contains(&(module.into(), node.clone())));
         nodes.retain(|node| {
             survey.activation(node, Some(module)) >= Some(Activation::Switchover)
-                || (survey.report(node)).is_some_and(|report| report.held.contains(module))
+                || survey
+                    .report(node)
+                    .is_some_and(|report| report.held.contains(module))
         });
         nodes
     }
@@ -833,10 +867,14 @@ impl Planner<'_> {
                     _ => InterruptionKind::RollingRestart,
                 };
                 self.add_interruption(module, kind, &affected);
-                (affected.iter()).for_each(|node| self.restart_on_one_node(module, node));
+                affected
+                    .iter()
+                    .for_each(|node| self.restart_on_one_node(module, node));
             }
             (Some(ModuleKind::Mirror), Some((node, _))) if !affected.contains(&node.into()) => {
-                (affected.iter()).for_each(|node| self.restart_on_one_node(module, node));
+                affected
+                    .iter()
+                    .for_each(|node| self.restart_on_one_node(module, node));
             }
             (Some(ModuleKind::Mirror), Some((node, primary))) => {
                 let can_switch = is_rolling
@@ -902,7 +940,8 @@ impl Planner<'_> {
             is_everywhere: *self.purpose != Purpose::CatchUp,
         });
         nodes.extend(self.survey.list_joining_nodes(module));
-        (self.restarted).extend(nodes.iter().map(|node| (module.into(), node.clone())));
+        self.restarted
+            .extend(nodes.iter().map(|node| (module.into(), node.clone())));
         let module = module.into();
         Some(Step::Start { module, nodes })
     }
@@ -940,7 +979,9 @@ impl Planner<'_> {
         };
         let mut nodes = self.plan.nodes.clone();
         nodes.retain(|node| {
-            (survey.changes()).any(|(at, change)| at == node && needs_restart(at, change))
+            survey
+                .changes()
+                .any(|(at, change)| at == node && needs_restart(at, change))
         });
         nodes
     }
@@ -954,7 +995,9 @@ impl Planner<'_> {
             1
         };
         let groups = nodes.chunks(group_size).map(<[String]>::to_vec);
-        (self.plan.steps).extend(groups.map(|nodes| Step::RestartDaemons { nodes }));
+        self.plan
+            .steps
+            .extend(groups.map(|nodes| Step::RestartDaemons { nodes }));
     }
 
     fn add_interruptions_of_dependents(&mut self) {
@@ -963,7 +1006,10 @@ impl Planner<'_> {
                 .iter()
                 .flat_map(|node| self.survey.list_dependents(node, &module));
             for dependent in on_each.collect::<BTreeSet<_>>() {
-                if (self.plan.interruptions.iter())
+                if self
+                    .plan
+                    .interruptions
+                    .iter()
                     .all(|interruption| interruption.module != dependent)
                 {
                     self.add_interruption(dependent, InterruptionKind::Dependency, &nodes);
@@ -977,7 +1023,10 @@ impl Planner<'_> {
             if let Some(module) = &change.module
                 && change.change == ChangeKind::Removed
                 && change.key.starts_with(VIRTUAL_IP_KEY_PREFIX)
-                && (self.plan.interruptions.iter())
+                && self
+                    .plan
+                    .interruptions
+                    .iter()
                     .all(|interruption| interruption.module != *module)
             {
                 self.add_interruption(module, InterruptionKind::AddressRemoved, &change.nodes);
@@ -989,7 +1038,9 @@ impl Planner<'_> {
     fn add_interruption(&mut self, module: &str, kind: InterruptionKind, nodes: &[String]) {
         let mut nodes = nodes.to_vec();
         nodes.retain(|node| {
-            (self.survey.module(node, module)).is_some_and(ModuleReport::is_primary)
+            self.survey
+                .module(node, module)
+                .is_some_and(ModuleReport::is_primary)
                 || self.new_primaries.contains(&(module.into(), node.clone()))
         });
         if !nodes.is_empty() {

@@ -137,7 +137,9 @@ impl Steps<'_> {
         }
         self.wait_for_nodes(Duration::ZERO, |reports| {
             let is_old = |now: &&NodeReport| {
-                (before.iter()).any(|old| (&old.node, old.epoch) == (&now.node, now.epoch))
+                before
+                    .iter()
+                    .any(|old| (&old.node, old.epoch) == (&now.node, now.epoch))
             };
             match reports.iter().find(is_old) {
                 Some(old) => Progress::Settling(format!("{} has not restarted", old.node)),
@@ -160,7 +162,9 @@ impl Steps<'_> {
                     module: module.into(),
                 },
             )?;
-            let is_mirror = (report.modules.get(module))
+            let is_mirror = report
+                .modules
+                .get(module)
                 .is_some_and(|report| report.kind == ModuleKind::Mirror);
             // A node that starts while the previous primary is still stopped would take its role.
             if is_mirror && index + 1 < nodes.len() {
@@ -214,10 +218,9 @@ impl Steps<'_> {
         })?;
         // The secondary then catches up even if this coordinator is lost.
         let history = expected.extend_history(&self.watched, self.operation.id());
-        (self
-            .operation
-            .send_step(node, NodeStep::RecordHistory { history }))
-        .map(drop)
+        self.operation
+            .send_step(node, NodeStep::RecordHistory { history })
+            .map(drop)
     }
 
     fn confirm_alone(&self, module: &str, node: &str) -> Result<(), Failure> {

@@ -124,7 +124,9 @@ fn plan_changes(
     }
     let changes = match action {
         RestoreAction::From(selection) => {
-            let volume = (selection.reformat.as_deref())
+            let volume = selection
+                .reformat
+                .as_deref()
                 .map(|name| Volume::find(control, name))
                 .transpose()?;
             let plan = Plan::build(control, selection, volume.as_ref())?;
@@ -332,7 +334,9 @@ impl Host for Run<'_> {
 impl Run<'_> {
     fn fail(&self, err: &io::Error) -> Failure {
         let operation = self.control.operation;
-        let obstacle = (err.get_ref()).and_then(|inner| inner.downcast_ref::<Obstacle>());
+        let obstacle = err
+            .get_ref()
+            .and_then(|inner| inner.downcast_ref::<Obstacle>());
         let hint = obstacle.map_or("", Obstacle::hint);
         // An interruption is the cause of any error that follows it.
         let interruption = operation.check_interruption().err();
@@ -463,7 +467,10 @@ impl Run<'_> {
         if !control.initial_state.is_emptied() {
             plan.check_space(control, None)?;
         }
-        let devices = (plan.images.iter().map(|image| image.open_device(control)))
+        let devices = plan
+            .images
+            .iter()
+            .map(|image| image.open_device(control))
             .collect::<Result<Vec<_>, _>>()?;
         let restorer = (!control.roots.is_empty())
             .then(|| self.open_restorer())
@@ -472,7 +479,9 @@ impl Run<'_> {
         control.commit_to_deletion()?;
         if let Some(mut restorer) = restorer {
             operation.begin_step("deleting the current files", Value::Null);
-            (restorer.delete_targets(&plan.targets, self)).map_err(|err| self.fail(&err))?;
+            restorer
+                .delete_targets(&plan.targets, self)
+                .map_err(|err| self.fail(&err))?;
             self.adopt_new_file_system(&mut restorer, plan)?;
             operation.begin_step("restoring the files", Value::Null);
             self.copy_source(&mut restorer, plan)?;
@@ -513,7 +522,8 @@ impl Run<'_> {
             .iter()
             .filter(|target| target.root == volume.mount);
         // The slots of earlier operations in that volume are gone.
-        (restorer.forget_operations(self))
+        restorer
+            .forget_operations(self)
             .and_then(|()| {
                 targets.try_for_each(|target| {
                     volume.assign_lost_and_found(&locate_in_source(&plan.source, target)?)

@@ -173,7 +173,7 @@ impl<'a> ModuleControl<'a> {
         let obstacle = if self.roots.contains(&target.root) {
             let exclude = self.find_exclusions(&target.root);
             // An unmounted volume looks empty.
-            (self.is_readable_here(&target.root))
+            self.is_readable_here(&target.root)
                 .then(|| find_obstacle(&target.root, target, &exclude, incoming).ok()?)
                 .flatten()
         } else {
@@ -589,8 +589,11 @@ impl<'a> ModuleControl<'a> {
 
     /// Returns false if `root` is the mount point of a volume that is not mounted here.
     pub fn is_readable_here(&self, root: &Path) -> bool {
-        (self.module.replicate.iter()).any(|table| table.directory == root)
-            || (self.fetch_status()).is_ok_and(|status| {
+        self.module
+            .replicate
+            .iter()
+            .any(|table| table.directory == root)
+            || self.fetch_status().is_ok_and(|status| {
                 find_local(&status)
                     .is_some_and(|local| local.is_primary() && !local.restore.is_unmounted())
             })

@@ -143,7 +143,11 @@ impl Plan {
             }
         })?;
         // The journal stores these paths as JSON.
-        if let Some(path) = (paths.iter().chain([&source])).find(|path| path.to_str().is_none()) {
+        if let Some(path) = paths
+            .iter()
+            .chain([&source])
+            .find(|path| path.to_str().is_none())
+        {
             let reason = format!("the path {} is not valid UTF-8", path.display());
             return Err(control.refuse(&reason, "give its parent directory, or rename it"));
         }
@@ -282,7 +286,9 @@ impl Plan {
     /// current content of the volume at `emptied` does not count.
     pub fn check_space(&self, control: &ModuleControl<'_>, emptied: Option<&Path>) -> EngineResult {
         let needed = self.list_needed_space(control);
-        let disks: Vec<_> = (self.targets.iter())
+        let disks: Vec<_> = self
+            .targets
+            .iter()
             .map(|target| {
                 control
                     .measure_local_disk(&target.root)

@@ -60,8 +60,9 @@ pub fn refresh(node: &Node) {
 /// so that a rollback never undoes a change that was completed in the meantime.
 pub fn save_applied_files(node: &Node, pending: &[(Option<String>, KeyChange)]) {
     let applied = &node.changes.applied;
-    let Some(mut files) =
-        (pack_config_dir(&node.config.dir).ok()).filter(|it| applied.is_accepted(it))
+    let Some(mut files) = pack_config_dir(&node.config.dir)
+        .ok()
+        .filter(|it| applied.is_accepted(it))
     else {
         return;
     };

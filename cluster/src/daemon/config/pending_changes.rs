@@ -90,7 +90,8 @@ impl Files {
 pub fn list_pending_changes(node: &Node, files: &Files) -> Vec<(Option<String>, KeyChange)> {
     let mut pending: Vec<(Option<String>, KeyChange)> = Vec::new();
     let mut add = |module: Option<&str>, change: KeyChange| {
-        let known = (pending.iter_mut())
+        let known = pending
+            .iter_mut()
             .find(|(other, known)| other.as_deref() == module && known.key == change.key);
         match known {
             Some((_, known)) => known.activation = change.activation.max(known.activation),
@@ -98,7 +99,9 @@ pub fn list_pending_changes(node: &Node, files: &Files) -> Vec<(Option<String>, 
         }
     };
     let cluster_changes = compare_daemon(node, files);
-    (cluster_changes.iter()).for_each(|change| add(None, change.clone()));
+    cluster_changes
+        .iter()
+        .for_each(|change| add(None, change.clone()));
     for module in &files.modules {
         let mut found = KeyChanges::default();
         match node.modules.get(&module.name) {
@@ -124,13 +127,20 @@ pub fn list_pending_changes(node: &Node, files: &Files) -> Vec<(Option<String>, 
             change.activation > DaemonRestart
                 || cluster_changes.iter().all(|other| other.key != change.key)
         });
-        (found.changes.into_iter()).for_each(|change| add(Some(&module.name), change));
+        found
+            .changes
+            .into_iter()
+            .for_each(|change| add(Some(&module.name), change));
     }
     // An engine outlives the daemon, and a new daemon loads only the modules in the files.
     let run = &node.config.paths.run;
     let mut engines = list_running_engines(run);
     engines.retain(|name| node.modules.get(name).is_none() && is_daemon_managed(run, name));
-    let loaded = (node.modules.names().into_iter()).map(|name| (name, ModuleRestart));
+    let loaded = node
+        .modules
+        .names()
+        .into_iter()
+        .map(|name| (name, ModuleRestart));
     for (name, activation) in loaded.chain(engines.into_iter().map(|name| (name, RestoreModule))) {
         if !files.has_module(&name) {
             let mut found = KeyChanges::default();
@@ -140,7 +150,10 @@ pub fn list_pending_changes(node: &Node, files: &Files) -> Vec<(Option<String>, 
             } else {
                 found.push(WHOLE_MODULE, ChangeKind::Removed, activation);
             }
-            (found.changes.into_iter()).for_each(|change| add(Some(&name), change));
+            found
+                .changes
+                .into_iter()
+                .for_each(|change| add(Some(&name), change));
         }
     }
     pending
@@ -175,7 +188,11 @@ fn compare_daemon(node: &Node, files: &Files) -> Vec<KeyChange> {
 }
 
 fn compare_application(found: &mut KeyChanges, node: &Node, module: &Module) {
-    let path = (node.config.paths.run).join(format!("{}.app.json", module.name));
+    let path = node
+        .config
+        .paths
+        .run
+        .join(format!("{}.app.json", module.name));
     if let Ok(Some(record)) = StartRecord::read(&path)
         && let Some(started_with) = record.launch_digest
     {
@@ -301,7 +318,7 @@ fn compare_engine(found: &mut KeyChanges, node: &Node, files: &Files, module: &M
         Switchover,
     );
     // A change of a `[[virtual_ip]]` table explains this difference, and needs the same action.
-    if !(found.changes.iter()).any(|change| {
+    if !found.changes.iter().any(|change| {
         change
             .key
             .starts_with(cluster_config::changes::VIRTUAL_IP_KEY_PREFIX)

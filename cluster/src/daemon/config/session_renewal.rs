@@ -130,9 +130,15 @@ fn is_pair_ready(node: &Node, module: &str, peer: NodeId, setting: OutdatedSetti
         && local.is_some_and(|local| {
             local.state == State::Prim && local.readiness != Readiness::Transient
         })
-        && (remote.modules.get(module)).is_some_and(|entry| entry.snapshot.state == State::Second)
+        && remote
+            .modules
+            .get(module)
+            .is_some_and(|entry| entry.snapshot.state == State::Second)
         && heartbeats.node_reachability(peer) == Presence::Reachable
-        && (heartbeats.link_states_to(peer).iter()).any(|link| link.state == LinkState::Up)
+        && heartbeats
+            .link_states_to(peer)
+            .iter()
+            .any(|link| link.state == LinkState::Up)
 }
 
 /// Returns the name of a mirror of this node that is neither stopped nor in sync over a session
@@ -144,7 +150,10 @@ pub fn find_unsettled_mirror(node: &Node) -> Option<String> {
         _ => false,
     };
     let is_mirror = |handle: &ModuleHandle| handle.peer_of(node.config.local_id).is_some();
-    (node.modules.list().into_iter().filter(is_mirror))
+    node.modules
+        .list()
+        .into_iter()
+        .filter(is_mirror)
         .map(|handle| handle.module.name.clone())
         .find(|module| !is_settled(module))
 }
@@ -163,7 +172,10 @@ pub fn has_current_session(node: &Node, module: &str) -> bool {
 
 /// Returns a status warning for each session that has been outdated for some time.
 pub fn list_conditions(node: &Node) -> Vec<Condition> {
-    (node.running.outdated_sessions.lock().iter())
+    node.running
+        .outdated_sessions
+        .lock()
+        .iter()
         .filter(|(_, since)| since.elapsed() >= WARNING_DELAY)
         .map(|(module, _)| {
             let text = format!(

@@ -183,7 +183,9 @@ fn write_node_metrics(out: &mut MetricWriter<'_>, metrics: &Metrics) -> fmt::Res
 /// Writes the health summaries and the conditions, so that alerts agree with `status`.
 fn write_summary_metrics(out: &mut MetricWriter<'_>, metrics: &Metrics) -> fmt::Result {
     let summaries = || {
-        (metrics.modules.iter())
+        metrics
+            .modules
+            .iter()
             .filter_map(|module| Some((build_module_labels(module), module.health.as_ref()?)))
     };
     let to_number = |level| match level {
@@ -202,7 +204,9 @@ fn write_summary_metrics(out: &mut MetricWriter<'_>, metrics: &Metrics) -> fmt::
         summaries().map(|(labels, health)| (with_label(labels, "code", health.code.as_str()), 1.0)),
     )?;
     // Several conditions can have the same labels, but a series may appear only once.
-    let conditions: BTreeSet<Labels> = (metrics.conditions.iter())
+    let conditions: BTreeSet<Labels> = metrics
+        .conditions
+        .iter()
         .map(|condition| {
             vec![
                 ("module", condition.module.clone()),
@@ -244,7 +248,7 @@ fn write_space_metrics(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) ->
 
 fn write_backup_metrics(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) -> fmt::Result {
     let all = |value: fn(&BackupStatus) -> f64| {
-        (modules.iter()).filter_map(move |module| {
+        modules.iter().filter_map(move |module| {
             Some((
                 build_module_labels(module),
                 value(module.snapshot.backup.as_ref()?),

@@ -69,7 +69,9 @@ impl Maintenance {
             true => "maintenance has begun: the application is not managed",
             false => "maintenance has ended: the application is managed again",
         };
-        (self.node.status_store).log_notice(&self.module.name, text, ReasonCode::Maintenance);
+        self.node
+            .status_store
+            .log_notice(&self.module.name, text, ReasonCode::Maintenance);
     }
 
     /// Returns true if `search` is the latest one, and was not cancelled.
@@ -90,7 +92,12 @@ impl Maintenance {
                 checks: self.module.checks.clone(),
                 context: parts::build_check_context(&self.node, &self.module),
             });
-        let record = (self.node.config.paths.run).join(format!("{}.app.json", self.module.name));
+        let record = self
+            .node
+            .config
+            .paths
+            .run
+            .join(format!("{}.app.json", self.module.name));
         let (id, mailbox) = (self.search_id, self.mailbox.clone());
         let search = move || {
             let presence = inspector.map_or(ApplicationPresence::Running, |inspector| {

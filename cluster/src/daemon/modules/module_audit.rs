@@ -123,7 +123,7 @@ impl ModuleAudit {
         let was_serving = std::mem::replace(&mut self.is_serving, is_serving);
         // No status may show a running application without the result or the lack of one.
         if is_serving && !was_serving {
-            (node.status_store).publish_conditions(
+            node.status_store.publish_conditions(
                 Monitor::Audit,
                 module,
                 Vec::new(),

@@ -98,7 +98,8 @@ fn await_module_status(
 ) -> Option<ModuleSnapshot> {
     loop {
         let status = store.local_module_status(module);
-        let is_settled = (status.as_ref())
+        let is_settled = status
+            .as_ref()
             .is_some_and(|status| status.serves || !store.desired_state(module).started);
         if is_settled || Instant::now() >= settled_at {
             return status;
@@ -213,7 +214,9 @@ impl CheckEvent {
 /// Returns the first module in `depends_on` that is not serving on this node.
 pub fn find_missing_dependency(node: &Node, module: &Module) -> Option<String> {
     let is_serving = |name: &&String| {
-        (node.status_store.local_module_status(name)).is_some_and(|status| status.serves)
+        node.status_store
+            .local_module_status(name)
+            .is_some_and(|status| status.serves)
     };
     module
         .depends_on

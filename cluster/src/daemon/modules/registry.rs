@@ -253,7 +253,8 @@ pub fn reload_module(node: &Arc<Node>, handle: &ModuleHandle, mut module: Module
             ModuleKind::Farm | ModuleKind::Service => ModuleMessage::Shutdown,
         });
         return match start_module(node, module) {
-            Ok(()) => (changes.iter())
+            Ok(()) => changes
+                .iter()
                 .map(|change| format!("{change}, takes effect when the module starts on this node"))
                 .collect(),
             Err(err) => vec![format!("failed to load the new configuration: {err}")],
@@ -290,7 +291,9 @@ pub fn leave_farms(node: &Node, names: &[String]) {
     let farms = names.iter().filter_map(|name| node.modules.get(name));
     let stop = |handle: ModuleHandle| {
         let (reply, response) = bounded(1);
-        let _ = (handle.inputs).send(ModuleMessage::Command(Command::Stop, reply));
+        let _ = handle
+            .inputs
+            .send(ModuleMessage::Command(Command::Stop, reply));
         (handle, response)
     };
     let stopping: Vec<_> = farms
@@ -301,13 +304,16 @@ pub fn leave_farms(node: &Node, names: &[String]) {
         // Until the response, the status may precede a start that is still in the mailbox.
         let _ = response.recv_deadline(deadline);
         while !is_stopped(node, &handle.module.name) && Instant::now() < deadline {
-            (node.status_store).wait_for_change(Duration::from_millis(200));
+            node.status_store
+                .wait_for_change(Duration::from_millis(200));
         }
     }
 }
 
 fn is_stopped(node: &Node, name: &str) -> bool {
-    (node.status_store.local_module_status(name)).is_none_or(|status| status.state == State::Stop)
+    node.status_store
+        .local_module_status(name)
+        .is_none_or(|status| status.state == State::Stop)
 }
 
 /// Removes a module whose directory no longer exists, if it is stopped. Returns a message for the
@@ -324,7 +330,7 @@ pub fn remove_module(node: &Node, name: &str) -> String {
     }
     node.modules.farms.lock().remove(name);
     // A later module of the same name must neither start by itself nor inherit a switch.
-    (node.status_store).update_desired_state(name, |desired| {
+    node.status_store.update_desired_state(name, |desired| {
         (desired.started, desired.maintenance) = (false, false);
         desired.restore = cluster_api::backup::RestoreState::None;
         (desired.failover, desired.failover_explicit, desired.checks) = (true, false, true);
@@ -465,7 +471,12 @@ pub fn notify_modules_of_dependency_state(node: &Node) {
         .collect();
     for handle in handles {
         // A dependency that a restarted daemon is still adopting must not count as stopped.
-        if (handle.module.depends_on.iter()).any(|name| node.status_store.is_status_pending(name)) {
+        if handle
+            .module
+            .depends_on
+            .iter()
+            .any(|name| node.status_store.is_status_pending(name))
+        {
             continue;
         }
         let missing = super::parts::find_missing_dependency(node, &handle.module);

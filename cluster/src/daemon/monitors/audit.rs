@@ -81,7 +81,8 @@ fn find_unsafe_scripts(node: &Node) -> Vec<Condition> {
         policy.skip(handle.module.application_directories());
     }
     let dir = &node.config.dir;
-    let mut found = (cluster_config::load_cluster(dir).iter())
+    let mut found = cluster_config::load_cluster(dir)
+        .iter()
         .flat_map(|cluster| policy.check_cluster(cluster, dir))
         .chain(
             handles

@@ -40,7 +40,8 @@ impl HistoryFile {
     /// Adds the stored samples to `measurements`, unless the file is damaged, or is of another
     /// schema or boot.
     pub(crate) fn load_into(&self, measurements: &Measurements) {
-        let content = (fs::read(&self.path).ok())
+        let content = fs::read(&self.path)
+            .ok()
             .and_then(|text| serde_json::from_slice::<Content>(&text).ok())
             .filter(|content| content.schema == SCHEMA && content.boot == self.boot);
         let Some(content) = content else { return };

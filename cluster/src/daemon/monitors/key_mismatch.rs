@@ -15,7 +15,12 @@ pub fn list_conditions(node: &Node) -> Vec<Condition> {
     for (&id, client) in &node.peers.clients {
         let problem = if client.is_key_rejected() {
             format!("does not accept the cluster key of {local}")
-        } else if (node.peers.heartbeats.get()).is_some_and(|beats| beats.uses_unknown_key(id)) {
+        } else if node
+            .peers
+            .heartbeats
+            .get()
+            .is_some_and(|beats| beats.uses_unknown_key(id))
+        {
             format!("uses a cluster key that {local} does not accept")
         } else {
             continue;
@@ -31,7 +36,12 @@ pub fn list_conditions(node: &Node) -> Vec<Condition> {
             next_step,
         );
     }
-    if (node.quorum.handle.witness()).is_some_and(|witness| witness.is_key_rejected()) {
+    if node
+        .quorum
+        .handle
+        .witness()
+        .is_some_and(|witness| witness.is_key_rejected())
+    {
         let text =
             format!("The witness is running, but does not accept the witness key of {local}.");
         let next_step = "Install the same key file on all nodes and in the witness's key \

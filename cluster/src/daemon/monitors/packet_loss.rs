@@ -11,7 +11,8 @@ use std::net::IpAddr;
 pub fn publish_ranking(config: &LocalConfig, peer: NodeId, ranking: &NetworkRanking) {
     let addresses = config.control_addresses_of(peer, |_| true);
     let resolve = |networks: &[u8]| -> Vec<IpAddr> {
-        (networks.iter())
+        networks
+            .iter()
             .filter_map(|&network| Some(addresses.get(usize::from(network))?.ip()))
             .collect()
     };

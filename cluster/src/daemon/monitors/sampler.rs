@@ -132,7 +132,9 @@ impl Sampler<'_> {
             .as_ref()
             .and_then(|status| self.find_discarded_snapshot(status));
         let status = status.filter(|status| status.role == Role::Primary);
-        let reading = (status.as_ref()).and_then(|status| Reading::from_status(engine_pid, status));
+        let reading = status
+            .as_ref()
+            .and_then(|status| Reading::from_status(engine_pid, status));
         let previous = std::mem::replace(&mut self.previous, reading);
         if let (Some(status), Some(reading)) = (&status, reading) {
             let is_in_sync = status.state == State::Prim;
@@ -144,14 +146,20 @@ impl Sampler<'_> {
                 commit_latency: (is_in_sync && is_active)
                     .then(|| self.measure_probe_latency())
                     .flatten(),
-                lag_bytes: (status.counters.get("lag_bytes").copied()).filter(|_| is_in_sync),
+                lag_bytes: status
+                    .counters
+                    .get("lag_bytes")
+                    .copied()
+                    .filter(|_| is_in_sync),
             };
             measurements.add_sample(reading.at, values);
             self.file.store(measurements);
         }
 
         let (started_at, module) = (Instant::now(), self.module);
-        let mut space: Vec<_> = (module.replicate.iter())
+        let mut space: Vec<_> = module
+            .replicate
+            .iter()
             .filter_map(|replicate| self.measure_disk(replicate))
             .collect();
         let is_complete = space.len() == module.replicate.len();

@@ -35,7 +35,9 @@ impl LocalConfig {
 
     /// Returns this node's entry in `cluster.toml`.
     pub fn local_node(&self) -> &NodeConfig {
-        (self.cluster.node_with_id(self.local_id)).expect("the local node should be in the cluster")
+        self.cluster
+            .node_with_id(self.local_id)
+            .expect("the local node should be in the cluster")
     }
 
     /// Returns the program and the arguments that run `subcommand` with this node's directories.
@@ -72,7 +74,9 @@ impl LocalConfig {
         node: NodeId,
         filter: impl Fn(&Network) -> bool,
     ) -> Vec<SocketAddr> {
-        let networks = (self.cluster.node_with_id(node))
+        let networks = self
+            .cluster
+            .node_with_id(node)
             .map(|node| node.networks.as_slice())
             .unwrap_or_default();
         let port = self.cluster.ports.control;

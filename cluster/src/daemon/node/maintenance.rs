@@ -39,7 +39,9 @@ impl MaintenanceState {
             marker_lock: Mutex::default(),
             package_run_path,
             package_managers: Mutex::new(
-                (recorded.and_then(|text| serde_json::from_slice(&text).ok())).unwrap_or_default(),
+                recorded
+                    .and_then(|text| serde_json::from_slice(&text).ok())
+                    .unwrap_or_default(),
             ),
         }
     }

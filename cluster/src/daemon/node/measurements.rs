@@ -32,7 +32,9 @@ impl Measurements {
 
     /// Returns the samples of the last hour with their ages in milliseconds, oldest first.
     pub fn list_samples(&self, now: Instant) -> Vec<(u64, SampleValues)> {
-        (self.samples.lock().iter())
+        self.samples
+            .lock()
+            .iter()
             .map(|(at, values)| (now.duration_since(*at), *values))
             .filter(|(age, _)| *age < HISTORY_LENGTH)
             .map(|(age, values)| (age.as_millis() as u64, values))

@@ -193,7 +193,8 @@ impl Node {
         lifetime: Option<Duration>,
     ) {
         let expires_at = lifetime.map(|lifetime| Instant::now() + lifetime);
-        (self.status_store).publish_conditions(monitor, module, conditions, expires_at);
+        self.status_store
+            .publish_conditions(monitor, module, conditions, expires_at);
         self.update_conditions();
     }
 

@@ -175,8 +175,12 @@ impl QuorumPoller {
     /// It is empty if no query has failed yet.
     pub fn failure_reason(&self) -> Option<String> {
         let contact = self.last_contact.lock();
-        (contact.at.elapsed() > self.failure_timeout)
-            .then(|| (contact.latest_error.as_ref()).map_or_else(String::new, ToString::to_string))
+        (contact.at.elapsed() > self.failure_timeout).then(|| {
+            contact
+                .latest_error
+                .as_ref()
+                .map_or_else(String::new, ToString::to_string)
+        })
     }
 
     /// Returns whether the quorum has responded recently, or `None` while the first response is not

@@ -46,7 +46,9 @@ impl CheckRuns {
     pub fn is_failing_or_hanging(&self, now: Instant) -> bool {
         let limit = MIN_HANG.max(self.usual_duration * 2);
         self.has_last_failed
-            || (self.running_since).is_some_and(|since| now.duration_since(since) > limit)
+            || self
+                .running_since
+                .is_some_and(|since| now.duration_since(since) > limit)
     }
 }
 

@@ -27,7 +27,8 @@ pub fn reap_inherited_children() -> io::Result<()> {
 
 fn reap_all(mut children: Vec<OwnedFd>) {
     while !children.is_empty() {
-        let mut exits: Vec<_> = (children.iter())
+        let mut exits: Vec<_> = children
+            .iter()
             .map(|child| PollFd::new(child, PollFlags::IN))
             .collect();
         if !matches!(poll(&mut exits, None), Ok(_) | Err(Errno::INTR)) {

@@ -228,7 +228,8 @@ impl HeartbeatService {
     /// accept arrive from its address. They are not authenticated, so this is only a diagnosis.
     pub fn uses_unknown_key(&self, node: NodeId) -> bool {
         let views = self.shared.views.lock();
-        (views.get(&node))
+        views
+            .get(&node)
             .is_some_and(|view| view.uses_unknown_key && view.presence != Presence::Reachable)
     }
 
@@ -338,8 +339,11 @@ impl HeartbeatSockets {
             of_network.push(at.filter(|_| network.heartbeat));
         }
         // A removed server that is still running must learn that it may no longer serve.
-        let others =
-            (cluster.nodes.iter().chain(&cluster.removed_nodes)).filter(|node| node.id != me);
+        let others = cluster
+            .nodes
+            .iter()
+            .chain(&cluster.removed_nodes)
+            .filter(|node| node.id != me);
         let routes = others.map(|node| {
             let pairs = node.networks.iter().zip(&of_network);
             let route = pairs.map(|(network, socket)| {
@@ -800,7 +804,8 @@ impl HeartbeatThread {
                 PeerView {
                     presence: other.peer.reachability(),
                     links,
-                    uses_unknown_key: (other.unknown_key_at)
+                    uses_unknown_key: other
+                        .unknown_key_at
                         .is_some_and(|at| now.saturating_sub(at) < self.profile.promote),
                 },
             );

@@ -5,7 +5,9 @@ use super::*;
 /// Returns a log as it is at the end of an initial sync of 1,000 objects.
 fn create_log_after_initial_sync() -> (ActivityLog, Recorder, ResyncEpoch) {
     let (activity_log, recorder) = create_recording_log(64, 500);
-    (activity_log.merge_peer_regions(DirtySet::everything().keys())).unwrap();
+    activity_log
+        .merge_peer_regions(DirtySet::everything().keys())
+        .unwrap();
     mark_attrs_and_finish(&activity_log, 3, 1);
     let resync = activity_log.end_resync_epoch(ObjectId(1000)).unwrap();
     assert!(activity_log.are_previous_epoch_ops_finished());

@@ -187,7 +187,10 @@ pub(crate) fn remove_copy(
     id: &str,
 ) -> Result<RemoveResponse, Failure> {
     let parts = find_conflict_copy_parts(locations, "remove", id)?;
-    if (parts.iter()).any(|part| part.info.moving.is_some_and(MoveStage::is_moving_files)) {
+    if parts
+        .iter()
+        .any(|part| part.info.moving.is_some_and(MoveStage::is_moving_files))
+    {
         return Err(unfinished_move_failure(id));
     }
     for part in &parts {
@@ -197,7 +200,8 @@ pub(crate) fn remove_copy(
         schema: SCHEMA,
         files: parts.iter().map(|part| part.info.files).sum(),
         bytes: parts.iter().map(|part| part.info.bytes).sum(),
-        directory_names: (parts.iter())
+        directory_names: parts
+            .iter()
             .filter(|_| locations.len() > 1)
             .map(|part| part.name.to_owned())
             .collect(),
@@ -315,7 +319,9 @@ fn with_conflict_copy_dirs_offline<T>(
     meta_dirs: Vec<Option<OwnedFd>>,
     operation: impl FnOnce(&[CopyLocation<'_>]) -> Result<T, Failure>,
 ) -> Result<T, Failure> {
-    let locations: Vec<_> = (directories.iter().zip(&meta_dirs))
+    let locations: Vec<_> = directories
+        .iter()
+        .zip(&meta_dirs)
         .map(|(options, meta_dir)| CopyLocation {
             options,
             meta_dir: meta_dir.as_ref(),
@@ -369,7 +375,8 @@ pub fn handle_offline_request(
         }
         Request::RemoveConflictCopy { id } => {
             // Every directory must be readable, because a part would otherwise be left behind.
-            let meta_dirs = (directories.iter())
+            let meta_dirs = directories
+                .iter()
                 .map(|directory| open_meta_dir(&directory.path))
                 .collect::<Result<Vec<_>, _>>()?;
             with_conflict_copy_dirs_offline(directories, meta_dirs, |locations| {
@@ -563,7 +570,9 @@ mod tests {
     impl Replica {
         fn new(names: &[&str]) -> Replica {
             let temp = tempfile::tempdir().unwrap();
-            let directories = (names.iter().enumerate())
+            let directories = names
+                .iter()
+                .enumerate()
                 .map(|(index, name)| DirectoryOptions {
                     name: (*name).to_owned(),
                     path: temp.path().join(index.to_string()),

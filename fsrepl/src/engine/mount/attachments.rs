@@ -58,7 +58,9 @@ fn read_record(device: &str) -> Option<Record> {
     let content = fs::read(Path::new(RECORDS).join(device)).ok()?;
     let mut lines = content.splitn(2, |byte| *byte == b'\n');
     let (namespace, sequence) = std::str::from_utf8(lines.next()?).ok()?.split_once(' ')?;
-    let mut paths = (lines.next()?.split(|byte| *byte == 0))
+    let mut paths = lines
+        .next()?
+        .split(|byte| *byte == 0)
         .map(|path| (!path.is_empty()).then(|| OsStr::from_bytes(path).into()));
     let record = Record {
         is_local: namespace == read_namespace().ok()?,
@@ -92,7 +94,10 @@ pub fn list_devices(directory: &DirectoryOptions) -> Vec<String> {
         return Vec::new();
     }
     let path = Some(canonicalize_or_original(&directory.path));
-    (fs::read_dir(RECORDS).into_iter().flatten().flatten())
+    fs::read_dir(RECORDS)
+        .into_iter()
+        .flatten()
+        .flatten()
         .filter_map(|entry| entry.file_name().into_string().ok())
         .filter(|device| find_image_directory(device) == path)
         .collect()

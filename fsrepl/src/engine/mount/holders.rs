@@ -259,9 +259,11 @@ pub fn find_processes_using_detached_mount(device: &str, id: Option<u64>) -> Vec
 pub(super) fn list_mount_namespaces() -> impl Iterator<Item = PathBuf> {
     let others = list_other_pids().map(|pid| PathBuf::from(format!("/proc/{pid}")));
     let mut visited = HashSet::new();
-    (std::iter::once("/proc/thread-self".into()).chain(others)).filter(move |process: &PathBuf| {
-        fs::read_link(process.join("ns/mnt")).is_ok_and(|id| visited.insert(id))
-    })
+    std::iter::once("/proc/thread-self".into())
+        .chain(others)
+        .filter(move |process: &PathBuf| {
+            fs::read_link(process.join("ns/mnt")).is_ok_and(|id| visited.insert(id))
+        })
 }
 
 /// A directory identified by its file system: `(device, path within the file system)`.

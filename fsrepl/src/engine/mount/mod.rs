@@ -178,7 +178,8 @@ pub(super) fn open_identity_store(
         read_registered_location("", path, root, registry)
     };
     let is_new = |index: usize| locations[index].record.is_none();
-    let sources = (registry.list_unretired_sources(name, directories, is_new))
+    let sources = registry
+        .list_unretired_sources(name, directories, is_new)
         .and_then(|paths| paths.iter().map(open_source).collect());
     let sources = match sources {
         // The source then matters only on the node that creates the image,
@@ -218,7 +219,10 @@ pub(super) fn read_metadata_of_volume_source(
     directory: &DirectoryOptions,
     registry: &Registry,
 ) -> Result<Option<Record>, Failure> {
-    let source = (directory.volume.as_ref()).and_then(|volume| volume.copy_from.as_ref());
+    let source = directory
+        .volume
+        .as_ref()
+        .and_then(|volume| volume.copy_from.as_ref());
     let Some(source) = source.and_then(|source| ResolvedDir::resolve(source).ok()) else {
         return Ok(None);
     };

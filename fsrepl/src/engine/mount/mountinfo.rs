@@ -62,7 +62,9 @@ impl OverlayLayers {
                 layers.lower.push(unescape_path(path));
             } else if let Some(list) = option.strip_prefix(b"lowerdir=") {
                 let paths = list.split(|&byte| byte == b':');
-                (layers.lower).extend(paths.filter(|path| !path.is_empty()).map(unescape_path));
+                layers
+                    .lower
+                    .extend(paths.filter(|path| !path.is_empty()).map(unescape_path));
             }
         }
         layers
@@ -254,19 +256,26 @@ pub fn find_mount_stack<'a>(mounts: &'a [Mount], dir: &ResolvedDir) -> io::Resul
 /// Returns the topmost mount that contains `path`, judging by the mount table alone. Symbolic links
 /// are not followed, and a relative path is in no mount.
 pub fn find_containing_mount<'a>(mounts: &'a [Mount], path: &Path) -> Option<&'a Mount> {
-    let mut candidates: Vec<&Mount> = (mounts.iter())
+    let mut candidates: Vec<&Mount> = mounts
+        .iter()
         .filter(|mount| path.starts_with(&mount.mount_point))
         .collect();
     // Like a path lookup, take the first mount on the way, which hides its siblings further down.
     candidates.sort_by_key(|mount| mount.mount_point.as_os_str().len());
     let find_child = |parent: &&Mount| {
-        (candidates.iter().copied())
+        candidates
+            .iter()
+            .copied()
             .find(|child| child.parent == parent.id && child.id != parent.id)
     };
     let root = candidates.iter().copied().find(|mount| {
-        (candidates.iter()).all(|other| other.id != mount.parent || other.id == mount.id)
+        candidates
+            .iter()
+            .all(|other| other.id != mount.parent || other.id == mount.id)
     });
-    (std::iter::successors(root, find_child).take(candidates.len())).last()
+    std::iter::successors(root, find_child)
+        .take(candidates.len())
+        .last()
 }
 
 /// Lazily unmounts exactly the mount `id` from `dir`. Succeeds if it is no longer on top.

@@ -63,15 +63,19 @@ pub fn find_application_path(directory: &DirectoryOptions) -> Option<&Path> {
 pub fn list_unreplicated_mounts(table: &[Mount], directory: &DirectoryOptions) -> Vec<PathBuf> {
     let id = find_application_path(directory).and_then(|path| mountinfo::mount_id_of(path).ok());
     // Another file system is visible for a moment if the replica has been unmounted by hand.
-    let Some(replica) =
-        (table.iter().find(|mount| Some(mount.id) == id)).filter(|mount| is_replica_mount(mount))
+    let Some(replica) = table
+        .iter()
+        .find(|mount| Some(mount.id) == id)
+        .filter(|mount| is_replica_mount(mount))
     else {
         return Vec::new();
     };
     let exclude = Exclude::new(&directory.exclude).unwrap_or_default();
     let mut found = select_unreplicated_mounts(table, replica, &exclude);
     found.retain(|path| {
-        !(path.strip_prefix(&replica.mount_point)).is_ok_and(|path| exclude.is_path_excluded(path))
+        !path
+            .strip_prefix(&replica.mount_point)
+            .is_ok_and(|path| exclude.is_path_excluded(path))
     });
     found
 }
@@ -131,7 +135,8 @@ fn has_local_data(
         (OVERLAY_FS_TYPE, _) => return false,
         _ => read_backing_file(&mount.device),
     };
-    (storage.filter(|_| depth > 0))
+    storage
+        .filter(|_| depth > 0)
         .and_then(|path| Some((mountinfo::find_containing_mount(table, &path)?, path)))
         .is_none_or(|(lower, path)| has_local_data(table, is_replicated, (lower, &path), depth - 1))
 }
@@ -158,7 +163,8 @@ mod tests {
             13 2 0:13 / /d/share rw - nfs4 x rw
             14 2 0:2 /cache /d/excluded-source rw - fuse.understudy x rw
             15 2 0:15 / /d/excluded-upper rw - overlay x rw,lowerdir=/l,upperdir=/d/cache/u";
-        let table: Vec<_> = (table.lines())
+        let table: Vec<_> = table
+            .lines()
             .map(|line| mountinfo::parse_line(line.trim().as_bytes()).unwrap())
             .collect();
         let expected = [

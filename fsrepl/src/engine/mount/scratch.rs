@@ -58,7 +58,10 @@ pub fn attach(dir: &Path, storage: &Path) -> io::Result<()> {
     }
     let create = |name: &str| {
         let path = storage.join(name);
-        (fs::DirBuilder::new().recursive(true).mode(0o700)).create(&path)?;
+        fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&path)?;
         File::open(path)
     };
     let (upper, work) = (create("upper")?, create("work")?);

@@ -81,7 +81,9 @@ fn list_writable_paths(
 /// Returns a cover of `directory`, or `None` if it is not protected.
 fn find_cover<'a>(table: &'a [Mount], directory: &DirectoryOptions) -> Option<&'a Mount> {
     let dir = mountinfo::canonicalize_mount_point(&directory.path).ok()?;
-    (table.iter()).find(|mount| mountinfo::find_covered_mount(table, mount, &dir).is_some())
+    table
+        .iter()
+        .find(|mount| mountinfo::find_covered_mount(table, mount, &dir).is_some())
 }
 
 /// Returns the device of the root directory, and its path within that file system.

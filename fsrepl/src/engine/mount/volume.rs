@@ -27,7 +27,9 @@ pub fn list_mount_points(device: &str) -> Vec<PathBuf> {
 
 fn list_mount_points_of_process(process: &Path, devices: &[String]) -> Vec<PathBuf> {
     let table = mountinfo::read_mountinfo(&process.join("mountinfo")).unwrap_or_default();
-    (table.into_iter().rev())
+    table
+        .into_iter()
+        .rev()
         .filter(|mount| devices.contains(&mount.device))
         .map(|mount| mount.mount_point)
         .collect()

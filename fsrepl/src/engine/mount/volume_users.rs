@@ -27,7 +27,8 @@ pub fn find_users(device: &str, node: &Path) -> Vec<Holder> {
     let is_helper = |user: &Holder| {
         user.command.as_bytes() == HELPER_PROCESS_NAME.to_bytes() && is_root_process(user.pid)
     };
-    (list_other_pids().filter_map(|pid| scan.inspect_process(pid)))
+    list_other_pids()
+        .filter_map(|pid| scan.inspect_process(pid))
         .filter(|user| !is_helper(user))
         .take(MAX_LISTED_HOLDERS)
         .chain(holders::find_processes_using_dir(node))
@@ -51,7 +52,7 @@ fn select_overlays(table: &[Mount], device: &str, mount_point: Option<&Path>) ->
         let is_origin = || {
             overlay.root == Path::new("/")
                 && older.iter().all(|mount| mount.device != overlay.device)
-                && !(table.iter()).any(|mount| {
+                && !table.iter().any(|mount| {
                     mount.device == overlay.device && mount.mount_point == Path::new("/")
                 })
         };
@@ -80,7 +81,10 @@ fn select_overlays(table: &[Mount], device: &str, mount_point: Option<&Path>) ->
             && is_origin()
             && (layers.any(is_on_device) || is_on_detached_volume())
     };
-    (table.iter().enumerate().filter(has_layer_on_device))
+    table
+        .iter()
+        .enumerate()
+        .filter(has_layer_on_device)
         .map(|(_, overlay)| overlay.device.clone())
         .collect()
 }
@@ -175,7 +179,8 @@ mod tests {
             11 3 0:11 /etc /v/etc rw - overlay x rw,lowerdir=l,upperdir=u
             12 1 0:12 / / rw - overlay x rw,lowerdir=/l,upperdir=/v/u
             13 12 0:13 / /hidden rw - overlay x rw,lowerdir=/l,upperdir=/v/u";
-        let table: Vec<_> = (table.lines())
+        let table: Vec<_> = table
+            .lines()
             .map(|line| mountinfo::parse_line(line.trim().as_bytes()).unwrap())
             .collect();
         assert_eq!(select_overlays(&table, "7:9", None), ["0:4", "0:5", "0:6"]);

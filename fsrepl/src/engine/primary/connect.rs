@@ -203,7 +203,9 @@ pub fn connect_to_secondary(
 /// Opens a TCP connection through the cluster's dialer, or directly to the configured address.
 fn open_tcp_connection(options: &MountOptions) -> Result<TcpStream, ConnectError> {
     if let Some(clustered) = &options.clustered {
-        return (clustered.dial.dial())
+        return clustered
+            .dial
+            .dial()
             .map_err(|err| build_dial_error(clustered.dial.peer_label(), err));
     }
     let to = options.to.ok_or_else(|| {

@@ -79,7 +79,9 @@ pub(crate) fn handle_primary_request(
             encode_response(DONE)
         }
         Request::Retire {} => {
-            (shared.primary).drain_write_behind(crate::limits::RETIRE_DRAIN_TIMEOUT);
+            shared
+                .primary
+                .drain_write_behind(crate::limits::RETIRE_DRAIN_TIMEOUT);
             shared.fence();
             shared
                 .options
@@ -189,7 +191,9 @@ fn select_volume<'a>(shared: &'a PrimaryShared, selected: &[usize]) -> Result<&'
 }
 
 fn list_copy_locations(shared: &PrimaryShared) -> Vec<CopyLocation<'_>> {
-    (shared.directories.iter())
+    shared
+        .directories
+        .iter()
         .map(|directory| CopyLocation {
             options: &directory.options,
             meta_dir: Some(&directory.meta_dir),
@@ -355,7 +359,8 @@ fn build_status(shared: &Arc<PrimaryShared>, selected: &[usize]) -> Status {
         resync: read_resync_progress(shared).filter(|_| is_resyncing),
         verify: shared.verify.summary(selected),
         conflict_copies: list_conflict_copies(shared, selected).conflict_copies,
-        volumes: (selected.iter())
+        volumes: selected
+            .iter()
             .filter_map(|&index| shared.directories[index].volume.as_ref()?.status())
             .collect(),
         counters,
@@ -380,10 +385,14 @@ fn flush_all_writes(shared: &Arc<PrimaryShared>) -> Result<SyncResponse, Failure
     // below covers them. That flush is useful even if the writeback fails.
     let written_back = map_in_parallel(&shared.directories, |directory| match &directory.volume {
         Some(volume) => volume.flush(),
-        None => (directory.writeback).flush_mapped_pages(crate::limits::SYNC_TIMEOUT),
+        None => directory
+            .writeback
+            .flush_mapped_pages(crate::limits::SYNC_TIMEOUT),
     });
     let written_back: Result<(), Failure> = written_back.into_iter().collect();
-    let high_water: Vec<_> = (shared.directories.iter())
+    let high_water: Vec<_> = shared
+        .directories
+        .iter()
         .map(|directory| directory.objects().table.id_high_water())
         .collect();
     let (sender, receiver) = bounded(1);

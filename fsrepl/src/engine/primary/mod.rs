@@ -221,7 +221,9 @@ fn run_replicated(
         registry.register(&options.name, tree.path(), set)?;
     }
     registry.retire_volume_sources(&options.name, &options.directories)?;
-    let probed = (shared.directories.iter())
+    let probed = shared
+        .directories
+        .iter()
         .map(|directory| (&*directory.options.path, &directory.meta_dir));
     let probes = DiskProbes::new(probed)
         .and_then(|disks| write_probe::WriteProbe::start(shared.clone(), disks))
@@ -240,7 +242,7 @@ fn run_replicated(
         let shared = shared.clone();
         let scan = move || {
             let directory = &shared.directories[index];
-            (directory.out_of_band).scan_and_mark_dirty(
+            directory.out_of_band.scan_and_mark_dirty(
                 directory.objects(),
                 &spans,
                 &shared.stopping,
@@ -929,7 +931,9 @@ fn close_activity_log(
     stable: Seq,
     highest_id: ObjectId,
 ) -> EngineResult {
-    (directory.activity_log.close_clean(stable, highest_id))
+    directory
+        .activity_log
+        .close_clean(stable, highest_id)
         .map_err(|err| replication_failure(&directory.options.path, err))?;
     if let Err(error) = directory.activity_log.save_block_map(&directory.meta_dir) {
         tracing::warn!(

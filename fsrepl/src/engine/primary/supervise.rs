@@ -230,7 +230,9 @@ impl PrimaryDirectory {
     /// Marks the regions that this session will compare as dirty, until a checkpoint succeeds with
     /// the pair in sync.
     fn mark_dirty(&self, keys: impl Iterator<Item = RegionKey>) -> Result<(), ResyncStepError> {
-        (self.activity_log.merge_peer_regions(keys)).map_err(ResyncStepError::ActivityLog)
+        self.activity_log
+            .merge_peer_regions(keys)
+            .map_err(ResyncStepError::ActivityLog)
     }
 }
 
@@ -340,7 +342,8 @@ impl PrimaryShared {
     /// therefore records that unflushed writes were lost, even after a resync, and the activity log
     /// keeps its entries.
     pub fn flush_backing_fs(&self) -> Result<(), Failure> {
-        let _guard = (self.current_generation_if_degraded_and_unflushed())
+        let _guard = self
+            .current_generation_if_degraded_and_unflushed()
             .map(|_| self.degraded_flush.lock());
         self.flush_and_record_origin()
     }
@@ -461,7 +464,9 @@ impl PrimaryShared {
     }
 
     pub fn volumes(&self) -> impl Iterator<Item = &Arc<Volume>> {
-        (self.directories.iter()).filter_map(|directory| directory.volume.as_ref())
+        self.directories
+            .iter()
+            .filter_map(|directory| directory.volume.as_ref())
     }
 
     /// Handles a fatal error. Suspended requests fail, and the engine stops.
@@ -530,7 +535,9 @@ impl PrimaryShared {
             sizes,
             incarnation: self.incarnation,
             lost_power: self.lost_power.load(SeqCst),
-            directories: (self.directories.iter())
+            directories: self
+                .directories
+                .iter()
                 .map(|directory| {
                     directory.build_hello(session, max_regions / self.directories.len())
                 })
@@ -940,7 +947,7 @@ impl Supervisor {
         if !is_connected() {
             return Err(BulkError::SessionClosed.into());
         }
-        (directory.out_of_band).request_conflict_copy_on_secondary(
+        directory.out_of_band.request_conflict_copy_on_secondary(
             directory.objects(),
             bulk,
             progress,

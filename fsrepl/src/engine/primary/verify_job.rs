@@ -219,7 +219,8 @@ impl VerifySlot {
         status: fn(&VerifyJob) -> api::VerifyStatus,
     ) -> Option<api::VerifyStatus> {
         let jobs = self.jobs.lock().clone();
-        let statuses: Vec<_> = (jobs.iter())
+        let statuses: Vec<_> = jobs
+            .iter()
             .filter(|job| directories.contains(&job.directory))
             .map(|job| (job.directory_name.clone(), status(job)))
             .collect();

@@ -95,7 +95,10 @@ impl WriteProbe {
         let remote_age = shared.primary.secondary_flush_age();
         let volumes: Vec<_> = shared.volumes().map(|volume| volume.health()).collect();
         let oldest_request = REQUESTS.measure_oldest_request(Instant::now());
-        let blocked = (volumes.iter().map(|volume| volume.blocked)).fold(oldest_request, Ord::max);
+        let blocked = volumes
+            .iter()
+            .map(|volume| volume.blocked)
+            .fold(oldest_request, Ord::max);
         let writes = WriteHealth {
             local_flush_age_seconds: self.local_flush_at.lock().elapsed().as_secs_f64(),
             remote_flush_age_seconds: remote_age
@@ -138,7 +141,9 @@ impl WriteProbe {
         let mut last_seen = self.resync_progress.lock();
         if let Some(progress) = shared.progress.try_lock() {
             let acknowledged = shared.primary.last_acked_seq();
-            let marker = (progress.as_ref()).map(|progress| progress.progress_marker(acknowledged));
+            let marker = progress
+                .as_ref()
+                .map(|progress| progress.progress_marker(acknowledged));
             // A flush has no measurable progress, so its marker is constant.
             let marker = marker.or(shared.is_resyncing.load(SeqCst).then_some(u64::MAX));
             if marker != last_seen.map(|(marker, _)| marker) {
@@ -150,7 +155,10 @@ impl WriteProbe {
 }
 
 fn has_recent_secondary_flush(shared: &PrimaryShared) -> bool {
-    (shared.primary.secondary_flush_age()).is_some_and(|age| age <= RECENT_FLUSH)
+    shared
+        .primary
+        .secondary_flush_age()
+        .is_some_and(|age| age <= RECENT_FLUSH)
 }
 
 fn is_any_disk_full(shared: &PrimaryShared) -> bool {

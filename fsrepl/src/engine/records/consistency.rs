@@ -115,7 +115,9 @@ pub(crate) fn decide_snapshot_action(
     // Ignore newly added directories, which would make the whole replica count as inconsistent and
     // prevent a snapshot of the others.
     let mut existing = local.clone();
-    (existing.directories).retain(|member| member.state != MemberState::Added);
+    existing
+        .directories
+        .retain(|member| member.state != MemberState::Added);
     if existing.data_state() == DataState::Inconsistent {
         return SnapshotPlan::Continue;
     }

@@ -74,13 +74,17 @@ impl Registry {
         directories: &[DirectoryOptions],
         is_selected: impl Fn(usize) -> bool,
     ) -> Result<Vec<PathBuf>, Failure> {
-        let sources = (directories.iter().enumerate())
+        let sources = directories
+            .iter()
+            .enumerate()
             .filter(|(index, _)| is_selected(*index))
             .filter_map(|(_, directory)| directory.volume.as_ref()?.copy_from.as_deref());
         let mut paths = Vec::new();
         for path in sources.map(canonicalize_or_original) {
             let is_kept = |kept: &DirectoryOptions| canonicalize_or_original(&kept.path) == path;
-            if (self.lookup(&path)?).is_some_and(|record| record.name == name && !record.retired)
+            if self
+                .lookup(&path)?
+                .is_some_and(|record| record.name == name && !record.retired)
                 && !directories.iter().any(is_kept)
                 && !paths.contains(&path)
             {

@@ -83,11 +83,14 @@ pub fn run(options: ReceiveOptions, report: Reporter) -> EngineResult {
         directory
             .disk_errors
             .set_listener(secondary.status.create_notifier());
-        (secondary.start_out_of_band_scan(directory))
+        secondary
+            .start_out_of_band_scan(directory)
             .and_then(|()| spawn_read_only_mount_watchdog(guard, directory, &secondary, &stop))
             .map_err(|err| build_receive_failure(&directory.path, err))?;
     }
-    let probed = (secondary.directories.iter())
+    let probed = secondary
+        .directories
+        .iter()
         .map(|directory| (&*directory.options.path, &directory.meta_dir));
     let probes =
         DiskProbes::new(probed).map_err(|err| build_receive_failure(trees[0].path(), err))?;
@@ -292,7 +295,9 @@ fn handle_request(
             schema: SCHEMA,
             snapshot: false,
             // Skipping the conflict copy affects all directories, so list them all.
-            at_risk: (options.directories.iter())
+            at_risk: options
+                .directories
+                .iter()
                 .filter(|_| dry_run && has_pending_conflict_copy(secondary))
                 .filter_map(|directory| conflict_commands::measure_data_at_risk(&directory.path))
                 .collect(),
@@ -343,7 +348,9 @@ fn has_pending_conflict_copy(secondary: &Secondary) -> bool {
 }
 
 fn list_copy_locations(secondary: &Secondary) -> Vec<CopyLocation<'_>> {
-    (secondary.directories.iter())
+    secondary
+        .directories
+        .iter()
         .map(|directory| CopyLocation {
             options: &directory.options,
             meta_dir: Some(&directory.meta_dir),

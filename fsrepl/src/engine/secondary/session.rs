@@ -152,7 +152,8 @@ impl Secondary {
             reason_code: EngineReason::Waiting.into(),
             cause: None,
         };
-        let is_first_use_since_boot = (identity.as_ref())
+        let is_first_use_since_boot = identity
+            .as_ref()
             .is_some_and(|identity| identity_store.is_unused_since_reboot(identity));
         Arc::new(Secondary {
             sessions_since_boot: is_first_use_since_boot.then(AtomicU64::default),
@@ -301,7 +302,8 @@ impl Secondary {
         change: &IdentityChange,
     ) -> Result<(), IdentityChangeError> {
         let mut identity = self.identity.lock();
-        let identity = (identity.as_mut())
+        let identity = identity
+            .as_mut()
             .filter(|identity| change.applies_to(identity))
             .ok_or(IdentityChangeError::Obsolete)?;
         self.identity_store
@@ -432,12 +434,12 @@ impl Secondary {
         self.count_session();
         let (link, receiver) =
             transport::open_link(stream, self.options.transport, ReaderThread::Fixed)?;
-        let objects = (self
+        let objects = self
             .directories
             .iter()
-            .map(|directory| directory.get_or_open_objects()))
-        .collect::<io::Result<Vec<_>>>()?;
-        let needs_conflict_copy = (self.identity()).is_some_and(|it| it.needs_conflict_copy());
+            .map(|directory| directory.get_or_open_objects())
+            .collect::<io::Result<Vec<_>>>()?;
+        let needs_conflict_copy = self.identity().is_some_and(|it| it.needs_conflict_copy());
         let session_number = self.identity().map_or(0, |identity| identity.session);
         let (timeout, from, admitted) = {
             let current = self.current.lock();
@@ -561,9 +563,13 @@ impl Secondary {
     /// power cut thus reads each block once, instead of once for each digest and again for
     /// the snapshot.
     fn may_have_stale_pages(&self) -> bool {
-        let cache = (self.identity()).and_then(|identity| identity.state.page_cache_state());
-        let is_cache_fresh =
-            (self.sessions_since_boot.as_ref()).is_some_and(|count| count.load(SeqCst) <= 1);
+        let cache = self
+            .identity()
+            .and_then(|identity| identity.state.page_cache_state());
+        let is_cache_fresh = self
+            .sessions_since_boot
+            .as_ref()
+            .is_some_and(|count| count.load(SeqCst) <= 1);
         cache == Some(Cache::Lost) && !is_cache_fresh
     }
 
@@ -616,7 +622,9 @@ impl Secondary {
     }
 
     fn raise_id_high_water(&self, high_water: &[ObjectId]) -> Result<(), RecordError> {
-        (self.directories.iter().zip(high_water))
+        self.directories
+            .iter()
+            .zip(high_water)
             .try_for_each(|(directory, id)| directory.activity_log.raise_id_high_water(*id))
             .map_err(RecordError::ActivityLog)
     }
@@ -775,7 +783,10 @@ impl Secondary {
     /// `None` if that session has ended.
     fn wait_until_applied(&self, session_id: Uuid, seq: u64) -> Option<Arc<Session>> {
         loop {
-            let session = (self.current.lock().as_ref())
+            let session = self
+                .current
+                .lock()
+                .as_ref()
                 .filter(|current| current.session_id == session_id)?
                 .active_session
                 .clone();
@@ -871,8 +882,11 @@ impl SessionObserver for Secondary {
         // The tree is complete and flushed, unless a snapshot has refused a change that no
         // operation waited for, such as a deferred modification time.
         for directory in &self.directories {
-            let writer =
-                (directory.objects.lock().as_ref()).and_then(|open| open.snapshot_writer());
+            let writer = directory
+                .objects
+                .lock()
+                .as_ref()
+                .and_then(|open| open.snapshot_writer());
             if writer.is_some_and(|writer| !writer.make_expendable()) {
                 return Err(RecordError::SnapshotFailed);
             }
@@ -962,7 +976,9 @@ fn spawn_mtime_writer(session: Arc<Session>) -> io::Result<JoinHandle<()>> {
             crate::os::sys::set_timer_slack(LAZY_MTIME_DELAY / 10);
             while !session.wait_for_end(pause) {
                 let seq = session.last_applied_seq();
-                pause = (housekeepers.iter_mut().zip(session.directories()))
+                pause = housekeepers
+                    .iter_mut()
+                    .zip(session.directories())
                     .map(|(housekeeper, directory)| {
                         directory.objects.image_trackers.close_removed();
                         housekeeper.write_mtimes_and_trim_table(&directory.objects, seq)
@@ -1048,18 +1064,18 @@ impl Secondary {
         drop(admission_lock);
         let operation = "cannot restore the pre-resync snapshot";
         let hint = "check the file system of the directory and this node's log";
-        let outcome = (self
+        let outcome = self
             .directories
             .iter()
-            .map(|directory| directory.get_or_open_objects()))
-        .collect::<io::Result<Vec<_>>>()
-        .map_err(|err| Failure::new(FailureKind::Failed, operation, err.to_string(), hint))
-        .and_then(|objects| {
-            rollback::restore_snapshot(&objects, &meta_dirs, &identity, |change| {
-                self.update_identity(change)
-                    .map_err(|err| err.into_failure(operation, hint))
-            })
-        });
+            .map(|directory| directory.get_or_open_objects())
+            .collect::<io::Result<Vec<_>>>()
+            .map_err(|err| Failure::new(FailureKind::Failed, operation, err.to_string(), hint))
+            .and_then(|objects| {
+                rollback::restore_snapshot(&objects, &meta_dirs, &identity, |change| {
+                    self.update_identity(change)
+                        .map_err(|err| err.into_failure(operation, hint))
+                })
+            });
         self.forget_reclaimable_space();
         self.restoring.store(false, SeqCst);
         let report = outcome?;

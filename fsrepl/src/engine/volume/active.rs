@@ -85,8 +85,12 @@ impl ActiveVolume {
                 failure.without_hint()
             ));
         }
-        let activated = (volume.mount_file_system())
-            .and_then(|()| (volume.device.create_node(&spec.device)).map_err(attach_failure));
+        let activated = volume.mount_file_system().and_then(|()| {
+            volume
+                .device
+                .create_node(&spec.device)
+                .map_err(attach_failure)
+        });
         match activated {
             Ok(()) => Ok(volume),
             Err(failure) => {
@@ -151,7 +155,11 @@ impl ActiveVolume {
         }
         let label = dir.open_for_mount().ok().and_then(Label::read);
         let guard = Arc::new(MountGuard::install(&dir, spec.relocation_path.clone())?);
-        let options: Vec<&str> = (spec.options.thin.then_some("discard").into_iter())
+        let options: Vec<&str> = spec
+            .options
+            .thin
+            .then_some("discard")
+            .into_iter()
             .chain(spec.options.mount_options.iter().map(String::as_str))
             .collect();
         filesystem::mount(kind, device, &dir, &options).map_err(|err| {
@@ -169,7 +177,9 @@ impl ActiveVolume {
         guard.keep_replica_mounted(&device.number())?;
         let (events, name) = (self.events.clone(), spec.name.clone());
         let watching = guard.spawn_watcher(move |repair| match repair {
-            Ok(repair) => (events.lock()).add_notice(repair.describe_for_volume(&name, &path)),
+            Ok(repair) => events
+                .lock()
+                .add_notice(repair.describe_for_volume(&name, &path)),
             Err(failure) => events.lock().failure = Some(failure),
         });
         watching.map_err(io_failure)?;
@@ -200,7 +210,8 @@ impl ActiveVolume {
     fn open_any_root(&self) -> Option<OwnedFd> {
         match &self.mount {
             Some(mount) => mount.root.try_clone().ok(),
-            None => (mounts::list_mount_points(&self.device.number()).iter())
+            None => mounts::list_mount_points(&self.device.number())
+                .iter()
                 .find_map(|path| self.open_root(&ResolvedDir::resolve(path).ok()?).ok()),
         }
     }
@@ -305,7 +316,9 @@ impl ActiveVolume {
         }
         let synced = root.map_or(Ok(()), sys::syncfs);
         let flushed = self.device.file().sync_all();
-        (synced.map_err(io::Error::from).and(flushed))
+        synced
+            .map_err(io::Error::from)
+            .and(flushed)
             .map_err(|err| Failure::from_io(self.spec.describe_operation("flush"), &err, ""))
     }
 
@@ -391,7 +404,10 @@ impl ActiveVolume {
         }
         // Only a read-only remount leaves the journal clean, but it fails while files are open for
         // writing.
-        if (self.open_any_root()).is_some_and(|root| set_superblock_flag(root, "ro").is_err()) {
+        if self
+            .open_any_root()
+            .is_some_and(|root| set_superblock_flag(root, "ro").is_err())
+        {
             self.shut_down();
         }
     }

@@ -26,12 +26,16 @@ pub(super) fn find_missing_package(filesystem: Filesystem) -> Option<&'static st
         Filesystem::Ext4 => ("e2fsprogs", &["mkfs.ext4", "e2fsck", "resize2fs"]),
         Filesystem::Xfs => ("xfsprogs", &["mkfs.xfs"]),
     };
-    (tools.iter().any(|name| find_tool(name).is_none())).then_some(package)
+    tools
+        .iter()
+        .any(|name| find_tool(name).is_none())
+        .then_some(package)
 }
 
 fn find_tool(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    (std::env::split_paths(&path).chain(SYSTEM_DIRECTORIES.map(PathBuf::from)))
+    std::env::split_paths(&path)
+        .chain(SYSTEM_DIRECTORIES.map(PathBuf::from))
         .map(|directory| directory.join(name))
         .find(|program| program.is_file())
 }
@@ -198,7 +202,9 @@ pub(super) fn grow(
 /// Since Linux 6.6, an ext4 that has become read-only after an error shows no read-only flag.
 pub(super) fn count_errors(device: &LoopDevice) -> u64 {
     let text = fs::read_to_string(format!("/sys/fs/ext4/{}/errors_count", device.name()));
-    (text.ok().and_then(|text| text.trim().parse().ok())).unwrap_or(0)
+    text.ok()
+        .and_then(|text| text.trim().parse().ok())
+        .unwrap_or(0)
 }
 
 /// Returns true if the mounted file system sends no flushes. Only ext4 has such an option.

@@ -85,9 +85,9 @@ impl VolumeServer {
                 encode_response(self.active.write().insert(volume).probe()?)
             }
             HelperRequest::Probe {} => encode_response(self.with_volume(ActiveVolume::probe)?),
-            HelperRequest::Flush {} => {
-                (self.with_volume(ActiveVolume::flush)).and_then(encode_response)
-            }
+            HelperRequest::Flush {} => self
+                .with_volume(ActiveVolume::flush)
+                .and_then(encode_response),
             HelperRequest::Grow(request) => {
                 encode_response(self.with_volume(|volume| volume.grow(request))?)
             }

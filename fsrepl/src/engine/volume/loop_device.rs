@@ -101,7 +101,10 @@ impl LoopDevice {
 
     /// Returns true if a file system or a stacked device has opened the device exclusively.
     pub fn is_claimed(&self) -> bool {
-        let opened = (File::options().read(true).custom_flags(libc::O_EXCL)).open(self.path());
+        let opened = File::options()
+            .read(true)
+            .custom_flags(libc::O_EXCL)
+            .open(self.path());
         opened.is_err_and(|err| err.kind() == io::ErrorKind::ResourceBusy)
     }
 

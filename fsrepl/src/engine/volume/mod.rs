@@ -125,7 +125,9 @@ impl Volume {
         })?;
         let namespace = File::open("/proc/self/ns/mnt").map_err(|err| helper.build_failure(err))?;
         Ok(Some(Arc::new(Volume {
-            root: (tree.duplicate_root_fd()).map_err(|err| helper.build_failure(err))?,
+            root: tree
+                .duplicate_root_fd()
+                .map_err(|err| helper.build_failure(err))?,
             helper,
             last_probe: Mutex::default(),
             _mount_namespace: namespace,
@@ -144,11 +146,15 @@ impl Volume {
             .call_while(HelperRequest::Activate {}, || fail_if_stopped(helper, stop))
             .inspect_err(|_| self.abandon(stop))?;
         let report = self.add_allocation(report);
-        (report.notices.iter()).for_each(|text| on_event(VolumeEvent::Notice(text.clone())));
+        report
+            .notices
+            .iter()
+            .for_each(|text| on_event(VolumeEvent::Notice(text.clone())));
         *self.last_probe.lock() = Some((report, Instant::now()));
         let volume = self.clone();
         let thread = std::thread::Builder::new().name("volume".into());
-        (thread.spawn(move || volume.probe_while_active(on_event)))
+        thread
+            .spawn(move || volume.probe_while_active(on_event))
             .map(drop)
             .map_err(|err| helper.build_failure(err))
     }
@@ -156,7 +162,8 @@ impl Volume {
     fn probe_while_active(&self, on_event: impl Fn(VolumeEvent)) {
         loop {
             std::thread::sleep(VOLUME_PROBE_INTERVAL);
-            let result = (self.helper)
+            let result = self
+                .helper
                 .call(&HelperRequest::Probe {}, VOLUME_REQUEST_TIMEOUT)
                 .map(|report| self.add_allocation(report));
             match (self.last_probe.lock().as_mut(), &result) {
@@ -185,7 +192,10 @@ impl Volume {
 
     /// Returns the state at the latest probe, or `None` if the volume is not active. Never blocks.
     pub fn status(&self) -> Option<VolumeStatus> {
-        (self.last_probe.lock().as_ref()).map(|(report, _)| report.status.clone())
+        self.last_probe
+            .lock()
+            .as_ref()
+            .map(|(report, _)| report.status.clone())
     }
 
     /// Returns the result of the latest probe. Never blocks.
@@ -194,7 +204,11 @@ impl Volume {
             is_full: report.is_full,
             blocked: at.elapsed().saturating_sub(VOLUME_PROBE_INTERVAL),
         };
-        (self.last_probe.lock().as_ref().map(to_health)).unwrap_or_default()
+        self.last_probe
+            .lock()
+            .as_ref()
+            .map(to_health)
+            .unwrap_or_default()
     }
 
     /// Writes all data that the kernel caches above the volume to both nodes.
@@ -204,8 +218,9 @@ impl Volume {
 
     /// Grows the volume and its file system while they are in use.
     pub fn grow(&self, request: GrowRequest) -> Result<GrowResponse, Failure> {
-        let response: GrowResponse =
-            (self.helper).call(&HelperRequest::Grow(request), SYNC_TIMEOUT)?;
+        let response: GrowResponse = self
+            .helper
+            .call(&HelperRequest::Grow(request), SYNC_TIMEOUT)?;
         if let Some((report, _)) = self.last_probe.lock().as_mut().filter(|_| !request.dry_run) {
             report.status.size = response.size;
         }
@@ -243,7 +258,7 @@ impl Volume {
             let reason = format!("the unmount made no progress for {VOLUME_STALL_TIMEOUT:?}");
             Err(self.helper.build_failure(reason))
         };
-        (self.helper)
+        self.helper
             .call_while(HelperRequest::Deactivate {}, require_progress)
             .inspect_err(|_| self.abandon(stop))
     }
@@ -310,23 +325,25 @@ fn fail_if_stopped(helper: &HelperClient, stop: &StopSignal) -> EngineResult {
 /// Returns an unused image beside `directory`, if that is a default directory. Their parent is
 /// named after the module.
 fn find_orphaned_image(options: &MountOptions, directory: &Path) -> Option<PathBuf> {
-    let parent = (directory.parent()).filter(|parent| parent.ends_with(&options.name))?;
-    (fs::read_dir(parent)
+    let parent = directory
+        .parent()
+        .filter(|parent| parent.ends_with(&options.name))?;
+    fs::read_dir(parent)
         .ok()?
         .flatten()
-        .map(|entry| entry.path()))
-    .filter(|path| {
-        options
-            .directories
-            .iter()
-            .all(|directory| directory.path != *path)
-    })
-    .map(|path| path.join(IMAGE_FILE))
-    .find(|image| {
-        image
-            .try_exists()
-            .unwrap_or_else(|err| crate::os::sys::is_media_error(&err))
-    })
+        .map(|entry| entry.path())
+        .filter(|path| {
+            options
+                .directories
+                .iter()
+                .all(|directory| directory.path != *path)
+        })
+        .map(|path| path.join(IMAGE_FILE))
+        .find(|image| {
+            image
+                .try_exists()
+                .unwrap_or_else(|err| crate::os::sys::is_media_error(&err))
+        })
 }
 
 fn build_spec(
@@ -354,11 +371,15 @@ fn build_spec(
         orphaned_image: find_orphaned_image(options, &options.directories[index].path),
     };
     // The engine would wait for itself if one of its files were inside the volume.
-    let engine_paths = (options.directories.iter().map(|directory| &directory.path))
+    let engine_paths = options
+        .directories
+        .iter()
+        .map(|directory| &directory.path)
         .chain([&dirs.run, &dirs.state])
         .filter_map(|path| path.canonicalize().ok());
     let volume_paths = [&volume.mount, &volume.copy_from].map(|path| {
-        (path.as_ref()).map(|path| path.canonicalize().unwrap_or_else(|_| path.clone()))
+        path.as_ref()
+            .map(|path| path.canonicalize().unwrap_or_else(|_| path.clone()))
     });
     for used in engine_paths {
         let mut paths = volume_paths.iter().flatten();

@@ -128,7 +128,8 @@ impl Index {
     /// Returns the saved ranges of a file that end after `offset`, each with its start.
     fn ranges_from(&self, inode: u64, offset: u64) -> impl Iterator<Item = (u64, SavedRange)> {
         let before = self.ranges.range((inode, 0)..(inode, offset)).next_back();
-        (before.into_iter())
+        before
+            .into_iter()
             .chain(self.ranges.range((inode, offset)..=(inode, u64::MAX)))
             .map(|(&(_, start), &range)| (start, range))
             .filter(move |(_, range)| range.end > offset)
@@ -288,8 +289,10 @@ impl FrozenTree {
             )
             .and_then(|entry| identify(entry.as_fd()));
             let index = self.update_index()?;
-            let saved =
-                (index.entries.get(&dir.inode)).and_then(|names| names.get(name.to_bytes()));
+            let saved = index
+                .entries
+                .get(&dir.inode)
+                .and_then(|names| names.get(name.to_bytes()));
             match (saved, live) {
                 (Some(saved), _) => Ok(saved.as_ref().map(to_frozen_object).transpose()?),
                 (None, Err(Errno::NOENT | Errno::NAMETOOLONG)) => Ok(None),
@@ -328,7 +331,8 @@ impl FrozenTree {
                     (object.inode, Ok(FileType::from_raw_mode(stat.st_mode))),
                 );
             }
-            (entries.into_iter())
+            entries
+                .into_iter()
                 .filter(|(name, _)| name != b"." && name != b".." && !self.is_hidden(dir, name))
                 .map(|(name, (inode, kind))| {
                     let name = CString::new(name).map_err(io::Error::from)?;
@@ -368,7 +372,9 @@ impl FrozenTree {
                 offset + sys::read_fully(file.live.as_fd(), offset, &mut data)? as u64;
             // After a failed writeback, the disk returns older data.
             sys::take_writeback_error(&file.live)?;
-            let saved: Vec<_> = (self.update_index()?.ranges_from(file.inode, offset))
+            let saved: Vec<_> = self
+                .update_index()?
+                .ranges_from(file.inode, offset)
                 .take_while(|(start, _)| *start < end)
                 .collect();
             for (start, range) in saved {
@@ -398,7 +404,9 @@ impl FrozenTree {
     pub fn find_next_data(&self, file: &FrozenFile, offset: u64) -> Result<Option<u64>, ViewError> {
         self.query(|| {
             let live = sys::find_next_data(&file.live, offset)?;
-            let saved = (self.update_index()?.ranges_from(file.inode, offset))
+            let saved = self
+                .update_index()?
+                .ranges_from(file.inode, offset)
                 .find(|(_, range)| range.record.is_some())
                 .map(|(start, _)| start.max(offset));
             Ok(live

@@ -588,11 +588,15 @@ impl LogReader {
 
     /// Returns the complete record at offset `at`, and its verified payload.
     pub fn read_record_and_payload(&self, at: u64) -> io::Result<(UndoRecord, Vec<u8>)> {
-        let (record, (from, length), _) = (self.0.read_record_at(at, self.length()?)?)
+        let (record, (from, length), _) = self
+            .0
+            .read_record_at(at, self.length()?)?
             .ok_or_else(|| corrupt_log_error("a record is invalid"))?;
         let (mut payload, mut expected) = (vec![0; length as usize], [0; DIGEST]);
         self.0.file.read_exact_at(&mut payload, from)?;
-        (self.0.file).read_exact_at(&mut expected, at + (HEAD - DIGEST) as u64)?;
+        self.0
+            .file
+            .read_exact_at(&mut expected, at + (HEAD - DIGEST) as u64)?;
         if self.0.compute_payload_digest(at, &payload) != expected {
             return Err(corrupt_log_error("checksum mismatch in saved content"));
         }

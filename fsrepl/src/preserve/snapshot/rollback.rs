@@ -173,7 +173,9 @@ pub fn roll_back(root: BorrowedFd<'_>, meta_dir: &OwnedFd) -> io::Result<Rollbac
     rollback.delete_new_entries(&saved.names)?;
     rollback.restore_directory_entries(&saved.names)?;
     let emptied = rollback.empty_leftover_files(meta_dir)?;
-    (saved.attributes).retain(|attributes| !emptied.contains(&attributes.object.inode));
+    saved
+        .attributes
+        .retain(|attributes| !emptied.contains(&attributes.object.inode));
     for pass in [ContentPass::ReleaseSpace, ContentPass::WriteData] {
         rollback.restore_content(&saved, &log, pass)?;
     }

@@ -120,7 +120,9 @@ fn read_view(
         }
         _ => {}
     }
-    let xattrs = (tree.read_xattrs(object)?.into_iter())
+    let xattrs = tree
+        .read_xattrs(object)?
+        .into_iter()
         .map(|(name, value)| (name.into_vec(), value.into_vec()));
     model.insert(
         path.to_owned(),

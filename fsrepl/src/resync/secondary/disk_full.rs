@@ -73,7 +73,9 @@ impl ResyncTarget {
         for (id, create) in &part.entries {
             // A file that was replaced under the same name is absent on the primary too.
             let path = validate_name_in(dir.id, &create.name)?;
-            let present = (self.unlisted.get(&create.name[..]))
+            let present = self
+                .unlisted
+                .get(&create.name[..])
                 .and_then(|inode| id_of_entry(objects, dir.as_fd(), &path, *inode));
             if present.is_none_or(|present| present == *id) {
                 self.unlisted.remove(&create.name[..]);

@@ -293,7 +293,10 @@ impl Filesystem for ViewFilesystem {
     }
 
     fn readlink(&self, _request: &Request, ino: INodeNo, reply: ReplyData) {
-        match (self.get_node(ino)).and_then(|node| self.report(self.tree.read_link(&node.object))) {
+        match self
+            .get_node(ino)
+            .and_then(|node| self.report(self.tree.read_link(&node.object)))
+        {
             Ok(target) => reply.data(target.as_bytes()),
             Err(err) => reply.error(err),
         }
@@ -307,8 +310,9 @@ impl Filesystem for ViewFilesystem {
         _kill_suid_gid: bool,
         reply: ReplyOpen,
     ) {
-        let file =
-            (self.get_node(ino)).and_then(|node| self.report(self.tree.open_file(&node.object)));
+        let file = self
+            .get_node(ino)
+            .and_then(|node| self.report(self.tree.open_file(&node.object)));
         self.reply_opened(file.map(OpenObject::File), reply);
     }
 
@@ -469,7 +473,8 @@ impl Filesystem for ViewFilesystem {
     fn listxattr(&self, request: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
         let is_root = request.uid() == Some(0);
         let names = self.read_xattrs(ino).map(|xattrs| {
-            (xattrs.into_iter())
+            xattrs
+                .into_iter()
                 .filter(|(name, _)| is_root || !name.starts_with(b"trusted."))
                 .flat_map(|(name, _)| name.into_iter().chain([0]))
                 .collect()
@@ -487,7 +492,9 @@ impl Filesystem for ViewFilesystem {
         reply: ReplyLseek,
     ) {
         let position = self.with_file(handle, |file| {
-            let offset = (u64::try_from(offset).ok()).filter(|offset| *offset < file.size());
+            let offset = u64::try_from(offset)
+                .ok()
+                .filter(|offset| *offset < file.size());
             match (offset.ok_or(Errno::ENXIO)?, whence) {
                 // Written ranges would count as holes.
                 _ if self.scratch.is_some() => Err(Errno::ENOSYS),

@@ -83,12 +83,16 @@ fn run_command(
         format!("enter {} in the view", working_directory.display()),
         "start the backup from another directory",
     ))?;
-    let (program, args) = (command.split_first())
+    let (program, args) = command
+        .split_first()
         .ok_or_else(|| describe_failure("run the command", "")("it is empty"))?;
     let hint = "check that the program is installed on both nodes";
     // A process that the command leaves behind then remains a descendant of this one.
     set_child_subreaper(Some(getpid())).map_err(describe_failure("become a subreaper", ""))?;
-    let child = (Command::new(program).args(args).stdin(stdin).spawn())
+    let child = Command::new(program)
+        .args(args)
+        .stdin(stdin)
+        .spawn()
         .map_err(describe_failure(format!("run {}", program.display()), hint))?;
     let channel = channel.clone();
     let watcher = std::thread::Builder::new().spawn(move || {
@@ -120,7 +124,8 @@ fn wait_for_child(child: Pid) -> io::Result<WaitStatus> {
 fn mount_view(channel: &Channel, volumes: &mut Vec<VolumeView>) -> Result<OwnedFd, Report> {
     let mut node_directories = BTreeSet::new();
     loop {
-        let (instruction, fd) = (channel.receive())
+        let (instruction, fd) = channel
+            .receive()
             .and_then(|received| match received {
                 Some((instruction, Some(fd))) => Ok((instruction, fd)),
                 _ => Err(io::ErrorKind::UnexpectedEof.into()),
@@ -197,7 +202,8 @@ fn is_descendant(pid: Pid) -> bool {
         Pid::from_raw(parent.trim().parse().ok()?)
     };
     // The limit ends a cycle, which reused IDs could produce.
-    (std::iter::successors(read_parent(&pid), read_parent).take(MAX_ANCESTORS))
+    std::iter::successors(read_parent(&pid), read_parent)
+        .take(MAX_ANCESTORS)
         .any(|ancestor| ancestor == getpid())
 }
 
@@ -209,7 +215,10 @@ fn signal_other_processes(signal: Option<Signal>) -> usize {
     let Some(own) = read_namespace(getpid()) else {
         return 0;
     };
-    (std::fs::read_dir("/proc").into_iter().flatten().flatten())
+    std::fs::read_dir("/proc")
+        .into_iter()
+        .flatten()
+        .flatten()
         .filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?))
         .filter(|pid| *pid != getpid())
         // Open the process first, so that a reused ID cannot receive the signal.

@@ -185,7 +185,9 @@ fn spawn_helper(
     view: &FreezeResponse,
     channel: Channel,
 ) -> io::Result<Child> {
-    let paths: Vec<_> = (view.directories.iter())
+    let paths: Vec<_> = view
+        .directories
+        .iter()
         .map(|directory| {
             directory
                 .volume_mount_point()

@@ -44,8 +44,11 @@ impl Scratch {
         let end = offset + data.len() as u64;
         let written = self.written.lock();
         let mut at = offset;
-        for (from, to) in
-            (written.0.find_missing_ranges(offset, end).into_iter()).chain([(end, end)])
+        for (from, to) in written
+            .0
+            .find_missing_ranges(offset, end)
+            .into_iter()
+            .chain([(end, end)])
         {
             let part = &mut data[(at - offset) as usize..(from - offset) as usize];
             self.file.read_exact_at(part, at)?;

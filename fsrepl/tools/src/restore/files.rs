@@ -60,8 +60,9 @@ pub(super) fn open_work_area(root: &File) -> io::Result<File> {
 /// the last component.
 pub(super) fn open_parent<'a>(root: &File, path: &'a Path) -> io::Result<(File, &'a OsStr)> {
     let (parents, name) = path.parent().zip(path.file_name()).ok_or(Errno::INVAL)?;
-    let parent =
-        (parents.iter()).try_fold(root.try_clone()?, |dir, name| open_subdirectory(&dir, name))?;
+    let parent = parents
+        .iter()
+        .try_fold(root.try_clone()?, |dir, name| open_subdirectory(&dir, name))?;
     Ok((parent, name))
 }
 

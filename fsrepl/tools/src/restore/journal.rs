@@ -25,8 +25,9 @@ impl Target {
     /// Returns the target for the absolute `path`, or `None` if that is in none of `roots`,
     /// contains `..`, or has a reserved name.
     pub fn find(roots: &[PathBuf], path: &Path) -> Option<Target> {
-        let (root, below) =
-            (roots.iter()).find_map(|root| Some((root, path.strip_prefix(root).ok()?)))?;
+        let (root, below) = roots
+            .iter()
+            .find_map(|root| Some((root, path.strip_prefix(root).ok()?)))?;
         let target = Target {
             root: root.clone(),
             path: below.components().collect(),
@@ -35,7 +36,9 @@ impl Target {
     }
 
     fn is_valid(&self) -> bool {
-        (self.path.components()).all(|part| matches!(part, Component::Normal(_)))
+        self.path
+            .components()
+            .all(|part| matches!(part, Component::Normal(_)))
             && !super::RESERVED_NAMES
                 .iter()
                 .any(|name| self.path.starts_with(name))
@@ -117,12 +120,17 @@ impl Journal {
     /// Returns the operation that was completed last, unless its files have been discarded.
     pub fn find_last_completed(&self) -> Option<&Operation> {
         // Every operation receives a new outgoing slot, and slot numbers only increase.
-        (self.restores.iter().chain(&self.undos)).max_by_key(|operation| operation.outgoing)
+        self.restores
+            .iter()
+            .chain(&self.undos)
+            .max_by_key(|operation| operation.outgoing)
     }
 
     /// Returns true if the pending `operation` installs preserved files, and not those of a backup.
     pub(super) fn is_reversal(&self, operation: &Operation) -> bool {
-        (self.restores.iter().chain(&self.undos))
+        self.restores
+            .iter()
+            .chain(&self.undos)
             .any(|recorded| recorded.outgoing == operation.incoming)
     }
 

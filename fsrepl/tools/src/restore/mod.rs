@@ -207,8 +207,10 @@ impl Restorer {
 
     /// Deletes an incomplete copy. Does nothing once files are being replaced.
     pub fn cancel_copy(&mut self, host: &mut dyn Host) -> io::Result<()> {
-        let Some(operation) =
-            (self.journal.pending).take_if(|pending| pending.phase == Phase::Copying)
+        let Some(operation) = self
+            .journal
+            .pending
+            .take_if(|pending| pending.phase == Phase::Copying)
         else {
             return Ok(());
         };
@@ -287,10 +289,14 @@ impl Restorer {
                 return Err(io::Error::other(obstacle));
             }
         }
-        (operation.targets.iter().enumerate()).try_for_each(|(index, target)| {
-            self.move_target(target, index, Move::Into(operation.outgoing))
-                .map_err(add_path_to_error("preserve", &target.full_path()))
-        })
+        operation
+            .targets
+            .iter()
+            .enumerate()
+            .try_for_each(|(index, target)| {
+                self.move_target(target, index, Move::Into(operation.outgoing))
+                    .map_err(add_path_to_error("preserve", &target.full_path()))
+            })
     }
 
     /// Moves the preserved targets back, and ends `operation`. After a crash, the journal still has
@@ -338,7 +344,7 @@ impl Restorer {
         ) = Default::default();
         self.flush(host)?;
         for area in self.areas.values() {
-            (fs::read_dir(fd_path(&area.work))?)
+            fs::read_dir(fd_path(&area.work))?
                 .try_for_each(|entry| files::remove_if_present(&entry?.path()))?;
         }
         let slot = self.allocate_slot()?;
@@ -354,7 +360,8 @@ impl Restorer {
     pub fn discard_preserved_files(mut self, host: &mut dyn Host) -> io::Result<()> {
         // A partly deleted slot must never be installed.
         self.forget_operations(host)?;
-        (self.areas.values())
+        self.areas
+            .values()
             .try_for_each(|area| files::remove_if_present(&fd_path(&area.root).join(RESTORE_DIR)))
     }
 
@@ -390,7 +397,8 @@ impl Restorer {
     }
 
     fn area(&self, target: &Target) -> io::Result<&Area> {
-        (self.areas.get(&target.root))
+        self.areas
+            .get(&target.root)
             .ok_or_else(|| io::Error::other(Obstacle::RemovedRoot(target.root.clone())))
     }
 
@@ -421,7 +429,7 @@ impl Restorer {
     }
 
     fn remove_slot(&self, slot: u32) -> io::Result<()> {
-        (self.areas.values()).try_for_each(|area| {
+        self.areas.values().try_for_each(|area| {
             files::remove_if_present(&fd_path(&area.work).join(slot.to_string()))
         })
     }
@@ -451,7 +459,9 @@ impl Restorer {
 
     fn flush(&self, host: &mut dyn Host) -> io::Result<()> {
         // The file system of a volume has a cache of its own.
-        (self.areas.values()).try_for_each(|area| fsrepl::io::flush_file_system(&area.root))?;
+        self.areas
+            .values()
+            .try_for_each(|area| fsrepl::io::flush_file_system(&area.root))?;
         host.flush()
     }
 }

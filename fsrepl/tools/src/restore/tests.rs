@@ -71,10 +71,10 @@ impl Fixture {
 
     fn find_targets(&self, paths: &[&str]) -> Vec<Target> {
         let base = self.roots[0].parent().unwrap();
-        (paths
+        paths
             .iter()
-            .map(|path| Target::find(&self.roots, &base.join(path)).unwrap()))
-        .collect()
+            .map(|path| Target::find(&self.roots, &base.join(path)).unwrap())
+            .collect()
     }
 
     /// Continues or repeats a restore, as the command does.

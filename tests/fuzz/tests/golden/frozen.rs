@@ -82,12 +82,15 @@ fn fixtures_of_releases_are_unmodified() {
 /// Returns true if `new` equals `old`, except for additional keys.
 fn is_extension_of(new: &Value, old: &Value) -> bool {
     match (new, old) {
-        (Value::Object(new), Value::Object(old)) => {
-            (old.iter()).all(|(key, old)| new.get(key).is_some_and(|new| is_extension_of(new, old)))
-        }
+        (Value::Object(new), Value::Object(old)) => old
+            .iter()
+            .all(|(key, old)| new.get(key).is_some_and(|new| is_extension_of(new, old))),
         (Value::Array(new), Value::Array(old)) => {
             new.len() == old.len()
-                && (new.iter().zip(old)).all(|(new, old)| is_extension_of(new, old))
+                && new
+                    .iter()
+                    .zip(old)
+                    .all(|(new, old)| is_extension_of(new, old))
         }
         _ => new == old,
     }

@@ -115,7 +115,10 @@ impl Rig {
         let status = self.site.nodes[node]
             .send_daemon_request_with_timeout("status", &json!({}), STATUS_TIMEOUT)
             .unwrap_or(Value::Null);
-        (status["conditions"].as_array().into_iter().flatten())
+        status["conditions"]
+            .as_array()
+            .into_iter()
+            .flatten()
             .filter(|entry| entry["level"] != "ok")
             .filter_map(|entry| entry["code"].as_str().map(str::to_owned))
             .collect()

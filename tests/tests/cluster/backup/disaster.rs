@@ -45,13 +45,13 @@ fn service_starts_on_a_new_machine_from_the_last_complete_backup() {
                 -addext subjectAltName=IP:10.77.0.9 -keyout restic/server.key -out \
                     restic/server.crt",
         );
-        let mut server = (site
+        let mut server = site
             .hub
             .command("sh")
-            .args(["-c", &format!("exec {}", serve.trim())]))
-        .stdin(Stdio::null())
-        .spawn()
-        .expect("start the backup server");
+            .args(["-c", &format!("exec {}", serve.trim())])
+            .stdin(Stdio::null())
+            .spawn()
+            .expect("start the backup server");
         let environment = read_block("RESTIC_REPOSITORY=")
             .replace("backup.example.com", "10.77.0.9")
             .replace("ACCESS_PASSWORD", "access");

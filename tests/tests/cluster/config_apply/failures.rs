@@ -235,7 +235,10 @@ fn module_that_stops_after_the_command_has_ended_starts_again() {
         tests::hosts::send_signal(application, Signal::KILL);
 
         let is_restarted = || {
-            (bench.site.nodes.iter())
+            bench
+                .site
+                .nodes
+                .iter()
                 .find_map(|node| node.application_pid().filter(|pid| *pid != application))
         };
         assert!(poll_until_some(REACTION_TIMEOUT, is_restarted).is_some());

@@ -85,7 +85,10 @@ impl Bench {
 
     /// Returns the PIDs of the engine and the application on each node.
     fn list_pids(&self) -> [(Option<i32>, Option<i32>); 2] {
-        (self.site.nodes.each_ref()).map(|node| (node.engine_pid(), node.application_pid()))
+        self.site
+            .nodes
+            .each_ref()
+            .map(|node| (node.engine_pid(), node.application_pid()))
     }
 
     /// Reboots the secondary, powers the primary off, and checks that nothing was lost.
@@ -100,8 +103,10 @@ impl Bench {
     }
 
     fn assert_takeover_by(self, index: usize) {
-        (self.clients).wait_for_acks_from(self.site.nodes[index].name, 100, WORK_TIMEOUT);
-        (self.site).assert_acked_writes_present(index, &self.clients.stop());
+        self.clients
+            .wait_for_acks_from(self.site.nodes[index].name, 100, WORK_TIMEOUT);
+        self.site
+            .assert_acked_writes_present(index, &self.clients.stop());
     }
 }
 

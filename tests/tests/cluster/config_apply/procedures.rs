@@ -375,7 +375,8 @@ fn address_in_use_is_refused_and_a_removal_needs_confirmation() {
         };
         let add_address = |node: &Node, address: &str| {
             let interface = node.interface_name(0);
-            (node.host).run(["ip", "address", "add", address, "dev", &interface]);
+            node.host
+                .run(["ip", "address", "add", address, "dev", &interface]);
         };
         add_address(a, "192.0.2.1/24");
         add_address(b, "192.0.2.2/24");

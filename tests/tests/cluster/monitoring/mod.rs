@@ -66,7 +66,9 @@ fn every_alert_is_tested_and_documented_and_names_existing_reason_codes() {
     let tests = include_str!("alerts.test.yml");
     let manual = include_str!("../../../../docs/monitoring.md");
     let list_alerts = |text| -> BTreeSet<&str> {
-        (split_identifiers(text).filter(|name| name.starts_with("Understudy"))).collect()
+        split_identifiers(text)
+            .filter(|name| name.starts_with("Understudy"))
+            .collect()
     };
     assert_eq!(list_alerts(RULES), list_alerts(tests));
     assert_eq!(list_alerts(RULES), list_alerts(manual));
@@ -118,8 +120,9 @@ fn list_dashboard_queries() -> Vec<String> {
     let items = |list: &Value| list.as_array().expect("a list").clone();
     let text = |value: &Value| value.as_str().expect("a query").to_owned();
     let panels = items(&dashboard["panels"]).into_iter();
-    let of_panels =
-        (panels.flat_map(|panel| items(&panel["targets"]))).map(|target| text(&target["expr"]));
+    let of_panels = panels
+        .flat_map(|panel| items(&panel["targets"]))
+        .map(|target| text(&target["expr"]));
     let variables = items(&dashboard["templating"]["list"]).into_iter();
     let of_variables = variables.filter_map(|variable| {
         let query = text(&variable["query"]);
@@ -128,7 +131,9 @@ fn list_dashboard_queries() -> Vec<String> {
         Some(format!("{series} unless on ({label}) vector(1)"))
     });
     let expand = |query: String| {
-        (query.replace("$job", "understudy").replace("$module", ".*"))
+        query
+            .replace("$job", "understudy")
+            .replace("$module", ".*")
             .replace("$__rate_interval", "1m")
     };
     of_panels.chain(of_variables).map(expand).collect()

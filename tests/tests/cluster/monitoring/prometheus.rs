@@ -60,7 +60,8 @@ impl<'a> Prometheus<'a> {
         let config = dir.join("prometheus.yml");
         fs::write(&config, intervals.to_owned() + &adapt("yaml")).expect("write the file");
         let log = dir.join("log");
-        let launcher = (hub.command("prometheus"))
+        let launcher = hub
+            .command("prometheus")
             .arg(format!("--config.file={}", config.display()))
             .arg(format!("--storage.tsdb.path={}/data", dir.display()))
             .arg(format!("--web.listen-address={ADDRESS}"))

@@ -102,7 +102,10 @@ fn survive_full_disk(name: &str, full: usize) {
             assert!(found == content, "{name} differs");
         }
         site.stop_module_on_both_nodes();
-        let [a, b] = (site.nodes.each_ref()).map(|node| node.backing_dir().join("images/image"));
+        let [a, b] = site
+            .nodes
+            .each_ref()
+            .map(|node| node.backing_dir().join("images/image"));
         assert!(fs::read(a).expect("read the image") == fs::read(b).expect("read the image"));
         run_shell(&site.nodes[full], &format!("e2fsck -fn {images}/image"));
     });

@@ -23,7 +23,9 @@ fn build_record(number: u64) -> Vec<u8> {
 
 fn count_valid_records(content: &[u8]) -> u64 {
     let records = content.chunks(RECORD_BYTES).zip(0..);
-    (records.take_while(|(record, number)| *record == build_record(*number))).count() as u64
+    records
+        .take_while(|(record, number)| *record == build_record(*number))
+        .count() as u64
 }
 
 #[test]
@@ -47,8 +49,12 @@ impl VolumeLoad {
     fn start(node: &Node) -> VolumeLoad {
         let dir = node.data[0].display();
         let script = format!("cd {dir}; head -c 300000 /dev/zero > unflushed; exec sleep 9999");
-        let holder =
-            (node.host.command("sh").args(["-c", &script]).spawn()).expect("start a shell");
+        let holder = node
+            .host
+            .command("sh")
+            .args(["-c", &script])
+            .spawn()
+            .expect("start a shell");
         let mut file =
             fs::File::create(node.mounted_dir().join("records")).expect("create the record file");
         let flushed = Arc::new(AtomicU64::new(0));
@@ -96,10 +102,10 @@ fn wait_until(event: &str, mut is_done: impl FnMut() -> bool) {
 
 fn find_helper_pid(node: &Node) -> i32 {
     let mut processes = node.host.processes().into_iter();
-    (processes
+    processes
         .find(|(_, command)| command.contains("volume-helper"))
-        .expect("the helper is running"))
-    .0
+        .expect("the helper is running")
+        .0
 }
 
 #[derive(Clone, Copy, Debug)]

@@ -50,7 +50,7 @@ fn directory_moves_into_a_volume_that_keeps_unflushed_writes_at_a_swap() {
         assert_eq!(refused.kind(), ErrorKind::ReadOnlyFilesystem);
 
         // One process uses the volume, and another only has a copy of its mount.
-        let spawn = |script: String| (a.host.command("sh").args(["-c", &script]).spawn()).unwrap();
+        let spawn = |script: String| a.host.command("sh").args(["-c", &script]).spawn().unwrap();
         let mut user = spawn(format!("cd {dir} && exec sleep 600"));
         let mut bystander = spawn("exec unshare --mount sleep 600".to_owned());
         let clients = site.start_clients("v-swap");
@@ -384,10 +384,10 @@ fn one_of_two_directories_moves_into_a_volume_only_once() {
             a.data[0].display()
         );
         let output = run(a, &create);
-        let steps: Vec<_> = (output
+        let steps: Vec<_> = output
             .lines()
-            .filter_map(|line| line.strip_prefix("  understudy ")))
-        .collect();
+            .filter_map(|line| line.strip_prefix("  understudy "))
+            .collect();
         assert_eq!(steps, ["config apply", &format!("start {MODULE}")]);
         steps.iter().for_each(|step| drop(run(a, step)));
         site.wait_in_sync_with_primary(0);

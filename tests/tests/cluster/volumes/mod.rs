@@ -68,7 +68,10 @@ impl IdleProcess {
     fn start(node: &Node, wrapper: &str, script: &str) -> IdleProcess {
         let script = format!("exec {wrapper} sh -ec '{script}; echo; exec cat'");
         let mut shell = node.host.command("sh");
-        (shell.args(["-c", &script]).stdin(Stdio::piped())).stdout(Stdio::piped());
+        shell
+            .args(["-c", &script])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped());
         let mut child = shell.spawn().expect("start a shell");
         let output = child.stdout.as_mut().expect("the output is piped");
         output.read_exact(&mut [0]).expect(&script);
@@ -119,12 +122,16 @@ fn wait_for_new_primary(site: &Site, failed_engine: Option<i32>) -> usize {
 }
 
 fn module_file(node: &Node) -> PathBuf {
-    (node.host.dir).join(format!("config/modules/{MODULE}/module.toml"))
+    node.host
+        .dir
+        .join(format!("config/modules/{MODULE}/module.toml"))
 }
 
 /// Returns the image on the node's disk, bypassing its mounts.
 fn image_path(node: &Node, volume: &str) -> PathBuf {
-    (node.host.dir).join(format!("state/volumes/{MODULE}/{volume}/image"))
+    node.host
+        .dir
+        .join(format!("state/volumes/{MODULE}/{volume}/image"))
 }
 
 fn device_path(node: &Node, volume: &str) -> PathBuf {

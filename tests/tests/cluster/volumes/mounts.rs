@@ -197,7 +197,7 @@ pub(super) fn share_mount_point(node: &Node, is_killed: bool) {
     // From now on, the kernel shows the image as `/image`, which could belong to any volume.
     run_shell(node, &format!("umount --lazy {dir}/one"));
     let assert_refused = || {
-        let output = (node.host).try_run(["sh", "-c", &build_command("two")]);
+        let output = node.host.try_run(["sh", "-c", &build_command("two")]);
         let error = String::from_utf8_lossy(&output.stderr);
         assert!(error.contains("/one is mounted on"), "{error}");
         assert_eq!(read_source(), source);

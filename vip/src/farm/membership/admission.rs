@@ -28,7 +28,9 @@ impl Membership {
     /// Returns the servers that are configured locally, in force, or in the membership map.
     pub fn list_current_servers(&self) -> Members {
         let seated = self.map.as_ref().map(|map| map.live_members());
-        (self.configured.shares.members())
+        self.configured
+            .shares
+            .members()
             .union(self.parameters_in_force().shares.members())
             .union(seated.unwrap_or_default())
     }
@@ -86,14 +88,26 @@ impl Membership {
 
     /// Returns the numbers that must not be given to another server.
     pub(super) fn list_numbers_in_use(&self, now: Duration) -> Members {
-        let reachable = (self.peers.iter())
+        let reachable = self
+            .peers
+            .iter()
             .filter(|(member, _)| self.is_reachable(**member, now))
             .flat_map(|(member, peer)| [*member, peer.loaded.by.0].into_iter().chain(peer.lowest));
         let list_plan_servers = |plan: &Plan| -> Members {
-            (plan.joined.keys().copied().chain([plan.stamp.by.0])).collect()
+            plan.joined
+                .keys()
+                .copied()
+                .chain([plan.stamp.by.0])
+                .collect()
         };
-        (self.map.iter().map(|map| map.list_referenced_servers()))
-            .chain((self.past_distributions.iter()).map(|past| past.list_referenced_servers()))
+        self.map
+            .iter()
+            .map(|map| map.list_referenced_servers())
+            .chain(
+                self.past_distributions
+                    .iter()
+                    .map(|past| past.list_referenced_servers()),
+            )
             .chain(self.loaded.iter().map(list_plan_servers))
             .chain([self.configured.shares.members()])
             .fold(reachable.collect(), Members::union)
@@ -101,7 +115,10 @@ impl Membership {
 
     /// Returns true if the map has an entry for the current run of the peer `member`.
     pub(super) fn has_seat(&self, member: Member) -> bool {
-        let seat = (self.map.as_ref()).and_then(|map| map.find_member_entry(member));
+        let seat = self
+            .map
+            .as_ref()
+            .and_then(|map| map.find_member_entry(member));
         seat.zip(self.peers.get(&member))
             .is_some_and(|(seat, peer)| seat.run == peer.run)
     }
@@ -128,7 +145,8 @@ impl Membership {
             let known = peer.listed.union(peer.reachable);
             peer.joining && !members.difference(known).is_empty()
         };
-        (connected.iter())
+        connected
+            .iter()
             .filter(|member| self.peers.get(member).is_some_and(is_outdated))
             .collect()
     }
@@ -136,7 +154,11 @@ impl Membership {
     /// Returns true if this server neither lists nor is connected to some member. It must not
     /// become the coordinator then, because it would remove that member from the map.
     pub(super) fn has_unknown_member(&self, now: Duration) -> bool {
-        let known = (self.configured.shares.members()).union(self.connected_peers(now));
+        let known = self
+            .configured
+            .shares
+            .members()
+            .union(self.connected_peers(now));
         let unknown = self.list_seated_servers_in_force().difference(known);
         !unknown.is_empty()
     }
@@ -150,7 +172,8 @@ impl Membership {
 
     fn list_seated_servers_in_force(&self) -> Members {
         self.map.as_ref().map_or(Members::NONE, |map| {
-            (map.live_members()).intersection(map.parameters.shares.members())
+            map.live_members()
+                .intersection(map.parameters.shares.members())
         })
     }
 }

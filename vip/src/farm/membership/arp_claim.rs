@@ -61,8 +61,14 @@ impl Membership {
             ArpClaim::Responding => self.is_reachable(member, now),
         };
         self.map.as_ref().and_then(|map| map.arp) == Some(self.me)
-            && ((self.peers.iter()).any(|(member, peer)| has_precedence(*member, peer.arp_claim))
-                || (self.conflicts.values()).any(|other| other.arp_claim == ArpClaim::Responding))
+            && (self
+                .peers
+                .iter()
+                .any(|(member, peer)| has_precedence(*member, peer.arp_claim))
+                || self
+                    .conflicts
+                    .values()
+                    .any(|other| other.arp_claim == ArpClaim::Responding))
     }
 
     /// Returns the servers in the map that do not receive this server's heartbeats, but whose own
@@ -81,7 +87,9 @@ impl Membership {
     /// Returns true if the heartbeats of `member` arrive, but it does not receive this server's.
     pub(super) fn is_one_way(&self, member: Member, now: Duration) -> bool {
         self.is_reachable(member, now)
-            && (self.peers.get(&member))
+            && self
+                .peers
+                .get(&member)
                 .is_some_and(|peer| !peer.reachable.contains(self.me) && !peer.leaving)
     }
 }

@@ -79,8 +79,16 @@ impl Membership {
         {
             return None;
         }
-        let in_use = (saved.map.iter().map(MembershipMap::list_referenced_servers))
-            .chain((saved.past_distributions.iter()).map(PastDistribution::list_referenced_servers))
+        let in_use = saved
+            .map
+            .iter()
+            .map(MembershipMap::list_referenced_servers)
+            .chain(
+                saved
+                    .past_distributions
+                    .iter()
+                    .map(PastDistribution::list_referenced_servers),
+            )
             .fold(Members::NONE, Members::union);
         let required = self.configured.shares.members();
         let roster = saved

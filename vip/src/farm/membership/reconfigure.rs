@@ -28,8 +28,11 @@ impl Membership {
             Roster::from_settings(&settings),
             self.list_numbers_in_use(now),
         );
-        let extended = (self.roster).with_servers_of(&listed, listed.all_members(), in_use);
-        let configured = (extended.as_ref())
+        let extended = self
+            .roster
+            .with_servers_of(&listed, listed.all_members(), in_use);
+        let configured = extended
+            .as_ref()
             .and_then(|roster| Parameters::from_settings_with_roster(&settings, roster));
         let Some((roster, configured)) = extended.zip(configured) else {
             return Err(settings.make_settings_error(format!(

@@ -22,7 +22,9 @@ impl Membership {
     /// Returns true if this server responds to ARP only while no other host does.
     pub fn is_on_standby(&self, now: Duration) -> bool {
         let others = self.list_current_servers().without(self.me);
-        (self.map.as_ref()).is_some_and(|map| map.arp == Some(self.me) && map.serving.is_empty())
+        self.map
+            .as_ref()
+            .is_some_and(|map| map.arp == Some(self.me) && map.serving.is_empty())
             && !others.difference(self.connected_peers(now)).is_empty()
     }
 
@@ -37,7 +39,10 @@ impl Membership {
     /// map has a serving server.
     pub(super) fn outranks_standby_peer(&self, member: Member, now: Duration) -> bool {
         self.is_one_way(member, now)
-            && (self.peers.get(&member)).is_some_and(|peer| !peer.has_serving_server)
-            && (self.map.as_ref()).is_some_and(|map| !map.serving.is_empty())
+            && self
+                .peers
+                .get(&member)
+                .is_some_and(|peer| !peer.has_serving_server)
+            && self.map.as_ref().is_some_and(|map| !map.serving.is_empty())
     }
 }

@@ -245,7 +245,9 @@ impl CounterScript<'_> {
             first_hook_chain_name(class.address_index)
         );
         let chain = format!("a{}r{}", class.address_index, class.rule_index);
-        let forwarding = (plan.others.keys())
+        let forwarding = plan
+            .others
+            .keys()
             .map(|member| (Stage::Forwarded(*member), format!("{chain}_to{member}")));
         let local = [
             (Stage::Filtered, chain.clone()),

@@ -48,7 +48,8 @@ impl TestServer {
             is_serving: self.is_serving,
             forwarded_here: self.forwarded_here.clone(),
         };
-        (self.monitor).evaluate(sample, &context, Duration::from_secs(second))
+        self.monitor
+            .evaluate(sample, &context, Duration::from_secs(second))
     }
 
     /// Returns a sample in which all classes have the same `counts`.

@@ -116,7 +116,10 @@ fn is_measured(status: &ClusterStatus, module: &str, node: &str) -> bool {
             && is_involved(&condition.node)
     };
     is_running
-        && (status.nodes.iter()).all(|member| member.reachable || !is_involved(&member.node))
+        && status
+            .nodes
+            .iter()
+            .all(|member| member.reachable || !is_involved(&member.node))
         && !status.conditions.iter().any(is_unknown)
 }
 
@@ -299,7 +302,7 @@ impl IncidentTracker {
             };
             current.insert(subject, Some(condition));
         }
-        (self.subjects).retain(|subject, debouncer| {
+        self.subjects.retain(|subject, debouncer| {
             current.contains_key(subject) || debouncer.reported.problem.is_some()
         });
         for subject in self
@@ -380,7 +383,8 @@ impl IncidentTracker {
         self.open.retain(|id, open| {
             // If another problem has replaced this one, a resolution would read as an all-clear.
             let has_problem = |subject| {
-                (self.subjects.get(subject))
+                self.subjects
+                    .get(subject)
                     .is_some_and(|incident| incident.reported.problem.is_some())
             };
             let is_open = match open.subjects.is_empty() {
@@ -428,7 +432,8 @@ fn select_sender<'a>(
             .map(|member| member.node.as_str());
         reachable.filter(|name| module.is_none_or(|module| module.state_on_node(name).is_some()))
     };
-    (module.and_then(find_serving_node))
+    module
+        .and_then(find_serving_node)
         .or_else(|| candidates().find(|name| *name == node))
         .or_else(|| candidates().next())
         .unwrap_or(&status.node)
@@ -540,13 +545,15 @@ fn describe_recovery(
             .and_then(|module| module.summary.clone()),
         _ => None,
     };
-    (summary.filter(|summary| summary.level == Level::Ok)).unwrap_or_else(|| HealthSummary {
-        level: Level::Ok,
-        code: ConditionCode::InSync.into(),
-        situation,
-        data_loss: String::new(),
-        next_step: String::new(),
-    })
+    summary
+        .filter(|summary| summary.level == Level::Ok)
+        .unwrap_or_else(|| HealthSummary {
+            level: Level::Ok,
+            code: ConditionCode::InSync.into(),
+            situation,
+            data_loss: String::new(),
+            next_step: String::new(),
+        })
 }
 
 fn describe_resolution(status: &ClusterStatus, id: &str, open: &OpenIncident) -> Incident {

@@ -32,7 +32,9 @@ fn build_status(node: &str, state: ConditionCode, primary: &str) -> ClusterStatu
     });
     let mut status: ClusterStatus = serde_json::from_value(status).unwrap();
     let dead = ["a", "b"].into_iter().find(|name| !is_reachable(name));
-    (status.conditions).extend(dead.map(|name| Condition::new(NodeUnreachable, "", name, "")));
+    status
+        .conditions
+        .extend(dead.map(|name| Condition::new(NodeUnreachable, "", name, "")));
     for module in status.modules.iter().filter(|_| state != InSync) {
         status.conditions.push(Condition {
             cause_node: dead.unwrap_or_default().to_owned(),

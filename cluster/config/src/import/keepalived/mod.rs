@@ -105,7 +105,8 @@ pub fn import_module(
         script_user: Account::take_from_block(globals(), "script_user"),
         has_script_security: globals()
             .any(|statement| statement.keyword() == "enable_script_security"),
-        has_start_command: (parts.iter())
+        has_start_command: parts
+            .iter()
             .any(|part| part.find("notify_master").or(part.find("notify")).is_some()),
     };
     parts
@@ -360,7 +361,8 @@ impl<'a> InstanceReader<'a> {
         if script.is_used() {
             return tracked.report_info(&mut self.notes, "the module already has this check");
         }
-        let Some((line, text)) = (script.find("script"))
+        let Some((line, text)) = script
+            .find("script")
             .and_then(|statement| Some((statement.line, statement.take(1)?)))
         else {
             let text = "it has no `script`, so no check was created";
@@ -470,7 +472,8 @@ impl<'a> InstanceReader<'a> {
             used.join(" and ")
         );
         let is_doubtful = is_master != Some(is_local_preferred);
-        (self.notes).add_note(is_doubtful, first.line, first.keyword().into(), text);
+        self.notes
+            .add_note(is_doubtful, first.line, first.keyword().into(), text);
         for directive in directives().filter(|inner| !inner.is_used()) {
             let text = "it was not used to select the module's preferred node";
             directive.report_info(&mut self.notes, text);

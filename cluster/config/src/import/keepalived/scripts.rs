@@ -89,7 +89,8 @@ impl<'a> InstanceReader<'a> {
     fn build_shell_command(&mut self, path: &str, command: &Command<'a>) -> String {
         let context = self.context;
         let mut add_note = |text: String| {
-            (self.notes).add_action_required_note(command.line, &command.origin, text);
+            self.notes
+                .add_action_required_note(command.line, &command.origin, text);
         };
         let program = command.text.split_whitespace().next().unwrap_or_default();
         if command.text.contains('$') {

@@ -41,7 +41,7 @@ impl Survey {
     /// Returns the node from which `module` would fill a new directory or volume.
     fn find_source<'a>(&'a self, module: &'a str) -> Option<&'a str> {
         let was_primary = |report: &ModuleReport| {
-            (report.replica.as_ref()).is_some_and(|replica| {
+            report.replica.as_ref().is_some_and(|replica| {
                 replica.role == Role::Primary && replica.data == DataState::Uptodate
             })
         };
@@ -54,7 +54,7 @@ impl Survey {
     /// Returns the storage that some node has yet to load, as each node sees it.
     fn list_added_storage(&self) -> Vec<(&String, &AddedStorage)> {
         let all = || {
-            (self.previews.iter()).flat_map(|(node, preview)| {
+            self.previews.iter().flat_map(|(node, preview)| {
                 preview.added_storage.iter().map(move |added| (node, added))
             })
         };
@@ -131,7 +131,8 @@ impl Planner<'_> {
             {
                 if *is_used && survey.find_source(module) == Some(node) {
                     self.plan.hides_data = true;
-                    (self.plan.warnings)
+                    self.plan
+                        .warnings
                         .push(format!("{node}: {module} will no longer use {description}"));
                 }
             }
@@ -162,8 +163,9 @@ impl Planner<'_> {
         let primaries = Vec::from_iter(BTreeSet::from_iter(
             pairs.iter().map(|(_, primary, _)| primary.clone()),
         ));
-        if let Some((module, ..)) =
-            (pairs.iter()).find(|(.., secondary)| needs_all_nodes || primaries.contains(secondary))
+        if let Some((module, ..)) = pairs
+            .iter()
+            .find(|(.., secondary)| needs_all_nodes || primaries.contains(secondary))
         {
             return Err(PlanError::StorageNotAlone {
                 module: (*module).into(),

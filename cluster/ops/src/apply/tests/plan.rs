@@ -60,7 +60,7 @@ fn remove_secondary(survey: &mut Survey) {
 /// Returns the steps other than those that every plan has.
 fn list_steps(survey: &Survey, purpose: &Purpose) -> Vec<String> {
     let plan = build_plan(survey, purpose).unwrap();
-    let steps = (plan.steps.iter()).filter(|step| {
+    let steps = plan.steps.iter().filter(|step| {
         !matches!(
             step,
             Step::Install { .. } | Step::Reload { .. } | Step::Confirm

@@ -35,7 +35,9 @@ impl Mirror {
     }
 
     fn find_data_left_behind(&self) -> Option<Condition> {
-        let all = (self.status_store).list_unreplicated_data_of_peer(&self.module.name);
+        let all = self
+            .status_store
+            .list_unreplicated_data_of_peer(&self.module.name);
         let (name, node, peer) = (&self.module.name, self.node.name(), &all.first()?.node);
         let reports = Vec::from_iter(all.iter().map(|report| report.text.as_str())).join(" ");
         let text = format!(
@@ -80,10 +82,16 @@ impl Mirror {
 
     /// Reports the TCP checks and pings of the virtual IPs that fail while the peer is serving.
     fn find_unreachable_application(&self) -> Option<Condition> {
-        let silent_addresses = (self.client_paths.silent_addresses.iter())
+        let silent_addresses = self
+            .client_paths
+            .silent_addresses
+            .iter()
             .filter(|_| self.peer_is_serving)
             .map(|ip| format!("{ip} no longer responds to ping"));
-        let failed_checks = (self.client_checks.status().into_iter())
+        let failed_checks = self
+            .client_checks
+            .status()
+            .into_iter()
             .filter(|check| check.ok == Some(false))
             .map(|check| check.output);
         let causes = Vec::from_iter(failed_checks.chain(silent_addresses));

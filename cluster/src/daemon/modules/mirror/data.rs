@@ -87,7 +87,7 @@ impl OfflineState {
         let mut unavailable = None;
         let identity = open_offline_replica(module, directories, state).map(|mut offline| {
             let mut identity = offline.identity().cloned();
-            let transferred = (identity.as_mut()).map_or(Ok(()), |found| {
+            let transferred = identity.as_mut().map_or(Ok(()), |found| {
                 apply_deferred_outdate(state, &mut offline, found)
             });
             unavailable = offline.unavailable_reason().cloned().or(transferred.err());
@@ -120,7 +120,9 @@ fn open_offline_replica(
 
 impl LocalReplica {
     pub fn new(config: &LocalConfig, module: &Module) -> LocalReplica {
-        let paths: Vec<_> = (module.replicate.iter())
+        let paths: Vec<_> = module
+            .replicate
+            .iter()
             .map(|replicate| replicate.directory.display().to_string())
             .collect();
         let disk_timeout = config.cluster.profile.disk_timeout;
@@ -545,7 +547,9 @@ impl LocalReplica {
     /// Records a change that makes the replica outdated in the state directory. Returns false if
     /// the write fails, or if the cached metadata may not show the replica's newest generation.
     fn record_in_state_directory(&mut self, change: &IdentityChange) -> bool {
-        let Some(mut identity) = (self.identity.clone())
+        let Some(mut identity) = self
+            .identity
+            .clone()
             .filter(|identity| !self.may_be_stale && change.applies_to(identity))
         else {
             return false;
@@ -559,7 +563,8 @@ impl LocalReplica {
         let timeout = self
             .state_probe
             .remaining_timeout(self.state_worker.timeout());
-        let stored = (self.state_worker)
+        let stored = self
+            .state_worker
             .run_with_timeout(timeout, move || DeferredOutdate::store(&state, &recorded));
         match stored.and_then(|result| result) {
             Ok(()) => {

@@ -25,7 +25,9 @@ impl Mirror {
                 && view.blocking_check.is_some()
                 && view.is_willing_apart_from_checks();
         } else if let Some(remote) = self.status_store.remote_status(self.peer)
-            && (remote.modules.get(&self.module.name))
+            && remote
+                .modules
+                .get(&self.module.name)
                 .is_some_and(|peer| peer.snapshot.awaits_dependency)
         {
             let lease = self.controller.failover_lease_state();
@@ -54,8 +56,10 @@ impl Mirror {
 
     /// Returns true if `module` is serving on this node, or is an in-sync secondary.
     fn would_serve_here(&self, module: &str) -> bool {
-        (self.status_store.local_module_status(module)).is_some_and(|other| {
-            other.serves || other.state == State::Second && other.readiness == Readiness::Ready
-        })
+        self.status_store
+            .local_module_status(module)
+            .is_some_and(|other| {
+                other.serves || other.state == State::Second && other.readiness == Readiness::Ready
+            })
     }
 }

@@ -117,7 +117,9 @@ impl Evidence {
     }
 
     fn is_resync_stalled(&self) -> bool {
-        (self.writes.resync_idle_seconds).is_some_and(|idle| idle >= self.max_age.as_secs_f64())
+        self.writes
+            .resync_idle_seconds
+            .is_some_and(|idle| idle >= self.max_age.as_secs_f64())
     }
 
     /// Returns the last success of the write path, if writes have stalled. A full disk is not
@@ -141,14 +143,18 @@ impl Mirror {
             Component::Disk | Component::Engine => self.evidence.local_flush_at,
             Component::ClientNetwork => None,
         };
-        (self.evidence).record_failure(last_success.unwrap_or_else(Instant::now));
+        self.evidence
+            .record_failure(last_success.unwrap_or_else(Instant::now));
     }
 
     /// Returns the earliest last success among the checks that are failing or hanging. A check that
     /// only logs its failures does not show whether the service is available.
     pub(super) fn last_success_of_failing_checks(&self) -> Option<Instant> {
         let now = Instant::now();
-        (self.module.checks.iter().zip(self.checks.status()))
+        self.module
+            .checks
+            .iter()
+            .zip(self.checks.status())
             .filter(|(check, status)| {
                 check.on_failure != FailurePolicy::Log && status.runs.is_failing_or_hanging(now)
             })
@@ -159,9 +165,14 @@ impl Mirror {
     /// Returns true if a check of the service has not passed since the application was started.
     fn has_unconfirmed_check(&self) -> bool {
         self.checks_on
-            && (self.module.checks.iter().zip(self.checks.status())).any(|(check, status)| {
-                check.on_failure != FailurePolicy::Log && status.runs.last_passed_at.is_none()
-            })
+            && self
+                .module
+                .checks
+                .iter()
+                .zip(self.checks.status())
+                .any(|(check, status)| {
+                    check.on_failure != FailurePolicy::Log && status.runs.last_passed_at.is_none()
+                })
     }
 
     /// Updates the record of the last success. Call this before each publication of the status.
@@ -199,7 +210,8 @@ impl Mirror {
         if evidence.failing_for.is_none() {
             evidence.failing_for = evidence.last_success.map(|at| now.duration_since(at));
         }
-        (self.status_store).set_write_confirmed_at(&self.module.name, evidence.confirmed_at);
+        self.status_store
+            .set_write_confirmed_at(&self.module.name, evidence.confirmed_at);
     }
 
     /// Publishes the state of the write path. A good result expires with its measurement, so that
@@ -207,7 +219,8 @@ impl Mirror {
     fn publish_write_conditions(&self) {
         let (evidence, name, node) = (&self.evidence, &self.module.name, self.node.name());
         let is_in_sync = self.controller.failover_state_machine().phase() == Phase::Prim;
-        let problem = (evidence.find_write_problem(Instant::now(), is_in_sync))
+        let problem = evidence
+            .find_write_problem(Instant::now(), is_in_sync)
             .filter(|_| evidence.is_serving);
         let condition = problem.map(|problem| match problem {
             WriteProblem::Unconfirmed => Monitor::Writes.describe_expiry(name, node),
@@ -227,7 +240,7 @@ impl Mirror {
             .confirmed_at
             .filter(|_| is_in_sync && problem.is_none());
         let expires_at = confirmed_at.map(|at| at + evidence.max_age);
-        (self.status_store).publish_conditions(
+        self.status_store.publish_conditions(
             Monitor::Writes,
             name,
             Vec::from_iter(condition),
@@ -249,7 +262,10 @@ impl Mirror {
         }
         status.resync_stalled = evidence.is_resync_stalled();
         // Neither an address that a script routes nor one on the loopback interface is observed.
-        status.missing_addresses = (self.module.virtual_ips.iter())
+        status.missing_addresses = self
+            .module
+            .virtual_ips
+            .iter()
             .filter(|ip| ip.script.is_none() && ip.interface.as_deref() != Some("lo"))
             .filter(|ip| self.node.addresses.find_local_address(ip.address).is_none())
             .map(|ip| ip.address.to_string())

@@ -162,7 +162,8 @@ impl Mirror {
             }
             (condition, _) => condition.reason(),
         };
-        (self.status_store).log_notice(&self.module.name, text, ReasonCode::NodeHealth);
+        self.status_store
+            .log_notice(&self.module.name, text, ReasonCode::NodeHealth);
         if !condition.is_healthy() {
             self.record_component_failure(component);
         }

@@ -322,7 +322,8 @@ impl Mirror {
             match receive_without_spinning(mailbox, due) {
                 Ok(ModuleMessage::Shutdown) | Err(RecvTimeoutError::Disconnected) => return,
                 Ok(ModuleMessage::Superseded(module)) => {
-                    return (self.disk)
+                    return self
+                        .disk
                         .make_directories_writable_except(&module.directory_options());
                 }
                 Ok(message) => {

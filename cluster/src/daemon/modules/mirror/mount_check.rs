@@ -25,7 +25,9 @@ impl MountCheck {
     /// Returns true if an inspection is due after the one in `last`, and then records its start.
     pub fn start_if_due(last: &mut Option<MountCheck>, phase: Phase) -> bool {
         let now = Instant::now();
-        let is_due = (last.as_mut()).is_none_or(|check| check.is_outdated(phase, now));
+        let is_due = last
+            .as_mut()
+            .is_none_or(|check| check.is_outdated(phase, now));
         if is_due {
             // Open the watch first, so that a change during the inspection causes another one.
             *last = Some(MountCheck {

@@ -26,7 +26,9 @@ impl Mirror {
     /// Adds the results of the last inspection.
     pub(super) fn add_mount_problems_to_status(&self, status: &mut ModuleSnapshot) {
         let (name, node) = (&self.module.name, self.node.name());
-        (status.conditions).extend_from_slice(&self.mount_problems.unreplicated_mounts);
+        status
+            .conditions
+            .extend_from_slice(&self.mount_problems.unreplicated_mounts);
         for device in &self.mount_problems.stale_devices {
             let text = format!(
                 "{device} on {node} no longer reaches its volume of {name}, but is still in use."
@@ -36,7 +38,9 @@ impl Mirror {
                  /proc/*/mountinfo`, `findmnt -t overlay`, `lsblk {device}`)."
             );
             let condition = self.build_condition(ConditionCode::StaleDevice, text);
-            (status.conditions).push(condition.with_item(device).with_next_step(next_step));
+            status
+                .conditions
+                .push(condition.with_item(device).with_next_step(next_step));
         }
     }
 
@@ -79,7 +83,8 @@ impl Mirror {
 pub fn find_unreplicated_mounts(module: &Module, node: &str) -> Vec<Condition> {
     let (name, table) = (&module.name, mountinfo::list_mounts().unwrap_or_default());
     let inspect = |directory: &DirectoryOptions| {
-        let mounts: Vec<String> = (nested::list_unreplicated_mounts(&table, directory).iter())
+        let mounts: Vec<String> = nested::list_unreplicated_mounts(&table, directory)
+            .iter()
             .filter(|path| {
                 !module
                     .local_paths
@@ -128,7 +133,9 @@ fn find_stale_devices(
         }
         devices
     };
-    (directories.iter().flat_map(list_stale))
+    directories
+        .iter()
+        .flat_map(list_stale)
         .filter_map(|device| {
             Some(
                 attachments::find_kernel_node(&device)?

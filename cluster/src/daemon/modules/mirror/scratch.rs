@@ -63,7 +63,8 @@ impl Mirror {
             )
         });
         if let Some(text) = error.as_ref().filter(|_| error != self.scratch.error) {
-            (self.status_store).log_notice(&self.module.name, text, ReasonCode::ScratchFailed);
+            self.status_store
+                .log_notice(&self.module.name, text, ReasonCode::ScratchFailed);
         }
         self.scratch.error = error;
     }
@@ -82,7 +83,9 @@ impl Mirror {
 /// Unmounts the scratch layers of `module`, and deletes their content in the background. Returns
 /// false if one remains.
 pub fn discard_scratch_layers(config: &LocalConfig, module: &Module) -> bool {
-    if let Err(err) = (list_covered_paths(module).iter()).try_for_each(|path| scratch::detach(path))
+    if let Err(err) = list_covered_paths(module)
+        .iter()
+        .try_for_each(|path| scratch::detach(path))
     {
         tracing::warn!(module = module.name, %err, "failed to unmount a scratch layer");
         return false;
@@ -110,7 +113,7 @@ pub fn discard_scratch_layers(config: &LocalConfig, module: &Module) -> bool {
 /// Returns the paths that are write-protected on a node that is not the primary.
 fn list_covered_paths(module: &Module) -> Vec<PathBuf> {
     let directories = module.directory_options();
-    let paths = (directories.iter()).flat_map(|directory| {
+    let paths = directories.iter().flat_map(|directory| {
         std::iter::once(&*directory.path).chain(directory.volume_mount_point())
     });
     paths.map(Path::to_owned).collect()

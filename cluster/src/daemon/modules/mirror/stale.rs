@@ -364,8 +364,11 @@ fn install_drop_ins(
 ) -> Result<Findings, DropInError> {
     let found = inspector.find_application_units_and_processes()?;
     let units: Vec<&str> = found.units.iter().map(|unit| unit.name.as_str()).collect();
-    let directories: Vec<_> =
-        (module.replicate.iter().map(|table| table.directory.clone())).collect();
+    let directories: Vec<_> = module
+        .replicate
+        .iter()
+        .map(|table| table.directory.clone())
+        .collect();
     let changed = {
         let current = current.lock();
         *current == revision && drop_ins.install(&module.name, &units, &directories)?

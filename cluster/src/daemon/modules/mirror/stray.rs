@@ -30,7 +30,10 @@ impl Mirror {
             };
             // A mistake in module.toml must not cost this node its own address.
             let local = config.control_addresses_of(config.local_id, |_| true);
-            let is_found_by_subnet = (self.module.virtual_ips.iter())
+            let is_found_by_subnet = self
+                .module
+                .virtual_ips
+                .iter()
                 .any(|virtual_ip| virtual_ip.address == ip && virtual_ip.interface.is_none());
             if local.iter().any(|local| local.ip() == ip)
                 || is_found_by_subnet && is_own_address_in_network(ip)
@@ -64,7 +67,9 @@ impl Mirror {
         // A peer with another configuration may have other addresses.
         view.presence == Presence::Reachable
             && !view.peer_config_differs
-            && (view.peer.as_ref())
+            && view
+                .peer
+                .as_ref()
                 .is_some_and(|peer| matches!(peer.state, State::Prim | State::Alone))
     }
 }

@@ -67,7 +67,11 @@ fn read_clock_ms() -> u64 {
 impl Mirror {
     /// Adds the peer's record, new exposures and the engine's results to the record.
     pub(super) fn update_verify_record(&mut self) {
-        let Some(set) = (self.disk.replica_set_id()).filter(|_| !self.module.is_dataless) else {
+        let Some(set) = self
+            .disk
+            .replica_set_id()
+            .filter(|_| !self.module.is_dataless)
+        else {
             return;
         };
         if self.verification.record.select_replica_set(set) {
@@ -137,7 +141,7 @@ impl Mirror {
         let (state, config, name) = (&mut self.verification, &self.node.config, &self.module.name);
         let known_exposures = state.record.count_exposures();
         let remote = self.status_store.remote_status(self.peer);
-        let peer = (remote.as_ref()).and_then(|remote| remote.modules.get(name));
+        let peer = remote.as_ref().and_then(|remote| remote.modules.get(name));
         let empty = VerifyRecord::default();
         let peer = peer.map_or(&empty, |peer| &peer.snapshot.verify_record);
         state.record.merge(
@@ -189,7 +193,7 @@ impl Mirror {
             .writable_views
             .iter()
             .take(MAX_LISTED_PATHS);
-        (self.build_condition(ConditionCode::ReplicationBypassed, text))
+        self.build_condition(ConditionCode::ReplicationBypassed, text)
             .with_paths(views.cloned().collect())
     }
 
@@ -209,7 +213,9 @@ impl Mirror {
                     .get(directory)
                     .copied()
                     .unwrap_or_default();
-                (state.record).record_outcome(directory, outcome, state.protected_since_ms, known);
+                state
+                    .record
+                    .record_outcome(directory, outcome, state.protected_since_ms, known);
                 state.postpone(RESULT_LIFETIME, self.module.verify_interval);
             }
         }
@@ -282,7 +288,9 @@ impl Mirror {
                 "The copies of {name} differ (differences found by the last verify: \
                  {differences}), and either may be the damaged one."
             );
-            (status.conditions).push(Condition::new(ConditionCode::CopiesDiffer, name, "", text));
+            status
+                .conditions
+                .push(Condition::new(ConditionCode::CopiesDiffer, name, "", text));
         }
         let is_overdue = |interval| record.is_overdue(interval, read_clock_ms());
         let describe = |cause: &str| {
@@ -307,7 +315,9 @@ impl Mirror {
                 "since a container or mount namespace could modify them without replication";
             Some(describe(cause).with_item(EXPOSURE_ITEM))
         } else {
-            (self.module.verify_interval.is_some_and(is_overdue))
+            self.module
+                .verify_interval
+                .is_some_and(is_overdue)
                 .then(|| describe("for twice the `verify_interval`"))
         };
         status.conditions.extend(unverified);

@@ -27,7 +27,10 @@ pub(super) fn create_default_directories(
         let is_image = directory.volume.is_some() && path.starts_with(&state);
         if (is_image || *path == internal) && !mount::has_engine_mount(path) {
             // The caller opens the directory next, and reports if it is missing.
-            let _ = (std::fs::DirBuilder::new().recursive(true).mode(0o700)).create(path);
+            let _ = std::fs::DirBuilder::new()
+                .recursive(true)
+                .mode(0o700)
+                .create(path);
         }
     }
 }
@@ -40,14 +43,17 @@ pub(super) struct AttachedVolumes {
 
 impl AttachedVolumes {
     pub fn find(module: &Module) -> AttachedVolumes {
-        let devices = (module.volume_devices().into_iter())
+        let devices = module
+            .volume_devices()
+            .into_iter()
             .filter_map(|node| volume::read_device_number(&node).map(|number| (node, number)))
             .collect();
         AttachedVolumes { devices }
     }
 
     fn iter_remaining(&self) -> impl Iterator<Item = &(PathBuf, String)> {
-        (self.devices.iter())
+        self.devices
+            .iter()
             .filter(|(node, number)| volume::read_device_number(node).as_ref() == Some(number))
     }
 
@@ -56,7 +62,8 @@ impl AttachedVolumes {
     }
 
     pub fn find_users(&self) -> impl Iterator<Item = Holder> {
-        (self.iter_remaining()).flat_map(|(node, number)| find_users(number, node))
+        self.iter_remaining()
+            .flat_map(|(node, number)| find_users(number, node))
     }
 }
 
@@ -80,7 +87,9 @@ impl VolumeLeftovers {
             nodes.push(node);
         }
         let identify = |user: Holder| Some((ProcessIdentity::from_pid(user.pid)?, user));
-        let users = (users.into_iter().filter(|user| user.pid != 1))
+        let users = users
+            .into_iter()
+            .filter(|user| user.pid != 1)
             .filter_map(identify)
             .collect();
         VolumeLeftovers { nodes, users }

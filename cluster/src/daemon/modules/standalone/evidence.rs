@@ -63,33 +63,47 @@ impl FarmEvidence {
                 let settings = farm.module.build_farm_settings(&farm.node.config.cluster);
                 ResponderMonitor::start(settings.map_or_else(Vec::new, |found| found.addresses))
             };
-            (self.monitor.get_or_insert_with(start)).evaluate(snapshot.addressed)
+            self.monitor
+                .get_or_insert_with(start)
+                .evaluate(snapshot.addressed)
         } else {
             self.monitor = None;
             ResponderReport::default()
         };
         // The state of a node that is not serving already explains why.
         if snapshot.serves {
-            let has_current_rules =
-                (farm.farm.lock().as_ref()).is_some_and(Farm::accepts_all_assigned_buckets);
+            let has_current_rules = farm
+                .farm
+                .lock()
+                .as_ref()
+                .is_some_and(Farm::accepts_all_assigned_buckets);
             let has_current_rules =
                 self.record_rule_state(has_current_rules, farm.node.time_since_daemon_start());
-            let traffic_fault = (farm.farm.lock().as_ref())
+            let traffic_fault = farm
+                .farm
+                .lock()
+                .as_ref()
                 .and_then(|farm| farm.traffic_fault().map(str::to_owned));
             let now = farm.node.time_since_daemon_start();
-            let mtu_mismatch =
-                (farm.farm.lock().as_ref()).and_then(|farm| farm.describe_mtu_mismatch(now));
+            let mtu_mismatch = farm
+                .farm
+                .lock()
+                .as_ref()
+                .and_then(|farm| farm.describe_mtu_mismatch(now));
             let problem = describe_problem(&status, has_current_rules, &report.unconfirmed)
                 .or(traffic_fault)
                 .or(mtu_mismatch);
-            (snapshot.conditions)
+            snapshot
+                .conditions
                 .extend(problem.map(|problem| report_farm_problem(name, node, &problem)));
         } else {
             self.rules_current_at = None;
         }
         for (ip, macs) in report.other_holders {
             let macs = Vec::from_iter(macs);
-            (snapshot.conditions).push(report_other_holders(name, node, ip, &macs));
+            snapshot
+                .conditions
+                .push(report_other_holders(name, node, ip, &macs));
         }
     }
 }

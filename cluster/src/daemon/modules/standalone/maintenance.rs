@@ -11,7 +11,8 @@ use crossbeam::channel::Sender;
 impl Standalone {
     /// Runs the checks unless they are disabled or the module is in maintenance.
     pub(super) fn update_check_enablement(&self) {
-        (self.checks).set_enabled(self.checks_on && !self.machine.is_in_maintenance());
+        self.checks
+            .set_enabled(self.checks_on && !self.machine.is_in_maintenance());
     }
 
     /// Refuses a command that would start the application during maintenance.
@@ -51,7 +52,10 @@ impl Standalone {
         if !std::mem::replace(&mut self.is_node_in_maintenance, is_on) && is_on {
             self.handle_service_event(ServiceEvent::Stop);
         }
-        if (self.maintenance).take_pending_start(is_on, !self.machine.is_active()) {
+        if self
+            .maintenance
+            .take_pending_start(is_on, !self.machine.is_active())
+        {
             // A stopped module refuses to start only during maintenance.
             let _ = self.run_command(Command::Start);
         }

@@ -55,7 +55,8 @@ impl Standalone {
                 ComponentHealth::Healthy => "the client network works again",
                 fault => fault.reason(),
             };
-            (self.status_store).log_notice(&self.module.name, text, ReasonCode::NodeHealth);
+            self.status_store
+                .log_notice(&self.module.name, text, ReasonCode::NodeHealth);
         }
         self.network.published = condition;
     }

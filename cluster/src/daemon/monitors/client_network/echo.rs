@@ -37,7 +37,9 @@ impl EchoState {
     /// Advances by one tick, and returns the addresses that have been due for longest.
     fn take_due_addresses(&mut self) -> Vec<IpAddr> {
         self.tick += 1;
-        let mut due: Vec<_> = (self.targets.iter_mut())
+        let mut due: Vec<_> = self
+            .targets
+            .iter_mut()
             .filter(|(_, target)| target.due_tick <= self.tick)
             .collect();
         due.sort_by_key(|(_, target)| target.due_tick);
@@ -66,7 +68,8 @@ impl EchoState {
 
     fn is_silent(&self, ip: IpAddr) -> bool {
         // The reply to the latest request may still arrive.
-        (self.targets.get(&ip))
+        self.targets
+            .get(&ip)
             .is_some_and(|target| target.has_replied && target.unanswered > SILENT_REQUESTS)
     }
 }

@@ -106,7 +106,10 @@ impl Monitor {
         let have_modules_changed = self.update_modules();
         self.ticks_until_refresh = self.ticks_until_refresh.saturating_sub(1);
         // A route that is restored quickly must be noticed before it counts as a failure.
-        let is_route_suspect = (self.modules.values()).any(|module| module.routes.is_suspect());
+        let is_route_suspect = self
+            .modules
+            .values()
+            .any(|module| module.routes.is_suspect());
         let changes = self.watcher.take_changes();
         self.have_routes_changed |= changes.routes;
         if changes.links || have_modules_changed || is_route_suspect {
@@ -143,7 +146,9 @@ impl Monitor {
         });
         self.record.store(established.collect(), faults.collect());
         self.echo.tick(|ip| {
-            (self.mirrors.get(&ip)).is_some_and(|module| is_served_by_peer(&self.node, module, ip))
+            self.mirrors
+                .get(&ip)
+                .is_some_and(|module| is_served_by_peer(&self.node, module, ip))
         });
         for module in self.modules.values_mut() {
             module.routes.tick();
@@ -162,7 +167,8 @@ impl Monitor {
         }
         let handles = self.node.modules.list();
         self.modules.retain(|name, watched| {
-            (handles.binary_search_by(|handle| handle.module.name.cmp(name)))
+            handles
+                .binary_search_by(|handle| handle.module.name.cmp(name))
                 .is_ok_and(|index| handles[index].inputs.same_channel(&watched.handle.inputs))
         });
         let timing = Timing::from_profile(&self.node.config.cluster.profile);
@@ -181,10 +187,14 @@ impl Monitor {
                     reported_paths: ClientPaths::default(),
                 });
         }
-        self.mirrors = (handles.iter().map(|handle| &handle.module))
+        self.mirrors = handles
+            .iter()
+            .map(|handle| &handle.module)
             .filter(|module| module.kind == ModuleKind::Mirror)
             .flat_map(|module| {
-                (module.virtual_ips.iter())
+                module
+                    .virtual_ips
+                    .iter()
                     .filter(|address| address.script.is_none())
                     .map(|address| (address.address, module.clone()))
             })
@@ -311,7 +321,10 @@ impl WatchedModule {
     fn report_paths(&mut self, echo: &EchoMonitor) {
         let paths = ClientPaths {
             default_routes: self.routes.list_default_routes(),
-            silent_addresses: (self.placements.keys().copied())
+            silent_addresses: self
+                .placements
+                .keys()
+                .copied()
                 .filter(|&ip| echo.is_silent(ip))
                 .collect(),
         };

@@ -28,7 +28,9 @@ impl RequiredRoutes {
     ) -> Option<String> {
         if routes.inbound != Route::Local {
             // The lookups do not apply to an address in a VRF, which never appears to be local.
-            return (self.had_local_route).then(|| format!("the local route of {ip} was removed"));
+            return self
+                .had_local_route
+                .then(|| format!("the local route of {ip} was removed"));
         }
         self.had_local_route = true;
         self.had_direct_route |= routes.subnet == Some(Route::Direct);

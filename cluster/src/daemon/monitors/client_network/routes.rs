@@ -76,11 +76,17 @@ impl RouteState {
         let is_gateway_for =
             |host: &KnownHost, ip: IpAddr| host.is_gateway && host.ip.is_ipv4() == ip.is_ipv4();
         for (ip, index) in placed {
-            if (hosts.iter()).any(|host| host.index == index && is_gateway_for(host, ip)) {
+            if hosts
+                .iter()
+                .any(|host| host.index == index && is_gateway_for(host, ip))
+            {
                 self.routed.insert(ip);
             }
         }
-        self.unrouted = (self.routed.iter().copied())
+        self.unrouted = self
+            .routed
+            .iter()
+            .copied()
             .find(|&ip| !hosts.iter().any(|host| is_gateway_for(host, ip)));
     }
 
@@ -113,7 +119,8 @@ impl RouteState {
 
     /// Returns the default routes of the last lookups, for comparison with those of other nodes.
     pub fn list_default_routes(&self) -> Vec<(IpAddr, bool)> {
-        (self.default_routes.iter())
+        self.default_routes
+            .iter()
             .map(|(&ip, &exists)| (ip, exists))
             .collect()
     }

@@ -166,7 +166,8 @@ impl InterfaceState {
     /// Returns `None` if the interface is healthy, and otherwise the number of unanswered probes
     /// with which the next daemon continues. The number is constant during a lasting fault.
     pub fn save_fault(&self) -> Option<u32> {
-        let silent_rounds = (self.count_silent_rounds())
+        let silent_rounds = self
+            .count_silent_rounds()
             .filter(|&rounds| rounds >= SUSPECT_PROBES)
             .map_or(0, |rounds| rounds.min(FAILED_PROBES - RECHECK_PROBES));
         (!self.condition.is_healthy()).then_some(silent_rounds)

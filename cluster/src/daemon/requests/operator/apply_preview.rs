@@ -34,7 +34,9 @@ pub fn preview_config(
         .map_err(|err| build_unusable_config_failure(node, err.to_string(), ""))?;
     let revision = compute_revision(files);
     let current = collect_config_files(&node.config).map(|packed| packed.files);
-    let is_installed = (current.as_deref()).is_ok_and(|local| compute_revision(local) == revision);
+    let is_installed = current
+        .as_deref()
+        .is_ok_and(|local| compute_revision(local) == revision);
     let candidate = match is_installed {
         true => Candidate::installed(&dir),
         false => Candidate::stage(&dir, files)
@@ -59,7 +61,9 @@ pub fn preview_config(
         revision,
         is_installed,
         has_local_edits: !is_installed
-            && (current.ok()).is_none_or(|local| node.changes.applied.has_local_edits(&local)),
+            && current
+                .ok()
+                .is_none_or(|local| node.changes.applied.has_local_edits(&local)),
         needs_new_daemon,
         members: cluster
             .nodes
@@ -77,12 +81,14 @@ pub fn preview_config(
     for mut module in staged_modules {
         module.resolve_volume_directories(&node.config.paths.state);
         let removed = storage_changes::list_removed(node, &module);
-        (preview.removed_storage).extend(
+        preview.removed_storage.extend(
             removed
                 .iter()
                 .map(|table| storage_changes::describe_removed(node, &module, table)),
         );
-        (preview.added_storage).extend(storage_changes::describe_added(node, &module, checks_node));
+        preview
+            .added_storage
+            .extend(storage_changes::describe_added(node, &module, checks_node));
     }
     let files = Files::with_keys(node, cluster, modules.map_err(invalid)?).ok_or_else(|| {
         let hint = "run `understudy config check` there";
@@ -98,7 +104,9 @@ pub fn preview_config(
         });
     }
     preview.unconfirmed_engines = list_unreported_engines(node);
-    (preview.unconfirmed_engines).retain(|name| query_engine(node, name).is_none());
+    preview
+        .unconfirmed_engines
+        .retain(|name| query_engine(node, name).is_none());
     Ok(preview)
 }
 
@@ -124,7 +132,9 @@ fn check_node(
         module.nodes.contains(&local.id)
             && running.is_none_or(|handle| handle.module.digest != module.digest)
     });
-    (modules.iter_mut()).for_each(|module| module.resolve_volume_directories(state));
+    modules
+        .iter_mut()
+        .for_each(|module| module.resolve_volume_directories(state));
     for module in &modules {
         storage_changes::check_superseded(node, module)?;
     }
@@ -143,11 +153,15 @@ fn check_node(
         let reason = format!("{}: {}", error.subject, error.text);
         return Err(build_unusable_config_failure(node, reason, &error.hint));
     }
-    (modules.iter()).try_for_each(|module| check_added_addresses(node, module))?;
+    modules
+        .iter()
+        .try_for_each(|module| check_added_addresses(node, module))?;
     check_cluster_key(node, cluster)?;
     check_quorum(node, cluster)?;
     let warnings = findings.iter().filter(has_severity(Severity::Warning));
-    let failbacks = (modules.iter()).filter_map(|module| announce_failback(node, cluster, module));
+    let failbacks = modules
+        .iter()
+        .filter_map(|module| announce_failback(node, cluster, module));
     Ok(warnings
         .map(|finding| format!("{}: {}", finding.subject, finding.text))
         .chain(failbacks)
@@ -183,7 +197,11 @@ fn check_added_addresses(node: &Node, module: &Module) -> Result<(), Failure> {
     };
     let added = module.virtual_ips.iter().filter(|ip| {
         ip.script.is_none()
-            && (running.module.virtual_ips.iter()).all(|old| old.address != ip.address)
+            && running
+                .module
+                .virtual_ips
+                .iter()
+                .all(|old| old.address != ip.address)
     });
     let mut in_use = added.filter_map(|ip| node.addresses.find_local_address(ip.address));
     in_use.next().map_or(Ok(()), |address| {

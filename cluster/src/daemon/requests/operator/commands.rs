@@ -68,7 +68,9 @@ pub fn route_command(
             "pass one of the module's nodes to --node",
         ));
     }
-    let direction = (args.to.as_deref())
+    let direction = args
+        .to
+        .as_deref()
         .map(|to| switchover::resolve_direction(node, &handle, request, to))
         .transpose()?;
     let target = match (request, named, direction) {
@@ -173,7 +175,8 @@ fn query_conflict_copies(node: &Arc<Node>, module: &str, target: &str) -> Confli
         directory: None,
         request: control::api::Request::ListConflictCopies {},
     });
-    (operator::dispatch_request(node, request).ok())
+    operator::dispatch_request(node, request)
+        .ok()
         .and_then(|value| serde_json::from_value::<EngineResponse<ConflictCopies>>(value).ok())
         .map_or_else(ConflictCopies::default, |response| response.answer)
 }
@@ -477,7 +480,10 @@ fn prepare_unguard(node: &Node, module: &Module, is_dry_run: bool) -> Result<(),
         return refuse("a restore is unfinished", "see `understudy status`");
     }
     require_known_state(node, std::slice::from_ref(name), FIRST_REPORT_TIMEOUT)?;
-    if (store.local_module_status(name)).is_none_or(|status| status.state != State::Stop) {
+    if store
+        .local_module_status(name)
+        .is_none_or(|status| status.state != State::Stop)
+    {
         return refuse("the module is not stopped", "stop it on this node first");
     }
     if is_dry_run {
@@ -536,7 +542,9 @@ pub fn stop_all_modules(node: &Arc<Node>) -> Result<ShutdownResponse, Failure> {
     let stopped = |handle: &ModuleHandle| {
         let (store, name) = (&node.status_store, &handle.module.name);
         !store.is_status_pending(name)
-            && (store.local_module_status(name)).is_none_or(|status| status.state == State::Stop)
+            && store
+                .local_module_status(name)
+                .is_none_or(|status| status.state == State::Stop)
     };
     // The application's stop is forced after `stop_timeout`, and remaining processes get one more
     // attempt, so allow twice that time.
@@ -610,7 +618,9 @@ pub fn find_farm_servers_for_client(
     let has_only_other_family = node.modules.get(module).is_some_and(|handle| {
         let addresses = &handle.module.virtual_ips;
         !addresses.is_empty()
-            && (addresses.iter()).all(|virtual_ip| virtual_ip.address.is_ipv4() != ip.is_ipv4())
+            && addresses
+                .iter()
+                .all(|virtual_ip| virtual_ip.address.is_ipv4() != ip.is_ipv4())
     });
     if has_only_other_family {
         let family = if ip.is_ipv4() { "IPv4" } else { "IPv6" };
@@ -641,12 +651,16 @@ const CLIENT_LOOKUP_FAILED: &str = "cannot determine which farm server handles t
 
 /// Parses the address of a farm's client, whose port is optional.
 pub fn parse_client(client: &str) -> Result<(IpAddr, Option<u16>), Failure> {
-    let with_port = (client.parse::<SocketAddr>()).map(|client| (client.ip(), Some(client.port())));
-    (with_port.or_else(|_| client.parse().map(|ip| (ip, None)))).map_err(|_| {
-        build_usage_failure(
-            CLIENT_LOOKUP_FAILED,
-            format!("`{client}` is not a valid address"),
-            "specify the client as IP or IP:PORT",
-        )
-    })
+    let with_port = client
+        .parse::<SocketAddr>()
+        .map(|client| (client.ip(), Some(client.port())));
+    with_port
+        .or_else(|_| client.parse().map(|ip| (ip, None)))
+        .map_err(|_| {
+            build_usage_failure(
+                CLIENT_LOOKUP_FAILED,
+                format!("`{client}` is not a valid address"),
+                "specify the client as IP or IP:PORT",
+            )
+        })
 }

@@ -97,7 +97,10 @@ pub fn forward_to_engine(
 /// Fails if an engine's file system is mounted on one of the directories. Reading through it could
 /// block indefinitely or delay the unmount, and would not reach the conflict copies.
 fn ensure_no_engine_mount(directories: &[DirectoryOptions]) -> Result<(), Failure> {
-    match (directories.iter()).find(|directory| has_engine_mount(&directory.path)) {
+    match directories
+        .iter()
+        .find(|directory| has_engine_mount(&directory.path))
+    {
         None => Ok(()),
         Some(directory) => Err(build_refusal_failure(
             format!(

@@ -8,7 +8,9 @@ use cluster_api::status::{CheckStatus, ModuleStatus};
 pub(super) fn add_checks_of_member(farm: &mut ModuleStatus, node: &str, member: &ModuleSnapshot) {
     farm.checks_on &= member.checks_on;
     for check in &member.checks {
-        let is_listed = (farm.checks.iter())
+        let is_listed = farm
+            .checks
+            .iter()
             .any(|listed| listed.name == check.name && listed.node.as_deref() == Some(node));
         if !is_listed && (check.ok == Some(false) || check.unconfirmed) {
             farm.checks.push(CheckStatus {

@@ -119,7 +119,10 @@ pub(super) fn lacks_space_for_copy(source: &DataSummary, other: &DataSummary) ->
                     && destination.device == file_system.device
             })
         };
-        let needed = (source.usage.iter().filter(is_stored_there))
+        let needed = source
+            .usage
+            .iter()
+            .filter(is_stored_there)
             .fold(0_u64, |sum, copied| sum.saturating_add(copied.used_bytes));
         file_system.free_bytes < needed
     })
@@ -243,7 +246,9 @@ pub fn summarize_local_data(node: &Node, module: &str) -> Result<DataSummary, Fa
             "specify a mirror module",
         ));
     }
-    let views = (module.replicate.iter())
+    let views = module
+        .replicate
+        .iter()
         .map(|replicate| open_detached_view(replicate.find_initial_data()))
         .collect::<Result<Vec<_>, Failure>>()?;
     let directories = module.replicate.iter().zip(&views);

@@ -100,7 +100,8 @@ mod tests {
             (age.saturating_mul(1000), values)
         };
         let now = UNIX_EPOCH + Duration::from_secs(7259);
-        (build_timeline(ages.iter().map(sample).collect(), now).iter())
+        build_timeline(ages.iter().map(sample).collect(), now)
+            .iter()
             .map(|sample| (sample.time[14..19].to_owned(), sample.values.throughput))
             .collect()
     }

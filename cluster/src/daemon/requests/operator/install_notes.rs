@@ -10,7 +10,9 @@ pub(super) fn list_withheld_files(dir: &Path) -> Vec<String> {
         let file = path.strip_prefix(dir).unwrap_or(&path).display();
         format!("{file}: not sent, because it contains a private key; install it on each node")
     };
-    (list_module_names(dir).unwrap_or_default().iter())
+    list_module_names(dir)
+        .unwrap_or_default()
+        .iter()
         .flat_map(|name| push::list_private_keys(&dir.join(MODULES_DIR).join(name)))
         .map(describe)
         .collect()

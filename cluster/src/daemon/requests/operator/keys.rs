@@ -180,7 +180,8 @@ pub fn inspect_keys(node: &Node, kind: KeyKind) -> Result<NodeKeys, Failure> {
         ));
     }
     if let Ok((witness_file, _)) = locate_keys(node, KeyKind::Witness)
-        && (witness_file.canonicalize())
+        && witness_file
+            .canonicalize()
             .is_ok_and(|path| running.key_file.canonicalize().ok() == Some(path))
     {
         return Err(build_refusal_failure(
@@ -216,7 +217,7 @@ pub fn update_keys(node: &Node, kind: KeyKind, update: &KeyUpdate) -> Result<Nod
         ));
     };
     // Replace the target of a symbolic link, so that the old key does not remain there.
-    (path.canonicalize())
+    path.canonicalize()
         .and_then(|target| {
             fsrepl::os::durable::replace_file(&target, ring.to_file_text().as_bytes())
         })
@@ -261,7 +262,8 @@ fn confirm_keys(node: &Node, kind: KeyKind) -> Result<NodeKeys, Failure> {
             || reload_engine(node, module).is_ok_and(has_keys)
     };
     let deadline = Instant::now() + CONFIRM_TIMEOUT;
-    while let Some(module) = (list_running_engines(run).into_iter())
+    while let Some(module) = list_running_engines(run)
+        .into_iter()
         .find(|module| is_daemon_managed(run, module) && !confirms(module))
     {
         if Instant::now() >= deadline {
@@ -286,7 +288,9 @@ fn confirm_keys(node: &Node, kind: KeyKind) -> Result<NodeKeys, Failure> {
 pub fn call_witness(node: &Node, request: &KeyRequest) -> Result<WitnessKeys, Failure> {
     let operation = KeyKind::Witness.operation();
     let refuse = |reason: &str, hint: &str| build_refusal_failure(operation, reason, hint);
-    let witness = (node.quorum.witness_client())
+    let witness = node
+        .quorum
+        .witness_client()
         .ok_or_else(|| refuse("no witness is configured", "check [quorum] in cluster.toml"))?;
     match witness.send_key_request(request, WITNESS_TIMEOUT) {
         Ok(KeyResponse::Keys { accepted, added }) => Ok(WitnessKeys {

@@ -153,15 +153,19 @@ fn resume_held_modules(node: &Node, lock: &Lock) {
             continue;
         }
         // The thread still has the old nodes, whereas its peer may be paired with another.
-        (node.status_store).update_desired_state(name, |desired| desired.started = false);
+        node.status_store
+            .update_desired_state(name, |desired| desired.started = false);
         let message =
             "the module stays stopped, because the configuration no longer lists this node";
-        (node.status_store).log_notice(name, message, ReasonCode::Stopped);
+        node.status_store
+            .log_notice(name, message, ReasonCode::Stopped);
     }
     let store = &node.status_store;
     let is_about_to_start = |name: &str| {
         store.desired_state(name).started
-            && (store.local_module_status(name)).is_some_and(|status| status.state == State::Stop)
+            && store
+                .local_module_status(name)
+                .is_some_and(|status| status.state == State::Stop)
     };
     store.wait_while_any(&resumed, RESUME_TIMEOUT, is_about_to_start);
 }

@@ -39,7 +39,7 @@ pub(super) fn switch_module(
     let unchanged = after == before;
     if !dry_run {
         // A restore may have passed its commit point meanwhile.
-        (node.status_store).update_desired_state(name, |desired| {
+        node.status_store.update_desired_state(name, |desired| {
             desired.set_hold(
                 desired
                     .hold()
@@ -98,7 +98,10 @@ pub(super) fn handle_node_request(
     require_known_state(node, &node.modules.names(), FIRST_REPORT_TIMEOUT)?;
     let was_on = node.maintenance.is_on();
     let is_on = request.on.unwrap_or(was_on);
-    let modules: Vec<ModuleMaintenance> = (node.modules.list().iter())
+    let modules: Vec<ModuleMaintenance> = node
+        .modules
+        .list()
+        .iter()
         .filter_map(|handle| inspect_module(node, &handle.module, is_on, &request.unavailable))
         .collect();
     let mut changed = false;
@@ -123,7 +126,9 @@ pub(super) fn handle_node_request(
             let failure = build_refusal_failure(operation, reason, &hint);
             return Err(failure.with_code(FailureCode::ConfirmationRequired));
         }
-        changed = (node.maintenance.set(is_on))
+        changed = node
+            .maintenance
+            .set(is_on)
             .map_err(|err| Failure::from_io(operation, &err, "check the state directory"))?;
         tracing::info!(is_on, "the maintenance mode of this node has changed");
         node.modules
@@ -180,7 +185,9 @@ fn assess_other_nodes(
     local: &ModuleSnapshot,
     unavailable: &[String],
 ) -> OtherNodes {
-    let others: Vec<PeerStatus> = (module.nodes.iter())
+    let others: Vec<PeerStatus> = module
+        .nodes
+        .iter()
         .filter(|&&id| id != node.config.local_id && node.is_reachable(id))
         .filter(|&&id| {
             unavailable
@@ -202,7 +209,10 @@ fn assess_other_nodes(
             && snapshot.readiness == Readiness::Ready
             && snapshot.health.is_healthy()
             && !snapshot.maintenance
-            && (other.facts.as_ref()).is_some_and(|facts| facts.candidate.willing)
+            && other
+                .facts
+                .as_ref()
+                .is_some_and(|facts| facts.candidate.willing)
     };
     OtherNodes {
         is_serving: others.iter().any(|other| other.snapshot.serves),
@@ -223,7 +233,9 @@ pub(super) fn handle_package_run(node: &Node, pid: u32, is_finished: bool) {
     }
     let _ = require_known_state(node, &node.modules.names(), FIRST_REPORT_TIMEOUT);
     let serves = |name: &String| {
-        (node.status_store.local_module_status(name)).is_some_and(|status| status.serves)
+        node.status_store
+            .local_module_status(name)
+            .is_some_and(|status| status.serves)
     };
     let serving: Vec<String> = node.modules.names().into_iter().filter(serves).collect();
     let (waiter, released) = bounded(0);
@@ -238,11 +250,14 @@ pub(super) fn handle_package_run(node: &Node, pid: u32, is_finished: bool) {
     let _ = released.recv_deadline(deadline);
     // The scripts of the next run must not interfere with a start of the application.
     let is_starting = |name: &String| {
-        (node.status_store.local_module_status(name)).is_some_and(|status| {
-            !status.serves && status.state != State::Second && status.state != State::Stop
-        })
+        node.status_store
+            .local_module_status(name)
+            .is_some_and(|status| {
+                !status.serves && status.state != State::Second && status.state != State::Stop
+            })
     };
     while serving.iter().any(is_starting) && Instant::now() < deadline {
-        (node.status_store).wait_for_change(Duration::from_millis(200));
+        node.status_store
+            .wait_for_change(Duration::from_millis(200));
     }
 }

@@ -361,7 +361,10 @@ pub fn call_node_with_timeout<A: DeserializeOwned>(
     };
     // Connecting to a dead host would take the whole timeout. Heartbeats alone do not prove that
     // it is dead, because they may be filtered.
-    let has_heartbeats = (node.peers.heartbeats.get())
+    let has_heartbeats = node
+        .peers
+        .heartbeats
+        .get()
         .is_some_and(|heartbeats| heartbeats.node_reachability(to) == Presence::Reachable);
     let probe = if has_heartbeats || timeout <= PROBE_TIMEOUT {
         Ok(())

@@ -64,7 +64,8 @@ pub(super) fn perform_step(node: &Node, request: &OfflineEditsRequest) -> Result
     match request.step {
         OfflineEditsStep::Inspect => {
             require_known_state(node, from_ref(&request.module), FIRST_REPORT_TIMEOUT)?;
-            (inspect(node, &handle.module).map(|report| json!(report)))
+            inspect(node, &handle.module)
+                .map(|report| json!(report))
                 .map_err(|err| Failure::from_io(operation, &err, ""))
         }
         OfflineEditsStep::Finish { is_source } => {
@@ -152,11 +153,11 @@ pub(super) fn prepare_start(
     let &[first, second] = module.nodes.as_slice() else {
         return Ok(None);
     };
-    let chosen = (args
+    let chosen = args
         .source
         .as_deref()
-        .map(|name| find_node(&node.config, name)))
-    .transpose()?;
+        .map(|name| find_node(&node.config, name))
+        .transpose()?;
     let members = [inspect_member(first)?, inspect_member(second)?];
     let source = choose_source(&module.name, &members, chosen).map_err(|(reason, hint)| {
         let code = <&str>::from(ReasonCode::OfflineEdits);

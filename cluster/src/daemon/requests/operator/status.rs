@@ -132,7 +132,10 @@ pub fn query_full_status(node: &Node, only: Option<&str>) -> ClusterStatus {
             lag: local
                 .and_then(|local| local.lag)
                 .filter(|_| stored.snapshot.state == State::Prim),
-            flush_age_seconds: (node.status_store.flush_age(name)).map(|age| age.as_secs_f64()),
+            flush_age_seconds: node
+                .status_store
+                .flush_age(name)
+                .map(|age| age.as_secs_f64()),
             ..build_module_status(node, handle, stored)
         }
     });
@@ -237,7 +240,10 @@ fn build_quorum_status(node: &Node) -> api::QuorumStatus {
 /// started, a node is neither lost nor reachable.
 pub fn is_lost(node: &Node, id: NodeId) -> bool {
     id != node.config.local_id
-        && (node.peers.heartbeats.get())
+        && node
+            .peers
+            .heartbeats
+            .get()
             .is_some_and(|heartbeats| heartbeats.node_reachability(id) == Presence::Lost)
 }
 
@@ -316,7 +322,8 @@ fn build_module_status(
         failover: snapshot.failover_on,
         checks_on: snapshot.checks_on,
         // An engine that an earlier daemon started may replicate other directories.
-        directories: (snapshot.engine_pid)
+        directories: snapshot
+            .engine_pid
             .and_then(|pid| node.running.directories_of_engine(&module.name, pid))
             .unwrap_or_else(|| {
                 let configured = module.replicate.iter();

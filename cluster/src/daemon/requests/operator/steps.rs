@@ -80,7 +80,11 @@ fn read_target(node: &Node, target: &Target) -> Result<Vec<FileImage>, Failure> 
     if files.is_empty() {
         return refuse("this node has no record of an earlier one");
     }
-    if (target.revision.as_ref()).is_some_and(|wanted| *wanted != compute_revision(&files)) {
+    if target
+        .revision
+        .as_ref()
+        .is_some_and(|wanted| *wanted != compute_revision(&files))
+    {
         return refuse("the files were edited while they were being applied");
     }
     Ok(files)
@@ -236,7 +240,9 @@ fn stop_module(node: &Node, id: Uuid, module: &str, is_everywhere: bool) -> Resu
         false => Command::Stop,
     };
     let (reply, response) = bounded(1);
-    let _ = (handle.inputs).send(ModuleMessage::TransientCommand(command, reply));
+    let _ = handle
+        .inputs
+        .send(ModuleMessage::TransientCommand(command, reply));
     node.status_store.log_notice(
         module,
         &format!("stopping for {scope}"),
@@ -255,7 +261,9 @@ fn start_module(node: &Node, id: Uuid, module: &str, command: Command) -> Result
         return Ok(());
     }
     let (reply, response) = bounded(1);
-    let _ = (handle.inputs).send_timeout(ModuleMessage::Command(command, reply), INSPECT_TIMEOUT);
+    let _ = handle
+        .inputs
+        .send_timeout(ModuleMessage::Command(command, reply), INSPECT_TIMEOUT);
     drop(change);
     // After a refusal in another phase, the module is started already. The caller waits for the
     // state, and reports a timeout.
@@ -320,7 +328,11 @@ pub fn build_report(node: &Node) -> NodeReport {
             .iter()
             .map(|member| member.name.clone())
             .collect(),
-        epoch: (node.peers.heartbeats.get()).map_or(0, HeartbeatService::epoch),
+        epoch: node
+            .peers
+            .heartbeats
+            .get()
+            .map_or(0, HeartbeatService::epoch),
         arbiter: node.changes.arbiter.fingerprint.clone(),
         history: node.changes.applied.history(),
         faults: faults
@@ -361,7 +373,9 @@ fn build_module_report(node: &Node, module: &Module, status: PeerStatus) -> Modu
         && module.nodes.iter().any(is_damaged);
     ModuleReport {
         kind: module.kind.into(),
-        nodes: (module.nodes.iter())
+        nodes: module
+            .nodes
+            .iter()
             .map(|&id| cluster.node_name(id).to_owned())
             .collect(),
         is_ready: snapshot.readiness == Readiness::Ready

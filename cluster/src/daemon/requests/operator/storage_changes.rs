@@ -30,7 +30,7 @@ fn describe(table: &ReplicateConfig) -> String {
 }
 
 fn is_loaded(node: &Node, module: &Module, table: &ReplicateConfig) -> bool {
-    (node.modules.get(&module.name)).is_some_and(|handle| {
+    node.modules.get(&module.name).is_some_and(|handle| {
         handle
             .module
             .replicate
@@ -101,7 +101,10 @@ pub(super) fn describe_added(
             description: describe(table),
             is_loaded,
             has_files: is_new && has_unreplicated_files(&table.directory),
-            filled_from: (table.volume.iter().flat_map(|volume| &volume.copy_from))
+            filled_from: table
+                .volume
+                .iter()
+                .flat_map(|volume| &volume.copy_from)
                 .find(|dir| is_new && !may_be_replicated(node, dir) && has_unreplicated_files(dir))
                 .map(|dir| dir.display().to_string()),
             space: (measures_space && is_new)
@@ -129,7 +132,10 @@ fn measure_space(table: &ReplicateConfig, deadline: Instant) -> Option<StorageSp
         Some(volume) => volume.size,
     };
     // The default directory of a volume does not exist yet.
-    let disk = (table.directory.ancestors()).find_map(|dir| File::open(dir).ok())?;
+    let disk = table
+        .directory
+        .ancestors()
+        .find_map(|dir| File::open(dir).ok())?;
     Some(StorageSpace {
         size,
         allocated,

@@ -119,7 +119,9 @@ pub(super) fn check_risks(
 ) -> Result<Option<String>, Failure> {
     let module = &handle.module.name;
     let is_moving = args.to.as_deref() != Some(node.name())
-        && (node.status_store.local_module_status(module))
+        && node
+            .status_store
+            .local_module_status(module)
             .is_some_and(|status| status.state == State::Prim);
     if args.confirmed || !is_moving {
         return Ok(None);
@@ -161,7 +163,10 @@ pub(super) fn check_risks(
     if risks.is_empty() || args.dry_run {
         return Ok(Some(reason).filter(|_| !risks.is_empty()));
     }
-    let target = (args.to.as_ref()).map_or_else(String::new, |to| format!(" --to {to}"));
+    let target = args
+        .to
+        .as_ref()
+        .map_or_else(String::new, |to| format!(" --to {to}"));
     let failure = super::build_refusal_failure(
         format!("cannot swap {module}"),
         reason,

@@ -30,7 +30,9 @@ pub(super) fn run_housekeeping(shared: &PrimaryShared) {
         let had_failed_flush = std::mem::replace(&mut has_failed_flush, shared.has_failed_flush());
         let due = due || has_failed_flush && !had_failed_flush;
         let (seq, _) = shared.primary.assigned_and_acked_seq();
-        delay = (housekeepers.iter_mut().zip(&shared.directories))
+        delay = housekeepers
+            .iter_mut()
+            .zip(&shared.directories)
             .map(|(housekeeper, directory)| {
                 housekeeper.write_mtimes_and_trim_table(directory.objects(), seq)
             })
@@ -40,7 +42,9 @@ pub(super) fn run_housekeeping(shared: &PrimaryShared) {
             |directory: &PrimaryDirectory| directory.activity_log.has_clearable_regions();
         let has_work = || {
             // Visit every directory, because one checkpoint covers the changes of all.
-            let changed = (shared.directories.iter())
+            let changed = shared
+                .directories
+                .iter()
                 .filter(|directory| directory.activity_log.take_changed_while_out_of_sync_flag())
                 .count();
             changed > 0 || seq != last_seq || shared.directories.iter().any(is_clearable)
@@ -75,7 +79,9 @@ fn take_checkpoint(shared: &PrimaryShared) -> bool {
     let (seq, _) = shared.primary.assigned_and_acked_seq();
     let (sender, remote_result) = bounded(1);
     let number = shared.identity.lock().checkpoint + 1;
-    (shared.primary).request_secondary_flush(kind::SYNC_ALL, &highest_ids, number as u32, sender);
+    shared
+        .primary
+        .request_secondary_flush(kind::SYNC_ALL, &highest_ids, number as u32, sender);
     let local_flush = shared.flush_backing_fs();
     let remote_flush = remote_result.recv_timeout(CHECKPOINT_TIMEOUT);
     let both_flushed = matches!(remote_flush, Ok(Ok(())))
@@ -91,7 +97,8 @@ fn take_checkpoint(shared: &PrimaryShared) -> bool {
             table.id_high_water()
         })
     };
-    let committed = (local_flush.map_err(std::io::Error::other))
+    let committed = local_flush
+        .map_err(std::io::Error::other)
         .and_then(|()| directories().try_for_each(commit));
     faults::inject_fault_at("checkpoint-committed");
     let record = |identity: &mut Identity| {
@@ -106,7 +113,10 @@ fn take_checkpoint(shared: &PrimaryShared) -> bool {
     // A rollback by one revision is not detected, and no further checkpoint may follow.
     shared.advance_identity_revision();
     let trimmed = committed.and_then(|()| {
-        (shared.directories.iter().filter(|_| both_flushed))
+        shared
+            .directories
+            .iter()
+            .filter(|_| both_flushed)
             .try_for_each(|directory| directory.activity_log.clear_regions_durable_up_to_seq(seq))
     });
     if let Err(err) = trimmed {

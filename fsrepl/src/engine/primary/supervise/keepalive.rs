@@ -150,7 +150,10 @@ fn monitor_session(
         // During a resync, the longer `RESYNC_STALL_TIMEOUT` applies instead, unless an application
         // request is blocked behind resync data.
         let blocks_application = primary.has_blocked_requests()
-            || (shared.directories.iter()).any(|directory| directory.objects().locks.has_waiters());
+            || shared
+                .directories
+                .iter()
+                .any(|directory| directory.objects().locks.has_waiters());
         let is_waiting = (progress.is_none() || blocks_application)
             && primary.has_ops_submitted_after(acknowledged);
         if LOCAL_FLUSHES.measure_oldest_request(Instant::now()) >= SLOW_LOCAL_FLUSH {

@@ -26,12 +26,16 @@ impl ResyncCheckpoint {
     /// may therefore follow SYNC_DONE.
     pub(super) fn begin(shared: &PrimaryShared) -> Option<ResyncCheckpoint> {
         let end_epoch = |directory: &PrimaryDirectory| {
-            (directory.activity_log).end_resync_epoch(directory.highest_id())
+            directory
+                .activity_log
+                .end_resync_epoch(directory.highest_id())
         };
         let epochs: Option<Vec<_>> = shared.directories.iter().map(end_epoch).collect();
         let epochs = epochs?;
         wait_for_pre_checkpoint_operations(&shared.directories);
-        let is_drained = (shared.directories.iter())
+        let is_drained = shared
+            .directories
+            .iter()
             .all(|directory| directory.activity_log.are_previous_epoch_ops_finished());
         let number = shared.identity.lock().checkpoint + 1;
         is_drained.then_some(ResyncCheckpoint { epochs, number })
@@ -40,7 +44,10 @@ impl ResyncCheckpoint {
     /// Flushes this node and clears the resynced regions, unless a checkpoint has already done so.
     /// The secondary must have acknowledged SYNC_DONE, and no later session may have begun.
     pub(super) fn complete(self, shared: &PrimaryShared) {
-        let is_pending = (shared.directories.iter().zip(&self.epochs))
+        let is_pending = shared
+            .directories
+            .iter()
+            .zip(&self.epochs)
             .any(|(directory, epoch)| directory.activity_log.is_resync_epoch_pending(*epoch));
         if is_pending
             && !shared.fenced.load(SeqCst)

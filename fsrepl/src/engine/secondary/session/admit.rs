@@ -70,7 +70,9 @@ impl Secondary {
                 let _admission_guard = self.admission_lock.lock();
                 self.ensure_no_other_session(&sender)?;
                 self.check_same_directories(&sender, &directories)?;
-                let excludes = (directories.iter().map(|hello| Exclude::new(&hello.exclude)))
+                let excludes = directories
+                    .iter()
+                    .map(|hello| Exclude::new(&hello.exclude))
                     .collect::<Result<Vec<_>, _>>()
                     .map_err(|err| {
                         build_refusal(
@@ -90,19 +92,19 @@ impl Secondary {
                     self.stopping.load(SeqCst)
                 });
                 let mut sizes = sizes.into_iter();
-                let directories = (directories
+                let directories = directories
                     .into_iter()
                     .zip(excludes)
-                    .zip(&welcome.directories))
-                .map(|((hello, exclude), welcome)| AdmittedDirectory {
-                    exclude,
-                    id_high_water: hello.id_high_water,
-                    dirty: DirtySet::from_wire(hello.dirty, hello.id_high_water),
-                    compare: welcome.compare,
-                    volume: hello.volume,
-                    size: sizes.next(),
-                })
-                .collect();
+                    .zip(&welcome.directories)
+                    .map(|((hello, exclude), welcome)| AdmittedDirectory {
+                        exclude,
+                        id_high_water: hello.id_high_water,
+                        dirty: DirtySet::from_wire(hello.dirty, hello.id_high_water),
+                        compare: welcome.compare,
+                        volume: hello.volume,
+                        size: sizes.next(),
+                    })
+                    .collect();
                 let timeout = Duration::from_millis(timeout_ms.clamp(100, 3_600_000));
                 let mut current = self.current.lock();
                 if self.restoring.load(SeqCst) {
@@ -470,10 +472,9 @@ impl Secondary {
                 conflict_copy::cancel_pending_moves(&directory.meta_dir)
                     .map_err(|err| record_failed(err.to_string()))?;
             }
-            (self
-                .registry
-                .register(&self.options.name, &directory.path, sender.set))
-            .map_err(|failure| record_failed(failure.without_hint()))?;
+            self.registry
+                .register(&self.options.name, &directory.path, sender.set)
+                .map_err(|failure| record_failed(failure.without_hint()))?;
         }
         self.registry
             .retire_volume_sources(&self.options.name, &self.options.directories)
@@ -497,7 +498,10 @@ impl Secondary {
             session,
             node,
             needs_sizes: is_short_of_space,
-            directories: (accepted.iter().zip(next_ids).zip(self.directories.iter()))
+            directories: accepted
+                .iter()
+                .zip(next_ids)
+                .zip(self.directories.iter())
                 .map(|((accepted, next), directory)| DirectoryWelcome {
                     compare: accepted.compare,
                     next,

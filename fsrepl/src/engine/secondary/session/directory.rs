@@ -213,7 +213,9 @@ impl SecondaryDirectory {
                 // that just missed an object has cleared its directory, although later writes to
                 // the object are not logged. The marks must be durable before the IDs are gone.
                 let (_, entries) = objects.list_objects_above(floor.max(ObjectId::ROOT));
-                (self.activity_log.begin_op()).mark_regions_dirty(entries.into_iter())?;
+                self.activity_log
+                    .begin_op()
+                    .mark_regions_dirty(entries.into_iter())?;
             }
             objects.forget_ids_above(floor)?;
         }

@@ -158,7 +158,7 @@ impl Secondary {
         let is_outstanding = self
             .identity()
             .is_some_and(|current| current.needs_conflict_copy())
-            || (self.directories.iter()).any(|directory| {
+            || self.directories.iter().any(|directory| {
                 matches!(*directory.copy_attempt.lock(), CopyAttempt::Failed { .. })
             });
         if is_outstanding && !dry_run {

@@ -71,7 +71,9 @@ impl Secondary {
         };
         let is_out_of_space =
             ended.is_out_of_space() || session.has_failed() && self.directories.iter().any(is_full);
-        let failure = (session.directories().iter())
+        let failure = session
+            .directories()
+            .iter()
             .find_map(|directory| directory.objects.snapshot_writer()?.failure());
         match failure {
             Some(reason) => self.record_snapshot_failure(reason),
@@ -144,7 +146,10 @@ impl Secondary {
         let pinned_files = demands.iter().map(|demand| demand.pinned.len()).sum();
         let reclaimable = match &shortage.reclaimable {
             Some((measured, pinned)) if *pinned == pinned_files => measured.clone(),
-            _ => (self.directories.iter().zip(admitted))
+            _ => self
+                .directories
+                .iter()
+                .zip(admitted)
                 .map(|(directory, admitted)| {
                     self.measure_reclaimable(directory, admitted, &demands[directory.index])
                 })
@@ -229,7 +234,10 @@ impl Secondary {
     /// Restores the snapshot if the session with `sender`, which must have ended, found that the
     /// resync cannot complete.
     pub(super) fn roll_back_if_resync_cannot_fit(&self, sender: &Identity) {
-        let is_due = (self.shortage.lock().as_mut())
+        let is_due = self
+            .shortage
+            .lock()
+            .as_mut()
             .is_some_and(|shortage| std::mem::take(&mut shortage.is_rollback_due));
         if !is_due || self.is_quiesced() || self.stopping.load(SeqCst) {
             return;

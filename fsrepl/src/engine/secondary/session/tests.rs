@@ -106,12 +106,16 @@ impl TestReplica {
 fn run_with_open_secondary(test: impl FnOnce(&TestReplica, &Arc<Secondary>) + Send) {
     run_in_private_mount_namespace(|| {
         let replica = TestReplica::create();
-        let trees: Vec<_> = (replica.directories.iter())
+        let trees: Vec<_> = replica
+            .directories
+            .iter()
             .map(|directory| {
                 PrivateTree::open(&ResolvedDir::resolve(&directory.path).unwrap()).unwrap()
             })
             .collect();
-        let directories = (trees.iter().enumerate())
+        let directories = trees
+            .iter()
+            .enumerate()
             .map(|(index, tree)| SecondaryDirectory::open(&replica.directories, index, tree, None))
             .map(|directory| Arc::new(directory.unwrap()))
             .collect();

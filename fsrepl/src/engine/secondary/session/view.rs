@@ -47,7 +47,9 @@ impl View {
         self.cancel(reason);
         for part in &self.parts {
             // Unlocking an open file cannot fail. If it did, the tree could not be changed safely.
-            (part.snapshot.end_view(reason)).expect("the lock of a view should be released");
+            part.snapshot
+                .end_view(reason)
+                .expect("the lock of a view should be released");
         }
     }
 
@@ -72,7 +74,8 @@ impl View {
             .iter()
             .find_map(|part| part.snapshot.cancellation_reason());
         let options = &secondary.options;
-        (cancelled.map(str::to_owned))
+        cancelled
+            .map(str::to_owned)
             .or_else(|| {
                 self.parts
                     .iter()
@@ -122,7 +125,8 @@ impl Secondary {
                 "wait until it is",
             )
         };
-        let session = (self.active_session())
+        let session = self
+            .active_session()
             .filter(|session| session.has_been_in_sync())
             .ok_or_else(not_in_sync)?;
         self.end_view("another backup has started");
@@ -152,7 +156,10 @@ impl Secondary {
         if let Some(previous) = current.replace(view.clone()) {
             previous.end("another backup has started");
         }
-        let directories = (self.directories.iter().zip(session.directories()))
+        let directories = self
+            .directories
+            .iter()
+            .zip(session.directories())
             .map(|(directory, in_session)| DirectoryOptions {
                 path: directory.path.clone(),
                 exclude: in_session.exclude.patterns().to_vec(),
@@ -174,11 +181,11 @@ impl Secondary {
         max_bytes: Option<u64>,
     ) -> io::Result<Arc<View>> {
         let id = Uuid::new_v4();
-        let devices = (self
+        let devices = self
             .directories
             .iter()
-            .map(|directory| Ok(fstat(&directory.meta_dir)?.st_dev)))
-        .collect::<io::Result<Vec<_>>>()?;
+            .map(|directory| Ok(fstat(&directory.meta_dir)?.st_dev))
+            .collect::<io::Result<Vec<_>>>()?;
         let create_part = |directory: &Arc<SecondaryDirectory>| {
             let budget = max_bytes.map_or_else(
                 || snapshot::choose_size_limit(&directory.meta_dir, None),

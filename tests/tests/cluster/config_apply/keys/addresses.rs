@@ -37,7 +37,10 @@ fn survives_switchover(rig: &Rig) -> bool {
     let listener = listener.expect("enter the network").expect("listen");
     let port = listener.local_addr().expect("an address").port();
     let address = (rig.site.host_address(101), port);
-    let client = (rig.site.open_hub_network()).run_in_namespace(|| TcpStream::connect(address));
+    let client = rig
+        .site
+        .open_hub_network()
+        .run_in_namespace(|| TcpStream::connect(address));
     let _client = client.expect("enter the network").expect("connect");
     let _server = listener.accept().expect("accept");
     rig.swap();
@@ -143,7 +146,9 @@ pub(super) const SUITE: Suite = Suite {
                 rig.wait_for_file("hung", "\n");
                 let list = || rig.site.nodes[primary].host.processes();
                 wait_until("the script to be killed", list, |processes| {
-                    (processes.iter()).all(|(_, line)| !line.starts_with("sleep 600"))
+                    processes
+                        .iter()
+                        .all(|(_, line)| !line.starts_with("sleep 600"))
                 });
             },
         },

@@ -80,7 +80,9 @@ pub(super) const QUORUM: Suite = Suite {
                 }
             },
             observe: |rig| {
-                (TIMES.into_iter()).for_each(|(name, value)| assert_timing(rig, name, value));
+                TIMES
+                    .into_iter()
+                    .for_each(|(name, value)| assert_timing(rig, name, value));
                 rig.lose_secondary_temporarily();
             },
         },

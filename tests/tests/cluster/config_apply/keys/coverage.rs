@@ -11,7 +11,8 @@ const MANUAL: &str = include_str!("../../../../../docs/configuration.md");
 /// Returns the words in backquotes that can be the name of a key or table.
 fn list_names(cell: &str) -> impl Iterator<Item = &str> {
     let quoted = cell.split('`').skip(1).step_by(2);
-    (quoted.map(|word| word.trim_matches(['[', ']'])))
+    quoted
+        .map(|word| word.trim_matches(['[', ']']))
         .filter(|word| !word.is_empty() && word.chars().all(|c| c.is_ascii_lowercase() || c == '_'))
 }
 
@@ -41,11 +42,14 @@ fn list_documented_keys(manual: &str) -> BTreeSet<(String, Class)> {
         if let Some(file) = block.strip_prefix("## ") {
             top_level = file.trim_end_matches(".toml");
         }
-        let mut rows = (block.lines().filter_map(|line| line.strip_prefix('|'))).map(|line| {
-            line.split_terminator('|')
-                .map(str::trim)
-                .collect::<Vec<_>>()
-        });
+        let mut rows = block
+            .lines()
+            .filter_map(|line| line.strip_prefix('|'))
+            .map(|line| {
+                line.split_terminator('|')
+                    .map(str::trim)
+                    .collect::<Vec<_>>()
+            });
         let Some(header) = rows.next() else { continue };
         let applied = header.iter().position(|title| *title == "Applied");
         let (table, column, parent) = match header[..] {
@@ -110,7 +114,10 @@ fn list_parsed_keys() -> BTreeSet<String> {
                     table
                 }
             };
-            let names = (problem.expected.strip_prefix("use ")).expect("a list of keys");
+            let names = problem
+                .expected
+                .strip_prefix("use ")
+                .expect("a list of keys");
             let names = names
                 .split([',', ' '])
                 .filter(|it| !["", "or"].contains(it));
@@ -137,12 +144,17 @@ fn list_parsed_keys() -> BTreeSet<String> {
 /// Describes each difference between the manual and the cases.
 fn compare_with_cases<'a>(manual: &str, cases: impl Iterator<Item = &'a Case>) -> Vec<String> {
     let documented = list_documented_keys(manual);
-    let keys_of =
-        |case: &'a Case| (case.keys.split_whitespace()).map(|key| (key.into(), case.class));
+    let keys_of = |case: &'a Case| {
+        case.keys
+            .split_whitespace()
+            .map(|key| (key.into(), case.class))
+    };
     let tested: BTreeSet<(String, Class)> = cases.flat_map(keys_of).collect();
-    let untested = (documented.difference(&tested))
+    let untested = documented
+        .difference(&tested)
         .map(|(key, class)| format!("{key} has no case of the class {class:?}"));
-    let undocumented = (tested.difference(&documented))
+    let undocumented = tested
+        .difference(&documented)
         .map(|(key, class)| format!("the manual does not give {key} the class {class:?}"));
     untested.chain(undocumented).collect()
 }

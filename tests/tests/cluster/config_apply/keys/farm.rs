@@ -54,7 +54,9 @@ fn connect(rig: &Rig, host: u8) -> io::Result<Vec<(char, TcpStream)>> {
         stream.set_read_timeout(Some(CONNECT_TIMEOUT))?;
         Ok((query_server(&stream)?, stream))
     };
-    (rig.site.open_hub_network()).run_in_namespace(|| (0..CONNECTIONS).map(open).collect())?
+    rig.site
+        .open_hub_network()
+        .run_in_namespace(|| (0..CONNECTIONS).map(open).collect())?
 }
 
 /// Waits until the names of the servers that get new clients are one of `expected`.
@@ -65,7 +67,9 @@ fn wait_for_servers_at(rig: &Rig, host: u8, expected: &[&str]) {
         Ok(names.into_iter().collect())
     };
     wait_until(&format!("the servers {expected:?}"), list, |found| {
-        (found.as_deref()).is_ok_and(|names| expected.contains(&names))
+        found
+            .as_deref()
+            .is_ok_and(|names| expected.contains(&names))
     });
 }
 

@@ -127,7 +127,9 @@ impl Rig {
         let mut params = rcgen::CertificateParams::new([self.expand(address)]).expect("a subject");
         // The JSON gateway of etcd rejects a common name.
         params.distinguished_name = rcgen::DistinguishedName::new();
-        (params.distinguished_name).push(rcgen::DnType::OrganizationName, name);
+        params
+            .distinguished_name
+            .push(rcgen::DnType::OrganizationName, name);
         let key = rcgen::KeyPair::generate().expect("create a key");
         let certificate = params.self_signed(&key).expect("create a certificate");
         self.write(&format!("{name}.pem"), &certificate.pem());
@@ -195,7 +197,9 @@ impl Rig {
 
     /// Runs a shell script that must succeed on a node.
     pub fn run_on(&self, index: usize, script: &str) -> String {
-        (self.site.nodes[index].host).run(["sh", "-ec", &self.expand(script)])
+        self.site.nodes[index]
+            .host
+            .run(["sh", "-ec", &self.expand(script)])
     }
 
     /// Waits until the output of a shell script on a node contains `text`.

@@ -97,7 +97,8 @@ fn one_way_heartbeats_leave_one_arp_owner() {
         farm.assert_stable_arp_owner(owner);
         let map = farm.nodes[usize::from(owner)].as_ref().unwrap().map.clone();
         let serving = map.unwrap().serving;
-        let nodes: Vec<_> = (farm.live_nodes())
+        let nodes: Vec<_> = farm
+            .live_nodes()
             .filter(|node| serving.contains(node.me))
             .collect();
         assert_eq!(

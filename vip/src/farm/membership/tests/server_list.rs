@@ -144,7 +144,10 @@ impl SimHosts {
     /// Like [`SimHosts::apply`], but a running daemon reloads the list instead of restarting. Waits
     /// only for `pause`.
     fn reload(&mut self, name: char, list: &str, pause: Duration) {
-        let daemon = (self.hosts.get_mut(&name)).and_then(|host| host.daemon.as_mut());
+        let daemon = self
+            .hosts
+            .get_mut(&name)
+            .and_then(|host| host.daemon.as_mut());
         match (daemon, list.contains(name)) {
             (Some(daemon), true) => daemon
                 .reconfigure(build_settings_for(list), self.now)
@@ -260,7 +263,9 @@ impl SimHosts {
         let responds = |host: &Host| {
             now < host.arp_lease_until && host.rules.iter().any(|(plan, _)| plan.answers_arp)
         };
-        let responders: Vec<char> = (self.hosts.iter())
+        let responders: Vec<char> = self
+            .hosts
+            .iter()
             .filter_map(|(name, host)| responds(host).then_some(*name))
             .collect();
         assert!(responders.len() <= 1, "{responders:?} respond to ARP");
@@ -319,8 +324,9 @@ impl SimHosts {
         let members = serving
             .chars()
             .map(|name| roster.find(&name.to_string()).unwrap());
-        let owners =
-            (settings.build_bucket_assignment_table()).compute_bucket_owners(members.collect());
+        let owners = settings
+            .build_bucket_assignment_table()
+            .compute_bucket_owners(members.collect());
         for daemon in self.hosts.values().filter_map(|host| host.daemon.as_ref()) {
             let map = daemon.membership_map().unwrap();
             assert_eq!(
@@ -331,7 +337,9 @@ impl SimHosts {
             assert!(daemon.list_conflicts().is_empty());
         }
         for bucket in (0..BUCKETS).step_by(SAMPLE_SPACING) {
-            let accepting: String = (self.hosts.iter())
+            let accepting: String = self
+                .hosts
+                .iter()
                 .filter(|(_, host)| host.daemon.is_some() && host.accepts(bucket))
                 .map(|(name, _)| *name)
                 .collect();

@@ -133,7 +133,7 @@ fn build_command(node: &Node, module: &Module, job: &BackupJob) -> Result<Comman
     let mut job = job.clone();
     let is_configured = job.command.is_empty();
     if is_configured {
-        let backup = (module.backup.as_ref()).ok_or_else(|| {
+        let backup = module.backup.as_ref().ok_or_else(|| {
             refuse(
                 "it has no [backup] table".into(),
                 "give the command after `--`",

@@ -96,7 +96,9 @@ impl AttemptRecord {
             started: format_rfc3339(now),
             finished: None,
             error: None,
-            sequence: (merged.into_iter().chain(files.read_attempt()))
+            sequence: merged
+                .into_iter()
+                .chain(files.read_attempt())
                 .map(|previous| previous.sequence.saturating_add(1))
                 .fold(millis as u64, u64::max),
         };

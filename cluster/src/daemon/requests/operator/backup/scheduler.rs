@@ -101,8 +101,10 @@ impl ModuleSchedule {
             .history
             .find_due_time(|time| backup.schedule.find_next_after(time));
         // A backup during a resync would fail, so a due one waits for the resync to end.
-        let is_ready_secondary =
-            (node.status_store.local_module_status(&module.name)).is_some_and(|local| {
+        let is_ready_secondary = node
+            .status_store
+            .local_module_status(&module.name)
+            .is_some_and(|local| {
                 local.state == State::Second
                     && local.readiness == Readiness::Ready
                     && !local.restore.is_in_progress()
@@ -228,8 +230,11 @@ impl ModuleSchedule {
     fn spawn_backup(&self, node: &Node, module: &Module) -> io::Result<Process> {
         let command = super::build_command(node, module, &BackupJob::default())
             .map_err(|failure| io::Error::other(failure.without_hint()))?;
-        let log =
-            (File::options().create(true).append(true).mode(0o600)).open(self.files.log_path())?;
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .mode(0o600)
+            .open(self.files.log_path())?;
         log.set_len(0)?;
         command.spawn(&log)
     }
