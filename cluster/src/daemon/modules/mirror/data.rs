@@ -1,20 +1,20 @@
 //! The state of this node's replicated directories, and the processes that still use them. The
 //! state comes from the engine while it runs, and is read from disk otherwise.
 
+use super::context::ModuleContext;
 use super::deferred::{DeferredOutdate, apply_deferred_outdate};
 use super::disk_worker::DiskWorker;
 use super::state_probe::StateProbe;
 use super::volumes::{AttachedVolumes, VolumeLeftovers, create_default_directories};
 use super::{
     AVAILABILITY_POLL_INTERVAL, FORCED_UNMOUNT_DELAY, HOLDER_KILL_DELAY, HOLDER_SCAN_INTERVAL,
-    Mirror,
 };
 use crate::daemon::node::LocalConfig;
 use crate::daemon::status_store::StatusStore;
 use crate::engine::{self, Engine};
 use crate::module::process::{ProcessIdentity, signal_process};
 use cluster_config::Module;
-use cluster_core::controller::{Session, Stored};
+use cluster_core::controller::{Input, Session, Stored};
 use cluster_core::failover::ReasonCode;
 use cluster_core::replica::{Generation, Replica};
 use fsrepl::engine::control::api::{ConflictCopyInfo, EngineView};
@@ -242,8 +242,8 @@ impl LocalReplica {
     }
 
     /// Returns the replica's state together with the other stored values that the controller needs.
-    pub fn build_controller_input_from_disk_metadata(&self) -> Stored {
-        Stored {
+    pub fn build_input(&self) -> Input {
+        Input::Stored(Stored {
             replica: self.replica_state(),
             exists: self.is_replica(),
             session: self
@@ -251,7 +251,7 @@ impl LocalReplica {
                 .as_ref()
                 .map(|identity| (identity.current, identity.session)),
             unavailable: self.unavailable.clone(),
-        }
+        })
     }
 
     /// Returns the ID of the module's replica set, or `None` before the first start.
@@ -603,40 +603,42 @@ struct UnmountWorker {
     module: String,
 }
 
-impl Mirror {
-    /// Requests that a primary's engine exit, and starts a thread that stops any process that
-    /// blocks the unmount. Returns immediately.
-    pub(super) fn begin_unmounting_directories(&self, engine: &Engine) {
-        let directories = self
-            .module
-            .replicate
-            .iter()
-            .filter_map(|replicate| canonicalize_mount_point(&replicate.directory).ok());
-        let mounted = directories
-            .filter_map(|directory| {
-                fuse_device_mounted_on(&directory).map(|device| (directory, device))
-            })
-            .collect();
-        let volumes = AttachedVolumes::find(&self.module);
-        engine.terminate();
-        let worker = UnmountWorker {
-            engine: engine.clone(),
-            mounted,
-            volumes,
-            engine_pid: self.engine_pid.clone(),
-            status_store: self.status_store.clone(),
-            module: self.module.name.clone(),
-        };
-        if let Err(err) = std::thread::Builder::new()
-            .name("release".into())
-            .spawn(move || worker.run())
-        {
-            tracing::error!(
-                module = self.module.name,
-                %err,
-                "failed to start the thread that finds processes blocking the unmount"
-            );
-        }
+/// Requests that a primary's engine exit, and starts a thread that stops any process that
+/// blocks the unmount. Returns immediately.
+pub(super) fn begin_unmounting_directories(
+    ctx: &ModuleContext,
+    engine: &Engine,
+    engine_pid: &Arc<Mutex<Option<u32>>>,
+) {
+    let directories = ctx
+        .module
+        .replicate
+        .iter()
+        .filter_map(|replicate| canonicalize_mount_point(&replicate.directory).ok());
+    let mounted = directories
+        .filter_map(|directory| {
+            fuse_device_mounted_on(&directory).map(|device| (directory, device))
+        })
+        .collect();
+    let volumes = AttachedVolumes::find(&ctx.module);
+    engine.terminate();
+    let worker = UnmountWorker {
+        engine: engine.clone(),
+        mounted,
+        volumes,
+        engine_pid: engine_pid.clone(),
+        status_store: ctx.status_store.clone(),
+        module: ctx.module.name.clone(),
+    };
+    if let Err(err) = std::thread::Builder::new()
+        .name("release".into())
+        .spawn(move || worker.run())
+    {
+        tracing::error!(
+            module = ctx.module.name,
+            %err,
+            "failed to start the thread that finds processes blocking the unmount"
+        );
     }
 }
 

@@ -4,12 +4,15 @@
 //! Only conclusions are published, and no running ages, because every change of a module's status
 //! is sent to the peer.
 
-use super::Mirror;
+use super::application::Application;
+use super::context::ModuleContext;
+use super::data::LocalReplica;
+use super::engine::EngineSupervisor;
 use crate::daemon::mailbox::ModuleSnapshot;
 use crate::engine::PROBE_INTERVAL;
 use cluster_api::health::ConditionCode;
 use cluster_api::health::store::Monitor;
-use cluster_config::FailurePolicy;
+use cluster_core::controller::Controller;
 use cluster_core::failover::Phase;
 use cluster_core::heartbeat::Profile;
 use cluster_core::node_health::Component;
@@ -43,7 +46,7 @@ pub(super) struct Evidence {
 }
 
 impl Evidence {
-    pub(super) fn new(profile: &Profile) -> Evidence {
+    pub fn new(profile: &Profile) -> Evidence {
         Evidence {
             // One probe may be missed, and the next one may be delayed as long as a heartbeat.
             max_age: PROBE_INTERVAL * 2 + profile.promote,
@@ -56,7 +59,7 @@ impl Evidence {
         }
     }
 
-    pub(super) fn record_measurement(&mut self, at: Instant, writes: WriteHealth) {
+    pub fn record_measurement(&mut self, at: Instant, writes: WriteHealth) {
         let time_of = |age: f64| at.checked_sub(Duration::try_from_secs_f64(age).ok()?);
         let local = time_of(writes.local_flush_age_seconds);
         let remote = writes.remote_flush_age_seconds.and_then(time_of);
@@ -67,25 +70,25 @@ impl Evidence {
         self.writes = writes;
     }
 
-    pub(super) fn record_completed_resync(&mut self, now: Instant) {
+    pub fn record_completed_resync(&mut self, now: Instant) {
         self.confirmed_at = Some(now);
         self.writes.resync_idle_seconds = None;
     }
 
     /// Records a problem that may end the service, unless an earlier one still lasts.
-    pub(super) fn record_failure(&mut self, last_success: Instant) {
+    pub fn record_failure(&mut self, last_success: Instant) {
         if self.is_serving {
             self.last_success.get_or_insert(last_success);
         }
     }
 
     /// Returns the last time at which a write was known to be flushed on both nodes.
-    pub(super) fn confirmed_at(&self) -> Option<Instant> {
+    pub fn confirmed_at(&self) -> Option<Instant> {
         self.confirmed_at
     }
 
     /// Returns the last time at which all local disks were known to have completed a flush.
-    pub(super) fn local_flush_at(&self) -> Option<Instant> {
+    pub fn local_flush_at(&self) -> Option<Instant> {
         self.local_flush_at
     }
 
@@ -133,102 +136,76 @@ impl Evidence {
             WriteProblem::DiskFull => None,
         }
     }
-}
 
-impl Mirror {
     /// Records that `component` has become suspect or has failed. Call this before the controller
     /// reacts.
-    pub(super) fn record_component_failure(&mut self, component: Component) {
+    pub fn record_component_failure(&mut self, component: Component) {
         let last_success = match component {
-            Component::Disk | Component::Engine => self.evidence.local_flush_at,
+            Component::Disk | Component::Engine => self.local_flush_at,
             Component::ClientNetwork => None,
         };
-        self.evidence
-            .record_failure(last_success.unwrap_or_else(Instant::now));
-    }
-
-    /// Returns the earliest last success among the checks that are failing or hanging. A check that
-    /// only logs its failures does not show whether the service is available.
-    pub(super) fn last_success_of_failing_checks(&self) -> Option<Instant> {
-        let now = Instant::now();
-        self.module
-            .checks
-            .iter()
-            .zip(self.checks.status())
-            .filter(|(check, status)| {
-                check.on_failure != FailurePolicy::Log && status.runs.is_failing_or_hanging(now)
-            })
-            .filter_map(|(_, status)| status.runs.last_passed_at)
-            .min()
-    }
-
-    /// Returns true if a check of the service has not passed since the application was started.
-    fn has_unconfirmed_check(&self) -> bool {
-        self.checks_on
-            && self
-                .module
-                .checks
-                .iter()
-                .zip(self.checks.status())
-                .any(|(check, status)| {
-                    check.on_failure != FailurePolicy::Log && status.runs.last_passed_at.is_none()
-                })
+        self.record_failure(last_success.unwrap_or_else(Instant::now));
     }
 
     /// Updates the record of the last success. Call this before each publication of the status.
-    pub(super) fn update_evidence(&mut self) {
+    pub fn update(
+        &mut self,
+        ctx: &ModuleContext,
+        controller: &Controller,
+        engine: &EngineSupervisor,
+        application: &Application,
+    ) {
         let now = Instant::now();
-        let machine = self.controller.failover_state_machine();
+        let machine = controller.failover_state_machine();
         let phase = machine.phase();
         let is_healthy = machine.decision_inputs().health.worst().is_healthy();
         let is_serving = matches!(phase, Phase::Alone | Phase::Prim);
-        let failing_checks = self.last_success_of_failing_checks();
-        let has_unconfirmed_check = self.has_unconfirmed_check();
-        let evidence = &mut self.evidence;
-        if self.engine.is_none() {
-            evidence.writes = WriteHealth::default();
-            (evidence.local_flush_at, evidence.confirmed_at) = (None, None);
+        let failing_checks = application.last_success_of_failing_checks(ctx);
+        let has_unconfirmed_check = application.has_unconfirmed_check(ctx);
+        if !engine.is_running() {
+            self.writes = WriteHealth::default();
+            (self.local_flush_at, self.confirmed_at) = (None, None);
         }
-        let stalled_writes = evidence.last_success_of_stalled_writes(now, phase == Phase::Prim);
+        let stalled_writes = self.last_success_of_stalled_writes(now, phase == Phase::Prim);
         let last_success = failing_checks.into_iter().chain(stalled_writes).min();
         let has_recovered = is_healthy && last_success.is_none() && !has_unconfirmed_check;
-        if phase == Phase::Second || is_serving && (has_recovered || !evidence.is_serving) {
-            evidence.clear_failure();
+        if phase == Phase::Second || is_serving && (has_recovered || !self.is_serving) {
+            self.clear_failure();
         }
         // A start does not end an outage: the application may fail its checks again.
         if is_serving
-            && !evidence.is_serving
+            && !self.is_serving
             && has_unconfirmed_check
-            && let Some(start) = self.status_store.last_served_at(&self.module.name)
+            && let Some(start) = ctx.status_store.last_served_at(&ctx.module.name)
         {
-            evidence.continue_outage(now, start);
+            self.continue_outage(now, start);
         }
-        evidence.is_serving = is_serving;
+        self.is_serving = is_serving;
         if let Some(last_success) = last_success {
-            evidence.record_failure(last_success);
+            self.record_failure(last_success);
         }
-        if evidence.failing_for.is_none() {
-            evidence.failing_for = evidence.last_success.map(|at| now.duration_since(at));
+        if self.failing_for.is_none() {
+            self.failing_for = self.last_success.map(|at| now.duration_since(at));
         }
-        self.status_store
-            .set_write_confirmed_at(&self.module.name, evidence.confirmed_at);
+        ctx.status_store
+            .set_write_confirmed_at(&ctx.module.name, self.confirmed_at);
     }
 
     /// Publishes the state of the write path. A good result expires with its measurement, so that
     /// it is withdrawn even if this thread is blocked.
-    fn publish_write_conditions(&self) {
-        let (evidence, name, node) = (&self.evidence, &self.module.name, self.node.name());
-        let is_in_sync = self.controller.failover_state_machine().phase() == Phase::Prim;
-        let problem = evidence
+    fn publish_write_conditions(&self, ctx: &ModuleContext, controller: &Controller) {
+        let (name, node) = (&ctx.module.name, ctx.node.name());
+        let is_in_sync = controller.inputs().phase == Phase::Prim;
+        let problem = self
             .find_write_problem(Instant::now(), is_in_sync)
-            .filter(|_| evidence.is_serving);
+            .filter(|_| self.is_serving);
         let condition = problem.map(|problem| match problem {
             WriteProblem::Unconfirmed => Monitor::Writes.describe_expiry(name, node),
-            WriteProblem::DiskFull => self.build_condition(
+            WriteProblem::DiskFull => ctx.build_condition(
                 ConditionCode::DiskFull,
                 format!("Writes of {name} fail on {node} for lack of space, inodes or quota."),
             ),
-            WriteProblem::Blocked => self.build_condition(
+            WriteProblem::Blocked => ctx.build_condition(
                 ConditionCode::WritesStalled,
                 format!(
                     "A file system request of {name} has been pending on {node} for \
@@ -236,11 +213,11 @@ impl Mirror {
                 ),
             ),
         });
-        let confirmed_at = evidence
+        let confirmed_at = self
             .confirmed_at
             .filter(|_| is_in_sync && problem.is_none());
-        let expires_at = confirmed_at.map(|at| at + evidence.max_age);
-        self.status_store.publish_conditions(
+        let expires_at = confirmed_at.map(|at| at + self.max_age);
+        ctx.status_store.publish_conditions(
             Monitor::Writes,
             name,
             Vec::from_iter(condition),
@@ -249,25 +226,30 @@ impl Mirror {
     }
 
     /// Adds the conclusions from the measurements to `status`.
-    pub(super) fn add_evidence_to_status(&self, status: &mut ModuleSnapshot) {
-        let evidence = &self.evidence;
-        status.failing_for_ms = evidence.failing_for.map(|age| age.as_millis() as u64);
-        status.may_lack_writes = self.module.ack == Ack::Async
-            || self.controller.has_all_acked_writes() == Some(false)
-            || self.disk.is_replica() && !self.disk.replica_state().has_all_acked_writes;
-        status.may_lack_writes &= !self.module.is_dataless;
-        self.publish_write_conditions();
-        if !evidence.is_serving {
+    pub fn add_to_status(
+        &self,
+        ctx: &ModuleContext,
+        controller: &Controller,
+        disk: &LocalReplica,
+        status: &mut ModuleSnapshot,
+    ) {
+        status.failing_for_ms = self.failing_for.map(|age| age.as_millis() as u64);
+        status.may_lack_writes = ctx.module.ack == Ack::Async
+            || controller.has_all_acked_writes() == Some(false)
+            || disk.is_replica() && !disk.replica_state().has_all_acked_writes;
+        status.may_lack_writes &= !ctx.module.is_dataless;
+        self.publish_write_conditions(ctx, controller);
+        if !self.is_serving {
             return;
         }
-        status.resync_stalled = evidence.is_resync_stalled();
+        status.resync_stalled = self.is_resync_stalled();
         // Neither an address that a script routes nor one on the loopback interface is observed.
-        status.missing_addresses = self
+        status.missing_addresses = ctx
             .module
             .virtual_ips
             .iter()
             .filter(|ip| ip.script.is_none() && ip.interface.as_deref() != Some("lo"))
-            .filter(|ip| self.node.addresses.find_local_address(ip.address).is_none())
+            .filter(|ip| ctx.node.addresses.find_local_address(ip.address).is_none())
             .map(|ip| ip.address.to_string())
             .collect();
     }

@@ -1,12 +1,14 @@
-//! Follows the maintenance of the module and of the node, and the runs of the package manager
-//! (ADR 98).
+//! Follows the maintenance of the module and of the node, the runs of the package manager
+//! (ADR 98), and the operator's offline edits (ADR 101).
 
 use super::Mirror;
-use crate::daemon::mailbox::ApplicationSearch;
+use crate::daemon::mailbox::{ApplicationSearch, Refusal};
 use crate::module::presence::ApplicationPresence;
-use cluster_core::failover::{Command, Event, Phase};
+use cluster_core::failover::{Command, Event, Phase, ReasonCode};
 use cluster_core::hold::Hold;
 use crossbeam::channel::Sender;
+use fsrepl::engine::offline_edits::{EditRecord, finish_edits};
+use fsrepl_types::report::{Failure, FailureKind};
 
 impl Mirror {
     fn is_established_primary(&self) -> bool {
@@ -15,9 +17,8 @@ impl Mirror {
 
     /// Runs the checks unless they are disabled or the module is in maintenance.
     pub(super) fn update_check_enablement(&self) {
-        let is_enabled = self.checks_on && !self.controller.inputs().is_in_maintenance;
-        self.checks.set_enabled(is_enabled);
-        self.client_checks.set_enabled(is_enabled);
+        let is_enabled = self.application.update_check_enablement(&self.controller);
+        self.client_view.set_checks_enabled(is_enabled);
     }
 
     /// Begins or ends the module's maintenance, according to the desired state. On a primary, it
@@ -27,7 +28,7 @@ impl Mirror {
         let needs_search = self.is_established_primary();
         if let Some(is_on) = self.maintenance.reconcile(was_on, needs_search) {
             self.set_module_maintenance(is_on);
-            if is_on && self.missing_dependency.is_none() {
+            if is_on && !self.application.has_missing_dependency() {
                 self.feed_event_to_controller(Event::ChecksPassed);
             }
         }
@@ -42,8 +43,8 @@ impl Mirror {
     /// Makes a secondary adopt the maintenance and restore state of its primary.
     pub(super) fn follow_maintenance_of_primary(&mut self) {
         let (name, remote) = (
-            &self.module.name,
-            self.status_store.remote_status(self.peer),
+            &self.ctx.module.name,
+            self.ctx.status_store.remote_status(self.ctx.peer),
         );
         let peer = remote
             .as_ref()
@@ -56,7 +57,7 @@ impl Mirror {
             restore: peer.restore,
         };
         let mut has_changed = false;
-        self.status_store.update_desired_state(name, |desired| {
+        self.ctx.status_store.update_desired_state(name, |desired| {
             let adopted = desired
                 .hold()
                 .follow_peer(self.controller.inputs(), state, hold);
@@ -70,21 +71,22 @@ impl Mirror {
 
     /// Makes the directories read-only or writable for the times when no engine is running.
     pub(super) fn set_write_protection(&mut self, is_on: bool) {
-        self.guarded = is_on;
+        self.protection.set_on(is_on);
         self.update_systemd_drop_ins();
         if is_on {
-            self.write_protect_directories_if_engine_stopped();
-        } else if self.engine.is_none() {
+            self.protection
+                .apply(&self.controller, &self.engine, &self.disk);
+        } else if !self.engine.is_running() {
             self.disk.make_directories_writable();
         }
     }
 
     /// Stops the module when the node enters maintenance, and starts it again afterwards.
     pub(super) fn update_node_maintenance(&mut self) {
-        let is_on = self.node.maintenance.is_on();
+        let is_on = self.ctx.node.maintenance.is_on();
         if is_on != self.controller.inputs().is_node_in_maintenance {
             // Package scripts must not reach the replica even after `unguard`.
-            let desired = self.status_store.desired_state(&self.module.name);
+            let desired = self.ctx.status_store.desired_state(&self.ctx.module.name);
             if !desired.guard {
                 self.set_write_protection(is_on);
             }
@@ -115,7 +117,7 @@ impl Mirror {
     pub(super) fn on_package_run_finished(&mut self, waiter: Sender<()>) {
         self.reconcile_scratch_layers();
         if self.is_established_primary()
-            && self.checks_on
+            && self.application.are_checks_on()
             && !self.controller.inputs().is_in_maintenance
         {
             self.maintenance.search_application(Some(waiter));
@@ -130,12 +132,11 @@ impl Mirror {
         let mut is_missing = search.presence == ApplicationPresence::Stopped;
         if self.controller.inputs().is_in_maintenance {
             // A restart kills an instance that may predate the mount.
-            is_missing =
-                search.presence != ApplicationPresence::Running || !self.stale.is_mount_verified();
+            is_missing = search.presence != ApplicationPresence::Running
+                || !self.application.is_mount_verified();
             self.set_module_maintenance(false);
             if !is_missing && self.is_established_primary() {
-                self.app.assume_running();
-                self.checks.set_application_running(true);
+                self.application.adopt_from_operator();
             }
         }
         if is_missing {
@@ -144,5 +145,80 @@ impl Mirror {
         // The waiter reads the status next.
         self.publish_status();
         drop(search.waiter);
+    }
+
+    pub(super) fn reconcile_scratch_layers(&mut self) {
+        self.scratch
+            .reconcile(&self.ctx, &self.controller, &self.engine, &self.disk);
+    }
+
+    /// Refuses to start a module whose directories may have been edited. Only a start that has
+    /// compared both nodes may proceed, and that ends the edits first.
+    pub(super) fn refuse_start_during_edits(&self) -> Result<(), Refusal> {
+        let state = self.ctx.node.config.paths.state.clone();
+        let module = self.ctx.module.clone();
+        let load = move || EditRecord::load(&state, &module.name, &module.directory_options());
+        // A node whose disks do not respond cannot take any role.
+        if !matches!(
+            self.disk.run_with_time_limit(load),
+            Ok(Ok(Some(_)) | Err(_))
+        ) {
+            return Ok(());
+        }
+        let name = &self.ctx.module.name;
+        let reason = format!(
+            "files may have been edited since `understudy unguard`; run `understudy start {name}` \
+             while both nodes are reachable"
+        );
+        self.ctx.log_notice(
+            &format!("the module is not started: {reason}"),
+            ReasonCode::OfflineEdits,
+        );
+        Err(Refusal {
+            reason,
+            reason_code: Some(ReasonCode::OfflineEdits),
+            required_accept: None,
+            includes_hint: true,
+            is_redundant: false,
+            phase: Some(Phase::Stopped),
+        })
+    }
+
+    /// Ends the period of edits, and restores the write protection.
+    pub(super) fn finish_offline_edits(&mut self, is_source: bool) -> Result<(), Failure> {
+        let name = self.ctx.module.name.clone();
+        if self.controller.inputs().phase != Phase::Stopped || self.engine.is_running() {
+            let operation = format!("cannot prepare the edited files of {name}");
+            return Err(Failure::new(
+                FailureKind::Refused,
+                operation,
+                "the module has been started meanwhile",
+                "repeat the command",
+            ));
+        }
+        self.scratch.discard(&self.ctx);
+        let state = self.ctx.node.config.paths.state.clone();
+        let module = self.ctx.module.clone();
+        let finish =
+            move || finish_edits(&state, &module.name, &module.directory_options(), is_source);
+        let result = self
+            .disk
+            .run_with_time_limit(finish)
+            .and_then(|result| result);
+        if result.is_ok() {
+            self.protection.set_on(true);
+            self.ctx
+                .status_store
+                .update_desired_state(&name, |desired| desired.guard = true);
+            if is_source {
+                let text = "this node becomes primary, so that its files are used";
+                self.ctx.log_notice(text, ReasonCode::OfflineEdits);
+            }
+        }
+        self.reload_replica_metadata_from_disk();
+        self.protection
+            .apply(&self.controller, &self.engine, &self.disk);
+        self.feed_input_to_controller(self.disk.build_input());
+        result
     }
 }

@@ -2,20 +2,19 @@
 //! the others are handled here.
 
 use super::Mirror;
-use crate::arbiter::ArbiterDecision;
+use super::secondary_probe::is_switchover_possible;
 use crate::daemon::mailbox::{AddressOperation, ModuleMessage, Refusal};
 use crate::daemon::modules::mirror;
-use crate::module::application::AppEvent;
+use crate::engine::{EngineExit, ProcessEvent};
 use crate::module::checks::CheckEvent;
 use cluster_core::controller::Input;
-use cluster_core::failover::{Command, Event, OnFailure, Phase, ReasonCode, Step};
-use cluster_core::heartbeat::Presence;
+use cluster_core::failover::{Command, Event, Phase, ReasonCode, Step};
 use cluster_core::node_health::{Component, ComponentHealth};
 use fsrepl::engine::control;
 use fsrepl::engine::control::api::{Request, RestoreResponse, SCHEMA};
 use fsrepl_types::identity::IdentityChange;
 use fsrepl_types::report::{Failure, FailureKind};
-use std::sync::atomic::Ordering::SeqCst;
+use std::time::Instant;
 
 impl Mirror {
     pub(super) fn handle_message(&mut self, message: ModuleMessage) {
@@ -27,11 +26,7 @@ impl Mirror {
                 }
             }
             ModuleMessage::Presence(presence) => {
-                if let Some(pending) = &self.pending_promotion {
-                    pending
-                        .peer_reachable
-                        .store(presence == Presence::Reachable, SeqCst);
-                }
+                self.arbitration.record_presence(presence);
                 self.feed_event_to_controller(Event::Presence(presence));
             }
             ModuleMessage::PeerRestarted => self.feed_input_to_controller(Input::PeerRestarted),
@@ -39,20 +34,24 @@ impl Mirror {
             ModuleMessage::Health(component, condition) => {
                 self.on_health_change(component, condition)
             }
-            ModuleMessage::ClientPaths(paths) => self.client_paths = paths,
-            ModuleMessage::App(event) => self.on_application_event(event),
+            ModuleMessage::ClientPaths(paths) => self.client_view.set_paths(paths),
+            ModuleMessage::App(event) => {
+                self.feed_event_to_controller(self.application.handle_event(&self.ctx, event))
+            }
             ModuleMessage::Check(event) => self.on_check_event(event),
             ModuleMessage::PromotionDecided(id, decision) => {
-                self.on_promotion_decided(id, decision)
+                if let Some(input) = self.arbitration.finish_promotion(id, decision) {
+                    self.feed_input_to_controller(input);
+                }
             }
             ModuleMessage::PeerRequest(request, reply) => {
-                if request.from.node == self.peer {
-                    self.consent_reply = Some(reply);
+                if request.from.node == self.ctx.peer {
+                    self.arbitration.set_consent_reply(Some(reply));
                     self.feed_input_to_controller(Input::PeerRequest(*request));
                 }
                 // The controller answers a consent request synchronously or not at all, so the
                 // reply channel is no longer needed.
-                self.consent_reply = None;
+                self.arbitration.set_consent_reply(None);
             }
             ModuleMessage::Lease(generation, session, lease_message) => self
                 .feed_input_to_controller(Input::LeaseMessage(
@@ -62,18 +61,23 @@ impl Mirror {
             ModuleMessage::Quorum(reply, sent_at) => {
                 self.feed_input_to_controller(Input::Quorum(reply.into(), sent_at.elapsed()))
             }
-            ModuleMessage::SecondaryProbed(id) => self.on_secondary_probed(id),
-            ModuleMessage::Command(Command::Swap, reply) if self.is_switchover_possible() => {
-                self.probe_secondary_before_swap(reply)
+            ModuleMessage::SecondaryProbed(id) => self.secondary_probe.record_end(id),
+            ModuleMessage::Command(Command::Swap, reply)
+                if is_switchover_possible(&self.ctx, &self.controller) =>
+            {
+                let waiting = self.secondary_probe.join(&self.ctx, &self.engine);
+                waiting.swap_replies.push(reply);
             }
             ModuleMessage::Command(command, reply) => {
                 let result = self.run_command(command);
                 if command == Command::Reset {
-                    self.reset_obstacles();
+                    self.takeover.forget_failed_start();
+                    self.publisher.repeat_audit();
                 }
                 if result.is_ok() {
-                    self.status_store
-                        .save_desired_state_for_command(&self.module.name, command);
+                    self.ctx
+                        .status_store
+                        .save_desired_state_for_command(&self.ctx.module.name, command);
                 }
                 let _ = reply.send(result);
             }
@@ -86,7 +90,7 @@ impl Mirror {
             ModuleMessage::RestoreSnapshot(dry_run, reply) => {
                 drop(reply.send(self.restore_pre_resync_snapshot(dry_run)))
             }
-            ModuleMessage::ConfigFilesChanged(module) => self.module = module,
+            ModuleMessage::ConfigFilesChanged(module) => self.ctx.module = module,
             ModuleMessage::Guard { is_on, done } => {
                 self.set_write_protection(is_on);
                 drop(done);
@@ -96,7 +100,7 @@ impl Mirror {
             }
             ModuleMessage::Drain(_) | ModuleMessage::FarmHeartbeat(..) => {}
             ModuleMessage::Checks(on) => {
-                self.checks_on = on;
+                self.application.set_checks_on(on);
                 self.update_check_enablement();
                 if !on {
                     self.feed_event_to_controller(Event::ChecksPassed);
@@ -124,8 +128,7 @@ impl Mirror {
                 } else {
                     "removed"
                 };
-                self.status_store.log_notice(
-                    &self.module.name,
+                self.ctx.log_notice(
                     &format!("the virtual address could not be {verb}: {cause}"),
                     ReasonCode::AddressFailed,
                 );
@@ -133,18 +136,66 @@ impl Mirror {
                     self.feed_input_to_controller(Input::AddressesFailed(cause.to_string()));
                 }
             }
-            ModuleMessage::MissingDependency(missing) => self.set_missing_dependency(missing),
+            ModuleMessage::MissingDependency(missing) => {
+                if let Some(event) = self.application.set_missing_dependency(missing) {
+                    self.feed_event_to_controller(event);
+                }
+            }
             ModuleMessage::Replaced(notice) => {
                 self.feed_event_to_controller(Event::Replaced(notice))
             }
             ModuleMessage::PeerReplaced(reply) => drop(reply.send(self.on_peer_replaced())),
-            ModuleMessage::Drift(lines) => self.drift_values = lines,
+            ModuleMessage::Drift(lines) => self.publisher.set_drift_values(lines),
             ModuleMessage::Installed(installation) => self.takeover.set_installation(installation),
             ModuleMessage::Shutdown | ModuleMessage::Superseded(_) => {}
         }
     }
 
-    pub(super) fn on_health_change(&mut self, component: Component, condition: ComponentHealth) {
+    fn handle_engine_event(&mut self, id: u64, event: ProcessEvent) {
+        // The last reports of a stopped engine count too. They precede those of its successor.
+        if let ProcessEvent::Status(view) = &event {
+            self.verification.record_disk_errors(&self.ctx, view);
+        }
+        if !self.engine.is_current(id) {
+            return;
+        }
+        match event {
+            ProcessEvent::Status(view) => {
+                if self.disk.update_from_engine_status(&view) {
+                    self.feed_input_to_controller(self.disk.build_input());
+                }
+                // A resync ends with a flush on both nodes, so no probe has to be awaited.
+                if view.in_sync && !self.engine.view().is_some_and(|view| view.in_sync) {
+                    self.evidence.record_completed_resync(Instant::now());
+                }
+                let is_verifying = view.verifying;
+                let report = self.engine.record_status(&self.ctx, *view);
+                self.feed_input_to_controller(report);
+                self.notify_controller_if_verify_state_changed(is_verifying);
+            }
+            ProcessEvent::Health(component, condition) => {
+                self.on_health_change(component, condition)
+            }
+            ProcessEvent::Writes(at, writes) => self.evidence.record_measurement(at, writes),
+            ProcessEvent::Exited(exit) => {
+                self.engine.forget_process();
+                self.reload_replica_metadata_from_disk();
+                self.feed_input_to_controller(self.disk.build_input());
+                self.feed_input_to_controller(Input::EngineExited(match exit {
+                    EngineExit::Clean => None,
+                    EngineExit::Failed(cause, reason) => Some((cause, reason)),
+                }));
+            }
+        }
+    }
+
+    pub(super) fn notify_controller_if_verify_state_changed(&mut self, is_verifying: bool) {
+        if self.controller.inputs().is_verifying != is_verifying {
+            self.feed_event_to_controller(Event::Verifying(is_verifying));
+        }
+    }
+
+    fn on_health_change(&mut self, component: Component, condition: ComponentHealth) {
         let health = &self.controller.inputs().health;
         if *health.get(component) == condition {
             return;
@@ -162,30 +213,11 @@ impl Mirror {
             }
             (condition, _) => condition.reason(),
         };
-        self.status_store
-            .log_notice(&self.module.name, text, ReasonCode::NodeHealth);
+        self.ctx.log_notice(text, ReasonCode::NodeHealth);
         if !condition.is_healthy() {
-            self.record_component_failure(component);
+            self.evidence.record_component_failure(component);
         }
         self.feed_event_to_controller(Event::Health(component, condition));
-    }
-
-    fn on_promotion_decided(&mut self, id: u64, decision: ArbiterDecision) {
-        if self
-            .pending_promotion
-            .as_ref()
-            .is_none_or(|pending| pending.id != id)
-        {
-            return;
-        }
-        let input = match decision {
-            ArbiterDecision::Granted { superseded, .. } => Input::Granted(superseded),
-            ArbiterDecision::Refused { reason, missing } => Input::Refused(reason, missing),
-            ArbiterDecision::SuspendTimeout => Input::Event(Event::SuspendTimeout),
-            ArbiterDecision::Cancelled => return,
-        };
-        self.pending_promotion = None;
-        self.feed_input_to_controller(input);
     }
 
     /// Records that the peer's server was replaced. Its previous disk is refused from now on, and
@@ -194,47 +226,30 @@ impl Mirror {
         if self.disk.is_replica() {
             self.disk.record_identity_change(
                 &IdentityChange::ReplacePeer,
-                self.engine.is_some(),
-                self.app.is_running(),
+                self.engine.is_running(),
+                self.application.is_running(),
             )?;
         }
         self.feed_event_to_controller(Event::PeerReplaced);
         Ok(())
     }
 
-    /// Records which required module is not serving, if any. The controller gets an event only on a
-    /// change, because a repeated `ChecksPassed` could resume a module that is waiting for a
-    /// different, still failing check.
-    fn set_missing_dependency(&mut self, missing: Option<String>) {
-        if self.missing_dependency == missing {
-            return;
-        }
-        match &missing {
-            Some(name) => self.feed_event_to_controller(Event::CheckFailed(
-                format!("dependency on {name}"),
-                OnFailure::Wait,
-            )),
-            None => self.feed_event_to_controller(Event::ChecksPassed),
-        }
-        self.missing_dependency = missing;
-    }
-
     /// Restores the pre-resync snapshot, through the engine if one is running and directly
     /// otherwise. The node is not promoted meanwhile, because that requires the operator's
     /// `--accept` override.
     fn restore_pre_resync_snapshot(&mut self, dry_run: bool) -> Result<RestoreResponse, Failure> {
-        let name = self.module.name.clone();
-        if self.engine.is_some() {
+        let name = self.ctx.module.name.clone();
+        if self.engine.is_running() {
             crate::watchdog::declare_wait(mirror::RESTORE_TIMEOUT);
             return control::call_engine(
-                &self.node.config.paths.run,
+                &self.ctx.node.config.paths.run,
                 &name,
                 &Request::RestoreSnapshot { dry_run },
                 mirror::RESTORE_TIMEOUT,
             );
         }
         if !matches!(
-            self.controller.failover_state_machine().phase(),
+            self.controller.inputs().phase,
             Phase::Waiting | Phase::Stopped
         ) || !self.ensure_application_stopped()
         {
@@ -249,7 +264,7 @@ impl Mirror {
                 hint,
             ));
         }
-        if self.node.maintenance.is_on() {
+        if self.ctx.node.maintenance.is_on() {
             return Err(Failure::new(
                 FailureKind::Refused,
                 format!("cannot restore the pre-resync snapshot of {name}"),
@@ -259,14 +274,11 @@ impl Mirror {
         }
         let result = self.disk.restore_pre_resync_snapshot(dry_run)?;
         if !dry_run {
-            self.status_store.log_notice(
-                &name,
+            self.ctx.log_notice(
                 "restored the snapshot from before the interrupted resync",
                 ReasonCode::SnapshotRestored,
             );
-            self.feed_input_to_controller(Input::Stored(
-                self.disk.build_controller_input_from_disk_metadata(),
-            ));
+            self.feed_input_to_controller(self.disk.build_input());
         }
         Ok(RestoreResponse {
             schema: SCHEMA,
@@ -279,7 +291,7 @@ impl Mirror {
         self.maintenance.cancel_start_on_stop(command);
         // The file system may have been repaired, remounted or replaced while the module was
         // stopped.
-        let is_stopped = self.controller.failover_state_machine().phase() == Phase::Stopped;
+        let is_stopped = self.controller.inputs().phase == Phase::Stopped;
         if is_stopped && command == Command::Start {
             self.refuse_start_during_edits()?;
         }
@@ -288,11 +300,9 @@ impl Mirror {
             Command::Promote(_) => self.disk.unavailable.is_some(),
             _ => false,
         };
-        if may_have_changed && self.engine.is_none() {
+        if may_have_changed && !self.engine.is_running() {
             self.reload_replica_metadata_from_disk();
-            self.feed_input_to_controller(Input::Stored(
-                self.disk.build_controller_input_from_disk_metadata(),
-            ));
+            self.feed_input_to_controller(self.disk.build_input());
         }
         self.feed_event_to_controller(Event::Command(command));
         match self.controller.take_refusal() {
@@ -322,7 +332,7 @@ impl Mirror {
     fn dry_run_command(&self, command: Command) -> Result<(String, Option<ReasonCode>), Refusal> {
         let steps = self
             .controller
-            .dry_run(self.node.time_since_daemon_start(), command)
+            .dry_run(self.ctx.node.time_since_daemon_start(), command)
             .map_err(|refusal| self.name_incomplete_directories(refusal))?;
         let describe = |step: &Step| {
             if step.actions.is_empty() {
@@ -345,23 +355,6 @@ impl Mirror {
         ))
     }
 
-    fn on_application_event(&mut self, event: AppEvent) {
-        match &event {
-            AppEvent::Started => self.checks.set_application_running(true),
-            AppEvent::ProcessUnkillable(processes) => {
-                tracing::error!(
-                    module = self.module.name,
-                    processes,
-                    "some processes of the application could not be killed; revoking their access \
-                     to the replicated directory"
-                );
-            }
-            AppEvent::Stopped | AppEvent::Failed(_) => {}
-        }
-        // The engine is stopped even if some processes could not be killed.
-        self.feed_event_to_controller(event.into_failover_event().unwrap_or(Event::AppStopped));
-    }
-
     fn on_check_event(&mut self, event: CheckEvent) {
         match &event {
             CheckEvent::Failed {
@@ -369,23 +362,19 @@ impl Mirror {
                 reason: cause,
                 ..
             } => {
-                self.status_store.log_notice(
-                    &self.module.name,
+                self.ctx.log_notice(
                     &format!("the check `{name}` is failing: {cause}"),
                     ReasonCode::CheckFailed,
                 );
             }
             CheckEvent::Passed { name } => {
-                self.status_store.log_notice(
-                    &self.module.name,
-                    &format!("check {name} passes"),
-                    ReasonCode::CheckPassed,
-                );
+                self.ctx
+                    .log_notice(&format!("check {name} passes"), ReasonCode::CheckPassed);
             }
             CheckEvent::WaitCleared => {}
         }
         // Stopping the application resets the checks, so their last success is recorded first.
-        if let Some(last_success) = self.last_success_of_failing_checks() {
+        if let Some(last_success) = self.application.last_success_of_failing_checks(&self.ctx) {
             self.evidence.record_failure(last_success);
         }
         if let Some(event) = event.into_failover_event() {

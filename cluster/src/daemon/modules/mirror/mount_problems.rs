@@ -1,11 +1,13 @@
 //! Finds the unreplicated mounts inside a module's data, and the loop devices that its volumes have
 //! left behind (ADR 81). Both are only reported.
 
-use super::Mirror;
+use super::context::ModuleContext;
+use super::engine::EngineSupervisor;
 use super::mount_check::MountCheck;
 use crate::daemon::mailbox::ModuleSnapshot;
 use cluster_api::health::{Condition, ConditionCode};
 use cluster_config::Module;
+use cluster_core::controller::Controller;
 use cluster_core::failover::Phase;
 use fsrepl::engine::mount::{attachments, mountinfo, nested, volume};
 use fsrepl::engine::options::DirectoryOptions;
@@ -22,14 +24,14 @@ pub(super) struct MountProblems {
     stale_devices: Vec<String>,
 }
 
-impl Mirror {
+impl MountProblems {
     /// Adds the results of the last inspection.
-    pub(super) fn add_mount_problems_to_status(&self, status: &mut ModuleSnapshot) {
-        let (name, node) = (&self.module.name, self.node.name());
+    pub fn add_to_status(&self, ctx: &ModuleContext, status: &mut ModuleSnapshot) {
+        let (name, node) = (&ctx.module.name, ctx.node.name());
         status
             .conditions
-            .extend_from_slice(&self.mount_problems.unreplicated_mounts);
-        for device in &self.mount_problems.stale_devices {
+            .extend_from_slice(&self.unreplicated_mounts);
+        for device in &self.stale_devices {
             let text = format!(
                 "{device} on {node} no longer reaches its volume of {name}, but is still in use."
             );
@@ -37,7 +39,7 @@ impl Mirror {
                 "Stop the container or remove the mount that holds it (`grep -l {device} \
                  /proc/*/mountinfo`, `findmnt -t overlay`, `lsblk {device}`)."
             );
-            let condition = self.build_condition(ConditionCode::StaleDevice, text);
+            let condition = ctx.build_condition(ConditionCode::StaleDevice, text);
             status
                 .conditions
                 .push(condition.with_item(device).with_next_step(next_step));
@@ -45,34 +47,38 @@ impl Mirror {
     }
 
     /// Repeats the inspection if the phase or the mount table has changed.
-    pub(super) fn update_mount_problems(&mut self) {
-        let phase = self.controller.failover_state_machine().phase();
+    pub fn update(
+        &mut self,
+        ctx: &ModuleContext,
+        controller: &Controller,
+        engine: &EngineSupervisor,
+    ) {
+        let phase = controller.inputs().phase;
         let is_serving = matches!(phase, Phase::Alone | Phase::Prim);
         // A primary that is starting or stopping has devices without a node.
         let may_be_primary =
-            self.engine.is_some() && self.view.as_ref().is_none_or(|view| view.is_primary());
-        let has_volumes = self
+            engine.is_running() && engine.view().is_none_or(|view| view.is_primary());
+        let has_volumes = ctx
             .module
             .replicate
             .iter()
             .any(|table| table.volume.is_some());
-        let problems = &mut self.mount_problems;
         if !is_serving && (may_be_primary || !has_volumes) {
-            *problems = MountProblems::default();
+            *self = MountProblems::default();
             return;
         }
-        if !MountCheck::start_if_due(&mut problems.check, phase) {
+        if !MountCheck::start_if_due(&mut self.check, phase) {
             return;
         }
-        let directories = self.module.directory_options();
-        problems.unreplicated_mounts = match is_serving {
-            true => find_unreplicated_mounts(&self.module, self.node.name()),
+        let directories = ctx.module.directory_options();
+        self.unreplicated_mounts = match is_serving {
+            true => find_unreplicated_mounts(&ctx.module, ctx.node.name()),
             false => Vec::new(),
         };
-        problems.stale_devices = find_stale_devices(&self.module.name, &directories, is_serving);
+        self.stale_devices = find_stale_devices(&ctx.module.name, &directories, is_serving);
         // The exit of a device's last user causes no event.
-        if let Some(check) = &mut problems.check
-            && !problems.stale_devices.is_empty()
+        if let Some(check) = &mut self.check
+            && !self.stale_devices.is_empty()
         {
             check.schedule_repetition();
         }

@@ -5,7 +5,7 @@
 //! Its status alone therefore does not justify restoring a virtual IP,
 //! or a 200 from the health URL.
 
-use super::{IDLE_TICK, Mirror};
+use super::IDLE_TICK;
 use std::time::{Duration, Instant};
 
 /// The pauses of one module's thread. The address manager reads it too,
@@ -32,13 +32,17 @@ impl PauseDetector {
         self.resumed_at.is_none() && now.duration_since(self.last_tick) <= self.max_gap
     }
 
+    pub(super) fn last_tick(&self) -> Instant {
+        self.last_tick
+    }
+
     /// Returns the time from which the published role is stale, unless there is another tick.
-    fn role_expiry(&self) -> Instant {
+    pub(super) fn role_expiry(&self) -> Instant {
         self.resumed_at.unwrap_or(self.last_tick + self.max_gap)
     }
 
     /// An idle thread cannot notice a short pause itself, but the more frequent heartbeats show it.
-    fn record_tick(
+    pub(super) fn record_tick(
         &mut self,
         now: Instant,
         have_heartbeats_paused: bool,
@@ -50,32 +54,6 @@ impl PauseDetector {
             self.resumed_at = None;
         }
         self.last_tick = now;
-    }
-}
-
-impl Mirror {
-    pub(super) fn track_pauses(&self) {
-        let mut pauses = self.pauses.lock();
-        let now = Instant::now();
-        let has_paused = self
-            .node
-            .peers
-            .have_heartbeats_paused_since(pauses.last_tick);
-        pauses.record_tick(now, has_paused, |since| {
-            self.controller
-                .is_role_confirmed_since(self.node.to_moment(since))
-        });
-        let mut expiry = pauses.role_expiry();
-        drop(pauses);
-        // An isolated primary does not learn of a takeover, although its thread keeps running.
-        if self.controller.are_virtual_ips_withdrawn() {
-            expiry = now;
-        } else if let Some(suspended_at) = self.controller.watches_claims_since() {
-            let timeout = self.node.config.cluster.profile.promote;
-            expiry = expiry.min(self.node.to_instant(suspended_at) + timeout);
-        }
-        self.status_store
-            .set_role_validity(&self.module.name, now..expiry);
     }
 }
 

@@ -1,10 +1,13 @@
 //! Covers the write-protected directories with scratch layers while package scripts may run, so
 //! that the scripts succeed without modifying the replica (ADR 98).
 
-use super::Mirror;
+use super::context::ModuleContext;
+use super::data::LocalReplica;
+use super::engine::EngineSupervisor;
 use super::mount_check::MountCheck;
 use crate::daemon::node::LocalConfig;
 use cluster_config::Module;
+use cluster_core::controller::Controller;
 use cluster_core::failover::{Phase, ReasonCode};
 use fsrepl::engine::mount::{has_protective_read_only_mount, scratch};
 use std::path::{Path, PathBuf};
@@ -21,38 +24,47 @@ pub(super) struct ScratchLayers {
     is_clean: bool,
     check: Option<MountCheck>,
     /// The reason why a layer could not be mounted.
-    pub error: Option<String>,
+    error: Option<String>,
 }
 
-impl Mirror {
+impl ScratchLayers {
+    pub fn error(&self) -> Option<String> {
+        self.error.clone()
+    }
+
     /// Mounts or discards the scratch layers, as the node's state and the module's role require.
-    pub(super) fn reconcile_scratch_layers(&mut self) {
-        if !self.node.maintenance.expects_package_scripts() {
-            return self.discard_scratch_layers();
+    pub fn reconcile(
+        &mut self,
+        ctx: &ModuleContext,
+        controller: &Controller,
+        engine: &EngineSupervisor,
+        disk: &LocalReplica,
+    ) {
+        if !ctx.node.maintenance.expects_package_scripts() {
+            return self.discard(ctx);
         }
-        let phase = self.controller.failover_state_machine().phase();
+        let phase = controller.inputs().phase;
         let is_protected = match phase {
-            Phase::Stopped | Phase::Waiting => self.engine.is_none(),
+            Phase::Stopped | Phase::Waiting => !engine.is_running(),
             // An engine without a session may still be setting up its mounts.
-            Phase::Joining | Phase::Second => self.view.as_ref().is_some_and(|view| view.session),
+            Phase::Joining | Phase::Second => engine.view().is_some_and(|view| view.session),
             _ => false,
         };
         // Mounting accesses the disk, which must not block this thread.
-        let health = &self.controller.inputs().health;
-        let is_usable = self.disk.unavailable.is_none() && health.is_storage_healthy();
-        if !is_protected || !is_usable || !MountCheck::start_if_due(&mut self.scratch.check, phase)
-        {
+        let health = &controller.inputs().health;
+        let is_usable = disk.unavailable.is_none() && health.is_storage_healthy();
+        if !is_protected || !is_usable || !MountCheck::start_if_due(&mut self.check, phase) {
             return;
         }
-        self.scratch.is_clean = false;
-        let paths = list_covered_paths(&self.module);
-        let storage = list_storage_directories(&self.node.config, &self.module);
+        self.is_clean = false;
+        let paths = list_covered_paths(&ctx.module);
+        let storage = list_storage_directories(&ctx.node.config, &ctx.module);
         let attach_all = move || {
             paths
                 .iter()
                 .try_for_each(|path| attach_layer(path, &storage))
         };
-        let error = match self.disk.run_with_time_limit(attach_all) {
+        let error = match disk.run_with_time_limit(attach_all) {
             Ok(result) => result.err().map(|err| err.to_string()),
             Err(failure) => Some(failure.without_hint()),
         };
@@ -62,18 +74,17 @@ impl Mirror {
                  replicated directories: {cause}; check that the kernel supports overlayfs"
             )
         });
-        if let Some(text) = error.as_ref().filter(|_| error != self.scratch.error) {
-            self.status_store
-                .log_notice(&self.module.name, text, ReasonCode::ScratchFailed);
+        if let Some(text) = error.as_ref().filter(|_| error != self.error) {
+            ctx.log_notice(text, ReasonCode::ScratchFailed);
         }
-        self.scratch.error = error;
+        self.error = error;
     }
 
     /// Discards the scratch layers, if there can be any.
-    pub(super) fn discard_scratch_layers(&mut self) {
-        if !self.scratch.is_clean {
-            self.scratch = ScratchLayers {
-                is_clean: discard_scratch_layers(&self.node.config, &self.module),
+    pub fn discard(&mut self, ctx: &ModuleContext) {
+        if !self.is_clean {
+            *self = ScratchLayers {
+                is_clean: discard_scratch_layers(&ctx.node.config, &ctx.module),
                 ..ScratchLayers::default()
             };
         }

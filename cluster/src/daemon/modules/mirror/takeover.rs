@@ -1,9 +1,10 @@
 //! Records when the application last ran on this node, and the obstacles to running it on either
 //! node (ADR 130).
 
-use super::Mirror;
+use super::context::ModuleContext;
 use crate::daemon::mailbox::{ModuleSnapshot, format_rfc3339};
 use cluster_api::health::takeover::{FailedStart, Installation, TakeoverRecord, list_obstacles};
+use cluster_core::controller::Controller;
 use cluster_core::failover::{FailedComponent, Phase, ReasonCode, Step};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -11,7 +12,7 @@ use std::time::{Duration, Instant, SystemTime};
 const RECORD_INTERVAL: Duration = Duration::from_secs(3600);
 
 pub(super) struct Takeover {
-    pub record: TakeoverRecord,
+    record: TakeoverRecord,
     /// While the application is running, the time at which that was last recorded.
     recorded_at: Option<Instant>,
 }
@@ -31,16 +32,23 @@ impl Takeover {
             ..installation
         };
     }
-}
 
-impl Mirror {
+    pub fn record(&self) -> &TakeoverRecord {
+        &self.record
+    }
+
     /// Records the result of a start. A failure of the storage says nothing about the application.
-    pub(super) fn record_start_result(&mut self, step: &Step) {
-        let inputs = self.controller.inputs();
+    pub fn record_start_result(
+        &mut self,
+        ctx: &ModuleContext,
+        controller: &Controller,
+        step: &Step,
+    ) {
+        let inputs = controller.inputs();
         let failure = inputs.last_failure.as_ref().filter(|failure| {
             failure.component == FailedComponent::Application && inputs.health.is_storage_healthy()
         });
-        let failed_start = &mut self.takeover.record.local.failed_start;
+        let failed_start = &mut self.record.local.failed_start;
         match (step.from, step.to, failure) {
             (Phase::Starting, Phase::Alone | Phase::Prim, _) => *failed_start = None,
             (Phase::Starting, _, Some(failure))
@@ -51,44 +59,42 @@ impl Mirror {
             {
                 *failed_start = Some(FailedStart {
                     reason: failure.reason.clone(),
-                    config: self.module.digest.clone(),
+                    config: ctx.module.digest.clone(),
                 });
             }
             _ => {}
         }
     }
 
-    /// Forgets a failed start, because an operator has removed its cause,
-    /// and examines the node again.
-    pub(super) fn reset_obstacles(&mut self) {
-        self.takeover.record.local.failed_start = None;
-        self.audit.iter().for_each(|audit| audit.repeat());
+    /// Forgets a failed start, because an operator has removed its cause.
+    pub fn forget_failed_start(&mut self) {
+        self.record.local.failed_start = None;
     }
 
-    pub(super) fn add_takeover_to_status(&mut self, status: &mut ModuleSnapshot) {
-        let (takeover, module) = (&mut self.takeover, &self.module);
+    pub fn add_to_status(&mut self, ctx: &ModuleContext, status: &mut ModuleSnapshot) {
+        let module = &ctx.module;
         let is_running = status.runs_managed_application() && module.application.is_some();
-        let is_due = takeover.recorded_at.map_or(is_running, |at| {
+        let is_due = self.recorded_at.map_or(is_running, |at| {
             !is_running || at.elapsed() >= RECORD_INTERVAL
         });
         if is_due {
-            takeover.record.last_ran_at = Some(format_rfc3339(SystemTime::now()));
-            takeover.recorded_at = is_running.then(Instant::now);
+            self.record.last_ran_at = Some(format_rfc3339(SystemTime::now()));
+            self.recorded_at = is_running.then(Instant::now);
         }
-        if let Some(remote) = self.status_store.remote_status(self.peer)
+        if let Some(remote) = ctx.status_store.remote_status(ctx.peer)
             && let Some(reported) = remote
                 .modules
                 .get(&module.name)
                 .and_then(|entry| entry.snapshot.installation.as_ref())
         {
-            takeover.record.peer.clone_from(reported);
+            self.record.peer.clone_from(reported);
         }
-        let (record, cluster) = (&takeover.record, &self.node.config.cluster);
+        let (record, cluster) = (&self.record, &ctx.node.config.cluster);
         let mut nodes = [
-            (self.node.name(), &record.local),
-            (cluster.node_name(self.peer), &record.peer),
+            (ctx.node.name(), &record.local),
+            (cluster.node_name(ctx.peer), &record.peer),
         ];
-        if module.nodes.first() == Some(&self.peer) {
+        if module.nodes.first() == Some(&ctx.peer) {
             nodes.reverse();
         }
         status

@@ -3,12 +3,15 @@
 //! A node is exposed while the daemon's audit finds a container that can modify its replica
 //! without replication.
 
-use super::Mirror;
+use super::context::ModuleContext;
+use super::data::LocalReplica;
+use super::engine::EngineSupervisor;
 use super::mount_problems::MAX_LISTED_PATHS;
 use crate::daemon::mailbox::{ModuleSnapshot, format_rfc3339};
 use cluster_api::health::{Condition, ConditionCode, EXPOSURE_ITEM};
 use cluster_api::status::VerifyState;
-use cluster_core::failover::{Event, Phase, ReasonCode};
+use cluster_core::controller::Controller;
+use cluster_core::failover::{Phase, ReasonCode};
 use cluster_core::verification::{DiskRecord, KnownDamage, VerifyRecord};
 use fsrepl::engine::control::api::{EngineView, Request, VerifyRequest, VerifyStatus};
 use fsrepl_types::report::{OpenEnum, VerifyOutcome};
@@ -26,7 +29,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_millis(200);
 const MAX_TIME_MS: u64 = 253_402_300_800_000;
 
 pub(super) struct Verification {
-    pub(super) record: VerifyRecord,
+    record: VerifyRecord,
     /// The damage that a clean verify ends, by directory.
     known_damage: BTreeMap<String, KnownDamage>,
     /// The containers that expose this node.
@@ -42,7 +45,7 @@ pub(super) struct Verification {
 }
 
 impl Verification {
-    pub(super) fn new(record: VerifyRecord) -> Verification {
+    pub fn new(record: VerifyRecord) -> Verification {
         Verification {
             record,
             known_damage: BTreeMap::new(),
@@ -57,173 +60,136 @@ impl Verification {
     fn postpone(&mut self, delay: Duration, interval: Option<Duration>) {
         self.not_before = Instant::now() + delay.min(interval.unwrap_or(delay));
     }
-}
 
-fn read_clock_ms() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    now.unwrap_or_default().as_millis() as u64
-}
-
-impl Mirror {
-    /// Adds the peer's record, new exposures and the engine's results to the record.
-    pub(super) fn update_verify_record(&mut self) {
-        let Some(set) = self
-            .disk
-            .replica_set_id()
-            .filter(|_| !self.module.is_dataless)
-        else {
-            return;
-        };
-        if self.verification.record.select_replica_set(set) {
-            self.verification.writable_views.clear();
-        }
-        self.record_exposures();
-        self.record_verify_results();
+    pub fn record(&self) -> &VerifyRecord {
+        &self.record
     }
 
-    /// Informs the controller when the damage of this node's disks begins or ends.
-    pub(super) fn report_damage(&mut self) {
-        let is_damaged = self.verification.record.is_damaged();
-        let inputs = self.controller.inputs();
-        if inputs.damage.is_some() != is_damaged {
-            self.feed_event_to_controller(Event::Damaged(is_damaged));
+    pub fn forget_disks(&mut self) {
+        self.record.forget_disks();
+    }
+
+    /// Adds the peer's record, new exposures and the engine's results to the record.
+    pub fn update(&mut self, ctx: &ModuleContext, engine: &EngineSupervisor, disk: &LocalReplica) {
+        let Some(set) = disk.replica_set_id().filter(|_| !ctx.module.is_dataless) else {
+            return;
+        };
+        if self.record.select_replica_set(set) {
+            self.writable_views.clear();
         }
+        self.record_exposures(ctx);
+        self.record_results(ctx, engine);
     }
 
     /// Records an engine's new disk errors. Read errors are logged whenever their number doubles.
-    pub(super) fn record_disk_errors(&mut self, view: &EngineView) {
-        if self.module.is_dataless {
+    pub fn record_disk_errors(&mut self, ctx: &ModuleContext, view: &EngineView) {
+        if ctx.module.is_dataless {
             return;
         }
-        for entry in &self.module.replicate {
+        for entry in &ctx.module.replicate {
             let Some(report) = view.disk_errors.get(&entry.name) else {
                 continue;
             };
-            let record = &mut self.verification.record;
+            let record = &mut self.record;
             let old = record.disks().get(&entry.name).cloned().unwrap_or_default();
             record.record_disk_errors(&entry.name, report);
-            let new = &self.verification.record.disks()[&entry.name];
+            let new = &self.record.disks()[&entry.name];
             let has_doubled = new.read_errors.checked_ilog2() > old.read_errors.checked_ilog2();
-            let [errors, damage] = self.describe_disk(&entry.name, new);
+            let [errors, damage] = describe_disk(ctx, &entry.name, new);
             if let Some(condition) = errors.filter(|_| has_doubled) {
-                self.log_condition(ConditionCode::DiskErrors, &condition.text);
+                log_condition(ctx, ConditionCode::DiskErrors, &condition.text);
             }
             if let Some(condition) = damage.filter(|_| old.damage.is_none()) {
-                self.log_condition(ConditionCode::DiskDamaged, &condition.text);
+                log_condition(ctx, ConditionCode::DiskDamaged, &condition.text);
             }
         }
-    }
-
-    /// Returns the conditions for the read errors and for the damage of a directory's disk.
-    fn describe_disk(&self, directory: &str, disk: &DiskRecord) -> [Option<Condition>; 2] {
-        let (name, node, device) = (&self.module.name, self.node.name(), &disk.device);
-        let describe = |code, problem: String| {
-            let text = format!("On {node}, the disk {device} of {name} {problem}.");
-            self.build_condition(code, text).with_item(directory)
-        };
-        let errors = format!("has had read errors ({} in total)", disk.read_errors);
-        let damage = format!("is damaged: {}", disk.damage_cause);
-        [
-            (disk.read_errors > 0).then(|| describe(ConditionCode::DiskErrors, errors)),
-            disk.damage
-                .map(|_| describe(ConditionCode::DiskDamaged, damage)),
-        ]
-    }
-
-    fn log_condition(&self, code: ConditionCode, text: &str) {
-        let code = OpenEnum::<ReasonCode>::from_name(code.into());
-        self.status_store.log_notice(&self.module.name, text, code);
     }
 
     /// Merges the peer's record, and notes whether a container can bypass replication on
     /// either node.
-    fn record_exposures(&mut self) {
-        let (state, config, name) = (&mut self.verification, &self.node.config, &self.module.name);
-        let known_exposures = state.record.count_exposures();
-        let remote = self.status_store.remote_status(self.peer);
+    fn record_exposures(&mut self, ctx: &ModuleContext) {
+        let (config, name) = (&ctx.node.config, &ctx.module.name);
+        let known_exposures = self.record.count_exposures();
+        let remote = ctx.status_store.remote_status(ctx.peer);
         let peer = remote.as_ref().and_then(|remote| remote.modules.get(name));
         let empty = VerifyRecord::default();
         let peer = peer.map_or(&empty, |peer| &peer.snapshot.verify_record);
-        state.record.merge(
+        self.record.merge(
             peer,
-            &[config.node_name(), config.cluster.node_name(self.peer)],
-            &Vec::from_iter(self.module.replicate.iter().map(|entry| &*entry.name)),
+            &[config.node_name(), config.cluster.node_name(ctx.peer)],
+            &Vec::from_iter(ctx.module.replicate.iter().map(|entry| &*entry.name)),
         );
-        for entry in &self.module.replicate {
-            let known = state.known_damage.entry(entry.name.clone()).or_default();
-            known.update(&entry.name, [&state.record, peer], read_clock_ms());
+        for entry in &ctx.module.replicate {
+            let known = self.known_damage.entry(entry.name.clone()).or_default();
+            known.update(&entry.name, [&self.record, peer], read_clock_ms());
         }
-        let views = self.node.writable_views.lock().get(name).cloned();
-        let has_begun = views.is_some() && state.writable_views.is_empty();
+        let views = ctx.node.writable_views.lock().get(name).cloned();
+        let has_begun = views.is_some() && self.writable_views.is_empty();
         if has_begun {
-            state.record.record_exposure(config.node_name());
+            self.record.record_exposure(config.node_name());
         }
         let mut remote_conditions = remote.iter().flat_map(|remote| &remote.conditions);
         let is_exposed = views.is_some()
             || remote_conditions.any(|condition| {
                 condition.module == *name && condition.code == ConditionCode::ReplicationBypassed
             });
-        state.writable_views = views.unwrap_or_default();
+        self.writable_views = views.unwrap_or_default();
         // An exposure of the peer may have begun and ended since the last update.
-        let is_unchanged = state.record.count_exposures() == known_exposures;
-        let since = state.protected_since_ms.filter(|_| is_unchanged);
-        state.protected_since_ms = (!is_exposed).then(|| since.unwrap_or_else(read_clock_ms));
+        let is_unchanged = self.record.count_exposures() == known_exposures;
+        let since = self.protected_since_ms.filter(|_| is_unchanged);
+        self.protected_since_ms = (!is_exposed).then(|| since.unwrap_or_else(read_clock_ms));
         if has_begun {
             // The module's log is readable by viewers, so only the daemon's log names the process.
             tracing::warn!(
                 module = name,
-                view = state.writable_views[0],
+                view = self.writable_views[0],
                 "replication can be bypassed"
             );
-            self.log_condition(
+            log_condition(
+                ctx,
                 ConditionCode::ReplicationBypassed,
-                &self.describe_exposure().text,
+                &self.describe_exposure(ctx).text,
             );
         }
     }
 
-    fn describe_exposure(&self) -> Condition {
+    fn describe_exposure(&self, ctx: &ModuleContext) -> Condition {
         let text = format!(
             "On {}, a container or mount namespace can modify the files of {} without replication.",
-            self.node.name(),
-            self.module.name
+            ctx.node.name(),
+            ctx.module.name
         );
-        let views = self
-            .verification
-            .writable_views
-            .iter()
-            .take(MAX_LISTED_PATHS);
-        self.build_condition(ConditionCode::ReplicationBypassed, text)
+        let views = self.writable_views.iter().take(MAX_LISTED_PATHS);
+        ctx.build_condition(ConditionCode::ReplicationBypassed, text)
             .with_paths(views.cloned().collect())
     }
 
-    fn record_verify_results(&mut self) {
-        let Some(view) = self.view.as_ref().filter(|view| view.is_primary()) else {
+    fn record_results(&mut self, ctx: &ModuleContext, engine: &EngineSupervisor) {
+        let Some(view) = engine.primary_view() else {
             return;
         };
-        let state = &mut self.verification;
-        for entry in self.module.replicate.iter().filter(|_| view.in_sync) {
-            state.record.record_first_copy(&entry.name, read_clock_ms());
+        for entry in ctx.module.replicate.iter().filter(|_| view.in_sync) {
+            self.record.record_first_copy(&entry.name, read_clock_ms());
         }
-        let were_equal = state.record.count_differences() == 0;
+        let were_equal = self.record.count_differences() == 0;
         for (directory, &outcome) in &view.verified {
-            if state.recorded.insert(directory.clone(), outcome) != Some(outcome) {
-                let known = state
+            if self.recorded.insert(directory.clone(), outcome) != Some(outcome) {
+                let known = self
                     .known_damage
                     .get(directory)
                     .copied()
                     .unwrap_or_default();
-                state
-                    .record
-                    .record_outcome(directory, outcome, state.protected_since_ms, known);
-                state.postpone(RESULT_LIFETIME, self.module.verify_interval);
+                self.record
+                    .record_outcome(directory, outcome, self.protected_since_ms, known);
+                self.postpone(RESULT_LIFETIME, ctx.module.verify_interval);
             }
         }
         // The retry of a failed verify must not end the warning, but only its completion.
         let is_running = view.verifying || view.verifying_automatically;
-        state.has_failed = view.verify_failed || state.has_failed && is_running;
-        if were_equal && state.record.count_differences() > 0 {
-            self.log_condition(
+        self.has_failed = view.verify_failed || self.has_failed && is_running;
+        if were_equal && self.record.count_differences() > 0 {
+            log_condition(
+                ctx,
                 ConditionCode::CopiesDiffer,
                 "verify has found that the copies differ",
             );
@@ -232,54 +198,59 @@ impl Mirror {
 
     /// Starts an automatic verify if one is due, and if the peer has been reachable for the
     /// `settle` time.
-    pub(super) fn start_verify_if_due(&mut self) {
-        let (Some(interval), Some((_, engine))) = (self.module.verify_interval, &self.engine)
-        else {
+    pub fn start_if_due(
+        &mut self,
+        ctx: &ModuleContext,
+        controller: &Controller,
+        engine: &EngineSupervisor,
+    ) {
+        let (Some(interval), Some(engine)) = (ctx.module.verify_interval, engine.process()) else {
             return;
         };
-        let (state, machine) = (
-            &mut self.verification,
-            self.controller.failover_state_machine(),
-        );
-        let inputs = machine.decision_inputs();
+        let inputs = controller.inputs();
         if inputs.is_verifying {
-            return state.postpone(RESULT_LIFETIME, Some(interval));
+            return self.postpone(RESULT_LIFETIME, Some(interval));
         }
-        let is_ready = machine.phase() == Phase::Prim
+        let is_ready = inputs.phase == Phase::Prim
             && inputs.peer_is_stable
             && !inputs.is_in_maintenance
-            && Instant::now() >= state.not_before;
+            && Instant::now() >= self.not_before;
         let has_exposure_ended =
-            state.record.has_unverified_exposure() && state.protected_since_ms.is_some();
-        if !is_ready || !(has_exposure_ended || state.record.is_due(interval, read_clock_ms())) {
+            self.record.has_unverified_exposure() && self.protected_since_ms.is_some();
+        if !is_ready || !(has_exposure_ended || self.record.is_due(interval, read_clock_ms())) {
             return;
         }
-        state.postpone(RETRY_DELAY, Some(interval));
+        self.postpone(RETRY_DELAY, Some(interval));
         let request = Request::Verify(VerifyRequest {
             automatic: true,
             ..VerifyRequest::default()
         });
         // The engine refuses the request while an earlier verify is running.
-        let module = &self.module.name;
+        let module = &ctx.module.name;
         match engine.call::<VerifyStatus>(&request, REQUEST_TIMEOUT) {
             Ok(_) => tracing::info!(module, "started an automatic verify"),
             Err(cause) => tracing::debug!(module, %cause, "cannot start an automatic verify"),
         }
     }
 
-    pub(super) fn add_verification_to_status(&self, status: &mut ModuleSnapshot) {
-        let (state, record) = (&self.verification, &self.verification.record);
-        let (name, node) = (&self.module.name, self.node.name());
-        if !state.writable_views.is_empty() {
-            status.conditions.push(self.describe_exposure());
+    pub fn add_to_status(
+        &self,
+        ctx: &ModuleContext,
+        engine: &EngineSupervisor,
+        status: &mut ModuleSnapshot,
+    ) {
+        let record = &self.record;
+        let (name, node) = (&ctx.module.name, ctx.node.name());
+        if !self.writable_views.is_empty() {
+            status.conditions.push(self.describe_exposure(ctx));
         }
         for (directory, disk) in record.disks() {
-            let conditions = self.describe_disk(directory, disk);
+            let conditions = describe_disk(ctx, directory, disk);
             status.conditions.extend(conditions.into_iter().flatten());
         }
         status.verify_record = record.clone();
         // Only the primary draws conclusions, because the secondary learns of a new result later.
-        let Some(view) = self.view.as_ref().filter(|view| view.is_primary()) else {
+        let Some(view) = engine.primary_view() else {
             return;
         };
         let differences = record.count_differences().max(view.unrepaired_differences);
@@ -298,7 +269,7 @@ impl Mirror {
             Condition::new(ConditionCode::CopiesUnverified, name, "", text)
         };
         let unreadable = record.count_unreadable();
-        let unverified = if state.has_failed {
+        let unverified = if self.has_failed {
             Some(describe(&format!(
                 "because the data on {node} cannot be read"
             )))
@@ -315,7 +286,7 @@ impl Mirror {
                 "since a container or mount namespace could modify them without replication";
             Some(describe(cause).with_item(EXPOSURE_ITEM))
         } else {
-            self.module
+            ctx.module
                 .verify_interval
                 .is_some_and(is_overdue)
                 .then(|| describe("for twice the `verify_interval`"))
@@ -331,4 +302,34 @@ impl Mirror {
         };
         status.verify = Some(verify).filter(|verify| *verify != VerifyState::default());
     }
+}
+
+fn read_clock_ms() -> u64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH);
+    now.unwrap_or_default().as_millis() as u64
+}
+
+/// Returns the conditions for the read errors and for the damage of a directory's disk.
+fn describe_disk(
+    ctx: &ModuleContext,
+    directory: &str,
+    disk: &DiskRecord,
+) -> [Option<Condition>; 2] {
+    let (name, node, device) = (&ctx.module.name, ctx.node.name(), &disk.device);
+    let describe = |code, problem: String| {
+        let text = format!("On {node}, the disk {device} of {name} {problem}.");
+        ctx.build_condition(code, text).with_item(directory)
+    };
+    let errors = format!("has had read errors ({} in total)", disk.read_errors);
+    let damage = format!("is damaged: {}", disk.damage_cause);
+    [
+        (disk.read_errors > 0).then(|| describe(ConditionCode::DiskErrors, errors)),
+        disk.damage
+            .map(|_| describe(ConditionCode::DiskDamaged, damage)),
+    ]
+}
+
+fn log_condition(ctx: &ModuleContext, code: ConditionCode, text: &str) {
+    let code = OpenEnum::<ReasonCode>::from_name(code.into());
+    ctx.log_notice(text, code);
 }
