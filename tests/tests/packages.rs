@@ -41,7 +41,7 @@ fn packages_install_and_remove_cleanly() {
 }
 
 #[test]
-fn build_refuses_a_program_that_needs_a_newer_glibc_than_rhel_9() {
+fn release_build_refuses_a_program_that_needs_a_newer_glibc_than_rhel_9() {
     // Only the tiers that need root install the packaging tools.
     testbed::require_root();
     let lab = Lab::new("packages-glibc");
@@ -78,6 +78,7 @@ fn build_refuses_a_program_that_needs_a_newer_glibc_than_rhel_9() {
         let output = Command::new(format!("{packaging}/build"))
             .arg(&program)
             .env("UNDERSTUDY_PACKAGES", &packages)
+            .env("UNDERSTUDY_RELEASE", "1")
             .output()
             .expect("run the build script");
         let stderr = String::from_utf8_lossy(&output.stderr);

@@ -21,6 +21,8 @@ fn with_firebird_host(name: &str, body: impl FnOnce(Rig<'_>) + Send + 'static) {
             host.run(["mount", "--bind", path_as_str(&private_copy), dir]);
         }
         host.run(["mount", "-t", "tmpfs", "-o", "mode=1777", "tmpfs", "/tmp"]);
+        // Debian 13 may have given the default port to Firebird 4.
+        host.run(["sh", "-c", ": > /etc/firebird/3.0/service-port.conf"]);
         let mut rig = Rig::new(&host, "firebird");
         // Create the user and the database in embedded mode, which needs no server.
         let setup_script = format!(

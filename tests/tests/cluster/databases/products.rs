@@ -286,6 +286,8 @@ fn set_up_firebird_host(host: &Host) {
         &config_dir,
         Path::new("/etc/firebird"),
     ]);
+    // Debian 13 may have given the default port to Firebird 4.
+    host.run(["sh", "-c", ": > /etc/firebird/3.0/service-port.conf"]);
     // Firebird's lock files are local and must not be replicated.
     host.run(["mount", "-t", "tmpfs", "-o", "mode=1777", "tmpfs", "/tmp"]);
     host.run([
