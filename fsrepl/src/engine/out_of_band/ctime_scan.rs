@@ -480,6 +480,7 @@ mod tests {
 
     #[test]
     fn scan_finds_only_changes_made_while_stopped() {
+        testbed::require_root();
         let temp = tempfile::tempdir().unwrap();
         let root = temp.path();
         fs::create_dir_all(root.join(META_DIR)).unwrap();

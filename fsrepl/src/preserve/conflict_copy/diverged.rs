@@ -276,6 +276,7 @@ mod tests {
 
     #[test]
     fn copies_only_changed_objects_at_their_paths() {
+        testbed::require_root();
         let temp = tempfile::tempdir().unwrap();
         let root = temp.path();
         fs::create_dir_all(root.join("d/e")).unwrap();
