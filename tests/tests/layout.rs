@@ -392,7 +392,7 @@ fn evidence_for_the_readme_names_existing_tests() {
 /// A dependency with other features is compiled again, and so is every crate that uses it.
 #[test]
 fn tests_reuse_the_build_of_the_demo() {
-    let list_crates = |selection: &str| {
+    let list_crates = |selection: &[&str]| {
         let mut cargo = std::process::Command::new(env!("CARGO"));
         cargo.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
         cargo.args([
@@ -401,16 +401,34 @@ fn tests_reuse_the_build_of_the_demo() {
             "--color=never",
             "--prefix=none",
             "--format={p} {f}",
-            selection,
         ]);
+        cargo.args(selection);
         let output = cargo.output().expect("run cargo");
         assert!(output.status.success(), "{output:?}");
         let text = String::from_utf8_lossy(&output.stdout).replace(" (*)", "");
         BTreeSet::from_iter(text.lines().map(str::to_owned))
     };
-    let rebuilt = &list_crates("--edges=no-dev") - &list_crates("--workspace");
+    let rebuilt =
+        &list_crates(&["--package=cli", "--edges=no-dev"]) - &list_crates(&["--workspace"]);
     assert!(
         rebuilt.is_empty(),
         "enable the tests' features of {rebuilt:?} in cli/demo/Cargo.toml"
     );
+}
+
+#[test]
+fn plain_cargo_test_covers_every_crate() {
+    let manifest: toml::Table = include_str!("../../Cargo.toml")
+        .parse()
+        .expect("parse the manifest");
+    let list = |key: &str| {
+        manifest["workspace"][key]
+            .as_array()
+            .expect("an array")
+            .clone()
+    };
+    let mut members = list("members");
+    // This package runs the unit tests of the benchmarks.
+    members.retain(|member| member.as_str() != Some("benches"));
+    assert_eq!(list("default-members"), members);
 }

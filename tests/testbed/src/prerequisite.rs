@@ -2,7 +2,8 @@
 //!
 //! libtest has no result for a test that decides at run time not to run. `tests/run` therefore
 //! starts each test in a process of its own and names a file in `UNDERSTUDY_SKIP_LOG`. A test that
-//! writes a record to that file is counted as skipped (see `tests/runner/test`).
+//! writes a record to that file is counted as skipped (see `tests/runner/common.sh`). `cargo test`
+//! does the same through `tests/runner/cargo`.
 //!
 //! This file uses only the standard library, because the tests of `tests/run` compile it alone.
 
@@ -18,8 +19,8 @@ enum Tier {
     Full,
 }
 
-/// Returns the test tier (quick, default or full) that `tests/run` selected. Plain `cargo test`
-/// runs everything.
+/// Returns the test tier that `tests/run` or Cargo's runner selected. A test program that is
+/// started directly, as in a guest, runs everything.
 fn selected_test_tier() -> Tier {
     match std::env::var("UNDERSTUDY_TIER").as_deref() {
         Ok("quick") => Tier::Quick,
@@ -66,7 +67,7 @@ pub fn require_root() {
     );
 }
 
-/// A group of tests that only `tests/run --full` and plain `cargo test` run.
+/// A group of tests that only `tests/run --full` runs.
 pub struct SlowSuite {
     /// The suite's name, which appears in the reason for a skipped test.
     pub name: &'static str,
@@ -143,7 +144,7 @@ fn record_skip(kind: &str, reason: &str) {
     let reason = reason.split_whitespace().collect::<Vec<_>>().join(" ");
     let thread = std::thread::current();
     let test = thread.name().unwrap_or("unnamed thread");
-    // Unlike `eprintln!`, this bypasses libtest's output capture, so plain `cargo test` shows it.
+    // Unlike `eprintln!`, this bypasses libtest's output capture, so a direct run shows it.
     let _ = std::io::stderr().write_all(format!("SKIPPED {test}: {reason}\n").as_bytes());
     if let Some(path) = std::env::var_os("UNDERSTUDY_SKIP_LOG") {
         OpenOptions::new()

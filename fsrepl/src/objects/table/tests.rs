@@ -628,7 +628,8 @@ fn concurrent_commits_and_evictions_lose_no_changes() {
     });
 }
 
-/// `cargo test --release -p fsrepl benchmark_object_table -- --ignored --nocapture`
+/// `UNDERSTUDY_TIER=full cargo test --release -p fsrepl benchmark_object_table
+/// -- --ignored --nocapture`
 #[test]
 #[ignore = "benchmark"]
 fn benchmark_object_table() {
