@@ -9,12 +9,16 @@ use std::time::Duration;
 /// Arguments that make `psql` print bare rows immediately and exit at the first error.
 pub const PSQL: [&str; 6] = ["-X", "-q", "-A", "-t", "-v", "ON_ERROR_STOP=1"];
 /// The equivalent arguments for `mariadb`. They must precede all others.
-pub const MARIADB: [&str; 4] = [
+pub const MARIADB: [&str; 5] = [
     "--no-defaults",
     "--batch",
     "--skip-column-names",
     "--unbuffered",
+    MARIADB_ANY_CERTIFICATE,
 ];
+/// Since MariaDB 11.4, a client without a password rejects the server's self-signed certificate.
+/// MySQL's clients ignore this option with a warning.
+pub const MARIADB_ANY_CERTIFICATE: &str = "--loose-skip-ssl-verify-server-cert";
 /// Arguments for `mariadb-install-db`. They must precede all others.
 pub const MARIADB_INSTALL: [&str; 4] = [
     "--no-defaults",

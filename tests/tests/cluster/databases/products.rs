@@ -181,6 +181,7 @@ fn check_mysql_integrity(flavor: Flavor, host: &Host, address: Ipv4Addr) {
     let report = host.run([
         &flavor.table_checker_path().display().to_string(),
         "--no-defaults",
+        testbed::sql::MARIADB_ANY_CERTIFICATE,
         "--user=clients",
         "--extended",
         "--all-databases",
