@@ -3,7 +3,7 @@
 use super::acknowledged::{self, Latencies, Recorder, ServiceStats};
 use super::check::{self, Findings};
 use super::environment::DemoEnv;
-use super::node::{DemoPaths, read_last_log_line};
+use super::node::{CHECK_LOGS_HINT, DemoPaths, read_last_log_line};
 use super::sql::{self, Database};
 use super::{hosts, io_error_mapper, run_and_parse_json};
 use crate::args::DemoApp;
@@ -256,8 +256,12 @@ impl Workload {
                 } else {
                     format!("node1: {}; node2: {}", state(0), state(1))
                 };
-                let hint = "run the demo again with --keep, and check the logs that it lists";
-                return Err(Failure::new(FailureKind::TimedOut, operation, cause, hint));
+                return Err(Failure::new(
+                    FailureKind::TimedOut,
+                    operation,
+                    cause,
+                    CHECK_LOGS_HINT,
+                ));
             }
             std::thread::sleep(POLL_INTERVAL);
         }

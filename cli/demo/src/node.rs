@@ -22,6 +22,8 @@ use testbed::host::Host;
 /// The name of the demo's module.
 pub const MODULE: &str = "app";
 const NAMES: [&str; 2] = ["node1", "node2"];
+/// The next step after a failure without a known cause.
+pub const CHECK_LOGS_HINT: &str = "run the demo again with --keep and check the logs that it lists";
 /// The timeout for one request to a daemon.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval between status polls.
@@ -217,14 +219,15 @@ impl Node {
     }
 
     /// Polls the module's status until `condition` holds. `on_poll` receives each status that does
-    /// not satisfy it, and `description` names the condition in the timeout error.
+    /// not satisfy it, and its error ends the wait. `description` names the condition in the
+    /// timeout error.
     pub fn wait_for_status(
         &self,
         description: &str,
         timeout: Duration,
         interrupt: &Interrupt,
         condition: impl Fn(&ModuleStatus) -> bool,
-        mut on_poll: impl FnMut(&ModuleStatus),
+        mut on_poll: impl FnMut(&ModuleStatus) -> Result<(), Failure>,
     ) -> Result<ModuleStatus, Failure> {
         let deadline = Instant::now() + timeout;
         loop {
@@ -238,15 +241,14 @@ impl Node {
                     "{MODULE} is in state {} on that node: {}",
                     status.local.state, status.local.reason
                 );
-                let hint = "run the demo again with --keep and check the logs that it lists";
                 return Err(Failure::new(
                     FailureKind::TimedOut,
                     format!("timed out waiting for {} to be {description}", self.name()),
                     cause,
-                    hint,
+                    CHECK_LOGS_HINT,
                 ));
             }
-            on_poll(&status);
+            on_poll(&status)?;
             std::thread::sleep(POLL_INTERVAL);
         }
     }

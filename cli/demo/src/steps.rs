@@ -4,14 +4,14 @@ use crate::acknowledged::{Histogram, Latencies, Recorder};
 use crate::app::{App, STEP_TIMEOUT, WORKERS, Workload};
 use crate::environment::{DemoEnv, guarantee_violation_error};
 use crate::hosts::{self, Links};
-use crate::node::{default_module_command, is_in_sync};
+use crate::node::{CHECK_LOGS_HINT, default_module_command, is_in_sync};
 use crate::show::{DemoOutput, format_milliseconds, format_thousands, latencies_to_json};
 use crate::tree::TreeSize;
 use crate::{ensure_no_data_loss, io_error_mapper, run_and_parse_json, tree};
 use cluster_api::events::{Entry, EventKind};
 use cluster_api::status::ModuleStatus;
 use cluster_api::{CommandResponse, ModuleCommand, Request};
-use cluster_core::failover::{Accept, Readiness, ReasonCode, State};
+use cluster_core::failover::{Accept, FailedComponent, Readiness, ReasonCode, State};
 use fsrepl::engine::control::api;
 use fsrepl::engine::control::api::SyncResponse;
 use fsrepl::engine::control::estimate::Estimate;
@@ -101,7 +101,7 @@ pub fn start_cluster(env: &mut DemoEnv, files: u32, out: &mut DemoOutput) -> Eng
         STEP_TIMEOUT,
         &env.interrupt,
         all_reachable,
-        |_| {},
+        |_| Ok(()),
     )?;
     first.call_daemon::<CommandResponse>(&Request::Start(default_module_command()))?;
     promote_first_node(env)?;
@@ -109,7 +109,9 @@ pub fn start_cluster(env: &mut DemoEnv, files: u32, out: &mut DemoOutput) -> Eng
         matches!(status.local.state.known(), Some(State::Alone | State::Prim))
             && status.local.readiness == Readiness::Ready
     };
-    first.wait_for_status("primary", STEP_TIMEOUT, &env.interrupt, serving, |_| {})?;
+    first.wait_for_status("primary", STEP_TIMEOUT, &env.interrupt, serving, |status| {
+        check_first_start(env, status)
+    })?;
     let served = started.elapsed().as_secs_f64();
     first.wait_for_status(
         "in sync",
@@ -127,6 +129,7 @@ pub fn start_cluster(env: &mut DemoEnv, files: u32, out: &mut DemoOutput) -> Eng
                     ),
                 );
             }
+            check_first_start(env, status)
         },
     )?;
     let seconds = started.elapsed().as_secs_f64();
@@ -145,6 +148,32 @@ pub fn start_cluster(env: &mut DemoEnv, files: u32, out: &mut DemoOutput) -> Eng
     out.add_result("serve_seconds", served);
     out.add_result("copy_seconds", seconds);
     Ok(())
+}
+
+/// Fails if an error keeps a node from starting the module. Its daemon would retry forever, but no
+/// fault has been injected yet, so the cause lies in this machine and will not disappear.
+fn check_first_start(env: &DemoEnv, status: &ModuleStatus) -> EngineResult {
+    let failed = status
+        .nodes
+        .iter()
+        .filter(|node| matches!(node.state.known(), Some(State::Wait | State::Stop)))
+        .find_map(|node| Some((&node.node, node.last_failure.as_ref()?)));
+    let Some((name, failure)) = failed else {
+        return Ok(());
+    };
+    let uses_tmpdir = env.nodes.iter().any(|node| !node.has_own_disk);
+    let hint = if uses_tmpdir && failure.component == FailedComponent::Copy {
+        "set TMPDIR to a directory on ext4, XFS or Btrfs; in Docker, use `--volume /var/tmp` and \
+         the other options under \"Running the demo\" in the manual"
+    } else {
+        CHECK_LOGS_HINT
+    };
+    Err(Failure::new(
+        FailureKind::Failed,
+        format!("the demo cannot start {name}"),
+        failure.reason.clone(),
+        hint,
+    ))
 }
 
 /// Promotes node1. The command is retried, because it is refused while the module is starting.
@@ -271,7 +300,9 @@ pub fn switch_over(
         ),
     );
     out.add_result("swap_seconds", served.gap.as_secs_f64());
-    env.nodes[to].wait_for_status("in sync", STEP_TIMEOUT, &env.interrupt, is_in_sync, |_| {})?;
+    env.nodes[to].wait_for_status("in sync", STEP_TIMEOUT, &env.interrupt, is_in_sync, |_| {
+        Ok(())
+    })?;
     out.print_step(
         "roles",
         format!("{name} PRIM, {} SECOND, in sync", env.nodes[1 - to].name()),
@@ -335,7 +366,9 @@ pub fn rejoin_node(
     nodes[returning].boot(outside)?;
     let booted = started.elapsed();
     let survivor = &env.nodes[1 - returning];
-    survivor.wait_for_status("in sync", STEP_TIMEOUT, &env.interrupt, is_in_sync, |_| {})?;
+    survivor.wait_for_status("in sync", STEP_TIMEOUT, &env.interrupt, is_in_sync, |_| {
+        Ok(())
+    })?;
     let elapsed = started.elapsed().saturating_sub(booted);
     let (examined, sent) = survivor.read_last_resync_totals().unwrap_or_default();
     let everything = estimate.everything;
@@ -436,7 +469,7 @@ pub fn partition_nodes(env: &DemoEnv, work: &mut Workload, out: &mut DemoOutput)
         STEP_TIMEOUT,
         &env.interrupt,
         idle,
-        |_| {},
+        |_| Ok(()),
     )?;
     env.interrupt.sleep(PARTITION_DURATION)?;
     let reason = find_logged_step_down_reason(&first.read_module_log(), after_seq);
@@ -456,7 +489,9 @@ pub fn partition_nodes(env: &DemoEnv, work: &mut Workload, out: &mut DemoOutput)
         "node1 has acknowledged nothing since node2 took over",
     );
     hosts::set_links_up_or_down(&env.outside, 0, Links::BetweenNodes, true)?;
-    second.wait_for_status("in sync", STEP_TIMEOUT, &env.interrupt, is_in_sync, |_| {})?;
+    second.wait_for_status("in sync", STEP_TIMEOUT, &env.interrupt, is_in_sync, |_| {
+        Ok(())
+    })?;
     out.print_step(
         "recovered",
         "links restored; resynced automatically: node2 PRIM, node1 SECOND",
@@ -549,7 +584,7 @@ fn list_file_trees_on_both_nodes(env: &DemoEnv, app: App) -> Result<[String; 2],
                 STEP_TIMEOUT,
                 &env.interrupt,
                 |status| status.local.state == State::Stop,
-                |_| {},
+                |_| Ok(()),
             )?;
         }
     }
