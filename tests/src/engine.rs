@@ -550,19 +550,24 @@ fn describe_threads(pid: i32) -> String {
     tasks.map(describe_task).collect()
 }
 
+/// The duration of a wait after which its polls become less frequent. A longer wait is usually for
+/// a timer of the product.
+pub(crate) const FAST_POLL_PERIOD: Duration = Duration::from_secs(1);
+
 /// Calls `poll` until it returns `Some`. Returns `None` on timeout.
 pub fn poll_until_some<T>(timeout: Duration, mut poll: impl FnMut() -> Option<T>) -> Option<T> {
-    let deadline = Instant::now() + timeout;
+    let started_at = Instant::now();
     loop {
         let polled_at = Instant::now();
         if let Some(value) = poll() {
             return Some(value);
         }
-        if Instant::now() >= deadline {
+        if started_at.elapsed() >= timeout {
             return None;
         }
         // A poll that starts a process would otherwise keep a core busy for the whole wait.
-        let pause = 3 * polled_at.elapsed();
+        let is_early = started_at.elapsed() < FAST_POLL_PERIOD;
+        let pause = polled_at.elapsed() * if is_early { 3 } else { 10 };
         pause_between_polls(pause.clamp(Duration::from_millis(5), Duration::from_millis(125)));
     }
 }

@@ -18,6 +18,8 @@ use testbed::net::Namespace;
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_millis(400);
 /// Delay before a request is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
+/// The pause between the requests of a thread after [`Clients::slow_down`].
+const SLOW_THINK_TIME: Duration = Duration::from_millis(50);
 /// On average, one in this many requests is flushed.
 const SYNC_ONE_IN: u64 = 16;
 
@@ -44,6 +46,7 @@ struct Shared {
     address: SocketAddr,
     timeout: Duration,
     think_time: Duration,
+    is_slow: AtomicBool,
     logical_clock: AtomicU64,
     stop: AtomicBool,
     history: Mutex<OpHistory>,
@@ -99,6 +102,7 @@ impl Clients {
             address,
             timeout,
             think_time,
+            is_slow: AtomicBool::new(false),
             logical_clock: AtomicU64::new(1),
             stop: AtomicBool::new(false),
             history: Mutex::default(),
@@ -139,6 +143,21 @@ impl Clients {
         stats.latest = None;
     }
 
+    /// Pauses between requests to save CPU time, except while the test waits for acknowledgements.
+    ///
+    /// A write is then rarely in flight, so call [`Clients::speed_up`] before any step that could
+    /// lose one, such as a fault, a switchover or the end of a replication session.
+    pub fn slow_down(&self) {
+        self.shared.is_slow.store(true, Ordering::SeqCst);
+    }
+
+    /// Ends the pauses of [`Clients::slow_down`], if any, and waits until the load has built up.
+    pub fn speed_up(&self, limit: Duration) {
+        if self.shared.is_slow.swap(false, Ordering::SeqCst) {
+            self.wait_for_acks(100, limit);
+        }
+    }
+
     /// Waits for `n` further acknowledgements.
     pub fn wait_for_acks(&self, n: u64, limit: Duration) {
         let target = self.stats().acknowledged + n;
@@ -164,6 +183,10 @@ impl Clients {
         description: &str,
         is_done: impl Fn(&AckStats) -> bool,
     ) {
+        let was_slow = self.shared.is_slow.swap(false, Ordering::SeqCst);
+        for worker in &self.workers {
+            worker.thread().unpark();
+        }
         let (lock, changed) = &self.shared.stats;
         let deadline = Instant::now() + limit;
         let mut stats = lock.lock().expect("lock is not poisoned");
@@ -178,6 +201,7 @@ impl Clients {
                 .expect("lock is not poisoned")
                 .0;
         }
+        self.shared.is_slow.store(was_slow, Ordering::SeqCst);
     }
 
     /// Stops all threads and returns their history. A request without a response remains
@@ -212,6 +236,9 @@ impl Worker {
                 std::thread::sleep(RETRY_DELAY);
             }
             std::thread::sleep(self.shared.think_time);
+            if self.shared.is_slow.load(Ordering::SeqCst) {
+                std::thread::park_timeout(SLOW_THINK_TIME);
+            }
         }
     }
 

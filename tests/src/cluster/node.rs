@@ -3,7 +3,7 @@
 
 use super::control;
 use super::{MODULE, setup};
-use crate::engine::{DEFAULT_TIMEOUT, poll_until_some};
+use crate::engine::{DEFAULT_TIMEOUT, FAST_POLL_PERIOD, pause_between_polls, poll_until_some};
 use crate::hosts::{Host, interface_name, send_signal};
 use crate::lab::{target_dir, understudy_binary};
 use rustix::process::Signal;
@@ -379,18 +379,19 @@ impl Node {
         timeout: Duration,
         predicate: impl Fn(&Value) -> bool,
     ) -> Value {
-        let deadline = Instant::now() + timeout;
+        let started_at = Instant::now();
         loop {
             let status = self.module_status();
             if predicate(&status) {
                 return status;
             }
             assert!(
-                Instant::now() < deadline,
+                started_at.elapsed() < timeout,
                 "{}: timed out after {timeout:?} waiting for {description}: {status:#}",
                 self.name
             );
-            crate::engine::pause_between_polls(Duration::from_millis(20));
+            let is_early = started_at.elapsed() < FAST_POLL_PERIOD;
+            pause_between_polls(Duration::from_millis(if is_early { 20 } else { 50 }));
         }
     }
 

@@ -119,6 +119,7 @@ fn daemon_restart_passes_timings_and_virtual_ips_to_the_running_engine() {
         };
         let mut site = Site::start_in_sync(lab, setup);
         let clients = site.start_clients("c-config-restart");
+        clients.slow_down();
         let list_pids = |site: &Site| (site.nodes[0].engine_pid(), site.nodes[0].application_pid());
         let (pids, address) = (list_pids(&site), format!("{}/", site.host_address(101)));
         let table = format!("[[virtual_ip]]\nname = \"second\"\naddress = \"{address}24\"\n");
@@ -148,6 +149,7 @@ fn daemon_restart_passes_timings_and_virtual_ips_to_the_running_engine() {
         assert_eq!(list_pids(&site), pids);
 
         // The engine arbitrates with its reloaded settings.
+        clients.speed_up(WORK_TIMEOUT);
         site.power_off(1);
         site.nodes[0].wait_phase("Alone", REACTION_TIMEOUT);
         clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);

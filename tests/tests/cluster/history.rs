@@ -62,6 +62,7 @@ fn history_continues_after_a_switchover_and_reports_free_space() {
         };
         let mut site = Site::start_in_sync(lab, setup);
         let clients = site.start_clients("history");
+        clients.slow_down();
 
         // The secondary returns the primary's samples, and the space of both nodes.
         let before = wait_for_history(&site, 1, |history| {

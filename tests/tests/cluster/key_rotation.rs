@@ -137,6 +137,7 @@ fn keys_are_rotated_while_the_primary_keeps_running() {
         }
         wait_for_new_session(&site, &generation);
 
+        clients.slow_down();
         let old = read_key(&witness_file);
         let new = generate_key(&site, &lab.dir.join("new-witness.key"));
         let on_witness = site.hub.dir.join("keys/lab.key");
@@ -167,6 +168,7 @@ fn keys_are_rotated_while_the_primary_keeps_running() {
 
         // The primary's engine needs the new witness key to continue, and the new cluster key to
         // reconnect.
+        clients.speed_up(WORK_TIMEOUT);
         site.power_off(1);
         site.nodes[0].wait_phase("Alone", REACTION_TIMEOUT);
         let key = read_key(&cluster_file);
@@ -283,6 +285,7 @@ fn witness_key_is_rotated_with_one_command() {
         let files = separate_key_files(&site, WITNESS);
         site.perform_first_start();
         let clients = site.start_clients("c-key-witness");
+        clients.slow_down();
         let (pids, generation) = (list_pids(&site), read_generation(&site));
         let (old, on_witness) = (read_key(&files[0]), site.hub.dir.join("keys/lab.key"));
         site.nodes[0].run_cli(["key", "rotate", "--witness", "--dry-run"]);
@@ -339,6 +342,7 @@ fn witness_key_is_rotated_with_one_command() {
         // First the primary's engine, and then the secondary's daemon, needs the witness's grant.
         site.wait_in_sync_with_primary(0);
         site.nodes[0].wait_lease_holder("quorum", REACTION_TIMEOUT);
+        clients.speed_up(WORK_TIMEOUT);
         site.power_off(1);
         site.nodes[0].wait_phase("Alone", REACTION_TIMEOUT);
         assert_eq!(site.nodes[0].try_run_cli(ROTATE).0, Some(3));

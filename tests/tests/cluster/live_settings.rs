@@ -72,6 +72,7 @@ pub fn report_longest_gap(clients: &Clients, step: &str) {
 
 /// Restarts the secondary's engine, and checks that a failover then loses nothing.
 fn restart_secondary_and_fail_over(mut site: Site, clients: Clients) {
+    clients.speed_up(WORK_TIMEOUT);
     site.nodes[1].send_local_module_request("stop");
     site.nodes[1].wait_state("STOP", REACTION_TIMEOUT);
     site.nodes[0].wait_phase("Alone", REACTION_TIMEOUT);
@@ -150,6 +151,7 @@ fn addresses_of_both_nodes_change_while_the_primary_keeps_running() {
             assert_eq!(read_generation(&site), generation);
         }
         assert_eq!(list_pids(&site), pids);
+        clients.slow_down();
         assert_nothing_pending(&site);
         restart_secondary_and_fail_over(site, clients);
     });
@@ -198,6 +200,7 @@ fn running_engines_adopt_the_degrade_timeout() {
         let (clients, pids) = (site.start_clients("c-live-degrade"), list_pids(&site));
         report_longest_gap(&clients, "start");
         let generation = read_generation(&site);
+        clients.slow_down();
         edit_on_both_nodes(&site, "cluster.toml", LONG, SHORT);
 
         // The session keeps its timeout until both nodes have the new one.
@@ -210,11 +213,14 @@ fn running_engines_adopt_the_degrade_timeout() {
         };
         poll_until_some(REACTION_TIMEOUT, is_reported).expect("the status reports the session");
         assert_eq!(read_generation(&site), generation);
+        clients.speed_up(WORK_TIMEOUT);
         site.nodes[1].reexecute_daemon();
         wait_for_new_session(&site, &generation);
         report_longest_gap(&clients, "timings changed");
         assert_eq!(list_pids(&site), pids);
+        clients.slow_down();
         assert_nothing_pending(&site);
+        clients.speed_up(WORK_TIMEOUT);
 
         // Neither engine would notice the silence within the old timeout. The hosts still
         // acknowledge TCP segments, so no other timeout applies.
@@ -277,6 +283,7 @@ fn running_resync_adopts_the_rate_limit() {
         let remaining = list_connections(&site);
         let kept = connections.iter().filter(|one| remaining.contains(one));
         assert!(kept.count() >= 2, "{connections:?}, {remaining:?}");
+        clients.slow_down();
         assert_nothing_pending(&site);
         restart_secondary_and_fail_over(site, clients);
     });

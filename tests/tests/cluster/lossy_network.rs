@@ -78,6 +78,7 @@ fn replication_leaves_a_lossy_network() {
         .expect("replication moves to the second network");
         site.wait_in_sync_with_primary(0);
 
+        clients.slow_down();
         site.set_inbound_blocked(1, 0, false);
         wait_for_warning(&site, false);
         site.wait_in_sync_with_primary(0);

@@ -108,6 +108,7 @@ fn application_of_a_module_in_maintenance_is_not_managed() {
             ..with_witness()
         };
         let (mut site, clients) = start_under_load(lab, "c-maint-module", setup);
+        clients.slow_down();
         let [a, b] = &site.nodes;
         let pid = a.application_pid();
         b.run_cli(["maintenance", "on", "ledger", "--dry-run"]);
@@ -130,6 +131,7 @@ fn application_of_a_module_in_maintenance_is_not_managed() {
 
         // Either failure would cause a failover, because no restart is allowed.
         run_documented(a, "understudy maintenance on db");
+        clients.speed_up(WORK_TIMEOUT);
         site.set_check_failing(0, true);
         a.kill_named_process("application");
         a.reexecute_daemon();
@@ -175,6 +177,7 @@ fn node_in_maintenance_stays_stopped_and_discards_local_changes() {
         assert!(preview.contains("moves to the secondary"), "{preview}");
         assert!(run_documented(a, "understudy maintenance on"));
         assert!(b.application_pid().is_some() && a.engine_pid().is_none());
+        clients.slow_down();
         assert!(!run_documented(a, "understudy maintenance on"));
         run_in_directory(a, DAMAGE);
         wait_for_warning(b, "node_maintenance");
@@ -193,10 +196,13 @@ fn node_in_maintenance_stays_stopped_and_discards_local_changes() {
         wait_until(a, "[ -e \"$1/junk\" ]");
 
         // The primary restarts with the consent of the node in maintenance.
+        clients.speed_up(WORK_TIMEOUT);
         b.run_cli(["stop", "ledger", "--node", "b"]);
         b.run_cli(["start", "ledger", "--node", "b"]);
         clients.wait_for_acks_from("b", 50, WORK_TIMEOUT);
 
+        // `a` is not replicating, so its reboot cannot affect a write.
+        clients.slow_down();
         site.power_off(0);
         site.power_on(0);
         let [a, b] = &site.nodes;
@@ -204,6 +210,7 @@ fn node_in_maintenance_stays_stopped_and_discards_local_changes() {
         wait_until(a, HAS_SCRATCH);
         run_in_directory(a, IS_UNDAMAGED);
         run_in_directory(a, DAMAGE);
+        clients.speed_up(WORK_TIMEOUT);
         assert!(run_documented(a, "understudy maintenance off"));
         let status = a.module_status();
         assert!(

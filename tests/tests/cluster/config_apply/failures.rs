@@ -65,6 +65,7 @@ fn signal_apply(nsenter: &Child, signal: Signal) {
 fn change_that_one_node_cannot_use_is_rejected_before_anything_changes() {
     run_scenario("c-apply-reject", SCENARIO_TIMEOUT, |lab| {
         let bench = Bench::start(lab, "c-apply-reject", with_witness());
+        bench.clients.slow_down();
         let [a, b] = &bench.site.nodes;
         let original = read_config(a, "cluster.toml");
         for name in ["http.pem", "http.key", "http.token"] {
@@ -108,6 +109,7 @@ fn change_that_one_node_cannot_use_is_rejected_before_anything_changes() {
 fn failing_check_and_failing_application_are_rolled_back() {
     run_scenario("c-apply-rollback", SCENARIO_TIMEOUT, |lab| {
         let bench = Bench::start(lab, "c-apply-rollback", with_witness());
+        bench.clients.slow_down();
         let (a, pids) = (&bench.site.nodes[0], bench.list_pids());
         write_script(a, "broken", "echo wrong password; exit 1");
         a.edit_module(|text| text + &render_check("broken", "restart"));
@@ -115,6 +117,7 @@ fn failing_check_and_failing_application_are_rolled_back() {
         assert_eq!(bench.list_pids(), pids);
         assert!(!a.config_file("modules/ledger/broken").exists());
 
+        bench.clients.speed_up(WORK_TIMEOUT);
         a.edit_module(|text| text.replace("run = [", "run = [\"/bin/false\", "));
         assert_rolled_back(&bench, "has failed on b");
         bench.finish();
@@ -187,6 +190,7 @@ fn node_that_fails_during_a_change_of_the_quorum_returns_to_the_previous_one() {
 fn rollback_keeps_a_change_that_was_completed_while_the_failing_one_was_pending() {
     run_scenario("c-apply-base", SCENARIO_TIMEOUT, |lab| {
         let bench = Bench::start(lab, "c-apply-base", with_witness());
+        bench.clients.slow_down();
         let a = &bench.site.nodes[0];
         let original = read_module(a);
         write_script(a, "broken", "exit 1");

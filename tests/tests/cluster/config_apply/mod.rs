@@ -93,6 +93,7 @@ impl Bench {
 
     /// Reboots the secondary, powers the primary off, and checks that nothing was lost.
     fn finish(mut self) {
+        self.clients.speed_up(WORK_TIMEOUT);
         let primary = self.site.wait_for_primary();
         self.site.power_off(1 - primary);
         self.site.nodes[primary].wait_phase("Alone", REACTION_TIMEOUT);

@@ -3,7 +3,7 @@
 use super::{
     Bench, assert_status_ok, read_config, read_module, render_check, with_witness, write_script,
 };
-use crate::SCENARIO_TIMEOUT;
+use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use serde_json::Value;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -16,6 +16,7 @@ use tests::lab::run_scenario;
 fn checks_addresses_and_timings_change_without_restarting_the_application() {
     run_scenario("c-apply-live", SCENARIO_TIMEOUT, |lab| {
         let bench = Bench::start(lab, "c-apply-live", with_witness());
+        bench.clients.slow_down();
         let ([a, b], pids) = (&bench.site.nodes, bench.list_pids());
         let output = a.run_cli(["config", "apply", "--json"]);
         let last: Value =
@@ -44,6 +45,7 @@ fn checks_addresses_and_timings_change_without_restarting_the_application() {
         bench.apply("add a virtual IP", 0);
         assert!(a.host.run(["ip", "address"]).contains(&address));
 
+        bench.clients.speed_up(WORK_TIMEOUT);
         a.edit_config("cluster.toml", |text| {
             text + "[times]\ndegrade = \"1200ms\"\npromote = \"2s\"\n"
         });
@@ -366,6 +368,7 @@ fn dependent_module_is_interrupted_only_together_with_its_dependency() {
 fn address_in_use_is_refused_and_a_removal_needs_confirmation() {
     run_scenario("c-apply-address", SCENARIO_TIMEOUT, |lab| {
         let bench = Bench::start(lab, "c-apply-address", with_witness());
+        bench.clients.slow_down();
         let [a, b] = &bench.site.nodes;
         let (original, pids) = (read_module(a), bench.list_pids());
         let apply_with_address = |address: &str| {
