@@ -130,26 +130,8 @@ fn convert_clap_error_to_failure(error: &clap::Error) -> Failure {
         _ => summarize_clap_error(&rendered),
     };
     let argv = std::env::args_os().map(|arg| arg.to_string_lossy().into_owned());
-    let hint = match find_new_name(error) {
-        Some(name) => format!("it has been renamed to `{name}`"),
-        None => format!("see `{} --help`", help_command_for_args(argv)),
-    };
+    let hint = format!("see `{} --help`", help_command_for_args(argv));
     Failure::new(FailureKind::Usage, "invalid usage", cause, hint)
-}
-
-/// Returns the current name of a rejected command, option or value from a development build.
-fn find_new_name(error: &clap::Error) -> Option<&'static str> {
-    use clap::error::ContextKind::{InvalidArg, InvalidSubcommand, InvalidValue};
-    let rejected = [InvalidSubcommand, InvalidValue, InvalidArg]
-        .into_iter()
-        .find_map(|kind| error.get(kind))?;
-    match rejected.to_string().as_str() {
-        "kept" => Some("conflicts"),
-        "whose" => Some("lookup"),
-        "push" => Some("apply"),
-        "--keep-budget" => Some("--snapshot-budget"),
-        _ => None,
-    }
 }
 
 /// Returns the part of clap's message before the usage block, as one line.

@@ -167,17 +167,3 @@ fn config_check_lists_all_errors_and_prints_one_failure_line() {
         "{json}"
     );
 }
-
-#[test]
-fn name_from_a_development_build_is_rejected_with_its_new_name() {
-    let run = tempfile::tempdir().unwrap();
-    for (command, new_name) in [
-        ("kept db", "conflicts"),
-        ("farm whose 10.0.0.1 web", "lookup"),
-        ("release db --accept kept", "conflicts"),
-        ("receive /srv --keep-budget 0", "--snapshot-budget"),
-    ] {
-        let args: Vec<_> = command.split(' ').collect();
-        assert_command_fails(run.path(), &args, 2, &format!("renamed to `{new_name}`"));
-    }
-}

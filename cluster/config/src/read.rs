@@ -16,19 +16,6 @@ use std::time::Duration;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-/// The keys of development builds, with their current names. They are not accepted.
-const RENAMED_KEYS: [(&str, &str); 9] = [
-    ("alike", "audit"),
-    ("hold", "suspend_timeout"),
-    ("keep_budget", "snapshot_budget"),
-    ("look", "startup_wait"),
-    ("patience", "consent_timeout"),
-    ("pulse", "heartbeat_interval"),
-    ("unit", "units"),
-    ("witness_away", "witness_timeout"),
-    ("witness_pulse", "witness_poll_interval"),
-];
-
 /// Reads a configuration file as text.
 pub(super) fn read_text(file: &Path) -> Result<String, Problem> {
     let problem = |text: &str| Problem::in_file(file, text, "");
@@ -274,14 +261,9 @@ impl<'d> Section<'d> {
             if requested.contains(&name) {
                 continue;
             }
-            let renamed = RENAMED_KEYS
-                .iter()
-                .find(|(old, new)| *old == name && requested.contains(new));
-            let suggestion = parse::find_closest_match(name, requested.iter().copied());
-            let hint = match (renamed, suggestion) {
-                (Some((_, new)), _) => format!("it has been renamed to `{new}`"),
-                (None, Some(suggestion)) => format!("did you mean `{suggestion}`?"),
-                (None, None) => {
+            let hint = match parse::find_closest_match(name, requested.iter().copied()) {
+                Some(suggestion) => format!("did you mean `{suggestion}`?"),
+                None => {
                     let mut known: Vec<&str> = requested.clone();
                     known.sort_unstable();
                     known.dedup();

@@ -276,12 +276,6 @@ fn decode(bytes: &[u8]) -> Result<(Identity, Placement), Failure> {
     let version: Version =
         serde_json::from_slice(line).map_err(|_| damaged("the schema version is missing"))?;
     if version.schema != SCHEMA {
-        let hint = if version.schema < SCHEMA {
-            "a development build wrote it; run `understudy release` with that build, as the \
-             changelog describes"
-        } else {
-            "use the version of understudy that wrote it, or a newer one"
-        };
         return Err(Failure::new(
             FailureKind::Refused,
             "cannot use the replica",
@@ -289,7 +283,7 @@ fn decode(bytes: &[u8]) -> Result<(Identity, Placement), Failure> {
                 "its {META_DIR}/{FILE} has schema {}, but this version supports schema {SCHEMA}",
                 version.schema
             ),
-            hint,
+            "use the version of understudy that wrote it",
         ));
     }
     let mut identity: Identity =

@@ -92,7 +92,7 @@ fn release_command_removes_replication_metadata_and_keeps_files() {
 }
 
 #[test]
-fn replica_of_a_development_build_is_refused_and_not_modified() {
+fn replica_with_an_unknown_schema_is_refused_and_not_modified() {
     run_scenario("old-format", LIMIT, |lab| {
         let mut pair = Pair::start_in_sync(lab);
         pair.secondary.take().expect("the engine is running").stop();
@@ -113,7 +113,7 @@ fn replica_of_a_development_build_is_refused_and_not_modified() {
             let output = understudy_command(&pair.b).args(arguments).output();
             assert_refused(
                 &output.expect("run nsenter"),
-                "a development build wrote it",
+                "has schema 3, but this version supports",
             );
         }
         assert_eq!(list_files(), before);

@@ -615,15 +615,3 @@ fn module_directory_name_must_be_valid() {
             .contains("No such file")
     );
 }
-
-#[test]
-fn key_from_a_development_build_is_rejected_with_its_new_name() {
-    let old_keys = "pulse patience witness_away witness_pulse look hold".split(' ');
-    let times: String = old_keys.map(|key| format!("{key} = '1s'\n")).collect();
-    let mut problems = collect_cluster_problems(&format!("schema = 1\n[times]\n{times}"));
-    problems.extend(collect_module_problems(&format!(
-        "alike = 'start'\nkeep_budget = '1GiB'\n{MODULE}"
-    )));
-    problems.retain(|problem| problem.contains("it has been renamed to `"));
-    assert_eq!(problems.len(), 8, "{problems:#?}");
-}

@@ -305,7 +305,10 @@ fn loaded_edits_of_another_node_are_replaced_only_after_confirmation() {
         assert_confirmation_required(a, "config apply");
         // Regression test: this command overwrote the edit without a question.
         let (code, output) = a.try_run_cli(["config", "push"]);
-        assert!(code == Some(2) && output.contains("`apply`"), "{output}");
+        assert!(
+            code == Some(2) && output.contains("unrecognized"),
+            "{output}"
+        );
 
         site.power_off(1);
         site.nodes[0].wait_phase("Alone", REACTION_TIMEOUT);
