@@ -677,8 +677,7 @@ pub const EVICTION_TIMEOUT: Duration = Duration::from_millis(600);
 /// The pause between two searches for such processes, and the time that they get to
 /// release a lease.
 pub const EVICTION_INTERVAL: Duration = Duration::from_millis(100);
-/// If a lease outlasts this many searches for its holders, all processes of the file's
-/// owner are killed.
-pub const LEASE_HOLDER_SEARCHES: u32 = 3;
+/// The number of searches for the holders of a lease, after which the file fails to open.
+pub const LEASE_HOLDER_SEARCHES: u32 = 5;
 /// The number of directory levels that a restore merges with excluded files.
 pub const RESTORE_MERGE_DEPTH: usize = 256;

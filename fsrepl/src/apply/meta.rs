@@ -571,11 +571,6 @@ pub(crate) fn update_owner_and_mode(
     let mut current_mode = stat.st_mode & 0o7777;
     let owner_differs = (stat.st_uid, stat.st_gid) != (uid, gid);
     if owner_differs {
-        // A hidden lease of the old owner would later be attributed to the new one.
-        let is_given_away = ![0, uid].contains(&stat.st_uid);
-        let _writer = (is_given_away && Kind::from_mode(stat.st_mode) == Kind::File)
-            .then(|| sys::break_leases(fd))
-            .transpose()?;
         chown(fd, uid, gid)?;
         current_mode &= 0o1777; // chown may have cleared the set-ID bits.
     }

@@ -496,15 +496,6 @@ pub fn reopen(fd: BorrowedFd<'_>, flags: libc::c_int) -> Sys<OwnedFd> {
     }
 }
 
-/// Ends the leases on a regular file, as [`reopen`] does. No new one is granted until the result is
-/// dropped. It is `None` if the file cannot be opened for writing for another reason.
-pub fn break_leases(fd: BorrowedFd<'_>) -> Sys<Option<OwnedFd>> {
-    match reopen(fd, libc::O_WRONLY | libc::O_NONBLOCK) {
-        Err(Errno::WOULDBLOCK) => Err(Errno::WOULDBLOCK),
-        opened => Ok(opened.ok()),
-    }
-}
-
 fn reopen_once(fd: BorrowedFd<'_>, flags: libc::c_int) -> Sys<OwnedFd> {
     let path = format_proc_fd_path(fd);
     // SAFETY: `path` is NUL-terminated.

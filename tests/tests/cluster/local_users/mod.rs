@@ -4,7 +4,7 @@
 mod random;
 
 use crate::SCENARIO_TIMEOUT;
-use crate::backup::{build_script, run, wait_until};
+use crate::backup::{run, wait_until};
 use std::fs;
 use std::sync::Arc;
 use tests::cluster::{Node, REACTION_TIMEOUT, Setup, Site};
@@ -87,6 +87,7 @@ const LEASE_HIDERS: [&str; 2] = [
 ];
 
 /// Makes the user lease the file `name` on the secondary, and then run the Python statement `hide`.
+/// The file `holder` receives the ID of the process.
 fn take_lease(secondary: &Node, name: &str, hide: &str) {
     // No lease is granted while the engine has the file open.
     let script = format!(
@@ -95,16 +96,16 @@ fn take_lease(secondary: &Node, name: &str, hide: &str) {
 signal.signal(signal.SIGIO, signal.SIG_IGN)
 fcntl.fcntl(0, fcntl.F_SETLEASE, fcntl.F_RDLCK)
 {hide}
-os.fork() or time.sleep(600)' < $DATA/user/{name} &> /dev/null
+print(os.fork() or time.sleep(600))' < $DATA/user/{name} > holder 2> /dev/null
          understudy start ledger --node b"
     );
     run(secondary, &script);
 }
 
-/// Regression tests: writes and every resync failed with `EAGAIN`. A lease to which no descriptor
-/// led interrupted replication for 45 s.
+/// Regression test: writes and every resync failed with `EAGAIN`. A lease to which no descriptor
+/// leads interrupts replication while it lasts, but not the application.
 #[test]
-fn lease_on_the_secondary_does_not_interrupt_replication() {
+fn only_the_proven_holder_of_a_lease_is_killed() {
     run_scenario("c-user-lease", SCENARIO_TIMEOUT, |lab| {
         let mut site = create_site(lab);
         site.perform_first_start();
@@ -116,41 +117,17 @@ fn lease_on_the_secondary_does_not_interrupt_replication() {
         for (index, hide) in [""].into_iter().chain(LEASE_HIDERS).enumerate() {
             take_lease(b, &format!("file{index}"), hide);
             site.wait_in_sync_with_primary(0);
-            run(
-                a,
-                &format!("echo new > $DATA/user/file{index}; understudy sync ledger"),
-            );
+            run(a, &format!("echo new > $DATA/user/file{index}"));
+            if !hide.is_empty() {
+                a.wait_state("ALONE", REACTION_TIMEOUT);
+                run(b, "[ -e /proc/$(cat holder)/cwd ]; kill $(cat holder)");
+                site.wait_in_sync_with_primary(0);
+            }
+            run(a, "understudy sync ledger");
             run(b, &format!("timeout 5 grep new $DATA/user/file{index}"));
-            let is_alive = b
-                .host
-                .try_run(build_script(b, "[ -e /proc/$(cat bystander)/cwd ]"));
-            assert_eq!(is_alive.status.success(), hide.is_empty());
+            run(b, "[ ! -e /proc/$(cat holder)/cwd ]");
+            run(b, "[ -e /proc/$(cat bystander)/cwd ]");
         }
-    });
-}
-
-/// Regression test: a hidden lease outlived a change of the owner, and the processes of the new
-/// owner were killed.
-#[test]
-fn hidden_lease_is_not_attributed_to_a_later_owner() {
-    run_scenario("c-user-lease-chown", SCENARIO_TIMEOUT, |lab| {
-        let mut site = create_site(lab);
-        site.perform_first_start();
-        let [a, b] = &site.nodes;
-        run(
-            b,
-            "setpriv --reuid=7 sleep 600 &> /dev/null & echo $! > bystander",
-        );
-        take_lease(b, "text", LEASE_HIDERS[1]);
-        site.wait_in_sync_with_primary(0);
-        run(
-            a,
-            "chown 7 $DATA/user/text; echo new > $DATA/user/text; understudy sync ledger",
-        );
-        run(
-            b,
-            "timeout 5 grep new $DATA/user/text; [ -e /proc/$(cat bystander)/cwd ]",
-        );
     });
 }
 
