@@ -8,7 +8,7 @@
 )]
 
 use cluster::daemon::http::metrics::Metrics;
-use cluster::daemon::http::{ConnectionSlots, HttpServer, ResponseSource, serve_plain_and_tls};
+use cluster::daemon::http::{HttpServer, ResponseSource, create_slots, serve_unconfined};
 use fsrepl_types::report::Failure;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -59,13 +59,7 @@ impl Server {
             .run_in_namespace(|| (bind(HEALTH_PORT), bind(SERVICE_PORT)))
             .unwrap();
         let health_source = Arc::new(FakeHealth::default());
-        let http = serve_plain_and_tls(
-            vec![health],
-            None,
-            health_source.clone(),
-            &ConnectionSlots::default(),
-        )
-        .unwrap();
+        let http = serve_unconfined(health, health_source.clone(), &create_slots()).unwrap();
         std::thread::spawn(move || {
             for client in service.incoming().flatten() {
                 // A client that has disconnected is irrelevant to this test.

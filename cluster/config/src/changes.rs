@@ -5,8 +5,8 @@
 //! classified here.
 
 use super::{
-    Application, Cluster, Farm, Http, Module, ModuleKind, NodeConfig, Notify, Ports,
-    ReplicateConfig, VirtualIp,
+    Application, Cluster, Farm, Module, ModuleKind, NodeConfig, Notify, Ports, ReplicateConfig,
+    VirtualIp,
 };
 use Activation::{
     ClusterRestart, DaemonRestart, ModuleRestart, Reload, Switchover, Unsupported, WhileStopped,
@@ -520,7 +520,6 @@ pub fn list_cluster_changes(old: &Cluster, new: &Cluster) -> Vec<KeyChange> {
         removed_nodes: _,
         quorum,
         ports,
-        http: Http { tls },
         console: console_certificate,
         fence,
         notify,
@@ -551,7 +550,6 @@ pub fn list_cluster_changes(old: &Cluster, new: &Cluster) -> Vec<KeyChange> {
     found.compare("ports.http", http, &new.ports.http, DaemonRestart);
     found.compare("ports.health", health, &new.ports.health, DaemonRestart);
     found.compare("ports.console", console, &new.ports.console, DaemonRestart);
-    found.compare_optional("http", tls, &new.http.tls, DaemonRestart);
     found.compare_optional("console", console_certificate, &new.console, DaemonRestart);
     compare_nodes(&mut found, nodes, new);
 

@@ -259,14 +259,6 @@ fn check_keys_and_credentials(cluster: &Cluster, findings: &mut ConfigFindings<'
         let all = [&files.certificate, &files.key].into_iter();
         check_credential_files(all, [&files.key].into_iter(), "[console]", findings);
     }
-    if let Some(tls) = &cluster.http.tls {
-        check_credential_files(
-            [&tls.certificate, &tls.key, &tls.token_file].into_iter(),
-            [&tls.key, &tls.token_file].into_iter(),
-            "[http]",
-            findings,
-        );
-    }
 }
 
 fn check_credential_files<'a>(
@@ -323,13 +315,6 @@ fn check_node_addresses(cluster: &Cluster, node: &NodeConfig, findings: &mut Con
         if network.heartbeat {
             required_ports.push((Protocol::Udp, ports.heartbeat, "heartbeat"));
         }
-        required_ports.extend(
-            cluster
-                .http
-                .tls
-                .as_ref()
-                .map(|tls| (Protocol::Tcp, tls.port, "http.tls_port")),
-        );
         for (protocol, port, key) in required_ports {
             check_port_available((network.bind, port), protocol, key, findings);
         }

@@ -25,8 +25,6 @@ pub struct Cluster {
     pub quorum: Option<Quorum>,
     /// The ports on which the nodes listen.
     pub ports: Ports,
-    /// The HTTP settings.
-    pub http: Http,
     /// The operator's certificate for the web console. Without one, the cluster issues its own.
     pub console: Option<ConsoleCertificate>,
     /// The fence agent, which ensures that another node is powered off.
@@ -187,26 +185,6 @@ impl Default for Ports {
             console: 7482,
         }
     }
-}
-
-/// The HTTP settings beyond the public health check.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct Http {
-    /// Makes `/metrics` and `/api` available to other hosts, which requires TLS and a token.
-    pub tls: Option<Tls>,
-}
-
-/// The settings for HTTP access from other hosts.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Tls {
-    /// The port of the TLS server.
-    pub port: u16,
-    /// The certificate file (PEM).
-    pub certificate: PathBuf,
-    /// The private key file (PEM).
-    pub key: PathBuf,
-    /// File with the token that clients send as `Authorization: Bearer`.
-    pub token_file: PathBuf,
 }
 
 /// The operator's certificate for the web console.

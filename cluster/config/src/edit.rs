@@ -283,13 +283,6 @@ const TEMPLATE_OPTIONAL_TABLES: &str = "
 # mail_server = \"smtps://user:password@mail.example.org\"
 # mail_from = \"understudy@example.org\"
 # mail_to = [\"you@example.org\"]
-
-# Metrics and status for other hosts. Local clients can always use the http port.
-# [http]
-# tls_port = 7443
-# certificate = \"http.pem\"
-# key = \"http.key\"
-# token_file = \"http.token\"
 ";
 
 #[cfg(test)]
@@ -502,7 +495,7 @@ mod tests {
         // A table header ends the top-level keys, so `[times]` must come after them and before the
         // nodes, as it does in the template.
         let cluster = load_from_text(&text);
-        assert!(cluster.quorum.is_some() && cluster.fence.is_some() && cluster.http.tls.is_some());
+        assert!(cluster.quorum.is_some() && cluster.fence.is_some());
         assert!(cluster.notify.command.is_some() && cluster.notify.webhook.is_some());
     }
 

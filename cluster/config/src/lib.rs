@@ -39,8 +39,8 @@ pub mod writers;
 
 pub use backup::{Backup, Schedule};
 pub use cluster::{
-    Cluster, ConsoleCertificate, Etcd, Fence, Http, Network, NodeConfig, Notify, Ports, Quorum,
-    QuorumBackend, Smtp, Tls,
+    Cluster, ConsoleCertificate, Etcd, Fence, Network, NodeConfig, Notify, Ports, Quorum,
+    QuorumBackend, Smtp,
 };
 pub use load::{load_cluster, load_cluster_and_modules, load_module};
 pub use module::{

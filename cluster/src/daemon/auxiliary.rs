@@ -16,10 +16,6 @@ pub enum Feature {
     Http,
     /// The listeners of `[ports] health`.
     HealthPort,
-    /// The listeners of `[http] tls_port`.
-    RemoteMetrics,
-    /// The certificate, key and token of `[http]`.
-    MetricsCredentials,
     /// The listeners of `[ports] console`.
     Console,
     /// The certificates that the cluster issues for the console.
@@ -51,10 +47,6 @@ impl Feature {
                 "the health URL and local metrics are impaired",
             ),
             Feature::HealthPort => (PortUnavailable, "the health port is impaired"),
-            Feature::RemoteMetrics => (PortUnavailable, "remote metrics are impaired"),
-            Feature::MetricsCredentials => {
-                (CertificateUnusable, "the files of [http] are not in use")
-            }
             Feature::Console => (PortUnavailable, "the web console is impaired"),
             Feature::ConsoleAuthority => (
                 CertificateUnusable,

@@ -83,7 +83,7 @@ fn build_cluster_seeds() -> Vec<Vec<u8>> {
          command = [\"off\"]\n\
          timeout = \"1m30s\"\n",
         "[notify]\nwebhook = \"https://example.org/a\"\nwebhook_body = '{\"text\": \"{text}\"}'\n",
-        "[http]\ntls_port = 7481\ncertificate = \"a\"\nkey = \"b\"\ntoken_file = \"c\"\n",
+        "[console]\ncertificate = \"a\"\nkey = \"b\"\n",
     ]
     .map(|tables| format!("{CLUSTER}{tables}").into_bytes())
     .into()

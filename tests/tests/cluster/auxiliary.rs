@@ -5,7 +5,6 @@ use crate::console_access::{Session, format_api_url};
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use serde_json::json;
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use tests::cluster::{MODULE, Node, Setup, Site};
@@ -69,8 +68,8 @@ fn node_takes_over_despite_auxiliary_faults_and_recovers_from_them() {
         let mut site = Site::create_without_starting(lab, setup);
         append_to_cluster_file(
             &site,
-            "[http]\ntls_port = 7481\ncertificate = \"own.pem\"\nkey = \"own.key\"\n\
-             token_file = \"token\"\n[notify]\nwebhook = \"invalid\"",
+            "[console]\ncertificate = \"own.pem\"\nkey = \"own.key\"\n\
+             [notify]\nwebhook = \"invalid\"",
         );
         let squatters = [7480, 7482].map(|port| {
             let host = &site.nodes[1].host;
@@ -120,8 +119,6 @@ fn node_takes_over_despite_auxiliary_faults_and_recovers_from_them() {
         }
         create_own_certificate(node);
         let config = node.host.dir.join("config");
-        fs::write(config.join("token"), "0123456789abcdef").expect("write the token");
-        fs::set_permissions(config.join("token"), PermissionsExt::from_mode(0o600)).expect("chmod");
         let text = fs::read_to_string(config.join("cluster.toml")).expect("read cluster.toml");
         let text = text.replace("webhook = \"invalid\"", "");
         fs::write(config.join("cluster.toml"), text).expect("write cluster.toml");
@@ -129,11 +126,10 @@ fn node_takes_over_despite_auxiliary_faults_and_recovers_from_them() {
         wait_for_warnings(node, &[]);
         for url in [
             format!("http://127.0.0.1:7480/health/{MODULE}"),
-            "https://127.0.0.1:7481/metrics".to_owned(),
+            "http://127.0.0.1:7480/metrics".to_owned(),
             "https://127.0.0.1:7482/".to_owned(),
         ] {
-            let request = ["-H", "Authorization: Bearer 0123456789abcdef", &url];
-            let is_served = || (run_curl(&node.host, &request).0 == 200).then_some(());
+            let is_served = || (run_curl(&node.host, &[&url]).0 == 200).then_some(());
             poll_until_some(WORK_TIMEOUT, is_served).expect(&url);
         }
     });

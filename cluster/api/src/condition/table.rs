@@ -202,7 +202,7 @@ conditions! {
     ConfigInvalid: Advisory, Delayed,
         "the configuration files have errors",
         "The configuration files or keys of a node have errors. A daemon that starts with an \
-         invalid `[http]`, `[console]` or `[notify]` skips that part.",
+         invalid `[console]` or `[notify]` skips that part.",
         "Run `understudy config check` on {node}.";
     KeyRotationDue: Advisory, Delayed,
         "a removed node still has valid keys",
@@ -221,7 +221,7 @@ conditions! {
         "Free the port, or correct the named cause; the daemon retries automatically.";
     CertificateUnusable: Advisory, Prompt,
         "a certificate or key is unusable",
-        "A file of `[http]` or `[console]`, or the key of the console's authority, cannot be read \
+        "A file of `[console]`, or the key of the console's authority, cannot be read \
          or stored. The previous one stays in use, if there is one.",
         "Correct the file; it is loaded automatically.";
     NotifyFailed: Advisory, Never,

@@ -4,8 +4,8 @@ use super::{none_if_setting_is_invalid, read_command, read_host_address, read_pa
 use crate::load;
 use crate::read::{Section, Value};
 use crate::{
-    Cluster, ConsoleCertificate, Etcd, Fence, Http, Network, NodeConfig, Notify, Ports, Quorum,
-    Smtp, Tls, limits, parse,
+    Cluster, ConsoleCertificate, Etcd, Fence, Network, NodeConfig, Notify, Ports, Quorum, Smtp,
+    limits, parse,
 };
 use cluster_core::NodeId;
 use cluster_core::heartbeat::Profile;
@@ -23,7 +23,7 @@ const FENCE_TIMEOUT: Duration = Duration::from_secs(30);
 const FENCE_DELAY: Duration = Duration::from_secs(5);
 
 /// The tables of features that failover does not depend on.
-pub(super) const AUXILIARY_TABLES: [&str; 3] = ["console", "http", "notify"];
+pub(super) const AUXILIARY_TABLES: [&str; 2] = ["console", "notify"];
 
 /// Reads the file, except for those of the [`AUXILIARY_TABLES`] that are `skipped`.
 pub(super) fn read_cluster(
@@ -54,9 +54,6 @@ pub(super) fn read_cluster(
     let ports = root
         .read_section("ports")
         .map_or(Some(Ports::default()), |section| read_ports(&section));
-    let http = read_auxiliary("http").map_or(Some(Http::default()), |section| {
-        read_http(&section, dir, ports)
-    });
     let console = read_auxiliary("console").map(|section| read_console(&section, dir));
     let fence = root
         .read_section("fence")
@@ -73,7 +70,6 @@ pub(super) fn read_cluster(
         removed_nodes,
         quorum: none_if_setting_is_invalid(quorum)?,
         ports: ports?,
-        http: http?,
         console: none_if_setting_is_invalid(console)?,
         fence: none_if_setting_is_invalid(fence)?,
         notify: notify?,
@@ -549,36 +545,6 @@ fn read_ports(section: &Section<'_>) -> Option<Ports> {
         section.report_problem(text, "use three different ports");
     }
     Some(ports)
-}
-
-fn read_http(section: &Section<'_>, dir: &Path, ports: Option<Ports>) -> Option<Http> {
-    let keys = "[http] needs `tls_port`, `certificate`, `key` and `token_file`, because remote \
-        access requires TLS and a token";
-    let port = section.require_key_with_hint("tls_port", keys);
-    let port = port.and_then(|value| {
-        let port = value.parse_integer(1, u16::MAX)?;
-        if ports.is_some_and(|ports| {
-            [ports.http, ports.health, ports.control, ports.console].contains(&port)
-        }) {
-            value.reject_value("is already used in [ports]", "choose another port");
-        }
-        Some(port)
-    });
-    let path = |key| {
-        section
-            .require_key_with_hint(key, keys)
-            .and_then(|value| read_path(&value, dir))
-    };
-    let (certificate, key, token_file) = (path("certificate"), path("key"), path("token_file"));
-    section.report_unknown_keys();
-    Some(Http {
-        tls: Some(Tls {
-            port: port?,
-            certificate: certificate?,
-            key: key?,
-            token_file: token_file?,
-        }),
-    })
 }
 
 fn read_console(section: &Section<'_>, dir: &Path) -> Option<ConsoleCertificate> {

@@ -8,7 +8,7 @@ use toml::{Table, Value};
 
 /// The keys whose values are never secret, by table. The keys of `cluster.toml` and `module.toml`
 /// do not conflict.
-const PUBLIC_KEYS: [(&str, &str); 17] = [
+const PUBLIC_KEYS: [(&str, &str); 16] = [
     (
         "",
         "schema name key_file profile kind nodes boot audit depends_on preferred_node failback \
@@ -29,7 +29,6 @@ const PUBLIC_KEYS: [(&str, &str); 17] = [
     ),
     ("fence", "timeout delay"),
     ("console", "certificate key"),
-    ("http", "tls_port certificate key token_file"),
     ("replicate", "name directory exclude require"),
     (
         "volume",
@@ -155,7 +154,7 @@ impl Values<'_> {
             ("farm.weights" | "farm.priorities", _) => return None,
             // A public key may have a credential by mistake, such as a URL in `endpoints`.
             _ if PUBLIC_KEYS.iter().any(is_listed) && !may_embed_credentials(&text) => {
-                if matches!(key, "password_file" | "token_file") {
+                if key == "password_file" {
                     self.credential_files.push(text.clone());
                 }
                 self.public.insert(text);

@@ -69,7 +69,7 @@ impl SecretSources {
         }
     }
 
-    /// Returns the secrets in these files, and in the password and token files that they name.
+    /// Returns the secrets in these files, and in the password files that they name.
     pub fn extract_secrets(&self) -> Secrets {
         let mut values = allowlist::Values::default();
         for (path, text) in &self.settings {

@@ -44,8 +44,8 @@ addresses = ["10.0.0.300", "0.0.0.0"]
 colour = "red"
 [ports]
 http = 70000
-[http]
-tls_port = 443
+[console]
+key = "k"
 [fence]
 command = []
 timeout = "0s"
@@ -173,9 +173,6 @@ fn conflicting_or_zero_ports_are_rejected() {
         [
             problems("[ports]\ncontrol = 7480"),
             problems("[ports]\ncontrol = 0"),
-            problems(
-                "[http]\ntls_port = 7480\ncertificate = \"c\"\nkey = \"k\"\ntoken_file = \"t\""
-            ),
         ]
         .join("\n")
     );

@@ -63,7 +63,6 @@ fn reference_cluster_loads() {
     );
     assert_eq!(cluster.fence, None);
     assert_eq!(cluster.notify, Notify::default());
-    assert_eq!(cluster.http, Http::default());
     assert_eq!(
         cluster.digest,
         blake3::hash(CLUSTER.as_bytes()).to_hex().to_string()
@@ -183,7 +182,7 @@ times = { heartbeat_interval = "500ms", settle = "2m" }
 ports = { heartbeat = 7500, http = 8080 }
 quorum = { kind = "tiebreaker", address = "192.168.0.254" }
 fence = { command = ["fence/ipmi", "--off"], timeout = "10s" }
-http = { tls_port = 7443, certificate = "tls.pem", key = "tls.key", token_file = "token" }
+console = { certificate = "tls.pem", key = "tls.key" }
 
 [notify]
 command = ["/bin/tell"]
@@ -237,12 +236,10 @@ mail_to = ["Ops <b@example.org>"]
         Some(&["/bin/tell".to_owned()][..])
     );
     assert_eq!(
-        cluster.http.tls,
-        Some(Tls {
-            port: 7443,
+        cluster.console,
+        Some(ConsoleCertificate {
             certificate: at("tls.pem"),
             key: at("tls.key"),
-            token_file: at("token")
         })
     );
     let first = &cluster.nodes[0].networks[0];

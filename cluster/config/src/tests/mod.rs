@@ -168,7 +168,7 @@ fn every_key_is_documented() {
          zzzzzzzz = 1\n\
          [ports]\n\
          zzzzzzzz = 1\n\
-         [http]\n\
+         [console]\n\
          zzzzzzzz = 1\n\
          [fence]\n\
          zzzzzzzz = 1\n\
@@ -232,7 +232,7 @@ fn mangled_text_strategy(text: &'static str) -> impl Strategy<Value = String> {
         "[a-z_]{1,12} = [0-9]{1,24}\n",
         r#"["\[\]{}=.,\n#'\\-]{1,4}"#,
         "\"[0-9]{1,20}(ms|s|m|h|y|MiB/s)?\"",
-        "\\[\\[?(node|check|times|replicate|farm|http)\\]?\\]\n",
+        "\\[\\[?(node|check|times|replicate|farm|console)\\]?\\]\n",
         ".{1,8}",
     ];
     (0..text.len(), 0..40usize, other).prop_map(move |(start, length, other)| {

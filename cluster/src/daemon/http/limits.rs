@@ -7,12 +7,6 @@ pub const PUBLIC_CONNECTIONS: usize = 512;
 /// The maximum number of connections per client to the public port, so that a client that never
 /// completes its requests leaves slots for others.
 pub const PUBLIC_PER_CLIENT: usize = 128;
-/// The maximum number of connections to the protected port, which requires TLS and a token.
-pub const PROTECTED_CONNECTIONS: usize = 64;
-/// The maximum number of connections to the web process that serves both of these ports.
-pub const HEALTH_CONNECTIONS: usize = PUBLIC_CONNECTIONS + PROTECTED_CONNECTIONS;
-/// The maximum number of connections per client to the protected (TLS) port.
-pub const PROTECTED_PER_CLIENT: usize = 16;
 /// The timeout for receiving a request head, counted from when its first byte could arrive.
 pub const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum size of a request head in bytes.
@@ -33,18 +27,14 @@ pub const CONCURRENT_QUERIES: usize = 2;
 pub const BLOCKING_THREADS: usize = 20;
 /// The timeout for an engine's metrics. An engine responds from memory unless it is stuck.
 pub const ENGINE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The interval at which the certificate, key and token are checked for changes.
+/// The interval at which certificates and keys are checked for changes.
 pub const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
 /// The interval at which an unusable port or file is tried again.
 pub const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// The time after which loading or creating certificates counts as blocked.
 pub const REFRESH_TIMEOUT: Duration = Duration::from_secs(10);
-/// The maximum size of a certificate, key or token file in bytes.
+/// The maximum size of a certificate or key file in bytes.
 pub const MAX_FILE_BYTES: u64 = 1 << 20;
-/// The minimum length of a token. A shorter one could be guessed.
-pub const MIN_TOKEN_CHARS: usize = 16;
-/// The maximum length of a token, which must fit into a request head.
-pub const MAX_TOKEN_CHARS: usize = 1024;
 /// The pause after a failure to accept a connection, such as a lack of descriptors.
 pub const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// The maximum number of evicted connections that a web process has not closed yet.

@@ -846,7 +846,7 @@ pub struct PeerMetrics {
 /// The connection counts of one port.
 #[derive(Clone, Copy, Debug)]
 pub struct ConnectionStats {
-    /// `public` or `protected`.
+    /// The value of the label `port`.
     pub port: &'static str,
     /// The number of open connections.
     pub open: u64,

@@ -1,10 +1,9 @@
-//! The daemon's HTTP servers. Module health is public. Everything else is served only to this host,
-//! or over TLS with a token.
+//! The daemon's HTTP servers. Module health is public. Everything else is served only to this host.
 //!
 //! ```text
 //! mod.rs      listeners, and the daemon as the data source
 //! routes.rs   routing and access control    metrics.rs  metrics and their encoding
-//! tls.rs      certificate and token         limits.rs   all limits
+//! tls.rs      certificates                  limits.rs   all limits
 //! port.rs     connections                   web/        the process that parses them
 //! supervise.rs        retries after a port or a file was unusable
 //! ```
@@ -23,9 +22,9 @@ pub mod web;
 
 pub use port::{Port, Transport};
 pub use routes::ResponseSource;
-pub use tls::{CertificateChoice, ServerCertificate, TlsEndpoint, load_certified_key};
+pub use tls::{CertificateChoice, ServerCertificate, load_certified_key};
 
-use super::auxiliary::{AuxiliaryFaults, Feature};
+use super::auxiliary::Feature;
 use super::console::{ConsoleService, DaemonHandle};
 use super::node::{ModuleHandle, Node};
 use crate::daemon::requests::operator;
@@ -38,14 +37,13 @@ use fsrepl::panics::catch_panic;
 use fsrepl_net::connection_limiter::PortSlots;
 use fsrepl_types::report::Failure;
 use metrics::{AddressMetrics, ConnectionStats, Metrics, ModuleMetrics, PeerMetrics};
-use routes::{Access, HttpShared, build_health_only_router, build_router};
+use routes::{HttpShared, build_health_only_router, build_router};
 use serde_json::Value;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
-use supervise::{Serving, bind_listener, spawn_listener, spawn_refresher};
-use tls::{SharedCertificate, SharedToken};
+use supervise::{Serving, bind_listener, spawn_listener};
 use vip::manager::AddressStatus;
 use web::WebProcess;
 
@@ -62,34 +60,9 @@ impl Drop for HttpServer {
     }
 }
 
-/// The connection slots of the public and the protected port.
-#[derive(Clone)]
-pub struct ConnectionSlots {
-    public: Arc<PortSlots>,
-    protected: Arc<PortSlots>,
-}
-
-impl Default for ConnectionSlots {
-    fn default() -> ConnectionSlots {
-        ConnectionSlots {
-            public: PortSlots::new(limits::PUBLIC_CONNECTIONS, limits::PUBLIC_PER_CLIENT),
-            protected: PortSlots::new(limits::PROTECTED_CONNECTIONS, limits::PROTECTED_PER_CLIENT),
-        }
-    }
-}
-
-impl ConnectionSlots {
-    fn connection_stats(&self) -> [ConnectionStats; 2] {
-        let stats = |port, slots: &PortSlots| ConnectionStats {
-            port,
-            open: slots.open_count(),
-            refused: slots.refused_count(),
-        };
-        [
-            stats("public", &self.public),
-            stats("protected", &self.protected),
-        ]
-    }
+/// Creates the connection slots that the public port and the health port share.
+pub fn create_slots() -> Arc<PortSlots> {
+    PortSlots::new(limits::PUBLIC_CONNECTIONS, limits::PUBLIC_PER_CLIENT)
 }
 
 /// Starts serving on all of the node's addresses and on loopback. The health port, if there is one,
@@ -115,14 +88,14 @@ pub(super) fn start_http_server(
     ips.sort_unstable();
     ips.dedup();
     let addresses = |port| -> Vec<_> { ips.iter().map(|&ip| SocketAddr::new(ip, port)).collect() };
-    let slots = ConnectionSlots::default();
+    let slots = create_slots();
     let source = Arc::new(NodeSource {
         node: node.clone(),
         port_slots: slots.clone(),
     });
     let mut runtimes = vec![build_runtime()?];
     let entered = runtimes[0].enter();
-    let process = WebProcess::start("health", limits::HEALTH_CONNECTIONS, faults);
+    let process = WebProcess::start("health", limits::PUBLIC_CONNECTIONS, faults);
     let endpoints = Endpoints::new(process, source.clone(), &slots);
     for address in addresses(cluster.ports.http) {
         let endpoints = endpoints.clone();
@@ -137,14 +110,6 @@ pub(super) fn start_http_server(
             spawn_listener(faults, Feature::HealthPort, address, bind_listener, serve);
         }
     }
-    if let Some(settings) = &cluster.http.tls {
-        start_remote_metrics(
-            faults,
-            settings.clone(),
-            addresses(settings.port),
-            endpoints,
-        );
-    }
     drop(entered);
     if cluster.ports.console != 0 {
         runtimes.push(build_runtime()?);
@@ -158,54 +123,19 @@ pub(super) fn start_http_server(
     Ok(HttpServer { runtimes })
 }
 
-/// Listens on `addresses` as soon as the files in `settings` are usable, and then keeps reloading
-/// them.
-fn start_remote_metrics(
-    faults: &AuxiliaryFaults,
-    settings: cluster_config::Tls,
-    addresses: Vec<SocketAddr>,
-    endpoints: Endpoints,
-) {
-    let listener_faults = faults.clone();
-    let mut loaded: Option<TlsEndpoint> = None;
-    let refresh = move || {
-        if let Some(tls) = &mut loaded {
-            return tls.reload_if_changed();
-        }
-        let tls = loaded.insert(TlsEndpoint::load(&settings)?);
-        for &address in &addresses {
-            let (endpoints, certificate, token) = (
-                endpoints.clone(),
-                tls.certificate.clone(),
-                tls.token.clone(),
-            );
-            let serve = move |listener| endpoints.serve_protected(listener, &certificate, &token);
-            spawn_listener(
-                &listener_faults,
-                Feature::RemoteMetrics,
-                address,
-                bind_listener,
-                serve,
-            );
-        }
-        Ok(())
-    };
-    spawn_refresher(faults, Feature::MetricsCredentials, Arc::default(), refresh);
-}
-
 /// Creates the servers of the daemon's ports. Its methods must be called within a Tokio runtime.
 #[derive(Clone)]
 struct Endpoints {
     process: WebProcess,
     shared: HttpShared,
-    slots: ConnectionSlots,
+    slots: Arc<PortSlots>,
 }
 
 impl Endpoints {
     fn new(
         process: WebProcess,
         source: Arc<dyn ResponseSource>,
-        slots: &ConnectionSlots,
+        slots: &Arc<PortSlots>,
     ) -> Endpoints {
         Endpoints {
             process,
@@ -215,10 +145,7 @@ impl Endpoints {
     }
 
     fn serve_public(&self, listener: TcpListener) -> io::Result<Serving> {
-        self.serve_plain(
-            listener,
-            build_router(self.shared.clone(), Access::Loopback),
-        )
+        self.serve_plain(listener, build_router(self.shared.clone()))
     }
 
     /// Serves the health URLs, and nothing else. The connections occupy the slots of the public
@@ -232,7 +159,7 @@ impl Endpoints {
     fn serve_plain(&self, listener: TcpListener, routes: Router) -> io::Result<Serving> {
         let port = Port {
             process: self.process.clone(),
-            slots: self.slots.public.clone(),
+            slots: self.slots.clone(),
             transport: Transport::Plain {
                 proxied_routes: build_health_only_router(self.shared.clone()),
             },
@@ -241,55 +168,23 @@ impl Endpoints {
         };
         port.serve(listener)
     }
-
-    fn serve_protected(
-        &self,
-        listener: TcpListener,
-        certificate: &SharedCertificate,
-        token: &SharedToken,
-    ) -> io::Result<Serving> {
-        let slots = &self.slots.protected;
-        let access = Access::Token(token.clone(), slots.clone());
-        let certificate = certificate.clone();
-        let select = move || CertificateChoice {
-            default: Some(ServerCertificate::clone(&certificate.read())),
-            named: None,
-        };
-        let port = Port {
-            process: self.process.clone(),
-            slots: slots.clone(),
-            transport: Transport::Tls(Arc::new(select)),
-            routes: build_router(self.shared.clone(), access),
-            max_body_bytes: 0,
-        };
-        port.serve(listener)
-    }
 }
 
-/// Serves `source` without a daemon, on listeners that are already bound: in plain text on
-/// `public`, and over TLS on those of `protected`. It is meant for tests,
+/// Serves `source` without a daemon, on a listener that is already bound. It is meant for tests,
 /// and has no privilege separation.
 ///
 /// # Errors
-/// Fails if the runtime cannot be started or a listener cannot be used.
-pub fn serve_plain_and_tls(
-    public: Vec<TcpListener>,
-    protected: Option<(Vec<TcpListener>, TlsEndpoint)>,
+/// Fails if the runtime cannot be started or the listener cannot be used.
+pub fn serve_unconfined(
+    listener: TcpListener,
     source: Arc<dyn ResponseSource>,
-    port_slots: &ConnectionSlots,
+    port_slots: &Arc<PortSlots>,
 ) -> io::Result<HttpServer> {
     let runtime = build_runtime()?;
     let entered = runtime.enter();
-    let process = WebProcess::start_unconfined(limits::HEALTH_CONNECTIONS);
+    let process = WebProcess::start_unconfined(limits::PUBLIC_CONNECTIONS);
     let endpoints = Endpoints::new(process, source, port_slots);
-    for listener in public {
-        runtime.spawn(endpoints.serve_public(listener)?);
-    }
-    if let Some((listeners, tls)) = protected {
-        for listener in listeners {
-            runtime.spawn(endpoints.serve_protected(listener, &tls.certificate, &tls.token)?);
-        }
-    }
+    runtime.spawn(endpoints.serve_public(listener)?);
     drop(entered);
     Ok(HttpServer {
         runtimes: vec![runtime],
@@ -317,7 +212,7 @@ pub fn build_runtime() -> io::Result<tokio::runtime::Runtime> {
 /// Supplies HTTP responses from the daemon's state.
 struct NodeSource {
     pub node: Arc<Node>,
-    pub port_slots: ConnectionSlots,
+    pub port_slots: Arc<PortSlots>,
 }
 
 impl ResponseSource for NodeSource {
@@ -327,7 +222,7 @@ impl ResponseSource for NodeSource {
     }
 
     fn collect_status(&self) -> Result<Value, Failure> {
-        // Any local user and any monitoring system with the token can read this status.
+        // Any local user can read this status.
         operator::query_status_without_file_names(&self.node)
     }
 
@@ -342,7 +237,11 @@ impl ResponseSource for NodeSource {
             modules: collect_all_module_metrics(node, &status),
             conditions: status.conditions,
             peers: collect_peer_metrics(node),
-            connections: self.port_slots.connection_stats().to_vec(),
+            connections: vec![ConnectionStats {
+                port: "public",
+                open: self.port_slots.open_count(),
+                refused: self.port_slots.refused_count(),
+            }],
         }
     }
 }

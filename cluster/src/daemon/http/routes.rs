@@ -1,15 +1,13 @@
 //! Routing and access control for the health, metrics and status endpoints.
 
 use super::metrics::Metrics;
-use super::tls::SharedToken;
 use super::{limits, metrics};
 use axum::Router;
 use axum::extract::{ConnectInfo, Path, Request, State};
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
-use axum::middleware::{Next, from_fn_with_state};
+use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, get};
-use fsrepl_net::connection_limiter::PortSlots;
 use fsrepl_types::report::Failure;
 use serde_json::Value;
 use std::net::SocketAddr;
@@ -25,15 +23,6 @@ pub trait ResponseSource: Send + Sync + 'static {
     fn collect_status(&self) -> Result<Value, Failure>;
     /// Collects the metrics. May block.
     fn collect_metrics(&self) -> Metrics;
-}
-
-/// The clients that may access more than the health URLs.
-#[derive(Clone)]
-pub enum Access {
-    /// Clients on this host.
-    Loopback,
-    /// Clients that send the token. They are then trusted by the connection limiter.
-    Token(SharedToken, Arc<PortSlots>),
 }
 
 /// The state shared by all requests.
@@ -55,12 +44,12 @@ impl HttpShared {
     }
 }
 
-/// Returns the routes of one port.
-pub fn build_router(shared: HttpShared, access: Access) -> Router {
+/// Returns the routes of the public port.
+pub fn build_router(shared: HttpShared) -> Router {
     let private = Router::new()
         .route("/metrics", get(handle_metrics))
         .route("/api/v1/status", get(handle_status))
-        .layer(from_fn_with_state(access, authorize_request));
+        .layer(from_fn(require_loopback));
     add_public_routes(private, shared)
 }
 
@@ -101,36 +90,18 @@ async fn handle_health(State(shared): State<HttpShared>, Path(module): Path<Stri
     }
 }
 
-async fn authorize_request(
-    State(access): State<Access>,
+async fn require_loopback(
     ConnectInfo(from): ConnectInfo<SocketAddr>,
     request: Request,
     next: Next,
 ) -> Response {
-    match access {
-        Access::Loopback if from.ip().to_canonical().is_loopback() => next.run(request).await,
-        Access::Loopback => build_text_response(
-            StatusCode::FORBIDDEN,
-            "available only from this node; remote clients must use [http] tls_port with a token\n",
-        ),
-        Access::Token(token, slots) => {
-            let authorization = request.headers().get(header::AUTHORIZATION);
-            if authorization
-                .is_some_and(|authorization| token.read().matches_header(authorization.as_bytes()))
-            {
-                slots.trust_addresses([from.ip()]);
-                return next.run(request).await;
-            }
-            let mut refusal = build_text_response(
-                StatusCode::UNAUTHORIZED,
-                "send `Authorization: Bearer` with the token from [http] token_file\n",
-            );
-            refusal
-                .headers_mut()
-                .insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
-            refusal
-        }
+    if from.ip().to_canonical().is_loopback() {
+        return next.run(request).await;
     }
+    build_text_response(
+        StatusCode::FORBIDDEN,
+        "available only from this node; remote clients must use the console's port with a token\n",
+    )
 }
 
 async fn handle_metrics(State(shared): State<HttpShared>) -> Response {

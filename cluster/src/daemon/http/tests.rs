@@ -1,13 +1,14 @@
-//! Tests of both HTTP ports on the loopback interface, with a fake data source.
+//! Tests of the HTTP ports on the loopback interface, with a fake data source.
 
 mod balancers;
 mod bounds;
 mod page;
-mod protected;
 mod public;
+mod tls;
 
 use super::metrics::Metrics;
-use super::{ConnectionSlots, HttpServer, ResponseSource, serve_plain_and_tls};
+use super::{HttpServer, ResponseSource, create_slots, serve_unconfined};
+use fsrepl_net::connection_limiter::PortSlots;
 use fsrepl_types::report::Failure;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -64,19 +65,19 @@ impl FakeSource {
 }
 
 /// Starts a server on the public port.
-fn start_public_server(limiters: &ConnectionSlots) -> (HttpServer, Arc<FakeSource>, SocketAddr) {
+fn start_public_server(limiters: &Arc<PortSlots>) -> (HttpServer, Arc<FakeSource>, SocketAddr) {
     start_public_server_on("127.0.0.1", limiters)
 }
 
 fn start_public_server_on(
     ip: &str,
-    limiters: &ConnectionSlots,
+    limiters: &Arc<PortSlots>,
 ) -> (HttpServer, Arc<FakeSource>, SocketAddr) {
     let listener = TcpListener::bind((ip, 0)).unwrap();
     let address = listener.local_addr().unwrap();
     let source = Arc::new(FakeSource::default());
     (
-        serve_plain_and_tls(vec![listener], None, source.clone(), limiters).unwrap(),
+        serve_unconfined(listener, source.clone(), limiters).unwrap(),
         source,
         address,
     )

@@ -1,5 +1,5 @@
 use super::*;
-use cluster_config::{Http, Network, NodeConfig, Notify, Ports};
+use cluster_config::{Network, NodeConfig, Notify, Ports};
 use cluster_core::heartbeat::{Heartbeat, HeartbeatId, Profile};
 use crossbeam::channel::{Receiver, unbounded};
 use fsrepl_net::wire::datagram::DatagramOpener;
@@ -62,7 +62,6 @@ fn build_cluster(test: u8) -> Cluster {
             heartbeat,
             ..Ports::default()
         },
-        http: Http::default(),
         console: None,
         fence: None,
         notify: Notify::default(),

@@ -68,15 +68,14 @@ fn change_that_one_node_cannot_use_is_rejected_before_anything_changes() {
         bench.clients.slow_down();
         let [a, b] = &bench.site.nodes;
         let original = read_config(a, "cluster.toml");
-        for name in ["http.pem", "http.key", "http.token"] {
+        for name in ["own.pem", "own.key"] {
             let path = a.config_file(name).display().to_string();
             a.host.run(["install", "--mode=600", "/dev/null", &path]);
         }
-        let http = "[http]\ntls_port = 7443\ncertificate = \"http.pem\"\nkey = \"http.key\"\n\
-                    token_file = \"http.token\"\n";
+        let console = "[console]\ncertificate = \"own.pem\"\nkey = \"own.key\"\n";
         let witness = render_witness_quorum_toml(bench.site.host_address(9), &bench.site.keys[1]);
         for (text, cause) in [
-            (original.clone() + http, "cannot be used on b"),
+            (original.clone() + console, "cannot be used on b"),
             (
                 original.clone() + "[times]\nsuspend_timeout = 1\n",
                 "times.suspend_timeout",
@@ -94,12 +93,12 @@ fn change_that_one_node_cannot_use_is_rejected_before_anything_changes() {
         }
 
         // The files exist on both nodes now, but the daemons cannot use them.
-        for name in ["http.pem", "http.key", "http.token"] {
+        for name in ["own.pem", "own.key"] {
             std::fs::copy(a.config_file(name), b.config_file(name)).expect("copy a file");
         }
         let pids = bench.list_pids();
-        a.edit_config("cluster.toml", |_| original + http);
-        assert_rolled_back(&bench, "[http]");
+        a.edit_config("cluster.toml", |_| original + console);
+        assert_rolled_back(&bench, "[console]");
         assert_eq!(bench.list_pids(), pids);
         bench.finish();
     });

@@ -1,6 +1,6 @@
 //! Tests of PROXY protocol headers and of the health-only port.
 
-use super::{ConnectionSlots, connect, read_response, send_request, start_public_server};
+use super::{connect, create_slots, read_response, send_request, start_public_server};
 use crate::daemon::http::{Endpoints, WebProcess, bind_listener};
 use std::io::{Read, Write};
 use std::net::SocketAddr;
@@ -27,7 +27,7 @@ fn send_with_header(to: SocketAddr, header: &[u8], path: &str, chunk_len: usize)
 /// Regression test: a probe with a header received 400.
 #[test]
 fn proxy_header_allows_only_the_health_url() {
-    let (_http, source, address) = start_public_server(&ConnectionSlots::default());
+    let (_http, source, address) = start_public_server(&create_slots());
     source.set_serving("pg", true);
     for header in HEADERS {
         for chunk_len in [1, 1000] {
@@ -47,7 +47,7 @@ fn proxy_header_allows_only_the_health_url() {
 
 #[test]
 fn invalid_or_unfinished_proxy_header_closes_the_connection() {
-    let (_http, _source, address) = start_public_server(&ConnectionSlots::default());
+    let (_http, _source, address) = start_public_server(&create_slots());
     for header in ["PROXY UDP4\r\n", "PROXY TCP4 "] {
         let mut client = connect(address);
         client.write_all(header.as_bytes()).unwrap();
@@ -57,7 +57,7 @@ fn invalid_or_unfinished_proxy_header_closes_the_connection() {
 
 #[test]
 fn health_port_serves_only_the_health_url_on_any_address() {
-    let slots = ConnectionSlots::default();
+    let slots = create_slots();
     let (http, source, _) = start_public_server(&slots);
     source.set_serving("pg", true);
     let listener = bind_listener(([0, 0, 0, 0], 0).into()).unwrap().unwrap();

@@ -1,6 +1,6 @@
 //! Tests of the connection limits, with slow, numerous and abusive clients.
 
-use super::{ConnectionSlots, TIMEOUT, connect, send_request, start_public_server};
+use super::{TIMEOUT, connect, create_slots, send_request, start_public_server};
 use fsrepl_net::connection_limiter::PortSlots;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -8,11 +8,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 /// Returns limiters with few connection slots, so that they are quickly exhausted.
-fn build_small_connection_limiters() -> ConnectionSlots {
-    ConnectionSlots {
-        public: PortSlots::new(4, 2),
-        ..ConnectionSlots::default()
-    }
+fn build_small_connection_limiters() -> Arc<PortSlots> {
+    PortSlots::new(4, 2)
 }
 
 fn connect_from(ip: &str, to: SocketAddr) -> TcpStream {
@@ -48,14 +45,14 @@ fn slow_client_loses_only_its_oldest_connection() {
     source.set_serving("pg", true);
     let mut other = connect_from("127.0.0.7", address);
     wait_until("the other client must get a slot", || {
-        limiters.public.open_count() == 1
+        limiters.open_count() == 1
     });
     let mut slow = Vec::new();
     // Connect sequentially, because concurrent connections get their slots in any order.
     for open in 2..=3 {
         slow.push(connect(address));
         wait_until("the slow client must get a slot", || {
-            limiters.public.open_count() == open
+            limiters.open_count() == open
         });
     }
     slow[1].write_all(b"GET /health/pg HT").unwrap();
@@ -64,7 +61,7 @@ fn slow_client_loses_only_its_oldest_connection() {
         is_rejected(slow.remove(0)),
         "the oldest connection must be closed to admit the third"
     );
-    assert_eq!(limiters.public.refused_count(), 1);
+    assert_eq!(limiters.refused_count(), 1);
     other
         .write_all(b"GET /health/pg HTTP/1.1\r\nHost: x\r\n\r\n")
         .unwrap();
@@ -73,9 +70,7 @@ fn slow_client_loses_only_its_oldest_connection() {
     let mut rest = Vec::new();
     let _ = slow[0].read_to_end(&mut rest);
     assert!(!rest.starts_with(b"HTTP/1.1 200"));
-    wait_until("the slot must be released", || {
-        limiters.public.open_count() == 0
-    });
+    wait_until("the slot must be released", || limiters.open_count() == 0);
     assert_eq!(send_request(address, "GET", "/health/pg").2, "OK");
 }
 
@@ -92,7 +87,7 @@ fn eviction_cancels_a_pending_request() {
             .write_all(b"GET /api/v1/status HTTP/1.1\r\n\r\nX")
             .unwrap();
         wait_until("the connection must be admitted", || {
-            limiters.public.refused_count() as usize + 1 >= number
+            limiters.refused_count() as usize + 1 >= number
         });
     }
     // Each pending request refers to the source.
@@ -115,12 +110,12 @@ fn host_with_many_addresses_cannot_lock_out_balancer() {
             "check {round}"
         );
     }
-    assert!(limiters.public.open_count() <= 4);
+    assert!(limiters.open_count() <= 4);
 }
 
 #[test]
 fn endless_request_headers_are_rejected() {
-    let limiters = ConnectionSlots::default();
+    let limiters = create_slots();
     let (_http, _source, address) = start_public_server(&limiters);
     let mut client = connect(address);
     let _ = client.write_all(b"GET /health/pg HTTP/1.1\r\n");
@@ -128,8 +123,6 @@ fn endless_request_headers_are_rejected() {
     let line = format!("X: {}\r\n", "x".repeat(1000));
     while client.write_all(line.as_bytes()).is_ok() {}
     drop(client);
-    wait_until("the slot must be released", || {
-        limiters.public.open_count() == 0
-    });
+    wait_until("the slot must be released", || limiters.open_count() == 0);
     assert_eq!(send_request(address, "GET", "/health/pg").2, "NOT FOUND");
 }

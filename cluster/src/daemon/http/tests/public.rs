@@ -1,6 +1,6 @@
 //! Tests of the unauthenticated port.
 
-use super::{ConnectionSlots, connect, send_request, start_public_server, start_public_server_on};
+use super::{connect, create_slots, send_request, start_public_server, start_public_server_on};
 use socket2::SockRef;
 use std::io::{Read, Write};
 use std::process::Command;
@@ -10,7 +10,7 @@ const PATHS: [&str; 2] = ["/health/pg", "/var/modules/pg/ready.txt"];
 
 #[test]
 fn health_endpoint_returns_only_200_or_404() {
-    let (_http, source, address) = start_public_server(&ConnectionSlots::default());
+    let (_http, source, address) = start_public_server(&create_slots());
     for serves in [false, true, false] {
         source.set_serving("pg", serves);
         let (line, body) = if serves {
@@ -64,7 +64,7 @@ fn health_endpoint_returns_only_200_or_404() {
 
 #[test]
 fn health_response_fits_one_tcp_segment() {
-    let (_http, source, address) = start_public_server(&ConnectionSlots::default());
+    let (_http, source, address) = start_public_server(&create_slots());
     source.set_serving("pg", true);
     for path in ["/health/pg", "/health/other"] {
         let mut client = connect(address);
@@ -91,7 +91,7 @@ fn health_response_fits_one_tcp_segment() {
 
 #[test]
 fn connection_resets_do_not_affect_other_clients() {
-    let (_http, source, address) = start_public_server(&ConnectionSlots::default());
+    let (_http, source, address) = start_public_server(&create_slots());
     source.set_serving("pg", true);
     for read in [0, 12] {
         for _ in 0..50 {
@@ -111,7 +111,7 @@ fn connection_resets_do_not_affect_other_clients() {
 
 #[test]
 fn metrics_and_status_are_served_on_loopback() {
-    let (_http, _source, address) = start_public_server(&ConnectionSlots::default());
+    let (_http, _source, address) = start_public_server(&create_slots());
     let (line, headers, body) = send_request(address, "GET", "/metrics");
     assert!(
         line.contains(" 200 ") && headers.contains("openmetrics-text"),
@@ -131,7 +131,7 @@ fn metrics_and_status_are_served_on_loopback() {
 
 #[test]
 fn http_server_handles_many_sequential_requests() {
-    let (_http, source, address) = start_public_server_on("127.0.0.9", &ConnectionSlots::default());
+    let (_http, source, address) = start_public_server_on("127.0.0.9", &create_slots());
     source.set_serving("pg", true);
     let (requests, started) = (2000, Instant::now());
     for _ in 0..requests {

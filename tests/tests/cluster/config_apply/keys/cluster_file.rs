@@ -122,24 +122,6 @@ pub(super) const SERVICES: Suite = Suite {
             },
         },
         Case {
-            keys: "http.tls_port http.certificate http.key http.token_file",
-            class: Live,
-            change: |rig| {
-                rig.write_certificate("http", "$NET.2");
-                rig.write("token", "0123456789abcdef");
-                rig.set_cluster(
-                    "[http]\ntls_port = 7493\ncertificate = '$LAB/http.pem'\n\
-                     key = '$LAB/http.key'\ntoken_file = '$LAB/token'",
-                );
-            },
-            observe: |rig| {
-                let request = "curl -sSi --cacert $LAB/http.pem https://$NET.2:7493/metrics";
-                rig.wait_for_output(0, request, " 401");
-                let request = format!("{request} --oauth2-bearer 0123456789abcdef");
-                rig.wait_for_output(0, &request, "understudy_engine_up");
-            },
-        },
-        Case {
             keys: "notify.command",
             class: Live,
             change: |rig| {

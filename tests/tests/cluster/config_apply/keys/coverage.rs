@@ -86,7 +86,6 @@ fn list_parsed_keys() -> BTreeSet<String> {
                                   quorum.? = 1\n\
                                   times.? = 1\n\
                                   ports.? = 1\n\
-                                  http.? = 1\n\
                                   console.? = 1\n\
                                   fence.? = 1\n\
                                   notify.? = 1";
