@@ -6,8 +6,9 @@ use cluster_api::codes::FailureCode;
 use cluster_api::{Pong, Request};
 use cluster_config::Problem;
 use fsrepl::engine::control;
+use fsrepl::os::process::signal_pid;
 use fsrepl_types::report::{Cause, Failure, FailureKind};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde::de::DeserializeOwned;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -223,11 +224,8 @@ pub fn ensure_daemon_running(global: &Global) -> Result<DaemonStart, Failure> {
                 |failure| failure.without_hint(),
             )));
         }
-        let pid = daemon
-            .ok()
-            .and_then(|daemon| Pid::from_raw(i32::try_from(daemon.pid).ok()?));
-        if let (false, Some(pid)) = (signalled, pid) {
-            kill_process(pid, Signal::HUP).map_err(|cause| failed(cause.to_string()))?;
+        if let (false, Ok(daemon)) = (signalled, daemon) {
+            signal_pid(daemon.pid, Signal::HUP).map_err(|cause| failed(cause.to_string()))?;
             signalled = true;
         }
         std::thread::sleep(POLL_INTERVAL);

@@ -3,8 +3,8 @@
 //! The reservation is a socket of root on the wildcard address, with `SO_REUSEPORT`. The kernel
 //! lets only root bind the port again, and prefers a socket with a specific address (ADR 132).
 
+use fsrepl::os::process::all_processes;
 use procfs::net::{TcpNetEntries, TcpState, UdpNetEntries};
-use procfs::process::{FDTarget, Process, all_processes};
 use procfs::{FromReadSI, current_system_info};
 use rustix::fd::AsFd;
 use rustix::io::Errno;
@@ -60,7 +60,7 @@ pub fn explain_bind_error(err: &io::Error, address: SocketAddr, protocol: Protoc
 #[derive(Debug)]
 pub(crate) struct PortHolder {
     pub(crate) name: String,
-    pid: i32,
+    pid: u32,
     uid: u32,
 }
 
@@ -117,13 +117,9 @@ fn find_holder(address: SocketAddr, protocol: Protocol) -> Option<PortHolder> {
         let overlaps = |ip: IpAddr| ip.is_unspecified() || address.ip().is_unspecified();
         sockets.iter().find(|socket| overlaps(socket.ip))
     })?;
-    let has_socket = |process: &Process| {
-        let mut descriptors = process.fd().into_iter().flatten().flatten();
-        descriptors.any(|fd| matches!(fd.target, FDTarget::Socket(inode) if inode == socket.inode))
-    };
-    let process = all_processes().ok()?.flatten().find(has_socket)?;
+    let process = all_processes().find(|process| process.has_socket(socket.inode))?;
     Some(PortHolder {
-        name: process.stat().ok()?.comm,
+        name: process.name,
         pid: process.pid,
         uid: socket.uid,
     })

@@ -6,14 +6,14 @@
 //! full), no conclusion is drawn about the engine's data.
 
 use super::spec::EngineSpec;
-use crate::module::process::ProcessStat;
 use cluster_core::heartbeat::Profile;
 use cluster_core::node_health::{Component, ComponentHealth};
 use fsrepl::engine::control::api::{Confirmed, EngineView, HealthResponse, Request, WriteHealth};
 use fsrepl::engine::control::{self, ControlClient};
 use fsrepl::engine::startup_probe;
+use fsrepl::os::process::{ProcessStat, signal_pid};
 use fsrepl_types::report::{Cause, Failure, FailureKind};
-use rustix::process::{Pid, Signal, kill_process, test_kill_process};
+use rustix::process::Signal;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -407,15 +407,9 @@ impl Engine {
     }
 
     fn is_alive(&self) -> bool {
-        to_pid(self.pid).is_some_and(|pid| test_kill_process(pid).is_ok())
-            && ProcessStat::read(self.pid)
-                .is_some_and(|stat| !stat.has_exited() || self.has_other_threads())
-    }
-
-    /// Returns true if the process has threads besides its main thread. After SIGKILL, the main
-    /// thread is a zombie at once, while another one may stay blocked on a disk.
-    fn has_other_threads(&self) -> bool {
-        fs::read_dir(format!("/proc/{}/task", self.pid)).is_ok_and(|tasks| tasks.count() > 1)
+        // After SIGKILL, the main thread is a zombie at once, while another one may stay blocked
+        // on a disk.
+        ProcessStat::read(self.pid).is_some_and(|stat| !stat.has_exited() || stat.threads > 1)
     }
 
     /// Sends a request that has no result.
@@ -461,10 +455,8 @@ impl Engine {
     }
 
     fn send_signal(&self, signal: Signal) {
-        if !self.has_exited()
-            && let Some(pid) = to_pid(self.pid)
-        {
-            let _ = kill_process(pid, signal);
+        if !self.has_exited() {
+            let _ = signal_pid(self.pid, signal);
         }
     }
 
@@ -479,10 +471,6 @@ impl Engine {
         }
         true
     }
-}
-
-fn to_pid(raw_pid: u32) -> Option<Pid> {
-    i32::try_from(raw_pid).ok().and_then(Pid::from_raw)
 }
 
 /// Writes the specification, and returns the path from which the engine reads it and the engine's

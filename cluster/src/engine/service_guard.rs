@@ -6,11 +6,11 @@
 use super::settings::LiveSettings;
 use super::spec::EngineSpec;
 use crate::module::application::StartRecord;
-use crate::module::process::signal_session;
 use crate::module::systemd::Systemd;
 use crate::module::units::list_units_and_members;
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use fsrepl::engine::options::FenceEvent;
+use fsrepl::os::process::signal_session;
 use fsrepl::wakeup::{align_delay, receive_without_spinning};
 use rustix::process::Signal;
 use std::io;

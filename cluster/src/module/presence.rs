@@ -3,10 +3,10 @@
 
 use super::application::StartRecord;
 use super::checks::probe::run_presence_probe;
-use super::process::list_session_members;
 use super::stale::Inspector;
 use super::units::UnitStates;
 use cluster_config::{Check, FailurePolicy, Launch};
+use fsrepl::os::process::list_session_members;
 use std::path::Path;
 
 /// The result of looking for the application.

@@ -3,26 +3,21 @@
 //! Each child starts with the settings of an independent service and does not inherit the daemon's,
 //! such as its protection from the OOM killer. It leads its own session, is waited for without a
 //! signal handler, and is killed together with its descendants.
-//!
-//! PIDs are reused, so a process is identified by its PID *and* its start time. It is signalled
-//! through a pidfd or after both have been checked.
 
 mod inherited;
 mod running;
 
+pub(crate) use fsrepl::os::process::{ProcessIdentity, all_processes, signal_process};
 pub use inherited::reap_inherited_children;
 pub use running::{RUNNING_COMMANDS, RunningCommands};
 
 use super::limits;
+use fsrepl::os::process::{kill_process_tree, open_pidfd};
 use fsrepl::os::sys::{detach_child_and_reset_inherited_state, gate_child_before_exec};
-use procfs::FromRead;
-use procfs::process::Stat;
 use running::Registration;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fd::OwnedFd;
 use rustix::io::Errno;
-use rustix::process::{Pid, PidfdFlags, Signal, kill_process, kill_process_group, pidfd_open};
-use serde::{Deserialize, Serialize};
 use std::ffi::OsString;
 use std::fmt;
 use std::fs;
@@ -33,173 +28,6 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
-
-/// The identity of a process, unique within one boot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ProcessIdentity {
-    /// The process ID.
-    pub pid: u32,
-    /// The start time, in clock ticks since boot (field 22 of `/proc/PID/stat`).
-    pub start: u64,
-}
-
-impl ProcessIdentity {
-    /// Returns the identity of the process that currently has this PID, if any.
-    pub fn from_pid(pid: u32) -> Option<ProcessIdentity> {
-        ProcessStat::read(pid).map(|stat| ProcessIdentity {
-            pid,
-            start: stat.start,
-        })
-    }
-
-    /// Returns true if the process has not exited.
-    pub fn is_alive(self) -> bool {
-        ProcessStat::read(self.pid)
-            .is_some_and(|stat| stat.start == self.start && !stat.has_exited())
-    }
-}
-
-/// Selected fields of `/proc/PID/stat`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ProcessStat {
-    /// The process ID.
-    pub pid: u32,
-    /// The command name, at most 15 bytes.
-    pub name: String,
-    /// The state: `R`, `S`, `D`, `Z`, ...
-    pub state: char,
-    /// The PID of the parent.
-    pub parent: u32,
-    /// The process group ID.
-    pub group: u32,
-    pub session: u32,
-    /// The start time, in clock ticks since boot.
-    pub start: u64,
-}
-
-impl ProcessStat {
-    /// Reads the fields of a process, or returns `None` if it does not exist.
-    pub fn read(pid: u32) -> Option<ProcessStat> {
-        ProcessStat::parse(fs::File::open(format!("/proc/{pid}/stat")).ok()?)
-    }
-
-    fn parse(line: impl Read) -> Option<ProcessStat> {
-        let stat = Stat::from_read(line).ok()?;
-        Some(ProcessStat {
-            pid: u32::try_from(stat.pid).ok()?,
-            name: stat.comm,
-            state: stat.state,
-            parent: u32::try_from(stat.ppid).ok()?,
-            group: u32::try_from(stat.pgrp).ok()?,
-            session: u32::try_from(stat.session).ok()?,
-            start: stat.starttime,
-        })
-    }
-
-    /// Returns true if the process has exited and has not been reaped yet.
-    pub fn has_exited(&self) -> bool {
-        matches!(self.state, 'Z' | 'X' | 'x')
-    }
-
-    /// Returns true if a signal has stopped the process. A stop for a tracer does not count,
-    /// because `strace` causes one at every system call.
-    pub fn is_stopped(&self) -> bool {
-        self.state == 'T'
-    }
-}
-
-/// Iterates over all existing processes.
-pub fn all_processes() -> impl Iterator<Item = ProcessStat> {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    entries
-        .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
-        .filter_map(ProcessStat::read)
-}
-
-/// Returns the live members of the session and process group led by `leader`, even if the leader
-/// has exited.
-pub fn list_session_members(leader: ProcessIdentity) -> Vec<ProcessStat> {
-    // The kernel does not reuse a PID while its session has members. A different start time
-    // therefore means that the session is gone.
-    if ProcessStat::read(leader.pid).is_some_and(|stat| stat.start != leader.start) {
-        return Vec::new();
-    }
-    all_processes()
-        .filter(|stat| {
-            !stat.has_exited() && (stat.session == leader.pid || stat.group == leader.pid)
-        })
-        .collect()
-}
-
-/// Sends a signal to all live members of the session. Processes that have exited in the meantime
-/// are ignored.
-pub fn signal_session(leader: ProcessIdentity, signal: Signal) {
-    let members = list_session_members(leader);
-    if members.iter().any(|member| member.group == leader.pid)
-        && let Some(group) = to_pid(leader.pid)
-    {
-        // Signal the group in one call, so that a process forked in the meantime is not missed.
-        let _ = kill_process_group(group, signal);
-    }
-    for member in members.iter().filter(|member| member.group != leader.pid) {
-        signal_process(
-            ProcessIdentity {
-                pid: member.pid,
-                start: member.start,
-            },
-            signal,
-        );
-    }
-}
-
-/// Kills the session of `leader` and every session that one of its descendants has created.
-///
-/// Fence agents that log in through a pseudo-terminal run their client in a session of its own. If
-/// it survived, it could power the peer off long after the attempt was reported as failed. A
-/// process that has left its session and whose parent has already exited cannot be found.
-pub fn kill_process_tree(leader: ProcessIdentity) {
-    /// Bounds the search if processes are created faster than they are stopped.
-    const MAX_DEPTH: usize = 16;
-    let mut leaders = vec![leader];
-    let mut stopped = 0;
-    for _ in 0..MAX_DEPTH {
-        // Only stop the processes during the search. Killing a parent would orphan its children,
-        // which could then no longer be found.
-        for &leader in &leaders[stopped..] {
-            signal_session(leader, Signal::STOP);
-        }
-        stopped = leaders.len();
-        let is_known = |stat: &ProcessStat| leaders.iter().any(|leader| leader.pid == stat.session);
-        let (members, others): (Vec<ProcessStat>, Vec<ProcessStat>) =
-            all_processes().partition(is_known);
-        let children = others.iter().filter(|stat| {
-            stat.session == stat.pid && members.iter().any(|member| member.pid == stat.parent)
-        });
-        leaders.extend(children.map(|stat| ProcessIdentity {
-            pid: stat.pid,
-            start: stat.start,
-        }));
-        if leaders.len() == stopped {
-            break;
-        }
-    }
-    for leader in leaders {
-        signal_session(leader, Signal::KILL);
-    }
-}
-
-/// Sends a signal to one process, unless it has exited or its PID has been reused.
-pub fn signal_process(process: ProcessIdentity, signal: Signal) {
-    if process.is_alive()
-        && let Some(pid) = to_pid(process.pid)
-    {
-        let _ = kill_process(pid, signal);
-    }
-}
-
-fn to_pid(pid: u32) -> Option<Pid> {
-    Pid::from_raw(i32::try_from(pid).ok()?)
-}
 
 /// The specification of a command to run.
 #[derive(Clone, Debug, Default)]
@@ -520,10 +348,9 @@ pub struct Process {
 impl Process {
     fn from_child(child: Child) -> io::Result<Process> {
         let pid = child.id();
-        let gone = || io::Error::from(Errno::SRCH);
         // The child has not been reaped yet, so its PID cannot have been reused.
-        let fd = pidfd_open(to_pid(pid).ok_or_else(gone)?, PidfdFlags::empty())?;
-        let identity = ProcessIdentity::from_pid(pid).ok_or_else(gone)?;
+        let fd = open_pidfd(pid)?;
+        let identity = ProcessIdentity::from_pid(pid).ok_or(Errno::SRCH)?;
         Ok(Process {
             child: Some(child),
             fd,
@@ -533,7 +360,7 @@ impl Process {
 
     /// Begins monitoring a process that is not our child. Returns `None` if it has exited.
     pub fn monitor_non_child_process(identity: ProcessIdentity) -> Option<Process> {
-        let fd = pidfd_open(to_pid(identity.pid)?, PidfdFlags::empty()).ok()?;
+        let fd = open_pidfd(identity.pid).ok()?;
         identity.is_alive().then_some(Process {
             child: None,
             fd,
@@ -665,6 +492,8 @@ pub fn summarize_output(text: &str, max_bytes: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use fsrepl::os::process::{ProcessStat, list_session_members};
+    use rustix::process::Signal;
 
     fn shell_command(script: &str) -> CommandSpec {
         CommandSpec {
@@ -700,24 +529,6 @@ mod tests {
                 ProcessStat::read(pid.parse().unwrap()).is_none_or(|stat| stat.has_exited())
             });
         }
-    }
-
-    #[test]
-    fn stat_parses_name_with_parentheses_and_spaces() {
-        let line = "7 (a) b) c) S 1 5 6 0 -1 4194560 1 2 3 4 5 6 7 8 20 0 1 0 99 1 2 \
-                    18446744073709551615 0 0 0 0 0 0 0 0 0 0 0 17 0 0 0 0 0 0 0 0 0 0 0 0 0 0\n";
-        let stat = ProcessStat::parse(line.as_bytes()).unwrap();
-        assert_eq!(
-            (
-                stat.name.as_str(),
-                stat.state,
-                stat.group,
-                stat.session,
-                stat.start
-            ),
-            ("a) b) c", 'S', 5, 6, 99)
-        );
-        assert_eq!(ProcessStat::parse("7 (cut".as_bytes()), None);
     }
 
     #[test]

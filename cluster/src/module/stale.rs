@@ -6,14 +6,13 @@
 //! (ADR 65).
 
 use super::checks::{CheckContext, probe::run_presence_probe};
-use super::process::{
-    CommandError, CommandSpec, ProcessIdentity, signal_process, summarize_output,
-};
+use super::process::{CommandError, CommandSpec, summarize_output};
 use super::systemd::SystemdError;
 use super::units::{UnitStates, is_listening, list_required_ports};
 use super::{CallContext, limits};
 use cluster_config::{Application, Check, CheckKind, FailurePolicy, Launch};
 use fsrepl::engine::mount::holders::{MountAccess, find_processes_by_access};
+use fsrepl::os::process::{ProcessIdentity, signal_process};
 use parking_lot::Mutex;
 use rustix::process::Signal;
 use std::fmt;

@@ -10,10 +10,11 @@
 
 use super::limits;
 use super::output::{OutputLine, OutputSink, OutputSource, log_message};
-use super::process::{CommandSpec, signal_session};
+use super::process::CommandSpec;
 use super::systemd::{DAEMON_UNIT, Systemd, SystemdError, UnitState};
 use cluster_config::{Check, CheckKind, FailurePolicy};
 use crossbeam::channel::{Receiver, RecvTimeoutError};
+use fsrepl::os::process::signal_session;
 use rustix::process::Signal;
 use std::collections::BTreeSet;
 use std::fs::File;

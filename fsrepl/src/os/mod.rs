@@ -1,5 +1,5 @@
-//! Access to the operating system: system calls, durable files, free space and devices. Nothing
-//! here depends on replication.
+//! Access to the operating system: system calls, durable files, free space, devices and processes.
+//! Nothing here depends on replication.
 
 pub(crate) mod block_device;
 pub mod durable;
@@ -8,6 +8,7 @@ pub mod fs_limits;
 pub mod inode_flags;
 pub mod media;
 pub(crate) mod probe_file;
+pub mod process;
 pub(crate) mod reserve;
 pub mod resolved_dir;
 pub mod selinux;

@@ -6,8 +6,6 @@
 
 mod eviction;
 
-pub(crate) use eviction::{is_root_process, kill_unless_root, list_other_pids, read_real_uid};
-
 use eviction::open_leased_file;
 use rustix::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use rustix::fs::{AtFlags, Mode, OFlags, Stat};

@@ -5,9 +5,10 @@ use crate::module::process::CommandSpec;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use cluster_api::backup::BackupOutput;
+use fsrepl::os::process::signal_pid;
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use std::collections::BTreeMap;
 use std::io::{self, PipeReader, Read};
 use std::process::Child;
@@ -44,7 +45,7 @@ impl Session {
     fn terminate(&mut self) {
         if !self.has_exited() {
             // The process has not been reaped, so its ID is still valid.
-            let _ = kill_process(Pid::from_child(&self.child), Signal::TERM);
+            let _ = signal_pid(self.child.id(), Signal::TERM);
         }
     }
 

@@ -1,8 +1,8 @@
 //! Whether this node is in maintenance, and whether a package manager is running on it (ADR 98).
 
-use crate::module::process::ProcessIdentity;
 use crate::state_file;
 use fsrepl::os::durable;
+use fsrepl::os::process::ProcessIdentity;
 use parking_lot::Mutex;
 use std::fs::{self, File};
 use std::io;

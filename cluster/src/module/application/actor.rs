@@ -10,13 +10,11 @@ use super::{
     ActorMessage, AppEvent, ApplicationSink, ApplicationSpec, StartRecord, compute_launch_digest,
 };
 use crate::module::output::{OutputReader, log_message};
-use crate::module::process::{
-    CommandSpec, Process, ProcessExit, ProcessIdentity, describe_spawn_error, list_session_members,
-    signal_session,
-};
+use crate::module::process::{CommandSpec, Process, ProcessExit, describe_spawn_error};
 use crate::module::{CallContext, limits};
 use cluster_config::Launch;
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender};
+use fsrepl::os::process::{ProcessIdentity, list_session_members, signal_session};
 use rustix::process::Signal;
 use std::ffi::OsString;
 use std::path::Path;

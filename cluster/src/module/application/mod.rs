@@ -22,12 +22,12 @@ use super::{CallContext, Environment};
 
 use crate::module::limits;
 use crate::module::output::log_message;
-use crate::module::process::{
-    ProcessIdentity, ProcessStat, list_session_members, signal_process, signal_session,
-};
 use cluster_config::Launch;
 use crossbeam::channel::{Sender, bounded, unbounded};
 use fsrepl::engine::mount::holders::{HeldBy, Holder, find_processes_to_kill};
+use fsrepl::os::process::{
+    ProcessIdentity, ProcessStat, list_session_members, signal_process, signal_session,
+};
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -385,10 +385,7 @@ fn kill_app_and_directory_users_once(
         let Some(stat) = ProcessStat::read(holder.pid).filter(|stat| !stat.has_exited()) else {
             continue;
         };
-        let process = ProcessIdentity {
-            pid: stat.pid,
-            start: stat.start,
-        };
+        let process = stat.identity();
         if !logged.contains(&process) {
             log_message(
                 log,

@@ -5,13 +5,14 @@
 
 use super::ApplicationSpec;
 use crate::module::CallContext;
-use crate::module::process::{
-    ProcessIdentity, ProcessStat, all_processes, list_session_members, signal_process,
-};
 use crate::module::systemd::{Systemd, scope_name};
 use crate::module::units::list_units_and_members;
+use fsrepl::os::process::{
+    ProcessIdentity, ProcessStat, all_processes, list_ancestry, list_session_members,
+    signal_process,
+};
 use rustix::process::Signal;
-use std::{fs, iter, thread};
+use std::{fs, thread};
 
 /// The variables that together identify the descendants of one module's commands on one node.
 const IDENTIFYING_VARIABLES: [&str; 3] = [
@@ -57,16 +58,11 @@ fn resume_stopped_processes(spec: &ApplicationSpec, leader: Option<ProcessIdenti
     let is_application =
         |pid: u32| members.iter().any(|member| member.pid == pid) || has_variables(pid, &variables);
     for process in stopped {
-        let identity = ProcessIdentity {
-            pid: process.pid,
-            start: process.start,
-        };
-        let ancestry = iter::successors(Some(process), |child| ProcessStat::read(child.parent));
-        if ancestry
+        if list_ancestry(process.pid)
             .take(MAX_GENERATIONS)
-            .any(|ancestor| is_application(ancestor.pid))
+            .any(is_application)
         {
-            signal_process(identity, Signal::CONT);
+            signal_process(process.identity(), Signal::CONT);
         }
     }
     if let Some(systemd) = &spec.systemd {

@@ -4,10 +4,10 @@
 use super::*;
 use crate::module::CallContext;
 use crate::module::output::OutputLine;
-use crate::module::process::{ProcessIdentity, ProcessStat, list_session_members, signal_process};
 use crate::module::test_script::write_shell_script;
 use cluster_config::Launch;
 use crossbeam::channel::Receiver;
+use fsrepl::os::process::{ProcessIdentity, ProcessStat, list_session_members, signal_process};
 use parking_lot::Mutex;
 use rustix::process::Signal;
 use std::fs;
@@ -139,7 +139,7 @@ impl Drop for Fixture {
         if let Ok(Some(record)) = StartRecord::read(&self.path("run/db.app.json"))
             && let Some(leader) = record.leader
         {
-            crate::module::process::signal_session(leader, Signal::KILL);
+            fsrepl::os::process::signal_session(leader, Signal::KILL);
         }
     }
 }
@@ -498,7 +498,7 @@ impl ExternalHolder {
 
 impl Drop for ExternalHolder {
     fn drop(&mut self) {
-        crate::module::process::signal_session(self.0, Signal::KILL);
+        fsrepl::os::process::signal_session(self.0, Signal::KILL);
     }
 }
 

@@ -5,11 +5,9 @@
 //! queue is no proof of a failure either, because the server may be busy or part of the kernel. It
 //! only triggers the search for the listener's processes, which is too expensive for every probe.
 
-use crate::module::process::{ProcessStat, all_processes};
+use fsrepl::os::process::{ProcessStat, all_processes};
 use std::collections::BTreeSet;
-use std::fs;
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::thread;
 use std::time::{Duration, Instant};
 use vip::host::tcp::TcpSocket;
@@ -62,12 +60,7 @@ pub(super) fn list_queued_connections(
 }
 
 fn find_owner_if_all_are_stopped(inode: u32) -> Option<ProcessStat> {
-    let target = PathBuf::from(format!("socket:[{inode}]"));
-    let is_owner = |process: &ProcessStat| {
-        let entries = fs::read_dir(format!("/proc/{}/fd", process.pid));
-        let mut descriptors = entries.into_iter().flatten().flatten();
-        descriptors.any(|fd| fs::read_link(fd.path()).is_ok_and(|link| link == target))
-    };
+    let is_owner = |process: &ProcessStat| process.has_socket(inode.into());
     // systemd keeps the listener of a socket-activated service open, but does not accept on it.
     let (stopped, running): (Vec<ProcessStat>, Vec<ProcessStat>) = all_processes()
         .filter(|process| process.pid != 1)

@@ -4,11 +4,12 @@
 use super::listener::find_stopped_listener;
 use super::{AcceptHistory, CheckContext, ModuleUnavailable};
 use crate::module::limits;
-use crate::module::process::{CommandError, ProcessStat, all_processes, summarize_output};
+use crate::module::process::{CommandError, summarize_output};
 use crate::module::systemd::{SystemdError, UnitState};
 use crate::net::ping::{open_icmp_socket, send_echo};
 use cluster_config::CheckKind;
 use cluster_config::secrets::redact_url;
+use fsrepl::os::process::{ProcessStat, all_processes};
 use humantime::format_duration;
 use std::fs;
 use std::io::{self, ErrorKind};

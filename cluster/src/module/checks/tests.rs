@@ -1,10 +1,10 @@
 //! Tests of the checks with real probes: scripts whose result is controlled by a file.
 
 use super::*;
-use crate::module::process::ProcessStat;
 use crate::module::test_script::write_shell_script;
 use cluster_config::{CheckKind, CheckTiming};
 use crossbeam::channel::Receiver;
+use fsrepl::os::process::ProcessStat;
 use std::fs;
 use std::time::{Duration, Instant};
 

@@ -3,11 +3,11 @@
 //! It monitors its engines and applications as if another process had started them, so each would
 //! otherwise remain a zombie after its exit.
 
-use super::{all_processes, to_pid};
+use fsrepl::os::process::{all_processes, open_pidfd};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fd::{AsFd, OwnedFd};
 use rustix::io::Errno;
-use rustix::process::{PidfdFlags, WaitId, WaitIdOptions, pidfd_open, waitid};
+use rustix::process::{WaitId, WaitIdOptions, waitid};
 use std::io;
 
 /// Starts a thread that reaps the current children of this process, if there are any. Call it
@@ -16,7 +16,7 @@ pub fn reap_inherited_children() -> io::Result<()> {
     let own_pid = std::process::id();
     let children: Vec<OwnedFd> = all_processes()
         .filter(|process| process.parent == own_pid)
-        .filter_map(|process| pidfd_open(to_pid(process.pid)?, PidfdFlags::empty()).ok())
+        .filter_map(|process| open_pidfd(process.pid).ok())
         .collect();
     if children.is_empty() {
         return Ok(());

@@ -5,8 +5,8 @@
 //! command that outlived the daemon would therefore run without any timeout, and concurrently with
 //! its repetition by the next daemon.
 
-use super::{ProcessIdentity, kill_process_tree, list_session_members};
 use crate::module::limits;
+use fsrepl::os::process::{ProcessIdentity, kill_process_tree, list_session_members};
 use parking_lot::{Condvar, Mutex};
 use std::collections::BTreeMap;
 use std::time::Instant;

@@ -7,8 +7,9 @@ use super::attachments::is_replica_mount;
 use super::mountinfo::{self, Mount, is_within};
 use crate::limits::{HOLDER_DESCRIPTORS, HOLDER_MAPPINGS, HOLDER_PATHS, MAX_LISTED_HOLDERS};
 use crate::os::block_device::format_device_of_file;
+use crate::os::process::{is_root_process, list_other_pids, read_real_uid};
 use crate::os::resolved_dir::{canonicalize_or_original, is_movable_by_others};
-use crate::os::sys::{fd_path, is_root_process, list_other_pids};
+use crate::os::sys::fd_path;
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatVfsMountFlags, StatxFlags, fstatvfs, statx};
 use std::cell::LazyCell;
 use std::collections::{HashMap, HashSet};
@@ -73,8 +74,7 @@ impl Holder {
     pub fn from_pid(pid: u32, how: HeldBy) -> Holder {
         let command = fs::read(format!("/proc/{pid}/comm")).unwrap_or_default();
         let command = String::from_utf8_lossy(command.trim_ascii_end()).into_owned();
-        let user =
-            crate::os::sys::read_real_uid(pid).map_or("unknown".into(), |uid| uid.to_string());
+        let user = read_real_uid(pid).map_or("unknown".into(), |uid| uid.to_string());
         let accounts = fs::read_to_string("/etc/passwd").unwrap_or_default();
         let name = accounts.lines().find_map(|line| {
             let mut fields = line.split(':');

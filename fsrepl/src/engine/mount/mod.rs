@@ -29,8 +29,8 @@ use crate::limits::{
     UNMOUNT_BACKOFF,
 };
 use crate::objects::Objects;
+use crate::os::process;
 use crate::os::resolved_dir::ResolvedDir;
-use crate::os::sys;
 use fsrepl_types::identity::Identity;
 use fsrepl_types::report::{EngineEvent, Failure, FailureKind, Reporter};
 use guard::ReadOnlyCover;
@@ -289,7 +289,7 @@ fn evict_unprivileged_users(dir: &Path, report: &Reporter) -> Vec<holders::Holde
         let (killed, spared): (Vec<_>, Vec<_>) =
             find_writable_users(dir, Some(began + HOLDER_SEARCH_TIMEOUT))
                 .into_iter()
-                .partition(|user| sys::kill_unless_root(user.pid));
+                .partition(|user| process::kill_unless_root(user.pid));
         if !killed.is_empty() && !std::mem::replace(&mut is_reported, true) {
             report(EngineEvent::Notice(format!(
                 "killed processes that could modify {} without replication: {}",

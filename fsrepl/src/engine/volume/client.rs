@@ -4,10 +4,11 @@ use super::protocol::{COMMAND, HelperRequest, VolumeSpec};
 use crate::engine::control::call_engine;
 use crate::engine::helper_command::build_helper_command;
 use crate::limits::{VOLUME_REQUEST_TIMEOUT, VOLUME_WAIT_INTERVAL};
+use crate::os::process::signal_group;
 use crossbeam::channel::{RecvTimeoutError, bounded};
 use fsrepl_types::report::{Failure, FailureKind};
 use parking_lot::Mutex;
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::process::Signal;
 use serde::de::DeserializeOwned;
 use std::io::{self, BufRead, BufReader, Write};
 use std::process::{Child, Stdio};
@@ -76,7 +77,7 @@ impl HelperClient {
 
     /// Sends `signal` to the helper and to the tools that it runs.
     pub fn send_signal(&self, signal: Signal) {
-        let _ = kill_process_group(Pid::from_child(&self.process.lock()), signal);
+        let _ = signal_group(self.process.lock().id(), signal);
     }
 
     pub fn build_failure(&self, reason: impl ToString) -> Failure {

@@ -11,9 +11,10 @@ use crate::engine::control::ControlServer;
 use crate::engine::control::api::encode_response;
 use crate::engine::mount::volume_users::HELPER_PROCESS_NAME;
 use crate::limits::{LOOP_DETACH_POLL_INTERVAL, VOLUME_HELPER_EXIT_TIMEOUT};
+use crate::os::process::signal_group;
 use fsrepl_types::report::{Failure, FailureKind};
 use parking_lot::RwLock;
-use rustix::process::{Signal, getpid, kill_process_group};
+use rustix::process::Signal;
 use serde_json::Value;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use std::io::{self, Write};
@@ -58,7 +59,7 @@ fn serve_engine() -> io::Result<()> {
     server.release_after_engine_exit();
     drop(control);
     // The group also contains any tool that is still running, such as mkfs.
-    Ok(kill_process_group(getpid(), Signal::KILL)?)
+    signal_group(std::process::id(), Signal::KILL)
 }
 
 /// Opens the control socket as soon as the helper of the previous engine has released it.

@@ -1,45 +1,13 @@
-//! Kills the processes of other users that obstruct the access to a replica (ADR 119).
+//! Opens a file on which the process of another user keeps a lease (ADR 119, ADR 138).
 
 use super::{Sys, reopen_once, to_errno};
 use crate::limits::{EVICTION_INTERVAL, HOLDER_DESCRIPTORS, LEASE_HOLDER_SEARCHES};
+use crate::os::process::{kill_unless_root, list_other_pids};
 use rustix::fd::{AsFd, OwnedFd};
 use rustix::fs::{Stat, fstat, stat};
 use rustix::io::Errno;
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use std::fs;
 use std::path::PathBuf;
-
-/// Returns the IDs of all processes but this one.
-pub(crate) fn list_other_pids() -> impl Iterator<Item = u32> {
-    let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
-    processes
-        .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
-        .filter(|pid| *pid != std::process::id())
-}
-
-/// Returns the real user ID of `pid`, or `None` if the process has exited.
-pub(crate) fn read_real_uid(pid: u32) -> Option<u32> {
-    let status = fs::read(format!("/proc/{pid}/status")).ok()?;
-    let status = String::from_utf8_lossy(&status);
-    let (_, ids) = status.split_once("\nUid:\t")?;
-    ids.split_whitespace().next()?.parse().ok()
-}
-
-/// Returns true if `pid` is running with the real user ID of root.
-pub(crate) fn is_root_process(pid: u32) -> bool {
-    read_real_uid(pid) == Some(0)
-}
-
-/// Sends SIGKILL to `pid`. Returns false instead if it is a process of root.
-pub(crate) fn kill_unless_root(pid: u32) -> bool {
-    // Open the process first, so that the user is not that of a predecessor with the same ID.
-    let process = Pid::from_raw(pid.cast_signed()).map(|pid| pidfd_open(pid, PidfdFlags::empty()));
-    let is_root = is_root_process(pid);
-    if let (Some(Ok(process)), false) = (process, is_root) {
-        let _ = pidfd_send_signal(process, Signal::KILL);
-    }
-    !is_root
-}
 
 /// Reopens `file`, on which another process holds a lease, and kills that process unless it yields.
 ///

@@ -8,15 +8,13 @@
 use super::channel::{Channel, Instruction, Report};
 use fsrepl::engine::volume::view::VolumeView;
 use fsrepl::limits::{BACKUP_STOP_TIMEOUT, VIEW_CHECK_INTERVAL};
+use fsrepl::os::process::{list_ancestry, list_other_pids, signal_if};
 use fsrepl::os::resolved_dir::ResolvedDir;
 use fsrepl::os::sys;
 use rustix::fd::{AsFd, OwnedFd};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, MountPropagationFlags, MoveMountFlags, mount, move_mount};
-use rustix::process::{
-    Pid, PidfdFlags, Signal, WaitOptions, WaitStatus, getpid, pidfd_open, pidfd_send_signal,
-    set_child_subreaper, wait,
-};
+use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, getpid, set_child_subreaper, wait};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -27,8 +25,6 @@ use std::sync::Arc;
 use std::time::Instant;
 
 pub(super) const COMMAND: &str = "backup-helper";
-/// The number of ancestors of a process that are examined.
-const MAX_ANCESTORS: usize = 4096;
 
 /// Runs the helper if this process was started as one, and returns `None` otherwise. A program that
 /// runs backups must call this at the start of `main`.
@@ -192,43 +188,21 @@ fn terminate_other_processes() {
     }
 }
 
-/// Returns true if `pid` descends from this process.
-fn is_descendant(pid: Pid) -> bool {
-    let read_parent = |pid: &Pid| {
-        let status = std::fs::read(format!("/proc/{}/status", pid.as_raw_nonzero())).ok()?;
-        // The name of the process need not be UTF-8.
-        let status = String::from_utf8_lossy(&status);
-        let parent = status.lines().find_map(|line| line.strip_prefix("PPid:"))?;
-        Pid::from_raw(parent.trim().parse().ok()?)
-    };
-    // The limit ends a cycle, which reused IDs could produce.
-    std::iter::successors(read_parent(&pid), read_parent)
-        .take(MAX_ANCESTORS)
-        .any(|ancestor| ancestor == getpid())
-}
-
 /// Sends `signal` to the descendants of this process and to the others in its mount namespace, and
 /// returns their number.
 fn signal_other_processes(signal: Option<Signal>) -> usize {
-    let read_namespace =
-        |pid: Pid| std::fs::read_link(format!("/proc/{}/ns/mnt", pid.as_raw_nonzero())).ok();
-    let Some(own) = read_namespace(getpid()) else {
+    let read_namespace = |pid: u32| std::fs::read_link(format!("/proc/{pid}/ns/mnt")).ok();
+    let Some(own) = read_namespace(std::process::id()) else {
         return 0;
     };
-    std::fs::read_dir("/proc")
-        .into_iter()
-        .flatten()
-        .flatten()
-        .filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?))
-        .filter(|pid| *pid != getpid())
-        // Open the process first, so that a reused ID cannot receive the signal.
-        .filter_map(|pid| Some((pid, pidfd_open(pid, PidfdFlags::empty()).ok()?)))
-        // A process that has exited has no namespace. A sandbox gives its processes another one.
-        .filter(|(pid, _)| {
-            read_namespace(*pid).is_some_and(|namespace| namespace == own || is_descendant(*pid))
-        })
-        .filter(|(_, process)| {
-            signal.is_none_or(|signal| pidfd_send_signal(process, signal).is_ok())
+    let is_descendant = |pid| list_ancestry(pid).any(|ancestor| ancestor == std::process::id());
+    // A process that has exited has no namespace. A sandbox gives its processes another one.
+    let is_target =
+        |pid| read_namespace(pid).is_some_and(|namespace| namespace == own || is_descendant(pid));
+    list_other_pids()
+        .filter(|&pid| match signal {
+            Some(signal) => signal_if(pid, signal, is_target),
+            None => is_target(pid),
         })
         .count()
 }

@@ -6,11 +6,12 @@ use crate::module::application::{
     ActorMessage, AppEvent, ApplicationSpec, StartRecord, kill_directory_users,
 };
 use crate::module::output::log_message;
-use crate::module::process::{ProcessExit, ProcessIdentity, signal_process, signal_session};
+use crate::module::process::ProcessExit;
 use crate::module::units::{UnitStates, Units};
 use crate::module::{CallContext, limits};
 use cluster_config::Launch;
 use fsrepl::engine::mount::holders::describe_processes;
+use fsrepl::os::process::{ProcessIdentity, signal_process, signal_session};
 use rustix::process::Signal;
 use std::thread;
 use std::time::Instant;
