@@ -174,6 +174,9 @@ pub struct ModuleReport {
     pub reason_code: OpenEnum<ReasonCode>,
     /// True if the application is ready, or if a secondary is in sync.
     pub is_ready: bool,
+    pub is_in_transition: bool,
+    /// The time at which an application that has failed too often is retried.
+    pub next_attempt: Option<String>,
     /// True for a primary that has yet to reopen its replication session with new settings.
     pub has_outdated_session: bool,
     /// True while a resync is making progress.

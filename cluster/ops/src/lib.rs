@@ -5,11 +5,13 @@
 //!
 //! - [`lock`]: the locks of one node, and the table of operations that may overlap;
 //! - [`wait`]: the wait loop;
+//! - [`goal`]: decides whether a start, stop or switchover has completed;
 //! - [`worker`]: the process in which an operation outlives the terminal and the daemon;
 //! - [`apply`], [`protect`], [`restore`] and [`repair`]: the operations that run in a worker;
 //! - [`key_rotation`] and [`maintenance`]: the operations that run in a thread of the daemon.
 
 pub mod apply;
+pub mod goal;
 pub mod journal;
 pub mod key_rotation;
 pub mod lock;

@@ -53,7 +53,6 @@ pub(crate) fn execute(operation: &Operation<'_>, task: &RepairTask) -> Result<Ou
     let switchover = Switchover {
         module,
         from: &task.damaged,
-        to: &task.source,
         needs_sync: true,
         is_confirmed: false,
     };

@@ -1,10 +1,12 @@
 //! The steps that several operations share. Each ends when its effect is visible.
 
+use crate::goal::{CommandKind, Goal};
 use crate::operation::Operation;
 use crate::wait::{Progress, Wait};
 use cluster_api::codes::FailureCode;
+use cluster_api::status::{ModuleOnNode, ModuleState, ModuleStatus};
 use cluster_api::step::{ModuleReport, NodeReport, NodeStep};
-use cluster_core::failover::State;
+use cluster_core::failover::Readiness;
 use fsrepl_types::report::{Failure, FailureKind};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,11 +20,10 @@ pub struct Steps<'a> {
     pub watched: Vec<String>,
 }
 
-/// The move of a mirror's primary role.
+/// The move of a mirror's primary role to the peer of `from`.
 pub struct Switchover<'a> {
     pub module: &'a str,
     pub from: &'a str,
-    pub to: &'a str,
     /// True if the step ends only when `from` is in sync again.
     pub needs_sync: bool,
     /// True if neither unreplicated data nor an obstacle prevents it.
@@ -69,20 +70,19 @@ impl Steps<'_> {
         &self,
         is_stopping: impl Fn(&NodeReport, &str) -> bool,
     ) -> Result<(), Failure> {
-        let find_running = |report: &NodeReport| {
-            let mut modules = report.modules.iter();
-            let (name, module) = modules
-                .find(|(name, module)| module.state != State::Stop && is_stopping(report, name))?;
-            Some(format!(
-                "{name} has not stopped on {}: {}",
-                report.node, module.reason
-            ))
-        };
         let assess = |reports: &[NodeReport]| {
-            reports
-                .iter()
-                .find_map(find_running)
-                .map_or(Progress::Done, Progress::Working)
+            let mut worst = Progress::Done;
+            for report in reports {
+                let mut goal = Goal::for_step(CommandKind::Stop, &report.node);
+                for module in report
+                    .modules
+                    .keys()
+                    .filter(|name| is_stopping(report, name))
+                {
+                    worst = worst.max(assess_goal(&mut goal, reports, module));
+                }
+            }
+            worst
         };
         self.wait_for_nodes(Duration::ZERO, assess).map(drop)
     }
@@ -96,7 +96,6 @@ impl Steps<'_> {
         let Switchover {
             module,
             from,
-            to,
             needs_sync,
             is_confirmed,
         } = *switchover;
@@ -106,30 +105,18 @@ impl Steps<'_> {
             Progress::Resyncing(text) => Progress::Working(text),
             other => other,
         })?;
-        let mut was_moved = false;
+        let mut goal = Goal::for_step(CommandKind::Swap, from);
+        goal.handover_timeout = match needs_sync {
+            true => Duration::MAX,
+            false => Duration::ZERO,
+        };
         self.wait_for_nodes(STABLE_TIME, |reports| {
-            let states = select(reports, module);
-            let is = |node, test: fn(&ModuleReport) -> bool| {
-                states.get(node).is_some_and(|report| test(report))
-            };
-            let is_moved = is(to, ModuleReport::is_primary);
-            let is_in_sync = is(from, ModuleReport::is_standing_by)
-                && is(to, |report| report.state == State::Prim);
-            was_moved |= is_moved;
-            match accept_resync(assess(reports)) {
-                Progress::Done if !is_moved && was_moved && is(from, ModuleReport::is_primary) => {
-                    Progress::Failed(format!(
-                        "{module} returned to the previous primary, because of `failback` or \
-                         because the application failed"
-                    ))
-                }
-                Progress::Done if !is_moved => {
-                    Progress::Settling(format!("{module} has not moved to {to}"))
-                }
-                Progress::Done if needs_sync && !is_in_sync => {
-                    Progress::Working(format!("{from} is not in sync yet"))
-                }
-                progress => progress,
+            let moved = assess_goal(&mut goal, reports, module);
+            match (accept_resync(assess(reports)), moved) {
+                // The failure of an application explains more than its consequence.
+                (cause @ Progress::Failed(_), _) => cause,
+                (Progress::Done, moved) | (_, moved @ Progress::Failed(_)) => moved,
+                (progress, _) => progress,
             }
         })
         .map(drop)
@@ -149,6 +136,40 @@ impl Steps<'_> {
             true => Progress::Settling(failure.without_hint()),
             false => Progress::Failed(failure.without_hint()),
         }
+    }
+}
+
+/// Evaluates the goal of a step on `module`. Operations do not follow the logs.
+pub fn assess_goal(goal: &mut Goal, reports: &[NodeReport], module: &str) -> Progress {
+    let mut status = ModuleStatus {
+        name: module.to_owned(),
+        ..ModuleStatus::default()
+    };
+    for (node, report) in select(reports, module) {
+        status.kind = report.kind.clone();
+        status.nodes.push(ModuleOnNode {
+            node: node.to_owned(),
+            last_reported: to_module_state(report.clone()),
+            reachable: true,
+            ..ModuleOnNode::default()
+        });
+    }
+    goal.evaluate_progress(&status, &[], Duration::ZERO)
+}
+
+fn to_module_state(report: ModuleReport) -> ModuleState {
+    ModuleState {
+        state: report.state,
+        readiness: match (report.is_ready, report.is_in_transition) {
+            (true, _) => Readiness::Ready,
+            (false, true) => Readiness::Transient,
+            (false, false) => Readiness::NotReady,
+        },
+        reason: report.reason,
+        reason_code: report.reason_code,
+        last_failure: report.failure,
+        next_attempt: report.next_attempt,
+        ..ModuleState::default()
     }
 }
 

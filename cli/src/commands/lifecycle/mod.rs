@@ -1,7 +1,7 @@
 //! `understudy start`, `stop`, `restart`, `swap` and `promote`: sends the command to the daemon and
 //! waits for it to complete.
 
-pub mod goal;
+mod log_follower;
 
 use crate::args::{
     Accept, Global, ModuleNodeArgs, OperationOptions, PromoteArgs, StartArgs, SwapArgs,
@@ -14,10 +14,11 @@ use cluster_api::{
     CommandResponse, FirstStartReport, ModuleCommand, NodeDataSummary, NodeFailure, Request,
 };
 use cluster_core::failover::ReasonCode;
-use cluster_ops::wait::{self, Wait};
+use cluster_ops::goal::{CommandKind, Goal};
+use cluster_ops::wait::{Progress, Wait};
 use fsrepl::engine::options::EngineResult;
 use fsrepl_types::report::{Failure, FailureKind};
-use goal::{CommandKind, Goal, LogFollower, Progress};
+use log_follower::LogFollower;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
@@ -213,15 +214,12 @@ impl<'a> Invocation<'a> {
         // The target of a switchover responds only if it has the primary role already. Its
         // application may still be starting.
         let has_role = self.to.is_some_and(|to| targets == [to]);
-        let goal = Goal {
-            kind: if has_role {
-                CommandKind::Promote
-            } else {
-                self.kind
-            },
-            targets,
-            before,
+        let kind = if has_role {
+            CommandKind::Promote
+        } else {
+            self.kind
         };
+        let mut goal = Goal::new(kind, targets, before);
         let is_unchanged = response.changed == Some(false);
         let loss = loss.as_deref().filter(|_| !is_unchanged);
         if is_unchanged && !global.json {
@@ -235,7 +233,7 @@ impl<'a> Invocation<'a> {
         match &mut log_follower {
             Some(log_follower) => {
                 let status = self
-                    .wait_for_completion(&goal, log_follower, started, global)
+                    .wait_for_completion(&mut goal, log_follower, started, global)
                     .inspect_err(|failure| {
                         // A timeout only ends the wait. The daemon continues the promotion, so the
                         // data may still be lost.
@@ -313,7 +311,7 @@ impl<'a> Invocation<'a> {
 
     fn wait_for_completion(
         &self,
-        goal: &Goal,
+        goal: &mut Goal,
         log_follower: &mut LogFollower,
         started: Instant,
         global: &Global,
@@ -327,19 +325,16 @@ impl<'a> Invocation<'a> {
                 status = module;
             }
             let entries = log_follower.poll_entries(POLL_INTERVAL);
-            Ok(
-                match goal.evaluate_progress(&status, entries, started.elapsed()) {
-                    Progress::Completed => wait::Progress::Done,
-                    Progress::Failed(reason) => wait::Progress::Failed(reason),
-                    // A short timeout must not turn a passing state into a refusal.
-                    Progress::Blocked(reason) if started.elapsed() < self.wait_options.timeout => {
-                        wait::Progress::Blocked(reason)
-                    }
-                    Progress::Blocked(_) | Progress::Pending => {
-                        wait::Progress::Working(String::new())
-                    }
-                },
-            )
+            let waited = started.elapsed();
+            Ok(match goal.evaluate_progress(&status, entries, waited) {
+                // A short timeout must not turn a passing state into a refusal.
+                Progress::Blocked(reason) if waited >= self.wait_options.timeout => {
+                    Progress::Working(reason)
+                }
+                // Only the command's own timeout applies.
+                Progress::Settling(reason) => Progress::Working(reason),
+                progress => progress,
+            })
         });
         let Err(Failure { kind, reason, .. }) = result else {
             log_follower.poll_entries(Duration::from_millis(1));

@@ -69,7 +69,7 @@ impl Steps<'_> {
                     is_everywhere,
                 } => self.stop_module(module, nodes, *is_everywhere)?,
                 Step::Start { module, nodes } => self.start_module(module, nodes, expected)?,
-                Step::Swap { module, from, to } => {
+                Step::Swap { module, from, .. } => {
                     // A node that leaves during its resync would keep an unusable copy.
                     let is_move = |step: &Step| {
                         matches!(
@@ -81,7 +81,6 @@ impl Steps<'_> {
                     let switchover = Switchover {
                         module,
                         from,
-                        to,
                         needs_sync,
                         is_confirmed: false,
                     };
@@ -387,7 +386,6 @@ mod tests {
         let switchover = Switchover {
             module: "db",
             from: "a",
-            to: "b",
             needs_sync: true,
             is_confirmed: false,
         };

@@ -7,8 +7,9 @@
 mod units;
 
 use crate::apply::apply_edit;
+use crate::goal::{CommandKind, Goal};
 use crate::operation::{Directories, Operation};
-use crate::steps::{Steps, Switchover, select};
+use crate::steps::{Steps, Switchover, assess_goal, select};
 use crate::wait::{Progress, Wait};
 use cluster_api::Request;
 use cluster_api::health::acknowledgements::{AcknowledgeRequest, AcknowledgeResponse};
@@ -126,17 +127,15 @@ fn is_newest(local: &Replica, peer: &Replica) -> bool {
         }
 }
 
-/// Judges the application on `node`. A single failure counts, although the module would retry.
+/// Judges the application's failures and, while it is serving, its checks. A single failure counts,
+/// although the module would retry.
 fn assess_application(report: &ModuleReport, node: &str) -> Progress {
     if let Some(failure) = &report.failure {
         let cause = describe_failure(failure, report.application_output.as_deref());
         return Progress::Failed(format!("the application has failed on {node}: {cause}"));
     }
     if !report.is_serving() {
-        return Progress::Working(format!(
-            "the application has not started on {node}: {}",
-            report.reason
-        ));
+        return Progress::Done;
     }
     let checks = report.checks.iter().map(|check| {
         let subject = format!("the check `{}` on {node}", check.name);
@@ -211,9 +210,13 @@ impl<'a> Run<'a> {
     }
 
     fn wait_for_application(&self, node: &str) -> Result<(), Failure> {
-        let assess = |reports: &[NodeReport]| match select(reports, self.module).get(node) {
-            Some(report) => assess_application(report, node),
-            None => Progress::Settling(format!("{node} does not report the module")),
+        let mut goal = Goal::for_step(CommandKind::Promote, node);
+        let assess = |reports: &[NodeReport]| {
+            let report = select(reports, self.module).remove(node);
+            match report.map(|report| assess_application(report, node)) {
+                None | Some(Progress::Done) => assess_goal(&mut goal, reports, self.module),
+                Some(progress) => progress,
+            }
         };
         self.steps.wait_for_nodes(PROOF_TIME, assess).map(drop)
     }
@@ -286,7 +289,6 @@ impl<'a> Run<'a> {
         let switchover = Switchover {
             module,
             from,
-            to,
             needs_sync: true,
             is_confirmed: to == self.node,
         };

@@ -380,6 +380,7 @@ fn build_module_report(node: &Node, module: &Module, status: PeerStatus) -> Modu
             .collect(),
         is_ready: snapshot.readiness == Readiness::Ready
             || snapshot.reason_code == ReasonCode::Drained,
+        is_in_transition: snapshot.readiness == Readiness::Transient,
         has_outdated_session: snapshot.state == State::Prim
             && !has_current_session(node, &module.name),
         is_resyncing: snapshot.resync.is_some() && !is_resync_stuck,
@@ -394,6 +395,7 @@ fn build_module_report(node: &Node, module: &Module, status: PeerStatus) -> Modu
         state: snapshot.here.state,
         reason: snapshot.here.reason,
         reason_code: snapshot.here.reason_code,
+        next_attempt: snapshot.here.next_attempt,
         failure: snapshot.here.last_failure,
         application_output: snapshot.here.application_output,
     }

@@ -1,21 +1,15 @@
-//! Decides whether a module command has completed, from the module's status before the command and
-//! now. Also follows the logs of all nodes to show progress in the meantime.
+//! Decides whether a start, stop or switchover has completed, for commands and operations alike
+//! (ADR 138). It performs no I/O.
 
-use crate::args::Global;
-use crate::model::{ModuleOnNode, ModuleStatus};
-use crate::{node, output, render};
-use cluster_api::events::{Entry, EventKind};
-use cluster_api::{self as api, LogRequest, LogResponse, Request};
+use crate::wait::Progress;
+use cluster_api as api;
+use cluster_api::events::Entry;
+use cluster_api::status::{ModuleOnNode, ModuleStatus};
 use cluster_core::failover::{ReasonCode, State};
-use serde_json::json;
-use std::io::IsTerminal;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::mem::discriminant;
 use std::time::Duration;
 
-/// How long to wait for the second half of a handover: after a stop, for the other node to serve;
-/// after a switchover, for the old primary to become secondary.
+/// The default of [`Goal::handover_timeout`].
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,78 +45,72 @@ impl CommandKind {
     }
 }
 
-/// The progress of a command.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Progress {
-    /// The command is still running.
-    Pending,
-    /// The command has completed.
-    Completed,
-    /// The command is blocked for the given reason. The caller reports a failure only if the
-    /// command stays blocked for several seconds.
-    Blocked(String),
-    /// The command ended without reaching its goal, for the given reason.
-    Failed(String),
-}
-
 /// A command and the status of the module before it was sent.
 #[derive(Clone, Debug)]
 pub struct Goal {
     pub kind: CommandKind,
     /// The nodes that accepted the command.
     pub targets: Vec<String>,
+    /// It has no nodes if their earlier states are unknown.
     pub before: ModuleStatus,
+    /// How long to wait for the second half of a handover: after a stop, for the other node to
+    /// serve; after a switchover, for the old primary to be in sync.
+    pub handover_timeout: Duration,
+    /// True once the old primary was seen to give up its role in a switchover.
+    has_handover_begun: bool,
 }
 
 impl Goal {
+    pub fn new(kind: CommandKind, targets: Vec<String>, before: ModuleStatus) -> Goal {
+        Goal {
+            kind,
+            targets,
+            before,
+            handover_timeout: HANDOVER_TIMEOUT,
+            has_handover_begun: false,
+        }
+    }
+
+    /// Creates the goal of an operation's step on `node`.
+    pub(crate) fn for_step(kind: CommandKind, node: &str) -> Goal {
+        Goal::new(kind, vec![node.to_owned()], ModuleStatus::default())
+    }
+
     /// Evaluates the progress of the command. `events` are the log entries of all nodes since the
-    /// command was sent, and `waited` is the time since then.
+    /// command was sent, if the caller follows them, and `waited` is the time since then.
     pub fn evaluate_progress(
-        &self,
+        &mut self,
         status: &ModuleStatus,
         events: &[Entry],
         waited: Duration,
     ) -> Progress {
-        let mut all = self.targets.iter().map(|name| {
-            match status
-                .state_on_node(name)
-                .filter(|node_status| node_status.reachable)
-            {
-                Some(node_status) => {
-                    self.evaluate_node_progress(node_status, status, events, waited)
-                }
-                None => Progress::Pending,
-            }
-        });
-        let mut overall = Progress::Completed;
-        for progress in &mut all {
-            overall = match (overall, progress) {
-                (Progress::Failed(reason), _) | (_, Progress::Failed(reason)) => {
-                    return Progress::Failed(reason);
-                }
-                (Progress::Blocked(reason), _) | (_, Progress::Blocked(reason)) => {
-                    Progress::Blocked(reason)
-                }
-                (Progress::Pending, _) | (_, Progress::Pending) => Progress::Pending,
-                (Progress::Completed, Progress::Completed) => Progress::Completed,
+        let mut overall = Progress::Done;
+        for name in self.targets.clone() {
+            let progress = match status.state_on_node(&name).filter(|node| node.reachable) {
+                Some(node) => self.evaluate_node_progress(node, status, events, waited),
+                None => Progress::Settling(format!("{name} does not report the module")),
             };
+            // The first node with the worst kind of progress gives the reason.
+            if progress > overall && discriminant(&progress) != discriminant(&overall) {
+                overall = progress;
+            }
         }
         match overall {
             // Do not report the command as blocked while a node is still changing state, because
             // the blocked nodes may only be waiting for that node.
-            Progress::Blocked(_)
+            Progress::Blocked(reason)
                 if status.nodes.iter().any(|node_status| {
                     node_status.is_in_transition() && node_status.last_failure.is_none()
                 }) =>
             {
-                Progress::Pending
+                Progress::Working(reason)
             }
             overall => overall,
         }
     }
 
     fn evaluate_node_progress(
-        &self,
+        &mut self,
         node_status: &ModuleOnNode,
         status: &ModuleStatus,
         events: &[Entry],
@@ -130,14 +118,14 @@ impl Goal {
     ) -> Progress {
         let is_running = node_status.is_serving() || node_status.is_drained();
         match self.kind {
-            CommandKind::Start if is_running || is_replicating(node_status) => Progress::Completed,
-            CommandKind::Promote if node_status.is_serving() => Progress::Completed,
+            CommandKind::Start if is_running || is_replicating(node_status) => Progress::Done,
+            CommandKind::Promote if node_status.is_serving() => Progress::Done,
             CommandKind::Start | CommandKind::Promote => {
-                self.evaluate_startup_progress(node_status)
+                self.evaluate_startup_progress(node_status, status)
             }
             CommandKind::Stop => self.evaluate_stop_progress(node_status, status, waited),
             CommandKind::Restart if is_running && self.has_changed_state(node_status) => {
-                Progress::Completed
+                Progress::Done
             }
             CommandKind::Restart => match status
                 .primary_node()
@@ -147,7 +135,7 @@ impl Goal {
                     "the restart failed on {}, and {} took over",
                     node_status.node, primary.node
                 )),
-                None => self.evaluate_startup_progress(node_status),
+                None => self.evaluate_startup_progress(node_status, status),
             },
             CommandKind::Swap => {
                 self.evaluate_switchover_progress(node_status, status, events, waited)
@@ -164,13 +152,17 @@ impl Goal {
 
     /// Returns true if the application has used up its restarts since the command was sent. It is
     /// retried indefinitely, so the command must not wait for a final state.
-    fn has_failed_too_often(&self, node_status: &ModuleOnNode) -> bool {
+    fn has_failed_too_often(&self, node_status: &ModuleOnNode, status: &ModuleStatus) -> bool {
         node_status.is_awaiting_retry()
-            && (node_status.is_primary() || !self.before.is_mirror())
+            && (node_status.is_primary() || !status.is_mirror())
             && self.has_changed_state(node_status)
     }
 
-    fn evaluate_startup_progress(&self, node_status: &ModuleOnNode) -> Progress {
+    fn evaluate_startup_progress(
+        &self,
+        node_status: &ModuleOnNode,
+        status: &ModuleStatus,
+    ) -> Progress {
         let reason = || {
             format!(
                 "{} on {}: {}",
@@ -182,22 +174,22 @@ impl Goal {
             .known()
             .and_then(ReasonCode::obstacle)
             .is_some();
-        let was_unreachable = self
+        let was_unknown = self
             .before
             .state_on_node(&node_status.node)
-            .is_some_and(|before| !before.reachable);
+            .is_none_or(|before| !before.reachable);
         match node_status.state.known() {
-            _ if self.has_failed_too_often(node_status) => Progress::Failed(reason()),
+            _ if self.has_failed_too_often(node_status, status) => Progress::Failed(reason()),
             // `last_failure` is set when the node keeps retrying and failing for the same reason.
             Some(State::Wait | State::Second) if node_status.last_failure.is_some() => {
                 Progress::Blocked(reason())
             }
-            _ if node_status.is_in_transition() => Progress::Pending,
-            // The first status of a node that was unreachable may predate the command.
-            Some(State::Stop) if was_unreachable => Progress::Blocked(reason()),
+            _ if node_status.is_in_transition() => Progress::Working(reason()),
+            // The first status of a node whose state was unknown may predate the command.
+            Some(State::Stop) if was_unknown => Progress::Blocked(reason()),
             Some(State::Stop) if self.has_changed_state(node_status) => Progress::Failed(reason()),
             Some(State::Wait) if is_blocking => Progress::Blocked(reason()),
-            _ => Progress::Pending,
+            _ => Progress::Working(reason()),
         }
     }
 
@@ -208,7 +200,10 @@ impl Goal {
         waited: Duration,
     ) -> Progress {
         if node_status.state != State::Stop {
-            return Progress::Pending;
+            return Progress::Working(format!(
+                "{} has not stopped on {}: {}",
+                status.name, node_status.node, node_status.reason
+            ));
         }
         let was_primary = self
             .before
@@ -223,217 +218,96 @@ impl Goal {
         let peer_is_serving = status
             .other_node(&node_status.node)
             .is_none_or(ModuleOnNode::is_serving);
-        if hands_over && !peer_is_serving && waited < HANDOVER_TIMEOUT {
-            Progress::Pending
+        if hands_over && !peer_is_serving && waited < self.handover_timeout {
+            Progress::Working("the other node has not taken over".into())
         } else {
-            Progress::Completed
+            Progress::Done
         }
     }
 
     /// Evaluates a switchover. `node_status` is the old primary.
     fn evaluate_switchover_progress(
-        &self,
+        &mut self,
         node_status: &ModuleOnNode,
         status: &ModuleStatus,
         events: &[Entry],
         waited: Duration,
     ) -> Progress {
-        let peer_is_serving = status
-            .other_node(&node_status.node)
-            .is_some_and(ModuleOnNode::is_serving);
-        if peer_is_serving {
-            let is_secondary =
-                node_status.state == State::Second && !node_status.is_in_transition();
-            return if is_secondary || waited >= HANDOVER_TIMEOUT {
-                Progress::Completed
-            } else {
-                Progress::Pending
+        let (module, node) = (&status.name, &node_status.node);
+        let new_primary = status
+            .nodes
+            .iter()
+            .find(|peer| peer.node != *node && peer.is_primary());
+        self.has_handover_begun |= !node_status.is_serving()
+            && (node_status.reason_code == ReasonCode::Swap || new_primary.is_some());
+        if let Some(peer) = new_primary.filter(|peer| peer.is_serving()) {
+            // A secondary on which the application has failed too often is in sync, but not ready.
+            let is_in_sync = peer.state == State::Prim
+                && node_status.state == State::Second
+                && !node_status.is_in_transition();
+            return match is_in_sync || waited >= self.handover_timeout {
+                true => Progress::Done,
+                false => Progress::Working(format!("{node} is not in sync yet")),
             };
         }
         if let Some(failed) = status
             .nodes
             .iter()
-            .find(|node| self.has_failed_too_often(node))
+            .find(|node| self.has_failed_too_often(node, status))
         {
             return Progress::Failed(format!("{}: {}", failed.node, failed.reason));
         }
-        // The other node failed to start the application and handed the primary role back.
-        let start_failure = events.iter().rev().find(|event| {
-            event.node != node_status.node && event.reason_code == ReasonCode::StartFailed
-        });
-        if let Some(event) = start_failure {
-            return if node_status.is_serving() {
-                Progress::Failed(format!(
-                    "the module failed to start on {} (state {}): {}; it is running on \
-                        the original node again",
-                    event.node, event.state, event.reason
-                ))
-            } else {
-                Progress::Pending
-            };
+        if node_status.state == State::Stop {
+            // It stays stopped, unless its daemon is only restarting.
+            return self.evaluate_startup_progress(node_status, status);
         }
-        match find_switchover_failure(events, &node_status.node) {
-            Some(reason) if node_status.is_serving() => Progress::Failed(reason),
-            _ if node_status.state == State::Stop && self.has_changed_state(node_status) => {
-                Progress::Failed(node_status.reason.clone())
+        if !node_status.is_serving() {
+            return Progress::Working(format!("{module} is not serving"));
+        }
+        match find_switchover_failure(events, node) {
+            Some(reason) => Progress::Failed(reason),
+            None if self.has_handover_begun || has_restarted_since_swap(events, node) => {
+                Progress::Failed(format!(
+                    "the switchover was interrupted or reversed, and the module is running on \
+                     {node} again; see `understudy log {module}` for the cause"
+                ))
             }
-            _ => Progress::Pending,
+            None => Progress::Settling(format!("{module} has not left {node}")),
         }
     }
 }
 
-/// Returns the reason why a switchover has ended with the application on `node`, the old primary.
+/// Returns the logged reason why a switchover has ended on `node`, the old primary.
 fn find_switchover_failure(events: &[Entry], node: &str) -> Option<String> {
-    let local = || events.iter().filter(|event| event.node == node);
-    if let Some(event) = local().rfind(|event| event.reason_code == ReasonCode::HandoverAborted) {
-        return Some(event.reason.clone());
+    // The other node failed to start the application and handed the primary role back.
+    let is_start_failure =
+        |event: &&Entry| event.node != node && event.reason_code == ReasonCode::StartFailed;
+    if let Some(event) = events.iter().rfind(is_start_failure) {
+        return Some(format!(
+            "the module failed to start on {} (state {}): {}; it is running on the \
+             original node again",
+            event.node, event.state, event.reason
+        ));
     }
-    // Any other fault, such as the death of an engine, can also lead to a new start on this node.
-    local()
+    events
+        .iter()
+        .rfind(|event| event.node == node && event.reason_code == ReasonCode::HandoverAborted)
+        .map(|event| event.reason.clone())
+}
+
+/// Returns true if `node` has started the application again, as after the death of its engine.
+fn has_restarted_since_swap(events: &[Entry], node: &str) -> bool {
+    events
+        .iter()
+        .filter(|event| event.node == node)
         .skip_while(|event| event.reason_code != ReasonCode::Swap)
-        .find(|event| event.reason_code == ReasonCode::StartingApplication)
-        .map(|event| {
-            format!(
-                "the switchover was interrupted, and the module is running on {node} again; see \
-                 `understudy log {}` for the cause",
-                event.module
-            )
-        })
+        .any(|event| event.reason_code == ReasonCode::StartingApplication)
 }
 
 /// Returns true if the node is a secondary that receives the primary's writes.
 fn is_replicating(node_status: &ModuleOnNode) -> bool {
     node_status.state == State::Second
         && (node_status.is_ready() || node_status.session == Some(true))
-}
-
-/// How long a node holds a long poll open while there are no new events.
-const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(1);
-/// Delay before retrying a failed log request.
-const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// The maximum number of events per log request.
-const MAX_EVENTS_PER_POLL: u64 = 200;
-
-/// Follows the module log on several nodes and collects the entries.
-pub struct LogFollower {
-    receiver: Receiver<Entry>,
-    stop: Arc<AtomicBool>,
-    entries: Vec<Entry>,
-    json: bool,
-    print_entries: bool,
-}
-
-impl LogFollower {
-    /// Starts following the logs at their current end. Call this before sending the command, so
-    /// that none of its events are missed.
-    pub fn start(module: &str, nodes: &[String], global: &Global) -> LogFollower {
-        let (sender, receiver) = channel();
-        let stop = Arc::new(AtomicBool::new(false));
-        for name in nodes {
-            // Skip an unreachable node. The command itself reports the error.
-            let log = LogRequest {
-                module: module.to_owned(),
-                node: Some(name.clone()),
-                count: Some(0),
-                ..LogRequest::default()
-            };
-            let Ok(LogResponse {
-                position: after, ..
-            }) = node::call_daemon(global, &Request::ReadLog(log), node::REQUEST_TIMEOUT)
-            else {
-                continue;
-            };
-            let poller = NodeLogPoller {
-                module: module.to_owned(),
-                node: name.clone(),
-                global: global.clone(),
-                sender: sender.clone(),
-                stop: stop.clone(),
-            };
-            std::thread::spawn(move || poller.run(after));
-        }
-        LogFollower {
-            receiver,
-            stop,
-            entries: Vec::new(),
-            json: global.json,
-            print_entries: global.json || std::io::stdout().is_terminal(),
-        }
-    }
-
-    /// Waits up to `timeout` for new entries and prints them. Returns all entries received so far.
-    pub fn poll_entries(&mut self, timeout: Duration) -> &[Entry] {
-        let first = self.receiver.recv_timeout(timeout).ok();
-        let received: Vec<Entry> = first.into_iter().chain(self.receiver.try_iter()).collect();
-        for entry in received {
-            if self.print_entries {
-                print_log_entry_as_progress(&entry, self.json);
-            }
-            self.entries.push(entry);
-        }
-        &self.entries
-    }
-
-    /// Returns the most recent state change, which explains why a command has not completed.
-    pub fn last_state_change(&self) -> Option<&Entry> {
-        self.entries
-            .iter()
-            .rev()
-            .find(|entry| entry.kind == EventKind::State)
-    }
-}
-
-impl Drop for LogFollower {
-    fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
-    }
-}
-
-fn print_log_entry_as_progress(entry: &Entry, json: bool) {
-    if entry.kind == EventKind::Output {
-        return;
-    }
-    if json {
-        let mut value = json!(entry);
-        value["event"] = "step".into();
-        output::print_json(&value);
-    } else {
-        output::print_line(&render::cluster::format_progress_event(entry));
-    }
-}
-
-struct NodeLogPoller {
-    module: String,
-    node: String,
-    global: Global,
-    sender: Sender<Entry>,
-    stop: Arc<AtomicBool>,
-}
-
-impl NodeLogPoller {
-    fn run(&self, mut after: u64) {
-        while !self.stop.load(Ordering::Relaxed) {
-            let log = LogRequest {
-                module: self.module.clone(),
-                node: Some(self.node.clone()),
-                after: Some(after),
-                count: Some(MAX_EVENTS_PER_POLL),
-                wait_ms: LONG_POLL_TIMEOUT.as_millis() as u64,
-            };
-            let Ok(LogResponse { events, .. }) =
-                node::call_daemon(&self.global, &Request::ReadLog(log), node::REQUEST_TIMEOUT)
-            else {
-                std::thread::sleep(RETRY_DELAY);
-                continue;
-            };
-            for entry in events {
-                after = after.max(entry.seq);
-                if self.sender.send(entry).is_err() {
-                    return;
-                }
-            }
-        }
-    }
 }
 
 #[cfg(test)]
@@ -466,10 +340,24 @@ mod tests {
     }
 
     fn build_goal(kind: CommandKind, targets: &[&str], before: &ModuleStatus) -> Goal {
-        Goal {
-            kind,
-            targets: targets.iter().map(ToString::to_string).collect(),
-            before: before.clone(),
+        let targets = targets.iter().map(ToString::to_string).collect();
+        Goal::new(kind, targets, before.clone())
+    }
+
+    const PENDING: Progress = Progress::Working(String::new());
+
+    impl Goal {
+        /// Evaluates `status` as the first one after the command, and omits the reason of a wait.
+        fn evaluate_once(
+            &self,
+            status: &ModuleStatus,
+            events: &[Entry],
+            waited: Duration,
+        ) -> Progress {
+            match self.clone().evaluate_progress(status, events, waited) {
+                Progress::Settling(_) | Progress::Working(_) => PENDING,
+                progress => progress,
+            }
         }
     }
 
@@ -497,7 +385,7 @@ mod tests {
         let after = build_module_status(&[("a", "STOP", "not_ready", "stopped", "2")]);
         let evaluate = |before: &ModuleStatus| {
             build_goal(CommandKind::Start, &["a"], before)
-                .evaluate_startup_progress(&after.nodes[0])
+                .evaluate_startup_progress(&after.nodes[0], &after)
         };
         assert!(matches!(evaluate(&before), Progress::Failed(_)));
         before.nodes[0].reachable = false;
@@ -511,10 +399,7 @@ mod tests {
         let drained = build_module_status(&[("a", "UP", "not_ready", "drained", "2")]);
         for kind in [CommandKind::Start, CommandKind::Restart] {
             let goal = build_goal(kind, &["a"], &before);
-            assert_eq!(
-                goal.evaluate_progress(&drained, &[], NOW),
-                Progress::Completed
-            );
+            assert_eq!(goal.evaluate_once(&drained, &[], NOW), Progress::Done);
         }
     }
 
@@ -526,8 +411,8 @@ mod tests {
         ]);
         let both = build_goal(CommandKind::Start, &["a", "b"], &before);
         assert_eq!(
-            both.evaluate_progress(&before, &[], NOW),
-            Progress::Pending,
+            both.evaluate_once(&before, &[], NOW),
+            PENDING,
             "the command has not taken effect yet"
         );
         let in_transition = build_module_status(&[
@@ -535,8 +420,8 @@ mod tests {
             ("b", "WAIT", "not_ready", "peer_ineligible", "2"),
         ]);
         assert_eq!(
-            both.evaluate_progress(&in_transition, &[], NOW),
-            Progress::Pending,
+            both.evaluate_once(&in_transition, &[], NOW),
+            PENDING,
             "the other node is in transition"
         );
         let mut started = build_module_status(&[
@@ -544,15 +429,12 @@ mod tests {
             ("b", "SECOND", "transient", "joining", "3"),
         ]);
         assert_eq!(
-            both.evaluate_progress(&started, &[], NOW),
-            Progress::Pending,
+            both.evaluate_once(&started, &[], NOW),
+            PENDING,
             "the secondary has not reported a session"
         );
         started.nodes[1].session = Some(true);
-        assert_eq!(
-            both.evaluate_progress(&started, &[], NOW),
-            Progress::Completed
-        );
+        assert_eq!(both.evaluate_once(&started, &[], NOW), Progress::Done);
     }
 
     /// Regression test: on a new server that lacked the replicated directory, `start` reported
@@ -569,22 +451,16 @@ mod tests {
             ("b", "SECOND", "transient", "joining", "2"),
         ]);
         retrying.nodes[1].session = Some(false);
-        assert_eq!(
-            start.evaluate_progress(&retrying, &[], NOW),
-            Progress::Pending
-        );
+        assert_eq!(start.evaluate_once(&retrying, &[], NOW), PENDING);
         retrying.nodes[1].last_failure =
             serde_json::from_value(json!({ "component": "copy", "reason": "no such directory" }))
                 .expect("valid last failure");
         assert_eq!(
-            start.evaluate_progress(&retrying, &[], NOW),
+            start.evaluate_once(&retrying, &[], NOW),
             Progress::Blocked("SECOND on b: r".into())
         );
         (retrying.nodes[1].session, retrying.nodes[1].last_failure) = (Some(true), None);
-        assert_eq!(
-            start.evaluate_progress(&retrying, &[], NOW),
-            Progress::Completed
-        );
+        assert_eq!(start.evaluate_once(&retrying, &[], NOW), Progress::Done);
     }
 
     #[test]
@@ -598,11 +474,7 @@ mod tests {
             ("b", "WAIT", "not_ready", "first_start", "2"),
         ]);
         assert_eq!(
-            build_goal(CommandKind::Start, &["a", "b"], &before).evaluate_progress(
-                &first,
-                &[],
-                NOW
-            ),
+            build_goal(CommandKind::Start, &["a", "b"], &before).evaluate_once(&first, &[], NOW),
             Progress::Blocked("WAIT on a: r".into())
         );
         let exhausted = build_module_status(&[
@@ -610,7 +482,7 @@ mod tests {
             ("b", "WAIT", "not_ready", "awaiting_peer", "2"),
         ]);
         assert_eq!(
-            build_goal(CommandKind::Start, &["a"], &before).evaluate_progress(&exhausted, &[], NOW),
+            build_goal(CommandKind::Start, &["a"], &before).evaluate_once(&exhausted, &[], NOW),
             Progress::Failed("STOP on a: r".into())
         );
     }
@@ -626,27 +498,18 @@ mod tests {
             ("a", "STOP", "not_ready", "stopped", "2"),
             ("b", "ALONE", "transient", "starting_application", "2"),
         ]);
+        assert_eq!(stop_primary.evaluate_once(&half_done, &[], NOW), PENDING);
         assert_eq!(
-            stop_primary.evaluate_progress(&half_done, &[], NOW),
-            Progress::Pending
-        );
-        assert_eq!(
-            stop_primary.evaluate_progress(&half_done, &[], HANDOVER_TIMEOUT),
-            Progress::Completed
+            stop_primary.evaluate_once(&half_done, &[], HANDOVER_TIMEOUT),
+            Progress::Done
         );
         let everywhere = build_goal(CommandKind::Stop, &["a", "b"], &before);
         let stopped = build_module_status(&[
             ("a", "STOP", "not_ready", "stopped", "2"),
             ("b", "STOP", "not_ready", "stopped", "2"),
         ]);
-        assert_eq!(
-            everywhere.evaluate_progress(&half_done, &[], NOW),
-            Progress::Pending
-        );
-        assert_eq!(
-            everywhere.evaluate_progress(&stopped, &[], NOW),
-            Progress::Completed
-        );
+        assert_eq!(everywhere.evaluate_once(&half_done, &[], NOW), PENDING);
+        assert_eq!(everywhere.evaluate_once(&stopped, &[], NOW), Progress::Done);
     }
 
     #[test]
@@ -656,24 +519,18 @@ mod tests {
             ("b", "SECOND", "ready", "in_sync", "1"),
         ]);
         let restart = build_goal(CommandKind::Restart, &["a"], &before);
-        assert_eq!(
-            restart.evaluate_progress(&before, &[], NOW),
-            Progress::Pending
-        );
+        assert_eq!(restart.evaluate_once(&before, &[], NOW), PENDING);
         let restarted = build_module_status(&[
             ("a", "PRIM", "ready", "in_sync", "2"),
             ("b", "SECOND", "ready", "in_sync", "1"),
         ]);
-        assert_eq!(
-            restart.evaluate_progress(&restarted, &[], NOW),
-            Progress::Completed
-        );
+        assert_eq!(restart.evaluate_once(&restarted, &[], NOW), Progress::Done);
         let moved = build_module_status(&[
             ("a", "SECOND", "ready", "in_sync", "2"),
             ("b", "PRIM", "ready", "in_sync", "2"),
         ]);
         assert_eq!(
-            restart.evaluate_progress(&moved, &[], NOW),
+            restart.evaluate_once(&moved, &[], NOW),
             Progress::Failed("the restart failed on a, and b took over".into())
         );
     }
@@ -685,25 +542,22 @@ mod tests {
             ("b", "SECOND", "ready", "in_sync", "1"),
         ]);
         let swap = build_goal(CommandKind::Swap, &["a"], &before);
-        assert_eq!(swap.evaluate_progress(&before, &[], NOW), Progress::Pending);
+        assert_eq!(swap.evaluate_once(&before, &[], NOW), PENDING);
         let peer_is_serving = build_module_status(&[
             ("a", "WAIT", "not_ready", "handed_over", "2"),
             ("b", "ALONE", "ready", "alone", "2"),
         ]);
+        assert_eq!(swap.evaluate_once(&peer_is_serving, &[], NOW), PENDING);
         assert_eq!(
-            swap.evaluate_progress(&peer_is_serving, &[], NOW),
-            Progress::Pending
-        );
-        assert_eq!(
-            swap.evaluate_progress(&peer_is_serving, &[], HANDOVER_TIMEOUT),
-            Progress::Completed,
+            swap.evaluate_once(&peer_is_serving, &[], HANDOVER_TIMEOUT),
+            Progress::Done,
             "the other node is serving, which is sufficient after the timeout"
         );
         let done = build_module_status(&[
             ("a", "SECOND", "ready", "in_sync", "3"),
             ("b", "PRIM", "ready", "in_sync", "3"),
         ]);
-        assert_eq!(swap.evaluate_progress(&done, &[], NOW), Progress::Completed);
+        assert_eq!(swap.evaluate_once(&done, &[], NOW), Progress::Done);
         let back = build_module_status(&[
             ("a", "PRIM", "ready", "in_sync", "3"),
             ("b", "SECOND", "ready", "in_sync", "1"),
@@ -713,7 +567,7 @@ mod tests {
             build_log_entry("a", "handover_aborted"),
         ];
         assert_eq!(
-            swap.evaluate_progress(&back, &aborted, NOW),
+            swap.evaluate_once(&back, &aborted, NOW),
             Progress::Failed("given up: the other node is not ready".into())
         );
         // Regression test: the command waited until its timeout after the engine had failed.
@@ -723,14 +577,46 @@ mod tests {
             ReasonCode::StartingApplication,
         ]
         .map(|code| build_log_entry("a", code.into()));
-        assert_eq!(
-            swap.evaluate_progress(&back, &interrupted[..2], NOW),
-            Progress::Pending
-        );
+        assert_eq!(swap.evaluate_once(&back, &interrupted[..2], NOW), PENDING);
         assert!(matches!(
-            swap.evaluate_progress(&back, &interrupted, NOW),
+            swap.evaluate_once(&back, &interrupted, NOW),
             Progress::Failed(_)
         ));
+    }
+
+    /// Regression test: an operation noticed these failures only at its timeout.
+    #[test]
+    fn failed_switchover_is_detected_without_the_log() {
+        let secondary = ("b", "SECOND", "ready", "in_sync", "1");
+        let serving = build_module_status(&[("a", "PRIM", "ready", "in_sync", "1"), secondary]);
+        let stopping = build_module_status(&[("a", "PRIM", "transient", "swap", "2"), secondary]);
+        let mut swap = Goal::for_step(CommandKind::Swap, "a");
+        let mut evaluate = |status: &ModuleStatus| swap.evaluate_progress(status, &[], NOW);
+        assert!(matches!(evaluate(&serving), Progress::Settling(_)));
+        assert!(matches!(evaluate(&stopping), Progress::Working(_)));
+        assert!(matches!(evaluate(&serving), Progress::Failed(_)));
+        let mut retrying = build_module_status(&[
+            ("a", "SECOND", "ready", "in_sync", "3"),
+            ("b", "PRIM", "transient", "exhausted", "3"),
+        ]);
+        retrying.nodes[1].next_attempt = Some("4".into());
+        assert_eq!(evaluate(&retrying), Progress::Failed("b: r".into()));
+    }
+
+    /// Regression test: the command returned before the new primary could switch over again.
+    #[test]
+    fn switchover_waits_until_both_nodes_report_the_sync() {
+        let status = build_module_status(&[
+            ("a", "SECOND", "ready", "in_sync", "2"),
+            ("b", "ALONE", "ready", "alone", "2"),
+        ]);
+        let swap = Goal::for_step(CommandKind::Swap, "a");
+        assert_eq!(swap.evaluate_once(&status, &[], NOW), PENDING);
+        let status = build_module_status(&[
+            ("a", "SECOND", "not_ready", "exhausted", "2"),
+            ("b", "PRIM", "ready", "in_sync", "3"),
+        ]);
+        assert_eq!(swap.evaluate_once(&status, &[], NOW), Progress::Done);
     }
 
     #[test]
@@ -744,25 +630,19 @@ mod tests {
             ("a", "WAIT", "transient", "awaiting_grant", "2"),
             ("b", "STOP", "not_ready", "stopped", "1"),
         ]);
-        assert_eq!(
-            promote.evaluate_progress(&requesting, &[], NOW),
-            Progress::Pending
-        );
+        assert_eq!(promote.evaluate_once(&requesting, &[], NOW), PENDING);
         let refused = build_module_status(&[
             ("a", "WAIT", "not_ready", "refused", "3"),
             ("b", "STOP", "not_ready", "stopped", "1"),
         ]);
         assert_eq!(
-            promote.evaluate_progress(&refused, &[], NOW),
+            promote.evaluate_once(&refused, &[], NOW),
             Progress::Blocked("WAIT on a: r".into())
         );
         let serves = build_module_status(&[
             ("a", "ALONE", "ready", "alone", "4"),
             ("b", "STOP", "not_ready", "stopped", "1"),
         ]);
-        assert_eq!(
-            promote.evaluate_progress(&serves, &[], NOW),
-            Progress::Completed
-        );
+        assert_eq!(promote.evaluate_once(&serves, &[], NOW), Progress::Done);
     }
 }
