@@ -411,7 +411,10 @@ fn run_console_setup(lab: &Arc<Lab>, image: &Path) {
     );
     // As on a server in use, only the first node listens for clients,
     // and that file is not replicated.
-    first.run_shell_command("pg_conftool 15 main set listen_addresses '*'");
+    let listen = "pg_conftool 15 main set listen_addresses";
+    first.run_shell_command(&format!(
+        "{listen} '*'; systemctl restart postgresql@15-main"
+    ));
     // Sends a POST request, or a GET request if `body` is null.
     let call = |path: &str, token: &Value, body: &Value| {
         let (bearer, url) = (
@@ -466,20 +469,41 @@ fn run_console_setup(lab: &Arc<Lab>, image: &Path) {
             "{checked}"
         );
     }
-    (new["dry_run"], new["stop"]) = (json!(false), checked["services"].clone());
+    new["dry_run"] = json!(false);
     assert_eq!(call("modules", &token, &new)["hint"], "nothing was changed");
     first.run_shell_command("pg_isready");
     second.run_shell_command(&format!("groupmod -g {} postgres", group.trim()));
-    let created = call("modules", &token, &new);
-    assert!(
-        created["reason"].is_null() && created["schema"] == 1,
-        "{created}"
-    );
-    pair.nodes.iter().for_each(|node| {
-        drop(node.run_shell_command("! pg_isready && ! systemctl is-enabled postgresql"))
+    let refused = call("modules", &token, &new).to_string();
+    assert!(refused.contains("`understudy protect "), "{refused}");
+    first.run_shell_command("pg_isready && systemctl is-enabled postgresql");
+
+    // The form passes a running service to `protect`, which requires equal settings.
+    second.run_shell_command(&format!("{listen} '*'"));
+    let choices = json!({
+        "units": [checked["services"][0]["unit"]],
+        "name": "pg",
+        "peer": second.name,
+        "address": checked["values"]["address"],
+        "values": checked["values"],
     });
-    first.run_shell_command("understudy promote pg --accept first");
+    let planned = call("protection/plan", &token, &choices);
+    let started = call("protection", &token, &json!({ "confirm": planned["id"] }));
+    assert_eq!(started["module"], "pg", "{started} {planned}");
+    let wait_for_task = |expected_state: &str| {
+        let task = poll_until_some(10 * REACTION_TIMEOUT, || {
+            Some(call("config/task", &token, &Value::Null)["task"].take())
+                .filter(|task| task.is_object() && task["state"] != "running")
+        });
+        let task = task.expect("the change ends");
+        assert_eq!(task["state"], expected_state, "{task}");
+        task.to_string()
+    };
+    wait_for_task("done");
+    for node in &pair.nodes {
+        node.run_shell_command("! systemctl is-enabled postgresql");
+    }
     pair.wait_in_sync(0);
+    second.run_shell_command(&format!("{listen} localhost"));
 
     let build_edit = |key: &str, value: &str| {
         let digest = call("config?module=pg", &token, &Value::Null)["digest"].take();
@@ -491,13 +515,7 @@ fn run_console_setup(lab: &Arc<Lab>, image: &Path) {
         edit["confirm"] = call("config", &token, &edit)["id"].take();
         let started = call("config", &token, &edit);
         assert!(started["reason"].is_null(), "{started}");
-        let task = poll_until_some(10 * REACTION_TIMEOUT, || {
-            Some(call("config/task", &token, &Value::Null)["task"].take())
-                .filter(|task| task.is_object() && task["state"] != "running")
-        });
-        let task = task.expect("the change ends");
-        assert_eq!(task["state"], expected_state, "{task}");
-        task.to_string()
+        wait_for_task(expected_state)
     };
     let set_client_network = |network: &str| drop(set_variable("PG_CLIENTS", network, "done"));
 

@@ -123,8 +123,7 @@ pub enum Request {
     SummarizeLocalData {
         module: String,
     },
-    /// Checks a proposed module on one node. Unless `dry_run` is set, also creates it and stops
-    /// conflicting services. Returns [`setup::ModuleCheckResult`].
+    /// Checks a proposed module on one node. Returns [`setup::ModuleCheckResult`].
     ModulePrepare(setup::NewModule),
     /// Inspects an application, and changes nothing. Returns [`protect::ProtectionPlan`].
     PlanProtection(protect::ProtectRequest),

@@ -86,10 +86,10 @@ pub struct NewModule {
     /// Only checks the module, without creating it.
     #[serde(default)]
     pub dry_run: bool,
-    /// The services that may be stopped and disabled, from the `services` of a dry run. If any
-    /// other service conflicts, nothing is changed.
+    /// Always empty. The frozen format of the control socket has this key.
     #[serde(default)]
-    pub stop: Vec<NodeService>,
+    #[schemars(skip)]
+    pub stop: [(); 0],
 }
 
 /// The result of checking a new module.
@@ -99,8 +99,8 @@ pub struct ModuleCheckResult {
     /// The template values, both given and detected.
     pub values: Values,
     pub findings: Vec<FieldFinding>,
-    /// The services that currently run the application and must be stopped so that the module can
-    /// manage it.
+    /// The services that currently run the application. They prevent the creation, because only
+    /// `protect` takes them over.
     pub services: Vec<NodeService>,
     /// The properties of a node that runs the module, which must be equal on all nodes. They are
     /// exchanged only between daemons.

@@ -73,7 +73,7 @@ impl Systemd {
     }
 
     /// Like [`Systemd::control_units`], for a command that waits for a job or a reload.
-    pub fn control_units_within(
+    fn control_units_within(
         &self,
         verb: &[&str],
         units: &[&str],

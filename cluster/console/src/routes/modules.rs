@@ -181,11 +181,6 @@ pub async fn create_module(
         if new.dry_run {
             return daemon.create_module(new);
         }
-        let services: Vec<String> = new
-            .stop
-            .iter()
-            .map(|service| format!("{} on {}", service.unit, service.node))
-            .collect();
         // Log here, because a module whose creation fails has no log of its own. The values are
         // omitted, because they may be secrets.
         tracing::info!(
@@ -193,7 +188,6 @@ pub async fn create_module(
             %from,
             module = new.name,
             template = new.template,
-            services_to_stop = services.join(", "),
             "module creation requested"
         );
         let (module, command) = (

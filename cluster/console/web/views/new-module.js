@@ -9,7 +9,7 @@ import { findModule, listConditions, state } from "../state.js";
 import { runningTasks, withEvents } from "./activity.js";
 import { conditionBanners, needsAttention } from "./conditions.js";
 import { members } from "./module.js";
-import { protectionForm, protectionProgress } from "./protect.js";
+import { confirmProtection, protectionForm, protectionProgress } from "./protect.js";
 import { commandButton, healthSummary, moduleRegion, remedyButton } from "./summary.js";
 import { card, field, prose, selectField, setupHeading } from "./widgets.js";
 
@@ -24,9 +24,10 @@ const renderFinding = ({ severity, node, text }) =>
 
 /**
  * @param {Api.Template} template
+ * @param {(name: string) => void} onProtect It is called when `protect` begins to take over a running service.
  * @param {Record<string, string>} initial The detected values.
  */
-function moduleForm(template, initial = {}) {
+function moduleForm(template, onProtect, initial = {}) {
   const isDetected = (/** @type {Api.Key} */ key) => key.marker_files.length > 0 || ["node", "nodes"].includes(key.name);
   const isCommon = (/** @type {Api.Key} */ key) => key.required || key.kind === "address" || isDetected(key) || key.name in initial;
   const renderKey = (/** @type {Api.Key} */ key) => h("div", { class: "stack" },
@@ -52,11 +53,13 @@ function moduleForm(template, initial = {}) {
     }
     more.open ||= more.querySelector(".callout") !== null;
     if (errors.length > 0) return [...form.querySelectorAll("input")].find((input) => input.matches("[aria-invalid=true]"))?.focus();
-    confirmAction({ title: t("preview"), label: t("create") }, [
-      findings.map(renderFinding),
-      h("ul", {}, services.map((service) => h("li", {}, h("strong", {}, t("stops", service)))), h("li", {}, t("creates", { name }))),
-    ], async () => {
-      await request("POST /modules", {}, { ...draft, values, stop: services });
+    const units = services.filter(({ node }) => node === state.status?.node).map(({ unit }) => unit);
+    if (units.length > 0 && template.proven) {
+      const peer = values.nodes.split(",").map((node) => node.trim()).find((node) => node !== state.status?.node);
+      return confirmProtection({ units, name, peer, address: values.address, values }, onProtect);
+    }
+    confirmAction({ title: t("preview"), label: t("create") }, [findings.map(renderFinding), h("p", {}, t("creates", { name }))], async () => {
+      await request("POST /modules", {}, { ...draft, values });
       location.hash = buildLink(template.kind === "mirror" ? "setup" : "module", name);
     });
   });
@@ -78,7 +81,7 @@ function applicationChooser(templates, applications) {
   const showProgress = (/** @type {string} */ name) => setContent(chooser, protectionProgress(name));
   const showForm = (/** @type {Api.Application} */ { template: name, values, unit, can_be_protected }) => {
     const template = templates.find((one) => one.name === name);
-    setContent(draft, can_be_protected ? protectionForm({ unit, template }, showProgress) : template && moduleForm(template, values));
+    setContent(draft, can_be_protected ? protectionForm({ unit, template }, showProgress) : template && moduleForm(template, showProgress, values));
     draft.querySelector("input")?.focus();
   };
   const choice = (/** @type {Api.Application} */ application, { template, values, unit } = application) => h("button",
@@ -86,7 +89,7 @@ function applicationChooser(templates, applications) {
     h("strong", {}, template ?? unit),
     h("small", {}, Object.values(values)[0] ?? (template ? unit : t("systemd_service"))));
   const selectTemplate = (/** @type {{ target: HTMLSelectElement }} */ { target }) => {
-    setContent(draft, templates.filter(({ name }) => name === target.value).map((template) => moduleForm(template)));
+    setContent(draft, templates.filter(({ name }) => name === target.value).map((template) => moduleForm(template, showProgress)));
   };
   const chooser = h("div", { class: "region" },
     card(t("detected_applications"),

@@ -38,6 +38,22 @@ const renderPlan = ({ task, notes, warnings, doubts, problems, interruption }) =
 ];
 
 /**
+ * Shows the plan for `choices`, and starts the operation if the user confirms it.
+ * @param {Api.Operations["POST /protection/plan"]["input"]} choices
+ * @param {(name: string) => void} onStart It receives the name of the module.
+ */
+export async function confirmProtection(choices, onStart) {
+  const { id, plan } = await request("POST /protection/plan", {}, choices);
+  const title = t("protect_title", { name: plan.task.module });
+  if (!plan.changed) return openDialog(title, h("p", {}, t("already_protected")), dialogButtons());
+  if (plan.problems.length > 0) return openDialog(title, renderPlan(plan), dialogButtons());
+  confirmAction({ title, label: t("protect") }, renderPlan(plan), async () => {
+    const { module } = await request("POST /protection", {}, { confirm: id });
+    onStart(module);
+  });
+}
+
+/**
  * Returns the form that plans the protection of an application.
  * @param {{ unit?: string | null, template?: Api.Template }} detected
  * @param {(name: string) => void} onStart It receives the name of the module.
@@ -45,7 +61,7 @@ const renderPlan = ({ task, notes, warnings, doubts, problems, interruption }) =
 export function protectionForm({ unit, template }, onStart) {
   const submit = onSubmit(async ({ units, name, address, directories, local_paths, hostname, ...keys }) => {
     const values = Object.entries(keys).filter(([, value]) => value).map(([key, value]) => [key.slice(KEY_PREFIX.length), value]);
-    const { id, plan } = await request("POST /protection/plan", {}, {
+    await confirmProtection({
       units: splitWords(units),
       name: name || null,
       address: address || null,
@@ -53,14 +69,7 @@ export function protectionForm({ unit, template }, onStart) {
       local_paths: splitPaths(local_paths),
       hostname: hostname || null,
       values: Object.fromEntries(values),
-    });
-    const title = t("protect_title", { name: plan.task.module });
-    if (!plan.changed) return openDialog(title, h("p", {}, t("already_protected")), dialogButtons());
-    if (plan.problems.length > 0) return openDialog(title, renderPlan(plan), dialogButtons());
-    confirmAction({ title, label: t("protect") }, renderPlan(plan), async () => {
-      const { module } = await request("POST /protection", {}, { confirm: id });
-      onStart(module);
-    });
+    }, onStart);
   });
   const optional = (/** @type {string} */ name, placeholder = t("detected")) => ({ name, required: false, placeholder });
   const keys = template?.keys.filter(({ name }) => !AUTOMATIC_KEYS.includes(name)) ?? [];

@@ -1,10 +1,11 @@
 //! Creates a module from a template in one request. Every node validates it before it is written
-//! anywhere, because a browser cannot correct a file afterwards.
+//! anywhere, because a browser cannot correct a file afterwards. Only `protect` takes over
+//! running units, so they are reported here, and prevent the creation.
 
 use super::{build_refusal_failure, build_usage_failure, config, trial};
 use crate::daemon::node::{LocalConfig, Node};
 use crate::daemon::requests::operator;
-use crate::module::systemd::{Systemd, SystemdError};
+use crate::module::systemd::Systemd;
 use cluster_api::apply::{ApplyTask, Purpose, Source};
 use cluster_api::health::describe_drift;
 use cluster_api::operation::{Intent, Task};
@@ -13,7 +14,7 @@ use cluster_api::{Request, SCHEMA};
 use cluster_config::check::{Severity, check_module};
 use cluster_config::compare::list_differences_between_nodes;
 use cluster_config::create::{detect_template_values, validate_module_name, write_module};
-use cluster_config::load::{MODULE_FILE, MODULES_DIR, load_module, load_module_from_text};
+use cluster_config::load::{MODULE_FILE, MODULES_DIR, load_module_from_text};
 use cluster_config::templates::{self, Template, Values};
 use cluster_config::{Module, Problem};
 use fsrepl::engine::control;
@@ -27,16 +28,14 @@ use std::time::Duration;
 
 const FAILED_OPERATION: &str = "cannot create the module";
 /// The time for putting a new module into effect, which starts no application.
-const APPLY_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(30);
-/// The timeout for stopping a service. It is shorter than the calling node's request timeout.
-const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn template_error_to_failure(err: templates::Error) -> Failure {
     build_usage_failure(FAILED_OPERATION, err.to_string(), "")
 }
 
-/// Validates the module on all nodes. Unless this is a dry run, writes it, applies it on the other
-/// nodes, and only then stops conflicting services.
+/// Validates the module on all nodes. Unless this is a dry run, writes it, and applies it on the
+/// other nodes.
 pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheckResult, Failure> {
     // Serialise creations, because two modules that are valid on their own may conflict.
     static CREATE_LOCK: Mutex<()> = Mutex::new(());
@@ -129,16 +128,14 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
             "nothing was changed",
         ));
     }
-    if let Some(NodeService { node, unit }) = report
-        .services
-        .iter()
-        .find(|service| !new.stop.contains(service))
-    {
+    if let Some(NodeService { node, unit }) = report.services.first() {
         return Err(build_refusal_failure(
             FAILED_OPERATION,
             format!("{unit} is running on {node}"),
-            "the module must start this service itself, so repeat the check of the module's \
-             settings and confirm that the service may be stopped; nothing was changed",
+            &format!(
+                "take it over with `understudy protect {unit}` there or, if its template is \
+                 untested, run `systemctl disable --now {unit}` on every node first"
+            ),
         ));
     }
     write_module(&node.config.dir.join(MODULES_DIR).join(&new.name), &files)?;
@@ -152,52 +149,22 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
     };
     super::coordinator::run_to_completion(node, &intent).map_err(|failure| Failure {
         hint: format!(
-            "no service was stopped; unless the change was rolled back, the module's files are on \
-             {}, so run `understudy config apply` there",
+            "unless the change was rolled back, the module's files are on {}, so run \
+             `understudy config apply` there",
             node.name()
         ),
-        ..failure
-    })?;
-    // Stop the services concurrently, because the browser's connection would time out otherwise.
-    let stop = Request::ModulePrepare(new);
-    let stopped = std::thread::scope(|threads| {
-        let workers: Vec<_> = node
-            .config
-            .cluster
-            .nodes
-            .iter()
-            .map(|member| {
-                threads.spawn(|| operator::execute_request_on_node(node, member.id, &stop))
-            })
-            .collect();
-        workers.into_iter().try_for_each(|workers| {
-            workers
-                .join()
-                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-                .map(drop)
-        })
-    });
-    let advice = "the module was created, but the application may be down. Stop its original \
-         service on every node, then choose the initial data on the module's page to start the \
-         module";
-    stopped.map_err(|failure| Failure {
-        hint: advice.into(),
         ..failure
     })?;
     Ok(report)
 }
 
-/// Handles [`Request::ModulePrepare`] on this node. A dry run validates the new module; otherwise
-/// the application's existing services are stopped.
+/// Handles [`Request::ModulePrepare`]: validates the new module on this node.
 pub fn prepare_module_on_node(
     config: &LocalConfig,
     new: &NewModule,
 ) -> Result<ModuleCheckResult, Failure> {
     validate_module_name(&new.name)?;
     let template = templates::find_template(&new.template).map_err(template_error_to_failure)?;
-    if !new.dry_run {
-        return disable_application_services(config, template, new);
-    }
     if config.dir.join(MODULES_DIR).join(&new.name).exists() {
         return Err(build_refusal_failure(
             FAILED_OPERATION,
@@ -221,50 +188,6 @@ pub fn prepare_module_on_node(
         drift_values: drift_values.unwrap_or_default(),
         ..validate_module_on_node(config, template, new, loaded)
     })
-}
-
-/// Disables the application's own services, because the module starts the application from now on.
-fn disable_application_services(
-    config: &LocalConfig,
-    template: &Template,
-    new: &NewModule,
-) -> Result<ModuleCheckResult, Failure> {
-    let checked = validate_module_on_node(
-        config,
-        template,
-        new,
-        load_module(&config.dir, &new.name, &config.cluster),
-    );
-    let failed = |unit: &str, err: SystemdError| {
-        build_refusal_failure(
-            format!("cannot stop {unit} on {}", config.node_name()),
-            err.to_string(),
-            "",
-        )
-    };
-    // Disable the distribution's main unit, but do not stop it: on Debian, stopping it would stop
-    // all instances of the application.
-    if let Some(unit) = find_enabled_unit(template).filter(|_| checked.facts.is_some()) {
-        run_systemctl(&["disable"], &unit).map_err(|err| failed(&unit, err))?;
-    }
-    for NodeService { unit, .. } in checked
-        .services
-        .iter()
-        .filter(|service| new.stop.contains(service))
-    {
-        tracing::info!(
-            unit,
-            module = new.name,
-            "stopping and disabling the unit: the module starts the application from now on"
-        );
-        run_systemctl(&["disable", "--now"], unit).map_err(|err| failed(unit, err))?;
-    }
-    Ok(checked)
-}
-
-fn run_systemctl(verb: &[&str], unit: &str) -> Result<(), SystemdError> {
-    let systemd = Systemd::detect().ok_or(SystemdError::NotRunning)?;
-    Ok(systemd.control_units_within(verb, &[unit], STOP_TIMEOUT)?)
 }
 
 /// Returns the systemd unit that the distribution provides for the application if it is enabled,
@@ -337,9 +260,9 @@ fn validate_module_on_node(
         add(
             Severity::Warning,
             format!(
-                "{unit} will be disabled, so it will no longer start any instance of the \
-                 application at boot; if this node has other instances, enable their units \
-                 individually"
+                "{unit} will be disabled when the module first starts here, so it will no longer \
+                 start any instance of the application at boot; if this node has other instances, \
+                 enable their units individually"
             ),
         );
     }
