@@ -9,6 +9,7 @@
 //! - [`notify`]: the delivery of notifications;
 //! - [`engine`]: the data plane's processes;
 //! - [`module`]: a module's application, checks and log;
+//! - [`protect`]: inspects a running application, and plans its module;
 //! - [`io_queue`]: file I/O that must not block its caller;
 //! - [`support`]: the files of a support bundle;
 //! - [`daemon`]: the I/O shell around all of these.
@@ -22,6 +23,7 @@ pub mod io_queue;
 pub mod module;
 pub mod net;
 pub mod notify;
+pub mod protect;
 pub mod redaction;
 mod shared_value;
 mod state_file;

@@ -352,6 +352,22 @@ fn api_crate_performs_no_io() {
 }
 
 #[test]
+fn planner_of_protect_performs_no_io() {
+    let source = read_sources()
+        .into_iter()
+        .find(|source| source.crate_name == "cluster");
+    let mut modules = source.expect("the crate exists").modules;
+    modules.retain(|module, _| module.join("/").starts_with("protect/plan"));
+    assert!(!modules.is_empty());
+    let lookups = "canonicalize( exists( find_by_id( find_id( is_dir( is_file( metadata(";
+    for (module, text) in modules {
+        for word in IMPURE.into_iter().chain(lookups.split(' ')) {
+            assert!(!text.contains(word), "{} uses {word}", module.join("/"));
+        }
+    }
+}
+
+#[test]
 fn dependency_cycle_is_detected() {
     let module = |name: &str, text: &str| (vec![name.to_owned()], text.to_owned());
     let modules = [

@@ -3,7 +3,6 @@
 use crate::DataSummary;
 use cluster_config::check::ConfigFinding;
 use cluster_config::compare::NodeFacts;
-pub use cluster_config::import::unit::ProposedDirectory;
 use cluster_config::templates::Values;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -60,6 +59,17 @@ pub struct PlanProblem {
     pub text: String,
     /// The lines of a shell script that corrects it, if there is one.
     pub commands: Vec<String>,
+}
+
+/// A directory that a new module replicates.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct ProposedDirectory {
+    pub path: PathBuf,
+    /// The reasons for the choice.
+    pub reason: String,
+    /// False if only the behaviour of the application suggests it, so that an operator
+    /// must confirm it.
+    pub is_declared: bool,
 }
 
 /// The intent of `protect`.

@@ -5,7 +5,7 @@ pub use cluster::daemon::http::web::protocol::Credentials;
 
 use crate::login::AuthenticatedUser;
 use crate::users::Role;
-use cluster::module::discovery::Application;
+use cluster::protect::discovery::Application;
 use cluster_api::events::Entry;
 use cluster_api::protect::ProtectionPlan;
 use cluster_api::{SupportBundle, status};

@@ -1,7 +1,7 @@
 //! Examines whether this node has the accounts, units and programs that a module needs.
 
 use super::systemd::{Systemd, SystemdError};
-use super::unit_inspection::query_units_and_members;
+use super::units::query_units_and_members;
 use cluster_config::check::find_executable_problem;
 use cluster_config::{Launch, Module};
 use std::collections::{BTreeMap, BTreeSet};

@@ -13,9 +13,9 @@
 pub mod application;
 pub mod audit;
 pub mod checks;
-pub mod discovery;
 pub mod events;
 pub mod hostname;
+pub mod initial_source;
 pub mod installation;
 pub mod limits;
 pub mod output;
@@ -27,7 +27,7 @@ pub mod systemd;
 #[cfg(test)]
 mod test_script;
 pub mod unit_guard;
-pub mod unit_inspection;
+pub mod unit_properties;
 pub mod units;
 use cluster_config::lookup::may_exist;
 use std::collections::BTreeMap;

@@ -7,7 +7,7 @@
 
 use super::limits;
 use super::process::{CommandError, CommandSpec, summarize_output};
-use cluster_config::import::unit::Unit;
+use super::unit_properties::Unit;
 use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -12,6 +12,7 @@ use super::limits;
 use super::output::{OutputLine, OutputSink, OutputSource, log_message};
 use super::process::CommandSpec;
 use super::systemd::{DAEMON_UNIT, Systemd, SystemdError, UnitState};
+use super::unit_properties::{PROPERTIES, Unit};
 use cluster_config::{Check, CheckKind, FailurePolicy};
 use crossbeam::channel::{Receiver, RecvTimeoutError};
 use fsrepl::os::process::signal_session;
@@ -474,6 +475,18 @@ impl Units {
         }
         UnitError::Failed(format!("unit {name} {predicate}"))
     }
+}
+
+/// Returns the properties of the `listed` units, followed by those of their members.
+pub fn query_units_and_members(
+    systemd: &Systemd,
+    listed: &[String],
+) -> Result<Vec<Unit>, SystemdError> {
+    let states = UnitStates::query(systemd, listed)?;
+    systemd.query_properties(
+        &Vec::from_iter(states.iter().map(|unit| &*unit.name)),
+        PROPERTIES,
+    )
 }
 
 #[cfg(test)]

@@ -3,8 +3,10 @@
 use crate::Target;
 use crate::input::{join_records, split_records};
 use crate::sandbox::Scratch;
+use cluster::module::unit_properties::Unit;
+use cluster::protect::facts::Facts;
+use cluster::protect::plan::{Options, propose_module};
 use cluster_config::Problem;
-use cluster_config::import::unit::{self, ApplicationFacts, Evidence, Unit};
 use cluster_config::import::{self, Import, ImportContext, Source, keepalived, safekit};
 use cluster_config::push::{self, FileImage};
 use cluster_config::templates::{self, RenderedFile};
@@ -263,7 +265,7 @@ fn build_safekit_seeds() -> Vec<Vec<u8>> {
     ]
 }
 
-/// Fuzzes the systemd unit importer. The input is the output of `systemctl show`.
+/// Fuzzes the planner of `protect`. The input is the output of `systemctl show`.
 fn fuzz_systemd_unit_import(input: &[u8]) -> bool {
     let unit = Unit::parse(&String::from_utf8_lossy(input));
     let declared = [
@@ -273,20 +275,18 @@ fn fuzz_systemd_unit_import(input: &[u8]) -> bool {
     .concat();
     let paths = declared
         .iter()
-        .map(|path| unit.translate_to_host_path(path));
-    let evidence = paths
-        .filter(|path| unit::is_printable_path(path))
-        .map(|path| (path, Evidence::Declared));
-    let facts = ApplicationFacts {
-        evidence: evidence.collect(),
+        .map(|path| (path.clone(), unit.translate_to_host_path(path)));
+    let facts = Facts {
+        named_directories: paths.collect(),
+        listed: vec![unit.name().to_owned()],
         units: vec![unit],
-        ..ApplicationFacts::default()
+        ..Facts::default()
     };
-    let options = unit::Options {
+    let options = Options {
         nodes: ["node1", "node2"].map(str::to_owned),
-        ..unit::Options::default()
+        ..Options::default()
     };
-    let Ok(proposal) = unit::propose_module(&facts, &options, |_| unit::Contents::default()) else {
+    let Ok(proposal) = propose_module(&facts, &options) else {
         return false;
     };
     assert_generated_module_is_valid(&[RenderedFile {

@@ -9,7 +9,6 @@ pub mod keepalived;
 pub mod safekit;
 #[cfg(test)]
 mod tests;
-pub mod unit;
 
 use crate::ModuleKind;
 use crate::access::LocalAccess;

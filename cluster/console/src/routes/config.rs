@@ -12,7 +12,7 @@ use crate::change::{self, Confirmation};
 use crate::response::HttpFailure;
 use crate::router::Call;
 use cluster::daemon::console::DaemonHandle;
-use cluster::module::discovery::discover_applications;
+use cluster::protect::discovery::discover_applications;
 use cluster::redaction::mask_failure;
 use cluster_api::SCHEMA;
 use cluster_api::protect::ProtectRequest;

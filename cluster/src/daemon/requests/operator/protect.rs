@@ -1,10 +1,6 @@
-//! Plans `understudy protect` and `understudy unprotect`, and performs their steps on this node
-//! (ADR 130).
+//! Handles the requests of `understudy protect` and `understudy unprotect`, and performs their
+//! steps on this node. The planner is in [`crate::protect`].
 
-use super::first_start::{
-    check_initial_sync_source_for_likely_mistake, describe_source_problem, is_clearly_older,
-    lacks_space_for_copy,
-};
 use super::{
     build_refusal_failure, build_usage_failure, config, execute_request_on_node, find_module,
     find_node, locks,
@@ -12,36 +8,30 @@ use super::{
 use crate::daemon::node::Node;
 use crate::module::hostname::read_hostname;
 use crate::module::systemd::{Systemd, SystemdError};
-use crate::module::unit_inspection::{
-    InspectionError, inspect_application, resolve_units, scan_directory,
-};
 use crate::module::units::UnitStates;
-use cluster_api::codes::SourceProblem;
+use crate::protect::inspect::{
+    InspectionError, inspect_application, resolve_units, scan_proposed_directories,
+};
+use crate::protect::plan::{
+    NO_HOSTNAME, Options, Refusal, build_plan, find_matching_template, propose_module,
+};
 use cluster_api::operation::{OperationKind, Scope};
 use cluster_api::protect::{
-    PlanProblem, ProtectRequest, ProtectTask, ProtectionPlan, TrialReport, TrialRequest,
-    UnitAction, UnitReport, UnprotectTask,
+    ProtectRequest, ProtectionPlan, TrialReport, TrialRequest, UnitAction, UnitReport,
+    UnprotectTask,
 };
 use cluster_api::{Request, SCHEMA};
-use cluster_config::check::{Severity, find_local_prefix_length};
+use cluster_config::check::find_local_prefix_length;
 use cluster_config::create::{detect_template_values, validate_module_name};
-use cluster_config::import::unit::{
-    ApplicationFacts, NO_HOSTNAME, Options, find_matching_template, propose_module,
-};
 use cluster_config::load::MODULES_DIR;
 use cluster_config::templates::find_template;
 use fsrepl::engine::control::decode_response;
-use fsrepl_types::report::{Failure, FailureKind, format_bytes};
-use std::collections::BTreeSet;
+use fsrepl_types::report::{Failure, FailureKind};
 use std::fs;
 use std::net::IpAddr;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
-
-/// The number of differing files that a plan names.
-const MAX_NAMED_FILES: usize = 10;
 
 /// Inspects an application on this node and its installation on the peer. Changes nothing.
 pub fn plan_protection(
@@ -52,12 +42,12 @@ pub fn plan_protection(
     let fail = |err: InspectionError| build_usage_failure(&title, err.to_string(), err.hint());
     let systemd = Systemd::detect().ok_or_else(|| fail(SystemdError::NotRunning.into()))?;
     let units = resolve_units(&systemd, &request.units).map_err(fail)?;
-    let mut plan = ProtectionPlan {
-        schema: SCHEMA,
-        ..ProtectionPlan::default()
-    };
     if let Some(module) = find_protecting_module(node, &units, &title)? {
         require_same_choices(&find_module(node, &module)?.module, request, &title)?;
+        let mut plan = ProtectionPlan {
+            schema: SCHEMA,
+            ..ProtectionPlan::default()
+        };
         plan.task.module = module;
         return Ok(plan);
     }
@@ -68,45 +58,24 @@ pub fn plan_protection(
         &Scope::for_cluster(OperationKind::Apply),
         &title,
     )?;
-    let mut options = build_options(node, request, &title)?;
+    let mut options = build_options(node, module, request, &title)?;
     config::require_equal_config(node, &title)?;
-    let facts = inspect_application(&systemd, &units).map_err(fail)?;
-    if let Some(template) = find_matching_template(facts.all_units()) {
+    let mut facts = inspect_application(&systemd, &units).map_err(fail)?;
+    if let Some(template) = find_matching_template(&facts.units) {
         options
             .values
             .insert("nodes".into(), options.nodes.join(","));
         detect_template_values(template, &mut options.values, &node.config.dir)?;
-        plan.template = Some(template.name.to_owned());
     }
-    let proposal = propose_module(&facts, &options, |path| {
-        scan_directory(path, &facts.hostname)
-    })
-    .map_err(|refusal| build_usage_failure(&title, refusal.to_string(), &refusal.hint()))?;
+    let refuse = |err: Refusal| build_usage_failure(&title, err.to_string(), &err.hint());
+    scan_proposed_directories(&mut facts, &options).map_err(refuse)?;
     let trial = TrialRequest {
-        module: module.clone(),
-        text: proposal.text.clone(),
-        units: units.clone(),
-    };
-    let reports = try_on_nodes(node, &options.nodes, trial)?;
-    let [local, peer] = options.nodes;
-    plan.changed = true;
-    plan.interruption = describe_interruption(&facts, request.skips_test);
-    plan.notes = proposal.notes;
-    plan.doubts = proposal.doubts;
-    plan.warnings = proposal.warnings;
-    plan.task = ProtectTask {
-        module,
-        text: proposal.text,
-        node: local,
-        peer,
+        module: options.name.clone(),
+        text: propose_module(&facts, &options).map_err(refuse)?.text,
         units,
-        directories: proposal.directories,
-        skips_test: request.skips_test,
     };
-    assess_application(&mut plan, &facts);
-    assess_nodes(&mut plan, &reports);
-    assess_data(&mut plan, &reports, request.replace.as_deref());
-    Ok(plan)
+    let trials = try_on_nodes(node, &options.nodes, trial)?;
+    build_plan(&facts, &trials, &options).map_err(refuse)
 }
 
 /// Returns the module that runs all `units`, or fails if one runs only some of them.
@@ -218,7 +187,12 @@ fn choose_name(
     }
 }
 
-fn build_options(node: &Node, request: &ProtectRequest, title: &str) -> Result<Options, Failure> {
+fn build_options(
+    node: &Node,
+    name: String,
+    request: &ProtectRequest,
+    title: &str,
+) -> Result<Options, Failure> {
     let refuse = |reason: String, hint: &str| build_usage_failure(title, reason, hint);
     let others = Vec::from_iter(
         node.config
@@ -278,6 +252,7 @@ fn build_options(node: &Node, request: &ProtectRequest, title: &str) -> Result<O
         })
     };
     Ok(Options {
+        name,
         nodes: [node.name().to_owned(), peer.clone()],
         address: address.transpose()?,
         directories: request
@@ -288,6 +263,8 @@ fn build_options(node: &Node, request: &ProtectRequest, title: &str) -> Result<O
         local_paths: request.local_paths.clone(),
         hostname: request.hostname.clone(),
         values: request.values.clone(),
+        replaces_peer: request.replace.is_some(),
+        skips_test: request.skips_test,
     })
 }
 
@@ -311,161 +288,6 @@ fn try_on_nodes(
             .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         Ok([local?, remote?])
     })
-}
-
-/// Returns the names of the settings that differ between the nodes.
-fn list_differences([local, peer]: &[TrialReport; 2]) -> impl Iterator<Item = &str> {
-    let names = BTreeSet::from_iter(local.drift_values.keys().chain(peer.drift_values.keys()));
-    let differing = names
-        .into_iter()
-        .filter(|name| local.drift_values.get(*name) != peer.drift_values.get(*name));
-    differing.map(String::as_str)
-}
-
-fn describe_interruption(facts: &ApplicationFacts, skips_test: bool) -> String {
-    let durations = facts.all_units().filter_map(|unit| {
-        let started = unit.parse_timestamp("InactiveExitTimestampMonotonic")?;
-        unit.parse_timestamp("ActiveEnterTimestampMonotonic")?
-            .checked_sub(started)
-    });
-    let seconds = durations.sum::<Duration>().as_secs() + 1;
-    let count = match skips_test {
-        true => "once",
-        false => "three times: for the takeover, and for a test switchover and back",
-    };
-    format!(
-        "The application stops and starts {count}. Its last start took up to {seconds} s. It keeps \
-         running during the first copy."
-    )
-}
-
-fn add_problem(plan: &mut ProtectionPlan, text: String) {
-    plan.problems.push(PlanProblem {
-        text,
-        commands: Vec::new(),
-    });
-}
-
-fn assess_application(plan: &mut ProtectionPlan, facts: &ApplicationFacts) {
-    let node = &plan.task.node;
-    if !facts.units.iter().any(|unit| unit.is_in_use()) {
-        let text = format!(
-            "The application is not running on {node}, so it cannot be inspected. Start it, \
-             or run the command on the node where it runs."
-        );
-        add_problem(plan, text);
-    }
-}
-
-fn assess_nodes(plan: &mut ProtectionPlan, reports: &[TrialReport; 2]) {
-    let names = [plan.task.node.clone(), plan.task.peer.clone()];
-    for (name, report) in names.iter().zip(reports) {
-        for finding in &report.findings {
-            let separator = if finding.hint.is_empty() { "" } else { "; " };
-            let text = format!("On {name}, {}{separator}{}.", finding.text, finding.hint);
-            match finding.severity {
-                Severity::Error => add_problem(plan, text),
-                Severity::Warning | Severity::Note => plan.warnings.push(text),
-            }
-        }
-    }
-    // The other differences would only be consequences of a missing installation.
-    if !plan.problems.is_empty() {
-        return;
-    }
-    if let Some(found) = reports[0]
-        .facts
-        .compare_owners(&plan.task.module, &reports[1].facts)
-    {
-        plan.problems.push(PlanProblem {
-            text: format!(
-                "The owners of the data differ: {}. To align them, {}:",
-                found.text, found.instruction
-            ),
-            commands: found.commands,
-        });
-    }
-    let (mut files, others): (Vec<_>, Vec<_>) =
-        list_differences(reports).partition(|name| name.starts_with('/'));
-    if !others.is_empty() {
-        plan.warnings.push(format!(
-            "The nodes differ in {}, which the status will report.",
-            others.join(", ")
-        ));
-    }
-    if !files.is_empty() {
-        let more = match files.split_off(MAX_NAMED_FILES.min(files.len())).len() {
-            0 => String::new(),
-            count => format!(" and {count} more"),
-        };
-        let text = format!(
-            "The application would behave differently on {}, because the nodes differ in {}{more}. \
-             Make each equal, replicate its directory with --directory, \
-             or accept the difference with --local.",
-            names[1],
-            files.join(", ")
-        );
-        add_problem(plan, text);
-    }
-}
-
-fn assess_data(
-    plan: &mut ProtectionPlan,
-    [local, other]: &[TrialReport; 2],
-    replace: Option<&str>,
-) {
-    let (node, peer) = (plan.task.node.clone(), plan.task.peer.clone());
-    for path in &local.data.missing {
-        add_problem(
-            plan,
-            format!("{} does not exist on {node}.", path.display()),
-        );
-    }
-    let describe = |report: &TrialReport| {
-        let bound = if report.data.complete {
-            ""
-        } else {
-            "more than "
-        };
-        let noun = if report.data.files == 1 {
-            "file"
-        } else {
-            "files"
-        };
-        format!(
-            "{bound}{} {noun} ({})",
-            report.data.files,
-            format_bytes(report.data.bytes)
-        )
-    };
-    plan.notes.push(format!(
-        "{node} has {} in these directories, which are copied to {peer}.",
-        describe(local)
-    ));
-    // Its instance may still write files when it is stopped.
-    plan.notes.push(format!(
-        "{peer} now has {} there. Those that differ are preserved as a conflict copy.",
-        describe(other)
-    ));
-    if lacks_space_for_copy(&local.data, &other.data) {
-        add_problem(
-            plan,
-            describe_source_problem(SourceProblem::NoSpace, &node, &peer) + ".",
-        );
-    }
-    let problem = check_initial_sync_source_for_likely_mistake(&local.data, &other.data);
-    match problem.filter(|problem| *problem != SourceProblem::NoSpace) {
-        _ if replace.is_some() => {}
-        Some(problem) => plan.doubts.push(format!(
-            "The source may be the wrong node, because {}. Confirm it with `--replace {peer}`.",
-            describe_source_problem(problem, &node, &peer)
-        )),
-        None if is_clearly_older(&local.data, &other.data) => plan.warnings.push(format!(
-            "{peer} has less data than {node}, but has changed it more recently. That is normal \
-             after an installation. If clients use {peer}, run the command there instead."
-        )),
-        None => {}
-    }
 }
 
 /// Checks that this node can give `module` back to systemd. The operation checks the replicas under

@@ -1,29 +1,19 @@
-//! Proposes a module for an application that runs under systemd (`understudy protect`, ADR 130).
-//!
-//! This module performs no I/O; `cluster::module::unit_inspection` inspects the machine.
+//! Composes the `module.toml` of an application, and explains it.
 
-mod directories;
-mod facts;
-mod paths;
-#[cfg(test)]
-mod tests;
-
-pub use directories::ProposedDirectory;
-pub use facts::{
-    ApplicationFacts, Contents, Evidence, PROPERTIES, Port, Reach, Unit, is_printable_path,
-    is_system_unit,
-};
-pub use paths::{PathClass, classify_path, may_be_replicated};
-
-use crate::accounts::{Account, AccountKind};
-use crate::templates::{self, Template, Values, all_templates, render_template};
+use super::paths::may_be_replicated;
+use super::profile::{Contents, Profile};
+use super::scope::find_matching_template;
+use super::{NO_HOSTNAME, Options, Proposal, Refusal, directories};
+use crate::module::unit_properties::Unit;
+use crate::protect::facts::{Port, Reach};
+use cluster_api::protect::ProposedDirectory;
+use cluster_config::accounts::{Account, AccountKind};
+use cluster_config::templates::{Template, render_template};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use toml_edit::{Array, ArrayOfTables, DocumentMut, Item, Table, value};
 
-/// The value of [`Options::hostname`] that declines a host name.
-pub const NO_HOSTNAME: &str = "none";
 /// The minimum start timeout. systemd does not know how long an application takes to become ready.
 const MIN_START_TIMEOUT: Duration = Duration::from_secs(300);
 /// The longest time that the stop of one unit is given, because a failover must not wait forever.
@@ -33,124 +23,29 @@ const STOP_TIMEOUT_MARGIN: Duration = Duration::from_secs(10);
 /// The programs whose units only control a container.
 const CONTAINER_ENGINES: &str = "docker docker-compose lxc-start nerdctl podman systemd-nspawn";
 
-/// The operator's choices.
-#[derive(Clone, Debug, Default)]
-pub struct Options {
-    /// The two nodes, beginning with the one on which the application runs.
-    pub nodes: [String; 2],
-    /// The virtual IP, with its prefix length.
-    pub address: Option<String>,
-    pub directories: Vec<PathBuf>,
-    pub local_paths: Vec<PathBuf>,
-    /// A host name, or [`NO_HOSTNAME`]. If absent, the data decides.
-    pub hostname: Option<String>,
-    /// The values of the template's keys.
-    pub values: Values,
-}
-
-/// A proposed module, with explanations.
-#[derive(Debug, Default)]
-pub struct Proposal {
-    /// The text of `module.toml`.
-    pub text: String,
-    pub directories: Vec<ProposedDirectory>,
-    /// Further decisions, as sentences.
-    pub notes: Vec<String>,
-    /// The points that the operator should check, as sentences.
-    pub warnings: Vec<String>,
-    /// The undeclared directories and the data that would stay behind, as sentences. The operator
-    /// must decide.
-    pub doubts: Vec<String>,
-}
-
-/// The reason why no module can be proposed.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
-    #[error("{0} runs in a container, whose files cannot be identified from the host")]
-    Container(String),
-    #[error("no directory in which it keeps data was found")]
-    NoData,
-    #[error("{} belongs to the node, and cannot move with an application", .0.display())]
-    SystemDirectory(PathBuf),
-    #[error("its template, {0}, has not been tested with the application")]
-    UnprovenTemplate(&'static str),
-    #[error("it has no template, so --set does not apply")]
-    NoTemplate,
-    #[error(
-        "{0} listens only on the loopback address, so clients could not reach it at the virtual IP"
-    )]
-    Unreachable(String),
-    #[error(transparent)]
-    Template(#[from] templates::Error),
-}
-
-impl Refusal {
-    /// Returns the next step for the operator.
-    pub fn hint(&self) -> String {
-        match self {
-            Refusal::Container(_) => {
-                "use a template for containers; see `understudy module templates`".into()
-            }
-            Refusal::NoData => "name it with --directory DIR; if the application has no data, see \
-                 `understudy module templates farm`"
-                .into(),
-            Refusal::SystemDirectory(_) => "name only the application's own directories".into(),
-            Refusal::UnprovenTemplate(name) => {
-                format!("run `understudy module create NAME --from {name}`, and read its README")
-            }
-            Refusal::Unreachable(_) => {
-                "change that on both nodes, or see `understudy module templates` for a \
-                 setting such as `--set clients=NETWORK`"
-                    .into()
-            }
-            Refusal::NoTemplate => "omit it".into(),
-            Refusal::Template(_) => String::new(),
-        }
-    }
-}
-
-/// Returns the template of the first unit that has one. Only a mirror can take over an application.
-pub fn find_matching_template<'a>(
-    units: impl IntoIterator<Item = &'a Unit>,
-) -> Option<&'static Template> {
-    let mirrors = || {
-        all_templates()
-            .iter()
-            .filter(|template| template.kind == crate::ModuleKind::Mirror)
-    };
-    units
-        .into_iter()
-        .find_map(|unit| mirrors().find(|template| template.has_service(unit.name())))
-}
-
-/// Proposes a module. `scan` walks through a directory.
-pub fn propose_module(
-    facts: &ApplicationFacts,
-    options: &Options,
-    scan: impl Fn(&Path) -> Contents,
-) -> Result<Proposal, Refusal> {
-    let container = facts
+pub(super) fn build_proposal(profile: &Profile, options: &Options) -> Result<Proposal, Refusal> {
+    let container = profile
         .all_units()
-        .find(|unit| facts.is_confined || is_container(unit));
+        .find(|unit| profile.is_confined || is_container(unit));
     if let Some(unit) = container {
         return Err(Refusal::Container(unit.name().to_owned()));
     }
-    let template = find_matching_template(facts.all_units());
+    let template = find_matching_template(profile.all_units());
     let mut module = match template {
         Some(template) => render_from_template(template, options)?,
         None if options.values.is_empty() => build_generic_module(options),
         None => return Err(Refusal::NoTemplate),
     };
     let mut proposal = Proposal::default();
-    add_replicated_directories(&mut module, facts, options, &mut proposal)?;
+    add_replicated_directories(&mut module, profile, options, &mut proposal)?;
     let contents = Vec::from_iter(
         proposal
             .directories
             .iter()
-            .map(|directory| scan(&directory.path)),
+            .filter_map(|directory| profile.contents.get(&directory.path)),
     );
     add_owners(&mut module, &contents);
-    add_hostname(&mut module, facts, options, &contents, &mut proposal);
+    add_hostname(&mut module, profile, options, &contents, &mut proposal);
     if !options.local_paths.is_empty() {
         module["local_paths"] = build_list(
             options
@@ -162,7 +57,7 @@ pub fn propose_module(
     let has_template =
         |unit: &Unit| template.is_some_and(|template| template.has_service(unit.name()));
     let uses_service = template.is_none_or(Template::uses_service);
-    let managed = facts
+    let managed = profile
         .units
         .iter()
         .filter(|unit| uses_service || !has_template(unit));
@@ -170,12 +65,12 @@ pub fn propose_module(
     if !names.is_empty() {
         module["application"]["units"] = build_list(names);
     }
-    let others = Vec::from_iter(facts.all_units().filter(|unit| !has_template(unit)));
-    remove_check_of_internal_service(&mut module, facts, &others, options)?;
+    let others = Vec::from_iter(profile.all_units().filter(|unit| !has_template(unit)));
+    remove_check_of_internal_service(&mut module, profile, &others, options)?;
     add_timeouts(&mut module, &others);
-    add_checks(&mut module, facts, &others, options, &mut proposal);
-    add_compared_settings(&mut module, facts, &mut proposal);
-    add_warnings_about_related_units(facts, &mut proposal);
+    add_checks(&mut module, profile, &others, options, &mut proposal);
+    add_compared_settings(&mut module, profile, &mut proposal);
+    add_warnings_about_related_units(profile, &mut proposal);
     proposal.text = format!("# Created by `understudy protect`.\n{module}");
     Ok(proposal)
 }
@@ -184,11 +79,11 @@ pub fn propose_module(
 /// database of a web application does.
 fn remove_check_of_internal_service(
     module: &mut DocumentMut,
-    facts: &ApplicationFacts,
+    profile: &Profile,
     others: &[&Unit],
     options: &Options,
 ) -> Result<(), Refusal> {
-    let (foreign, own): (Vec<&Port>, Vec<&Port>) = facts
+    let (foreign, own): (Vec<&Port>, Vec<&Port>) = profile
         .ports
         .iter()
         .partition(|port| others.iter().any(|unit| unit.name() == port.unit));
@@ -300,18 +195,9 @@ fn list_values<'a>(
     tables.filter_map(move |table| table.get(key)?.as_str())
 }
 
-fn join_paths(paths: impl IntoIterator<Item = impl AsRef<Path>>) -> String {
-    Vec::from_iter(
-        paths
-            .into_iter()
-            .map(|path| path.as_ref().display().to_string()),
-    )
-    .join(", ")
-}
-
 fn add_replicated_directories(
     module: &mut DocumentMut,
-    facts: &ApplicationFacts,
+    profile: &Profile,
     options: &Options,
     proposal: &mut Proposal,
 ) -> Result<(), Refusal> {
@@ -339,7 +225,7 @@ fn add_replicated_directories(
                 .push(declare(path.clone(), "you have named it"));
         }
     }
-    directories::add_directories(facts, &options.local_paths, proposal);
+    directories::add_directories(profile, &options.local_paths, proposal);
     for ProposedDirectory { path, .. } in &proposal.directories[count_in_template..] {
         let path = path.to_string_lossy();
         let name = path.trim_matches('/').replace('/', "-");
@@ -355,7 +241,7 @@ fn add_replicated_directories(
     }
 }
 
-fn add_owners(module: &mut DocumentMut, contents: &[Contents]) {
+fn add_owners(module: &mut DocumentMut, contents: &[&Contents]) {
     let listed = module
         .get("owners")
         .and_then(Item::as_array)
@@ -385,9 +271,9 @@ fn add_owners(module: &mut DocumentMut, contents: &[Contents]) {
 
 fn add_hostname(
     module: &mut DocumentMut,
-    facts: &ApplicationFacts,
+    profile: &Profile,
     options: &Options,
-    contents: &[Contents],
+    contents: &[&Contents],
     proposal: &mut Proposal,
 ) {
     let evidence = contents
@@ -397,7 +283,7 @@ fn add_hostname(
         (Some(NO_HOSTNAME), _) | (None, None) => return,
         (Some(name), _) => (name, String::new()),
         (None, Some(path)) => (
-            &*facts.hostname,
+            &*profile.hostname,
             format!(", because {} is named after it", path.display()),
         ),
     };
@@ -435,11 +321,11 @@ fn add_timeouts(module: &mut DocumentMut, units: &[&Unit]) {
         let item = &mut module["application"][key];
         let current = item
             .as_str()
-            .and_then(crate::parse_duration)
+            .and_then(cluster_config::parse_duration)
             .unwrap_or_default();
         let total = current
             .saturating_add(added)
-            .min(crate::limits::MAX_DURATION);
+            .min(cluster_config::limits::MAX_DURATION);
         *item = value(format!("{}s", total.as_secs()));
     }
 }
@@ -447,14 +333,14 @@ fn add_timeouts(module: &mut DocumentMut, units: &[&Unit]) {
 /// Checks the lowest port of each service. The start of the module also waits for these ports.
 fn add_checks(
     module: &mut DocumentMut,
-    facts: &ApplicationFacts,
+    profile: &Profile,
     units: &[&Unit],
     options: &Options,
     proposal: &mut Proposal,
 ) {
     for unit in units {
         let name = unit.name();
-        let ports = || facts.ports.iter().filter(|port| port.unit == name);
+        let ports = || profile.ports.iter().filter(|port| port.unit == name);
         if let Some(Port { number, .. }) = ports().find(|port| port.is_on_loopback) {
             let address = format!("127.0.0.1:{number}");
             let keys = [
@@ -504,18 +390,14 @@ fn add_checks(
 }
 
 /// Makes the audit compare the settings and the packages.
-fn add_compared_settings(
-    module: &mut DocumentMut,
-    facts: &ApplicationFacts,
-    proposal: &mut Proposal,
-) {
+fn add_compared_settings(module: &mut DocumentMut, profile: &Profile, proposal: &mut Proposal) {
     let is_replicated = |path: &Path| {
         proposal
             .directories
             .iter()
             .any(|directory| path.starts_with(&directory.path))
     };
-    let files = facts.settings.iter().filter(|path| !is_replicated(path));
+    let files = profile.settings.iter().filter(|path| !is_replicated(path));
     let files = files.filter_map(|path| path.to_str());
     let variables = module.entry("variables").or_insert(Table::new().into());
     let mut extend = |key: &str, added: Vec<&str>| {
@@ -536,7 +418,7 @@ fn add_compared_settings(
     };
     extend(
         "DRIFT_PACKAGES",
-        facts.packages.iter().map(String::as_str).collect(),
+        profile.packages.iter().map(String::as_str).collect(),
     );
     let compared = extend("DRIFT_FILES", files.collect());
     if !compared.is_empty() {
@@ -546,12 +428,12 @@ fn add_compared_settings(
     }
 }
 
-fn add_warnings_about_related_units(facts: &ApplicationFacts, proposal: &mut Proposal) {
+fn add_warnings_about_related_units(profile: &Profile, proposal: &mut Proposal) {
     let list_outside = |properties: &[&str]| {
-        let related = facts
+        let related = profile
             .all_units()
             .flat_map(|unit| unit.list_related_units(properties));
-        let outside = related.filter(|name| facts.all_units().all(|unit| unit.name() != name));
+        let outside = related.filter(|name| profile.all_units().all(|unit| unit.name() != name));
         Vec::from_iter(BTreeSet::from_iter(outside)).join(", ")
     };
     let (needed, dependent) = (

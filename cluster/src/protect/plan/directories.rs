@@ -3,35 +3,19 @@
 //! When in doubt, more is replicated rather than less. Data that is missing after a failover is
 //! lost, whereas extra data only costs a little work.
 
-use super::facts::{ApplicationFacts, Evidence};
 use super::paths::{PathClass, classify_path, may_be_replicated};
+use super::profile::{Evidence, Profile};
 use super::{Proposal, join_paths};
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
+use cluster_api::protect::ProposedDirectory;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-
-/// A directory that a new module replicates.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct ProposedDirectory {
-    pub path: PathBuf,
-    /// The reasons for the choice.
-    pub reason: String,
-    /// False if only the behaviour of the application suggests it, so that an operator
-    /// must confirm it.
-    pub is_declared: bool,
-}
 
 /// The evidence for each path within a candidate.
 type Signs<'a> = BTreeSet<(&'a Path, Evidence)>;
 
 /// Adds the directories that the evidence suggests to those that `proposal` already has. Paths
 /// within `local_paths` are ignored.
-pub(super) fn add_directories(
-    facts: &ApplicationFacts,
-    local_paths: &[PathBuf],
-    proposal: &mut Proposal,
-) {
+pub(super) fn add_directories(profile: &Profile, local_paths: &[PathBuf], proposal: &mut Proposal) {
     let given = Vec::from_iter(
         proposal
             .directories
@@ -41,12 +25,12 @@ pub(super) fn add_directories(
     let mut candidates = BTreeMap::<PathBuf, Signs<'_>>::new();
     let (mut system, mut enclosing, mut logs) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
     let has_packaged_files = |directory: &Path| {
-        facts
+        profile
             .packaged_settings
             .iter()
             .any(|file| file.starts_with(directory))
     };
-    for (path, evidence) in &facts.evidence {
+    for (path, evidence) in &profile.evidence {
         if given
             .iter()
             .chain(local_paths)
@@ -54,7 +38,10 @@ pub(super) fn add_directories(
         {
             continue;
         }
-        let declared = facts.declared.iter().find(|other| path.starts_with(other));
+        let declared = profile
+            .declared
+            .iter()
+            .find(|other| path.starts_with(other));
         let candidate = match (classify_path(path), evidence) {
             (PathClass::Data(_), Evidence::Logged) => {
                 logs.insert(path.as_path());
@@ -114,12 +101,12 @@ pub(super) fn add_directories(
         {
             continue;
         }
-        let Some(path) = narrow_to_data(candidate, &signs, facts, proposal) else {
+        let Some(path) = narrow_to_data(candidate, &signs, profile, proposal) else {
             continue;
         };
         let kinds = BTreeSet::from_iter(signs.iter().map(|(_, evidence)| *evidence));
         proposal.directories.push(ProposedDirectory {
-            is_declared: facts.declared.iter().any(|other| path.starts_with(other)),
+            is_declared: profile.declared.iter().any(|other| path.starts_with(other)),
             reason: Vec::from_iter(kinds.into_iter().map(Evidence::describe)).join(", "),
             path,
         });
@@ -178,11 +165,11 @@ pub(super) fn add_directories(
 fn narrow_to_data(
     candidate: PathBuf,
     signs: &Signs<'_>,
-    facts: &ApplicationFacts,
+    profile: &Profile,
     proposal: &mut Proposal,
 ) -> Option<PathBuf> {
     let has_programs = |path: &Path| {
-        facts
+        profile
             .programs
             .iter()
             .any(|program| program.starts_with(path))

@@ -1,7 +1,13 @@
 //! Tests the modules that `understudy protect` proposes for typical applications.
 
+use super::profile::{Contents, Evidence, list_change_roots};
 use super::*;
-use crate::{CheckKind, FailurePolicy, Launch, Module};
+use crate::module::unit_properties::{Unit, is_system_unit};
+use crate::protect::facts::{Port, Reach};
+use cluster_config::accounts::Account;
+use cluster_config::{CheckKind, FailurePolicy, Launch, Module};
+use serde_json::json;
+use std::time::Duration;
 
 /// `properties` are separated by `|`, and override the defaults.
 fn make_unit(name: &str, properties: &str) -> Unit {
@@ -16,16 +22,16 @@ fn make_unit(name: &str, properties: &str) -> Unit {
     Unit::parse(&format!("Id={name}\n{}", Vec::from_iter(lines).join("\n")))
 }
 
-/// Returns the facts of a service that writes in the `written` directories.
-fn make_facts(properties: &str, written: &[&str]) -> ApplicationFacts {
-    ApplicationFacts {
+/// Returns the profile of a service that writes in the `written` directories.
+fn make_profile(properties: &str, written: &[&str]) -> Profile {
+    Profile {
         units: vec![make_unit("shop.service", properties)],
         evidence: written
             .iter()
             .map(|path| (path.into(), Evidence::Written))
             .collect(),
         hostname: "alpha".into(),
-        ..ApplicationFacts::default()
+        ..Profile::default()
     }
 }
 
@@ -35,10 +41,6 @@ fn make_options() -> Options {
         address: Some("10.0.0.100/24".into()),
         ..Options::default()
     }
-}
-
-fn propose(facts: &ApplicationFacts, options: &Options) -> Result<Proposal, Refusal> {
-    propose_module(facts, options, |_| Contents::default())
 }
 
 /// Validates the proposal like `config check`.
@@ -52,13 +54,13 @@ fn load(proposal: &Proposal) -> Module {
         node(2)
     );
     std::fs::write(dir.path().join("cluster.toml"), cluster).unwrap();
-    crate::load::load_module_from_text(dir.path(), "shop", &proposal.text)
+    cluster_config::load::load_module_from_text(dir.path(), "shop", &proposal.text)
         .unwrap_or_else(|problems| panic!("{problems:?}\n{}", proposal.text))
 }
 
 /// Returns the replicated directories. Those that need confirmation end with `?`.
-fn list_directories(facts: &ApplicationFacts, options: &Options) -> String {
-    let proposal = propose(facts, options).unwrap();
+fn list_directories(profile: &Profile, options: &Options) -> String {
+    let proposal = build_proposal(profile, options).unwrap();
     let paths = Vec::from_iter(proposal.directories.iter().map(|one| one.path.clone()));
     assert_eq!(load(&proposal).application_directories(), paths);
     let format = |one: &ProposedDirectory| {
@@ -82,13 +84,13 @@ fn make_port(unit: &str, number: u16, reach: Reach) -> Port {
 
 #[test]
 fn generic_module_is_short_and_has_no_command_line() {
-    let mut facts = make_facts("", &["/var/lib/shop/db", "/var/log/shop"]);
-    facts.settings = ["/etc/shop".into(), "/etc/default/shop".into()].into();
-    facts.packages = ["shop".into()].into();
-    facts.ports = [(8005, Reach::Loopback), (8080, Reach::All)]
+    let mut profile = make_profile("", &["/var/lib/shop/db", "/var/log/shop"]);
+    profile.settings = ["/etc/shop".into(), "/etc/default/shop".into()].into();
+    profile.packages = ["shop".into()].into();
+    profile.ports = [(8005, Reach::Loopback), (8080, Reach::All)]
         .map(|(number, reach)| make_port("shop.service", number, reach))
         .into();
-    let scan = |_: &Path| Contents {
+    let contents = Contents {
         owners: ["shop:shop", ":mail"]
             .into_iter()
             .filter_map(Account::parse_owner)
@@ -96,7 +98,8 @@ fn generic_module_is_short_and_has_no_command_line() {
             .collect(),
         named_after_host: Some("/var/lib/shop/db@alpha".into()),
     };
-    let proposal = propose_module(&facts, &make_options(), scan).unwrap();
+    profile.contents.insert("/var/lib/shop".into(), contents);
+    let proposal = build_proposal(&profile, &make_options()).unwrap();
     load(&proposal);
     insta::assert_snapshot!(proposal.text);
     let options = Options {
@@ -104,7 +107,7 @@ fn generic_module_is_short_and_has_no_command_line() {
         ..make_options()
     };
     assert_eq!(
-        load(&propose_module(&facts, &options, scan).unwrap()).hostname,
+        load(&build_proposal(&profile, &options).unwrap()).hostname,
         None
     );
 }
@@ -132,9 +135,9 @@ fn only_declared_directories_need_no_confirmation_and_system_paths_are_never_pro
         "/usr/bin",
         "/tmp",
     ];
-    let mut facts = make_facts("", &system);
+    let mut profile = make_profile("", &system);
     assert_eq!(
-        propose(&facts, &make_options()).unwrap_err(),
+        build_proposal(&profile, &make_options()).unwrap_err(),
         Refusal::NoData
     );
     for path in [
@@ -143,18 +146,18 @@ fn only_declared_directories_need_no_confirmation_and_system_paths_are_never_pro
         "/etc/shop/dynamic/x",
         "/etc/shop/dynamic",
     ] {
-        facts.evidence.insert((path.into(), Evidence::Written));
+        profile.evidence.insert((path.into(), Evidence::Written));
     }
-    facts.declared = ["/var/lib/shop/a".into(), "/etc/shop".into()].into();
+    profile.declared = ["/var/lib/shop/a".into(), "/etc/shop".into()].into();
     assert_eq!(
-        list_directories(&facts, &make_options()),
+        list_directories(&profile, &make_options()),
         "/etc/shop/dynamic /srv/other? /var/lib/shop/a"
     );
 }
 
 #[test]
 fn operator_names_shared_and_local_directories() {
-    let facts = make_facts(
+    let profile = make_profile(
         "",
         &["/srv/a/data/x", "/srv/a/index", "/srv/b", "/var/mail"],
     );
@@ -162,7 +165,7 @@ fn operator_names_shared_and_local_directories() {
     options.directories = vec!["/var/mail".into(), "/srv/a/data".into()];
     options.local_paths = vec!["/srv/b".into()];
     assert_eq!(
-        list_directories(&facts, &options),
+        list_directories(&profile, &options),
         "/srv/a/data /var/mail /srv/a/index?"
     );
     for path in [
@@ -177,7 +180,7 @@ fn operator_names_shared_and_local_directories() {
     ] {
         options.directories = vec![path.into()];
         assert_eq!(
-            propose(&facts, &options).unwrap_err(),
+            build_proposal(&profile, &options).unwrap_err(),
             Refusal::SystemDirectory(path.into())
         );
     }
@@ -185,11 +188,11 @@ fn operator_names_shared_and_local_directories() {
 
 #[test]
 fn programs_are_replicated_only_if_the_data_is_among_them() {
-    let mut facts = make_facts("", &["/var/lib/shop"]);
-    facts.programs = ["/opt/app/bin/server".into()].into();
+    let mut profile = make_profile("", &["/var/lib/shop"]);
+    profile.programs = ["/opt/app/bin/server".into()].into();
     let mut add = |path: &str, evidence| {
-        facts.evidence.insert((path.into(), evidence));
-        list_directories(&facts, &make_options())
+        profile.evidence.insert((path.into(), evidence));
+        list_directories(&profile, &make_options())
     };
     assert_eq!(add("/opt/app", Evidence::Owned), "/var/lib/shop?");
     assert_eq!(
@@ -204,36 +207,36 @@ fn programs_are_replicated_only_if_the_data_is_among_them() {
 
 #[test]
 fn cache_is_replicated_only_as_a_declared_working_directory() {
-    let mut facts = make_facts("", &["/var/cache/a", "/var/lib/shop"]);
-    facts.declared = ["/var/cache/a".into(), "/var/cache/b".into()].into();
+    let mut profile = make_profile("", &["/var/cache/a", "/var/lib/shop"]);
+    profile.declared = ["/var/cache/a".into(), "/var/cache/b".into()].into();
     for path in ["/var/cache/b", "/var/cache/c"] {
-        facts
+        profile
             .evidence
             .insert((path.into(), Evidence::WorkingDirectory));
     }
     assert_eq!(
-        list_directories(&facts, &make_options()),
+        list_directories(&profile, &make_options()),
         "/var/cache/b /var/lib/shop?"
     );
 }
 
 #[test]
 fn template_is_combined_with_the_other_units() {
-    let mut facts = make_facts(
+    let mut profile = make_profile(
         "Requires=queue.service",
         &["/var/lib/mysql/shop", "/srv/shop"],
     );
-    facts.units.insert(0, make_unit("mariadb.service", ""));
-    facts.ports = [
+    profile.units.insert(0, make_unit("mariadb.service", ""));
+    profile.ports = [
         make_port("mariadb.service", 3306, Reach::All),
         make_port("shop.service", 80, Reach::All),
     ]
     .into();
     assert_eq!(
-        list_directories(&facts, &make_options()),
+        list_directories(&profile, &make_options()),
         "/var/lib/mysql /srv/shop?"
     );
-    let proposal = propose(&facts, &make_options()).unwrap();
+    let proposal = build_proposal(&profile, &make_options()).unwrap();
     assert!(proposal.warnings[0].starts_with("It depends on queue.service."));
     let module = load(&proposal);
     assert_eq!(module.template, Some("mariadb"));
@@ -245,60 +248,66 @@ fn template_is_combined_with_the_other_units() {
     let checks = Vec::from_iter(module.checks.iter().map(|check| &*check.name));
     assert_eq!(checks, ["sql", "clients", "port-80", "clients-80"]);
 
-    facts.ports = [make_port("mariadb.service", 3306, Reach::Loopback)].into();
-    let refusal = propose(&facts, &make_options()).unwrap_err();
+    profile.ports = [make_port("mariadb.service", 3306, Reach::Loopback)].into();
+    let refusal = build_proposal(&profile, &make_options()).unwrap_err();
     assert_eq!(refusal, Refusal::Unreachable("mariadb.service".into()));
-    facts
+    profile
         .ports
         .insert(make_port("shop.service", 80, Reach::All));
-    let module = load(&propose(&facts, &make_options()).unwrap());
+    let module = load(&build_proposal(&profile, &make_options()).unwrap());
     assert!(module.checks.iter().all(|check| check.name != "clients"));
 }
 
 #[test]
 fn choice_of_a_subdirectory_does_not_hide_the_data_around_it() {
-    let facts = make_facts("", &["/var/lib/shop", "/var/lib/shop/uploads"]);
+    let profile = make_profile("", &["/var/lib/shop", "/var/lib/shop/uploads"]);
     let mut options = make_options();
     options.local_paths = vec!["/var/lib/shop/uploads".into()];
-    assert_eq!(list_directories(&facts, &options), "/var/lib/shop?");
+    assert_eq!(list_directories(&profile, &options), "/var/lib/shop?");
     options.directories = std::mem::take(&mut options.local_paths);
-    let doubts = propose(&facts, &options).unwrap().doubts;
+    let doubts = build_proposal(&profile, &options).unwrap().doubts;
     assert!(doubts[0].contains("`--directory /var/lib/shop`"));
 }
 
 #[test]
 fn settings_of_a_package_are_replicated_only_if_they_are_written() {
-    let mut facts = make_facts("", &["/srv/shop"]);
-    facts.packaged_settings = ["/etc/shop/shop.conf".into()].into();
-    facts.evidence.insert(("/etc/shop".into(), Evidence::Owned));
-    assert_eq!(list_directories(&facts, &make_options()), "/srv/shop?");
-    facts
+    let mut profile = make_profile("", &["/srv/shop"]);
+    profile.packaged_settings = ["/etc/shop/shop.conf".into()].into();
+    profile
+        .evidence
+        .insert(("/etc/shop".into(), Evidence::Owned));
+    assert_eq!(list_directories(&profile, &make_options()), "/srv/shop?");
+    profile
         .evidence
         .insert(("/etc/shop".into(), Evidence::Written));
     assert_eq!(
-        list_directories(&facts, &make_options()),
+        list_directories(&profile, &make_options()),
         "/etc/shop? /srv/shop?"
     );
 }
 
 #[test]
 fn service_is_not_listed_if_its_template_runs_the_server_directly() {
-    let mut facts = make_facts("", &[]);
-    facts.units = vec![make_unit("smbd.service", "")];
+    let mut profile = make_profile("", &[]);
+    profile.units = vec![make_unit("smbd.service", "")];
     assert_eq!(
-        propose(&facts, &make_options()).unwrap_err(),
+        build_proposal(&profile, &make_options()).unwrap_err(),
         Refusal::NoData
     );
     let mut options = make_options();
     options.directories = vec!["/srv/share".into()];
     assert_eq!(
-        list_directories(&facts, &options),
+        list_directories(&profile, &options),
         "/srv/share /var/lib/samba"
     );
-    assert!(load(&propose(&facts, &options).unwrap()).units().is_empty());
-    facts.units = vec![make_unit("k3s.service", "")];
+    assert!(
+        load(&build_proposal(&profile, &options).unwrap())
+            .units()
+            .is_empty()
+    );
+    profile.units = vec![make_unit("k3s.service", "")];
     assert_eq!(
-        propose(&facts, &options).unwrap_err(),
+        build_proposal(&profile, &options).unwrap_err(),
         Refusal::UnprovenTemplate("k3s")
     );
 }
@@ -306,8 +315,8 @@ fn service_is_not_listed_if_its_template_runs_the_server_directly() {
 /// Regression test: a camera that was switched off caused a failover of its recorder.
 #[test]
 fn service_that_systemd_restarts_only_causes_a_warning() {
-    let facts = make_facts("Restart=always|TimeoutStopUSec=infinity", &["/srv/video"]);
-    let module = load(&propose(&facts, &make_options()).unwrap());
+    let profile = make_profile("Restart=always|TimeoutStopUSec=infinity", &["/srv/video"]);
+    let module = load(&build_proposal(&profile, &make_options()).unwrap());
     assert!(matches!(module.checks[0].kind, CheckKind::Unit { .. }));
     assert_eq!(module.checks[0].on_failure, FailurePolicy::Log);
     assert_eq!(
@@ -318,18 +327,18 @@ fn service_that_systemd_restarts_only_causes_a_warning() {
 
 #[test]
 fn containers_are_refused() {
-    let confined = ApplicationFacts {
+    let confined = Profile {
         is_confined: true,
-        ..make_facts("", &["/srv/a"])
+        ..make_profile("", &["/srv/a"])
     };
     let engine = "ExecStart={ path=/usr/bin/podman ; argv[]=/usr/bin/podman run shop ; }";
-    for facts in [
+    for profile in [
         confined,
-        make_facts(engine, &["/srv/a"]),
-        make_facts("RootDirectory=/srv/root", &[]),
+        make_profile(engine, &["/srv/a"]),
+        make_profile("RootDirectory=/srv/root", &[]),
     ] {
         assert_eq!(
-            propose(&facts, &make_options()).unwrap_err(),
+            build_proposal(&profile, &make_options()).unwrap_err(),
             Refusal::Container("shop.service".into())
         );
     }
@@ -339,7 +348,7 @@ fn containers_are_refused() {
 fn names_of_directories_cannot_inject_configuration() {
     let path = "/srv/a\"] [fence] '\\";
     assert_eq!(
-        list_directories(&make_facts("", &[path]), &make_options()),
+        list_directories(&make_profile("", &[path]), &make_options()),
         format!("{path}?")
     );
 }
@@ -386,4 +395,54 @@ fn systemctl_show_properties_are_parsed() {
         "/var/lib/private/a, /var/lib/private/b/c"
     );
     assert_eq!(unit.parse_duration_property("TimeoutStopUSec"), None);
+}
+
+#[test]
+fn plan_is_built_from_stored_facts() {
+    let properties = "User=shop|ReadWritePaths=/srv/link|EnvironmentFiles=/etc/default/shop";
+    let owned_by = |id: u32| json!({ "user": id, "group": id, "mode": 0o755 });
+    let ports = [80, 40000].map(|number| make_port("shop.service", number, Reach::All));
+    let stored = json!({
+        "listed": ["shop.service"],
+        "units": [make_unit("shop.service", properties)],
+        "processes": [{ "unit": "shop.service", "user": 65534, "program": "/opt/shop/run" }],
+        "ports": ports,
+        "ephemeral_ports": { "start": 32768, "end": 60999 },
+        "user_ids": { "shop": 1001 },
+        "user_names": { "1001": "shop", "65534": "nobody" },
+        "written_files": [
+            { "path": "/srv/journal/1.log", "is_regular": true, "begins_with_text": false },
+            { "path": "/srv/text/1.log", "is_regular": true, "begins_with_text": true },
+            { "path": "/srv/line\nbreak/x", "is_regular": true },
+            { "path": "/tmp/shop/x", "is_regular": true },
+            { "path": "/srv/deleted/x" },
+        ],
+        "searched_directories": {
+            "/etc/ssh": owned_by(1001),
+            "/var/lib/other": owned_by(65534),
+            "/var/lib/shop": owned_by(1001),
+        },
+        "packages": { "shop": ["/var", "/var/spool/orders", "/etc/shop/shop.conf"] },
+        "named_directories": {
+            "/srv/link": "/srv/real",
+            "/var": "/var",
+            "/var/spool/orders": "/var/spool/orders",
+        },
+        "named_files": ["/etc/default/shop", "/etc/shop/shop.conf"],
+    });
+    let facts: Facts = serde_json::from_str(&stored.to_string()).unwrap();
+    let declared = ["/srv/real", "/var/lib/shop", "/var/spool/orders"];
+    assert_eq!(
+        join_paths(list_change_roots(&facts)),
+        format!("/opt/shop, {}", declared.join(", "))
+    );
+    assert_eq!(
+        list_directories(&Profile::new(&facts), &make_options()),
+        format!("/srv/journal? {}", declared.join(" "))
+    );
+    let plan = build_plan(&facts, &Default::default(), &make_options()).unwrap();
+    assert!(plan.problems.is_empty(), "{plan:?}");
+    assert!(plan.warnings[0].contains("in /srv/text look like logs"));
+    assert!(plan.task.text.contains("\"/etc/default/shop /etc/shop\""));
+    assert_eq!(Profile::new(&facts).ports, [ports[0].clone()].into());
 }

@@ -1,9 +1,9 @@
 //! Finds the applications on this machine that a module could protect. The result is only a
 //! proposal: the module is validated on all nodes before it is created.
 
-use super::systemd::Systemd;
+use crate::module::systemd::Systemd;
+use crate::module::unit_properties::is_system_unit;
 use cluster_config::create::list_application_directories;
-use cluster_config::import::unit::is_system_unit;
 use cluster_config::templates::{Values, all_templates};
 use cluster_config::{Module, ModuleKind};
 use schemars::JsonSchema;

@@ -1,9 +1,6 @@
-//! The facts gathered about the systemd units of an application and their processes.
-//!
-//! Paths and names are untrusted input, because the service's user chose them. None contains a
-//! control character ([`is_printable_path`]).
+//! The properties of a systemd unit.
 
-use crate::accounts::Account;
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -18,7 +15,7 @@ pub const PROPERTIES: &str = "\
     UnitFileState";
 
 /// The properties of a unit, as printed by `systemctl show`.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Unit(BTreeMap<String, String>);
 
 impl Unit {
@@ -84,7 +81,7 @@ impl Unit {
 
     /// Parses a duration property. Returns `None` if it is infinite or missing.
     pub fn parse_duration_property(&self, property: &str) -> Option<Duration> {
-        crate::parse_duration(self.get_property(property))
+        cluster_config::parse_duration(self.get_property(property))
     }
 
     /// Returns the absolute paths in a list property, without systemd's prefix characters.
@@ -160,116 +157,11 @@ pub fn is_system_unit(unit: &str) -> bool {
 
 /// Returns true if `name` matches one of the space-separated `patterns`, in which a final `*`
 /// stands for any text.
-pub(super) fn matches_any_pattern(name: &str, patterns: &str) -> bool {
+pub(crate) fn matches_any_pattern(name: &str, patterns: &str) -> bool {
     patterns
         .split(' ')
         .any(|pattern| match pattern.strip_suffix('*') {
             Some(prefix) => name.starts_with(prefix),
             None => name == pattern,
         })
-}
-
-/// The evidence that a directory holds the application's data.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Evidence {
-    /// A process has written a file during the inspection, or has one open or mapped for writing.
-    Written,
-    /// A file has changed since the application was started.
-    Changed,
-    /// Like `Written`, but the file looks like a log or a temporary file.
-    Logged,
-    /// It is the working directory of a process that may write to it.
-    WorkingDirectory,
-    /// A unit declares that it may write in the directory.
-    Declared,
-    /// A package of the application contains the directory.
-    Packaged,
-    /// The directory belongs to a user of the application, or that user's group may write to it.
-    Owned,
-}
-
-impl Evidence {
-    pub(super) fn is_write(self) -> bool {
-        matches!(self, Evidence::Written | Evidence::Changed)
-    }
-
-    pub(super) fn describe(self) -> &'static str {
-        match self {
-            Evidence::Written => "the application writes there",
-            Evidence::Changed => "files have changed since the start",
-            Evidence::Logged => "it has logs",
-            Evidence::WorkingDirectory => "it is the working directory",
-            Evidence::Declared => "a unit declares it",
-            Evidence::Packaged => "its package contains it",
-            Evidence::Owned => "its user may write there",
-        }
-    }
-}
-
-/// A fixed TCP port on which a service listens.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Port {
-    pub number: u16,
-    pub unit: String,
-    /// True if it has accepted a connection to 127.0.0.1.
-    pub is_on_loopback: bool,
-    pub reach: Reach,
-}
-
-/// The addresses on which a port is open.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Reach {
-    /// The wildcard address, which includes any virtual IP.
-    All,
-    /// Particular addresses of the node's networks.
-    Specific,
-    Loopback,
-}
-
-/// The findings of a walk through a directory.
-#[derive(Clone, Debug, Default)]
-pub struct Contents {
-    pub owners: BTreeSet<Account>,
-    /// A path whose name contains the node's host name.
-    pub named_after_host: Option<PathBuf>,
-}
-
-/// Everything that was observed about an application.
-#[derive(Clone, Debug, Default)]
-pub struct ApplicationFacts {
-    /// The units that the operator has named and those that activate them,
-    /// in the order of their start.
-    pub units: Vec<Unit>,
-    /// Their members.
-    pub members: Vec<Unit>,
-    /// Candidate data directories, each with its evidence. A file is represented by its directory.
-    pub evidence: BTreeSet<(PathBuf, Evidence)>,
-    /// The directories that root has assigned to the application, through a unit, a package or an
-    /// account. Unlike the evidence, the application cannot influence them.
-    pub declared: BTreeSet<PathBuf>,
-    /// The executables of the processes.
-    pub programs: BTreeSet<PathBuf>,
-    pub packages: BTreeSet<String>,
-    pub ports: BTreeSet<Port>,
-    /// True if a process runs in a container.
-    pub is_confined: bool,
-    /// The paths in `/etc` that the units name or the packages contain.
-    pub settings: BTreeSet<PathBuf>,
-    /// The files in `/etc` that the packages contain, and that an upgrade may therefore replace.
-    pub packaged_settings: BTreeSet<PathBuf>,
-    /// The host name of this node.
-    pub hostname: String,
-}
-
-impl ApplicationFacts {
-    pub fn all_units(&self) -> impl Iterator<Item = &Unit> {
-        self.units.iter().chain(&self.members)
-    }
-}
-
-/// Returns true if `path` is UTF-8 without control characters, so that it is safe in a comment or a
-/// list.
-pub fn is_printable_path(path: &Path) -> bool {
-    path.to_str()
-        .is_some_and(|text| !text.chars().any(char::is_control))
 }

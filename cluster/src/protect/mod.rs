@@ -1,0 +1,9 @@
+//! Plans the takeover of an application that runs under systemd (`understudy protect`, ADR 130).
+//!
+//! [`inspect`] records [`facts`], and judges none of them. [`plan`] turns them into a plan without
+//! I/O, and holds all rules for paths. `cluster_ops` performs the plan, like any other operation.
+
+pub mod discovery;
+pub mod facts;
+pub mod inspect;
+pub mod plan;

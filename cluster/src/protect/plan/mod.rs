@@ -1,0 +1,153 @@
+//! Turns the facts about an application into a plan ([`build_plan`]). Nothing here performs I/O.
+
+mod assessment;
+mod directories;
+pub(super) mod paths;
+pub(super) mod profile;
+mod proposal;
+pub(super) mod scope;
+#[cfg(test)]
+mod tests;
+
+pub use scope::find_matching_template;
+
+use super::facts::Facts;
+use cluster_api::SCHEMA;
+use cluster_api::protect::{ProposedDirectory, ProtectTask, ProtectionPlan, TrialReport};
+use cluster_config::templates::{self, Values};
+use profile::Profile;
+use proposal::build_proposal;
+use std::path::{Path, PathBuf};
+
+/// The value of [`Options::hostname`] that declines a host name.
+pub const NO_HOSTNAME: &str = "none";
+
+/// The operator's choices.
+#[derive(Clone, Debug, Default)]
+pub struct Options {
+    /// The name of the module.
+    pub name: String,
+    /// The two nodes, beginning with the one on which the application runs.
+    pub nodes: [String; 2],
+    /// The virtual IP, with its prefix length.
+    pub address: Option<String>,
+    pub directories: Vec<PathBuf>,
+    pub local_paths: Vec<PathBuf>,
+    /// A host name, or [`NO_HOSTNAME`]. If absent, the data decides.
+    pub hostname: Option<String>,
+    /// The values of the template's keys.
+    pub values: Values,
+    /// True if the peer's files are replaced even if they look like the better copy.
+    pub replaces_peer: bool,
+    /// Omits the switchover to the other node and back.
+    pub skips_test: bool,
+}
+
+/// A proposed module, with explanations.
+#[derive(Debug, Default)]
+pub struct Proposal {
+    /// The text of `module.toml`.
+    pub text: String,
+    pub directories: Vec<ProposedDirectory>,
+    /// Further decisions, as sentences.
+    pub notes: Vec<String>,
+    /// The points that the operator should check, as sentences.
+    pub warnings: Vec<String>,
+    /// The undeclared directories and the data that would stay behind, as sentences. The operator
+    /// must decide.
+    pub doubts: Vec<String>,
+}
+
+/// The reason why no module can be proposed.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Refusal {
+    #[error("{0} runs in a container, whose files cannot be identified from the host")]
+    Container(String),
+    #[error("no directory in which it keeps data was found")]
+    NoData,
+    #[error("{} belongs to the node, and cannot move with an application", .0.display())]
+    SystemDirectory(PathBuf),
+    #[error("its template, {0}, has not been tested with the application")]
+    UnprovenTemplate(&'static str),
+    #[error("it has no template, so --set does not apply")]
+    NoTemplate,
+    #[error(
+        "{0} listens only on the loopback address, so clients could not reach it at the virtual IP"
+    )]
+    Unreachable(String),
+    #[error(transparent)]
+    Template(#[from] templates::Error),
+}
+
+impl Refusal {
+    /// Returns the next step for the operator.
+    pub fn hint(&self) -> String {
+        match self {
+            Refusal::Container(_) => {
+                "use a template for containers; see `understudy module templates`".into()
+            }
+            Refusal::NoData => "name it with --directory DIR; if the application has no data, see \
+                 `understudy module templates farm`"
+                .into(),
+            Refusal::SystemDirectory(_) => "name only the application's own directories".into(),
+            Refusal::UnprovenTemplate(name) => {
+                format!("run `understudy module create NAME --from {name}`, and read its README")
+            }
+            Refusal::Unreachable(_) => {
+                "change that on both nodes, or see `understudy module templates` for a \
+                 setting such as `--set clients=NETWORK`"
+                    .into()
+            }
+            Refusal::NoTemplate => "omit it".into(),
+            Refusal::Template(_) => String::new(),
+        }
+    }
+}
+
+/// Returns the module of the plan, so that it can be tried on the nodes first.
+pub fn propose_module(facts: &Facts, options: &Options) -> Result<Proposal, Refusal> {
+    build_proposal(&Profile::new(facts), options)
+}
+
+/// Plans the protection. `trials` are the reports of [`Options::nodes`] on the proposed module.
+pub fn build_plan(
+    facts: &Facts,
+    trials: &[TrialReport; 2],
+    options: &Options,
+) -> Result<ProtectionPlan, Refusal> {
+    let profile = Profile::new(facts);
+    let proposal = build_proposal(&profile, options)?;
+    let [node, peer] = options.nodes.clone();
+    let mut plan = ProtectionPlan {
+        schema: SCHEMA,
+        changed: true,
+        task: ProtectTask {
+            module: options.name.clone(),
+            text: proposal.text,
+            node,
+            peer,
+            units: facts.listed.clone(),
+            directories: proposal.directories,
+            skips_test: options.skips_test,
+        },
+        template: find_matching_template(&facts.units).map(|template| template.name.to_owned()),
+        notes: proposal.notes,
+        warnings: proposal.warnings,
+        doubts: proposal.doubts,
+        problems: Vec::new(),
+        interruption: assessment::describe_interruption(&profile, options.skips_test),
+    };
+    assessment::assess_application(&mut plan, &profile);
+    assessment::assess_nodes(&mut plan, trials);
+    assessment::assess_data(&mut plan, trials, options.replaces_peer);
+    Ok(plan)
+}
+
+fn join_paths(paths: impl IntoIterator<Item = impl AsRef<Path>>) -> String {
+    Vec::from_iter(
+        paths
+            .into_iter()
+            .map(|path| path.as_ref().display().to_string()),
+    )
+    .join(", ")
+}
