@@ -226,7 +226,7 @@ pub struct VerifyArgs {
     /// Repair without a conflict copy; the overwritten version is lost
     #[arg(long, requires = "repair", conflicts_with = "preserve")]
     pub no_preserve: bool,
-    /// Compare and show what would be done, but change nothing
+    /// Compare and show what would be done, but repair no difference
     #[arg(long, conflicts_with = "no_wait")]
     pub dry_run: bool,
     /// Maximum read rate on each server, such as 50MiB/s [default: unlimited]

@@ -804,11 +804,6 @@ impl LoggedOp<'_> {
         })
     }
 
-    /// Like [`LoggedOp::mark_extent_dirty`], for bytes that can differ only after a crash.
-    pub fn mark_extent_unchanged(&self, object: ObjectId, offset: u64, len: u64) -> io::Result<()> {
-        self.mark_content_dirty(object, offset, len, |_| ())
-    }
-
     fn mark_content_dirty(
         &self,
         object: ObjectId,

@@ -236,23 +236,25 @@ impl ReplicatedDir {
         let data = &data[..self.peer_limits.limit_write(offset, data.len())?];
         let range = offset..offset + data.len() as u64;
         tracked.mark_write(id, range, options.plan.mark_ahead)?;
-        let write_from =
-            |start: usize| {
-                let (rest, position) = (&data[start..], offset + start as u64);
-                let write = || {
-                    self.objects.retry_on_no_space(|| {
-                        rustix::io::retry_on_intr(|| rustix::io::pwrite(fd, rest, position))
-                    })
-                };
-                self.retry_after_repair(&file, position..position + rest.len() as u64, || {
-                    match caller {
-                        Some(caller) => credentials::with_caller_credentials(
-                            caller.uid, caller.gid, caller.pid, &file, write,
-                        ),
-                        None => credentials::with_writeback_credentials(&file, write),
-                    }
+        let write_from = |start: usize| {
+            let (rest, position) = (&data[start..], offset + start as u64);
+            let write = || {
+                self.objects.retry_on_no_space(|| {
+                    rustix::io::retry_on_intr(|| rustix::io::pwrite(fd, rest, position))
                 })
             };
+            self.retry_after_repair(
+                &file,
+                position..position + rest.len() as u64,
+                tracked,
+                || match caller {
+                    Some(caller) => credentials::with_caller_credentials(
+                        caller.uid, caller.gid, caller.pid, &file, write,
+                    ),
+                    None => credentials::with_writeback_credentials(&file, write),
+                },
+            )
+        };
         let ticket = file.flush_errors.take_ticket();
         let mut length = write_from(0)?;
         // An unreadable last page makes a write short. If the rest fails, the written part must
@@ -365,10 +367,15 @@ impl ReplicatedDir {
                 self.objects
                     .retry_on_no_space(|| self.objects.fallocate(fd, mode, offset, length))
             };
-            self.retry_after_repair(&file, offset..offset.saturating_add(length), || {
-                let Caller { uid, gid, pid } = caller;
-                credentials::with_caller_credentials(uid, gid, pid, &file, allocate)
-            })?;
+            self.retry_after_repair(
+                &file,
+                offset..offset.saturating_add(length),
+                &tracked,
+                || {
+                    let Caller { uid, gid, pid } = caller;
+                    credentials::with_caller_credentials(uid, gid, pid, &file, allocate)
+                },
+            )?;
             let stat = rustix::fs::fstat(fd)?;
             self.objects.times.take_pending_mtime(id);
             Ok((file, stat, had_set_id))
@@ -475,7 +482,17 @@ impl ReplicatedDir {
 
     /// Performs lseek(2) with `SEEK_DATA` or `SEEK_HOLE`.
     pub fn seek(&self, id: ObjectId, offset: i64, whence: i32) -> Sys<i64> {
-        sys::seek_data_or_hole(self.objects.get_or_open(id)?.as_fd(), offset, whence)
+        let file = self.objects.get_or_open(id)?;
+        let position = sys::seek_data_or_hole(file.as_fd(), offset, whence);
+        if self.was_read_reliable(&file) {
+            return position;
+        }
+        // A lost write can leave a hole. It is always valid to report the whole file as data.
+        match self.objects.stat(id)?.st_size {
+            size if !(0..size).contains(&offset) => Err(Errno::NXIO),
+            size if whence == libc::SEEK_HOLE => Ok(size),
+            _ => Ok(offset),
+        }
     }
 }
 

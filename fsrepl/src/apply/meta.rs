@@ -185,7 +185,7 @@ impl ReplicatedDir {
             let edge = old.min(size);
             if !edge.is_multiple_of(crate::limits::PAGE_BYTES) && size != old {
                 let read = || sys::read_fully(fd, edge - 1, &mut [0]);
-                self.retry_after_repair(&object, edge..edge, read)?;
+                self.retry_after_repair(&object, edge..edge, tracked, read)?;
             }
             credentials::with_caller_credentials(
                 caller.uid,

@@ -2,8 +2,11 @@
 //!
 //! Data is fetched under the object's lock, and the secondary responds only after it has applied
 //! everything sent so far. At that point of the stream, both copies of the file are equal.
+//!
+//! A rewrite marks only the attributes of its file as dirty. The content does not change, and a
+//! resync would fail on a marked page that remains unreadable.
 
-use super::replicated_dir::ReplicatedDir;
+use super::replicated_dir::{ReplicatedDir, TrackedOp};
 use crate::id::ObjectId;
 use crate::limits::{FETCH_BYTES, PAGE_BYTES};
 use crate::objects::{OpenObject, RewriteTarget, credentials};
@@ -47,6 +50,12 @@ impl ReplicatedDir {
         if self.objects.disk_errors.has_failed_flush()
             && let Some(data) = self.fetch(file, offset, buffer.len() as u64)?
         {
+            if self.is_known_to_differ(file.id) {
+                // Neither copy can be trusted, unless they agree.
+                let local = sys::read_fully(file.as_fd(), offset, buffer);
+                let is_equal = local == Ok(buffer.len()) && *buffer == *data;
+                return is_equal.then_some(()).ok_or(Errno::IO);
+            }
             buffer.copy_from_slice(data.get(..buffer.len()).ok_or(Errno::IO)?);
             return Ok(());
         }
@@ -83,6 +92,7 @@ impl ReplicatedDir {
         &self,
         file: &OpenObject,
         range: Range<u64>,
+        tracked: &TrackedOp<'_>,
         change: impl Fn() -> Sys<T>,
     ) -> Sys<T> {
         match change() {
@@ -94,7 +104,8 @@ impl ReplicatedDir {
             return Err(Errno::IO);
         }
         for page in pages {
-            self.repair_page(file, page, RewriteTarget::Cache)?;
+            self.repair_page(file, page, RewriteTarget::Cache)
+                .inspect_err(|_| tracked.is_error_counted.set(true))?;
         }
         change()
     }
@@ -116,7 +127,8 @@ impl ReplicatedDir {
         differing.as_ref().is_none_or(|ids| ids.contains(id))
     }
 
-    /// Returns the secondary's data up to the end of the file, or `None` if it is unavailable.
+    /// Returns the secondary's data up to the end of the file, or `None` if no in-sync secondary
+    /// has the file. Fails with `EIO` if one has it, but does not supply the data.
     fn fetch(&self, file: &OpenObject, offset: u64, length: u64) -> Sys<Option<Vec<u8>>> {
         let peer = self.peer_copy.lock().clone();
         let Some(peer) = peer.filter(|_| !self.is_unreplicated(file.id)) else {
@@ -124,16 +136,15 @@ impl ReplicatedDir {
         };
         let size = fstat(file)?.st_size as u64;
         let length = length.min(size.saturating_sub(offset));
-        Ok(
-            match peer.query(QueryRequest::Read(file.id, offset, length as u32)) {
-                Some(QueryResult::Read(Some((peer_size, data))))
-                    if peer_size == size && data.len() as u64 == length =>
-                {
-                    Some(data.into_vec())
-                }
-                _ => None,
-            },
-        )
+        match peer.query(QueryRequest::Read(file.id, offset, length as u32)) {
+            Some(QueryResult::Read(Some((peer_size, data))))
+                if peer_size == size && data.len() as u64 == length =>
+            {
+                Ok(Some(data.into_vec()))
+            }
+            None | Some(QueryResult::Read(None)) => Ok(None),
+            Some(_) => Err(Errno::IO),
+        }
     }
 
     /// Attempts to overwrite an unreadable local page. The caller holds the object's lock.
@@ -144,7 +155,7 @@ impl ReplicatedDir {
         target: RewriteTarget,
     ) {
         let tracked = self.begin_op();
-        let marked = tracked.mark_rewrite(file.id, page.0);
+        let marked = tracked.mark_attrs_dirty(file.id);
         let result = marked.and_then(|()| self.objects.rewrite_page(file, page, target));
         self.objects.log_rewrite(file.id, page.0, result);
     }
@@ -153,7 +164,7 @@ impl ReplicatedDir {
     /// cannot be overtaken by a later write. The caller holds the object's lock.
     pub(crate) fn rewrite_on_secondary(&self, id: ObjectId, page: (u64, &[u8])) -> Sys<()> {
         let (tracked, (offset, payload)) = (self.begin_op(), page);
-        tracked.mark_rewrite(id, offset)?;
+        tracked.mark_attrs_dirty(id)?;
         let build_op = |resync_epoch: Option<u32>| {
             resync_epoch.is_none().then(|| Op {
                 offset,

@@ -50,8 +50,8 @@ pub enum ApplyError {
         /// The error returned by the kernel.
         err: Errno,
     },
-    /// A write covers a part of the pages at these offsets, which cannot be read.
-    #[error("write failed: the disk cannot read the rest of a partly written page")]
+    /// A change covers a part of the pages at these offsets, which cannot be read.
+    #[error("the disk cannot read the rest of a partly changed page")]
     UnreadablePages(Vec<u64>),
     /// The operation is invalid.
     #[error("invalid operation: {0}")]
@@ -98,6 +98,32 @@ pub(crate) fn with_context<T>(operation: &'static str, result: Sys<T>) -> Result
         MODIFIED_OUT_OF_BAND => ApplyError::ModifiedOutOfBand,
         _ => ApplyError::System { operation, err },
     })
+}
+
+/// Like [`with_context`], for a change of `range` that may have failed on an unreadable page.
+pub(crate) fn with_range_context<T>(
+    operation: &'static str,
+    (objects, file, range): (&Objects, &OpenObject, std::ops::Range<u64>),
+    result: Sys<T>,
+) -> Result<T, ApplyError> {
+    match result {
+        Err(err) if is_transfer_error(err) => match objects.find_unreadable_edges(file, range) {
+            Ok(pages) if !pages.is_empty() => Err(ApplyError::UnreadablePages(pages)),
+            _ => with_context(operation, Err(Errno::IO)),
+        },
+        other => with_context(operation, other),
+    }
+}
+
+/// Sets the size of `file`.
+pub(crate) fn truncate(objects: &Objects, file: &OpenObject, size: u64) -> Result<(), ApplyError> {
+    let old_size = with_context("truncate", rustix::fs::fstat(file))?.st_size as u64;
+    let result = file.writable_fd().and_then(|fd| objects.truncate(fd, size));
+    with_range_context(
+        "truncate",
+        (objects, file, old_size.min(size)..size),
+        result,
+    )
 }
 
 fn decode_body<T: serde::de::DeserializeOwned>(op: &Incoming<'_>) -> Result<T, ApplyError> {
@@ -160,14 +186,10 @@ fn apply_write(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyEr
             Ok(0) => return with_context("write", Err(Errno::IO)),
             Ok(written) => done += written,
             Err(Errno::INTR) => {}
-            Err(err) if is_transfer_error(err) => {
+            Err(err) => {
                 let range = op.offset..op.offset + op.payload.len() as u64;
-                return match objects.find_unreadable_edges(&open_object, range) {
-                    Ok(pages) if !pages.is_empty() => Err(ApplyError::UnreadablePages(pages)),
-                    _ => with_context("write", Err(Errno::IO)),
-                };
+                return with_range_context("write", (objects, &open_object, range), Err(err));
             }
-            Err(err) => return with_context("write", Err(err)),
         }
     }
     if op.flags & (op::INITIALIZE | op::MORE) == op::INITIALIZE {
@@ -209,8 +231,13 @@ fn apply_fallocate(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, App
         "saving overwritten data",
         objects.snapshot_before_content_change(&*open_object, op.offset, to),
     )?;
-    with_context(
+    with_range_context(
         "fallocate",
+        (
+            objects,
+            &open_object,
+            op.offset..op.offset.saturating_add(length),
+        ),
         objects.fallocate(fd, op.aux as i32, op.offset, length),
     )?;
     if op.mtime != Timestamp::default() {
@@ -525,12 +552,11 @@ fn apply_setattr(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, Apply
         let current_size =
             with_context("truncate", rustix::fs::fstat(&*open_object))?.st_size as u64;
         if current_size != attr.size {
-            let fd = with_context("truncate", open_object.writable_fd())?;
             with_context(
                 "pre-resync snapshot",
                 objects.snapshot_before_resize(&*open_object, current_size, attr.size),
             )?;
-            with_context("truncate", objects.truncate(fd, attr.size))?;
+            truncate(objects, &open_object, attr.size)?;
         }
     }
     if op.aux & op::ATTR_OWNER_MODE != 0 {

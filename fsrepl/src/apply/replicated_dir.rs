@@ -6,7 +6,6 @@ use super::scope::{Cursors, ResyncState};
 use super::{Exclude, META_DIR};
 use crate::activity_log::{self, ActivityLog, RegionKey};
 use crate::id::{IdSet, ObjectId, Seq};
-use crate::limits::PAGE_BYTES;
 use crate::objects::{Kind, Objects};
 use crate::op::{Op, QueryRequest, QueryResult};
 use crate::os::sys::{self, Sys};
@@ -75,7 +74,7 @@ pub trait ReplicationSink: Send + Sync {
 /// The secondary's copy of a directory in one session.
 pub trait PeerCopy: Send + Sync {
     /// Evaluates `request` after all operations sent so far. Returns `None` if the session is not
-    /// in sync, or if it ends or the time limit expires before the response.
+    /// in sync, or ends before the response. A timeout counts as [`QueryResult::Unreadable`].
     fn query(&self, request: QueryRequest) -> Option<QueryResult>;
 }
 
@@ -119,8 +118,8 @@ pub struct ReplicatedDir {
 pub(super) struct TrackedOp<'a> {
     logged: Option<activity_log::LoggedOp<'a>>,
     objects: &'a Objects,
-    /// True if the log could not be written, whatever the cause. The request then fails with `EIO`.
-    has_log_failed: Cell<bool>,
+    /// True if the cause of the failure has been counted, so that its `EIO` is no further damage.
+    pub is_error_counted: Cell<bool>,
 }
 
 impl TrackedOp<'_> {
@@ -136,7 +135,7 @@ impl TrackedOp<'_> {
                 %err,
                 "failed to write the activity log, so the application's request fails with EIO"
             );
-            self.has_log_failed.set(true);
+            self.is_error_counted.set(true);
             if let Some(err) = Errno::from_io_error(&err) {
                 self.objects
                     .record_if_damage("writing the activity log", err);
@@ -153,13 +152,6 @@ impl TrackedOp<'_> {
     pub(super) fn mark_write(&self, id: ObjectId, range: Range<u64>, ahead: u64) -> Sys<()> {
         self.objects.check_ctime_by_id(id)?;
         self.mark_dirty_with(|op| op.mark_write(id, range, ahead))
-    }
-
-    /// Marks a page that is overwritten with its own content. It stays out of the dirty bitmap,
-    /// because a resync would fail on the page if it remains unreadable.
-    pub(super) fn mark_rewrite(&self, id: ObjectId, offset: u64) -> Sys<()> {
-        self.objects.check_ctime_by_id(id)?;
-        self.mark_dirty_with(|op| op.mark_extent_unchanged(id, offset, PAGE_BYTES))
     }
 
     pub(super) fn mark_entries_dirty(&self, directory: ObjectId) -> Sys<()> {
@@ -183,7 +175,7 @@ impl TrackedOp<'_> {
     /// Reports that the system call failed. Most errors mean that nothing changed. After `EIO` the
     /// state is unknown, so all dirty regions stay dirty until the engine restarts.
     pub(super) fn report_failure(&self, err: Errno) {
-        if !self.has_log_failed.get() {
+        if !self.is_error_counted.get() {
             self.objects.record_if_damage("a write", err);
         }
         if err == Errno::IO
@@ -227,7 +219,7 @@ impl ReplicatedDir {
         TrackedOp {
             logged: self.activity_log.as_deref().map(ActivityLog::begin_op),
             objects: &self.objects,
-            has_log_failed: Cell::new(false),
+            is_error_counted: Cell::new(false),
         }
     }
 

@@ -115,6 +115,10 @@ impl Objects {
             Table::with_store(stat.st_dev, store, meta)?,
             Entry::new(handle, &stat, ObjectId::ROOT),
         );
+        if let Err(err) = rewrite::recover(objects.root(), meta_dir.as_fd()) {
+            tracing::error!(%err, "failed to undo an interrupted repair of a bad sector");
+            objects.record_if_damage("a write", sys::to_errno(&err));
+        }
         *objects.volume.write() = image::load_provisioning(meta_dir).map(image::VolumeLayout::from);
         Ok(objects)
     }

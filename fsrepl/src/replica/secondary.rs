@@ -1107,7 +1107,14 @@ impl Applier<'_> {
             self.first_offset = op.offset;
         }
         self.record_log_position(LogPosition(header.aux2.get()))?;
-        let scope = self.apply_frame(&op).inspect_err(|ended| {
+        let result = self.apply_frame(&op);
+        if let Err(SessionEnd::Apply(ApplyError::UnreadablePages(pages))) = &result
+            && let Some(target) = &self.targets[directory]
+        {
+            let objects = &self.session.directories[directory].objects;
+            target.discard_pages(objects, op.object, pages)?;
+        }
+        let scope = result.inspect_err(|ended| {
             // A failing resync is retried repeatedly, and the reason for the end of its session is
             // logged once elsewhere.
             if self.session.has_been_in_sync() {

@@ -67,6 +67,13 @@ pub struct Difference {
 }
 
 impl Difference {
+    /// Returns true if this is evidence that the content of the object differs.
+    pub(super) fn may_affect_content(&self) -> bool {
+        let mut attributes = self.attributes.iter();
+        self.kind == DifferenceKind::Content
+            || attributes.any(|name| ["type", "size", "mtime"].contains(&name.as_str()))
+    }
+
     /// Creates a difference without attributes or ranges, for a missing, extra or replaced name.
     pub fn new(path: &str, kind: DifferenceKind) -> Difference {
         Difference {

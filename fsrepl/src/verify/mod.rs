@@ -471,7 +471,7 @@ impl<'a> Verifier<'a> {
     }
 
     fn record_difference(&mut self, id: ObjectId, difference: Difference) {
-        if !difference.kind.is_unreadable() {
+        if difference.may_affect_content() {
             self.differing.insert(id);
             if let Some(known) = &mut *self.replicated_dir.differing_objects.lock() {
                 known.insert(id);

@@ -64,11 +64,7 @@ fn assert_lost_write_causes_handover(rig: &Rig, writeback: Writeback) {
     {
         let mut found = Vec::new();
         let is_stale = file.read_to_end(&mut found).is_ok() && found != content;
-        // Like a plain file system, the engine learns of a failed writeback only from a flush.
-        assert!(
-            !is_stale || matches!(writeback, Writeback::ByKernel),
-            "the old content is served"
-        );
+        assert!(!is_stale, "the old content is served");
     }
     wait_for_handover(rig);
     assert_content(fs::read(rig.mounted(B, "file")), &content);
@@ -320,6 +316,25 @@ fn full_disk_and_errors_of_a_user_are_no_damage() {
         rig.assert_stays_primary(A);
         for code in ["disk_damaged", "disk_errors"] {
             assert!(!rig.is_reported(A, code), "{code}");
+        }
+    });
+}
+
+/// Regression test: the primary served its old page, or a copy that was known to differ.
+#[test]
+fn read_after_a_lost_write_fails_without_a_trustworthy_copy() {
+    run("bs-untrusted", DIRECTORY, |rig| {
+        rig.run_cli(A, "failover off ledger");
+        let (mut content, mut other) = (rig.create_file("file"), rig.create_file("other"));
+        overwrite(&rig.backing(B, "other"), &mut other, 0, PAGE);
+        assert_eq!(rig.try_cli(A, "verify ledger").0, Some(5));
+        lose_write(rig, A, &mut content, Writeback::ByApplication);
+        rig.evict_data(A, "file");
+        assert_content(fs::read(rig.mounted(A, "file")), &content);
+        rig.damage(B, "file", MIDDLE + PAGE, Defect::Curable);
+        for name in ["file", "other"] {
+            rig.evict_data(A, name);
+            assert_eio(fs::read(rig.mounted(A, name)));
         }
     });
 }

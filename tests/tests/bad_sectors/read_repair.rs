@@ -239,3 +239,30 @@ fn repaired_error_is_counted_and_warns_until_it_is_acknowledged() {
         }
     });
 }
+
+/// Regression test: an extending allocation failed on the primary, and a truncation blocked every
+/// resync of the secondary.
+#[test]
+fn changes_of_size_repair_either_node() {
+    run("bs-resize", DIRECTORY, |rig| {
+        for (node, name) in [(A, "first"), (B, "second")] {
+            let mut content = rig.create_file(name);
+            for (bad, command, size) in [
+                (SIZE - 1000, "fallocate -l", SIZE + 2 * PAGE),
+                (MIDDLE, "truncate -s", MIDDLE + 1000),
+            ] {
+                rig.damage(node, name, bad, Defect::Curable);
+                rig.run_shell(
+                    A,
+                    &format!("{command} {size} $DATA/{name}; sync $DATA/{name}"),
+                );
+                content.resize(size, 0);
+                wait_until("a verify is clean", || {
+                    rig.try_cli(A, "verify ledger").0 == Some(0)
+                });
+                rig.assert_on_both_disks(name, &content);
+            }
+        }
+        assert!(!rig.is_reported(A, "disk_damaged"));
+    });
+}

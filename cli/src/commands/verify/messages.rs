@@ -71,7 +71,7 @@ pub fn describe_repair_plan(subject: &Subject, source: Side, args: &VerifyArgs) 
         "saved as a conflict copy and then overwritten"
     };
     let dry_run = if args.dry_run {
-        "Dry run: nothing is changed.\n"
+        "Dry run: no difference is repaired. Unreadable pages are still rewritten.\n"
     } else {
         ""
     };

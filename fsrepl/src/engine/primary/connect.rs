@@ -450,9 +450,11 @@ impl PeerCopy for BulkClient {
         let sent = client.send(&Query { number: 0, request }, after);
         match sent.and_then(|()| client.receive()) {
             Ok(response) => return Some(response.result),
-            Err(err @ (BulkError::TimedOut | BulkError::SessionClosed)) => {
+            Err(err @ BulkError::TimedOut) => {
                 tracing::warn!(%err, "failed to read data from the secondary");
+                return Some(QueryResult::Unreadable);
             }
+            Err(BulkError::SessionClosed) => {}
             Err(err) => client.end_session(format!("a request to the secondary failed: {err}")),
         }
         None

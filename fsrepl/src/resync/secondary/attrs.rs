@@ -2,7 +2,9 @@
 
 use super::live::release_gap;
 use super::{ResyncTarget, decode_body};
-use crate::apply::remote::{ApplyError, Incoming, InvalidOperation, with_context};
+use crate::apply::remote::{
+    ApplyError, Incoming, InvalidOperation, truncate, with_context, with_range_context,
+};
 use crate::apply::{update_owner_and_mode, update_xattrs};
 use crate::id::ObjectId;
 use crate::objects::{Kind, Objects, mtime, set_mtime};
@@ -48,12 +50,13 @@ impl ResyncTarget {
                 "truncate",
                 crate::faults::inject_disk_fault_at("apply-truncate"),
             )?;
-            with_context("truncate", release_gap(objects, &object, size))?;
+            let released = release_gap(objects, &object, size);
+            with_range_context("truncate", (objects, &object, size..size), released)?;
             if size > stat.st_size as u64 && objects.has_blocks_beyond_end(fd, &stat) {
                 // Enlarging a file releases nothing.
-                with_context("truncate", objects.truncate(fd, stat.st_size as u64))?;
+                truncate(objects, &object, stat.st_size as u64)?;
             }
-            with_context("truncate", objects.truncate(fd, size))?;
+            truncate(objects, &object, size)?;
             was_truncated = true;
         }
         let owner_changed = with_context(

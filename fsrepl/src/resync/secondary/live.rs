@@ -9,6 +9,7 @@
 use super::{ResyncTarget, decode_body, id_of_entry, stat_entry};
 use crate::apply::remote::{
     ApplyError, FlushSet, Incoming, apply_incoming_op, validate_name_in, with_context,
+    with_range_context,
 };
 use crate::id::ObjectId;
 use crate::limits::PAGE_BYTES;
@@ -113,7 +114,8 @@ impl ResyncTarget {
                 if op.kind == kind::WRITE
                     && let Some(file) = &live
                 {
-                    with_context("write", release_gap(objects, file, op.offset))?;
+                    let released = release_gap(objects, file, op.offset);
+                    with_range_context("write", (objects, file, op.offset..op.offset), released)?;
                 }
                 let appends = live.filter(|live| live.is_append_only());
                 // Writes to an append-only file go to its end, so clear the flag to write at any
@@ -129,12 +131,6 @@ impl ResyncTarget {
                     }) => {
                         self.clear_immutable_and_append_flags(objects, op.object)?;
                         apply_incoming_op(objects, op)
-                    }
-                    Err(ApplyError::UnreadablePages(pages)) => {
-                        self.clear_immutable_and_append_flags(objects, op.object)?;
-                        let discarded = self.discard_pages(objects, op.object, &pages);
-                        with_context("discarding an unreadable page", discarded)?;
-                        Err(ApplyError::UnreadablePages(pages))
                     }
                     other => other,
                 }
@@ -170,18 +166,27 @@ impl ResyncTarget {
 
     /// Replaces unreadable pages with holes, on which the next resync does not fail. That resync
     /// restores their content, so the caller must end this session.
-    fn discard_pages(&self, objects: &Objects, id: ObjectId, pages: &[u64]) -> Sys<()> {
-        let file = objects.get_or_open(id)?;
-        for &offset in pages {
+    pub fn discard_pages(
+        &self,
+        objects: &Objects,
+        id: ObjectId,
+        pages: &[u64],
+    ) -> Result<(), ApplyError> {
+        self.clear_immutable_and_append_flags(objects, id)?;
+        let discard = |&offset: &u64| {
+            let file = objects.get_or_open(id)?;
             if let Some(log) = &self.activity_log {
                 let marked = log.begin_op().mark_extent_dirty(id, offset, PAGE_BYTES);
                 marked.map_err(|err| to_errno(&err))?;
             }
             objects.snapshot_before_content_change(&*file, offset, offset + PAGE_BYTES)?;
             let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
-            objects.fallocate(file.writable_fd()?, mode, offset, PAGE_BYTES)?;
-        }
-        Ok(())
+            objects.fallocate(file.writable_fd()?, mode, offset, PAGE_BYTES)
+        };
+        with_context(
+            "discarding an unreadable page",
+            pages.iter().try_for_each(discard),
+        )
     }
 
     /// Applies UNLINK. A directory that is empty on the primary but not on this node is moved to

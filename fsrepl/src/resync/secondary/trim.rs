@@ -1,7 +1,7 @@
 //! Releases the space that a file no longer occupies on the primary (SYNC_TRIM).
 
 use super::{ResyncTarget, decode_body, is_tree_mismatch};
-use crate::apply::remote::{ApplyError, Incoming, with_context};
+use crate::apply::remote::{ApplyError, Incoming, truncate, with_context, with_range_context};
 use crate::id::Timestamp;
 use crate::objects::{Kind, Objects};
 use rustix::fd::AsFd;
@@ -59,13 +59,14 @@ impl ResyncTarget {
         objects.times.set_pending_mtime(op.object, outdated);
         if must_truncate {
             snapshot(objects.snapshot_before_resize(&*file, old_size, size))?;
-            with_context("truncate", objects.truncate(fd, size))?;
+            truncate(objects, &file, size)?;
         }
         for (from, to) in holes {
             let to = to.min(size);
             snapshot(objects.snapshot_before_content_change(&*file, from, to))?;
             let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
-            with_context("fallocate", objects.fallocate(fd, mode, from, to - from))?;
+            let punched = objects.fallocate(fd, mode, from, to - from);
+            with_range_context("fallocate", (objects, &file, from..to), punched)?;
         }
         Ok(())
     }
