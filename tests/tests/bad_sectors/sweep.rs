@@ -23,7 +23,7 @@ const PROBE: &str = "probe";
 /// The wait for a resync after a request has failed. A bad sector may prevent it for good.
 const RECOVERY_TIME: Duration = Duration::from_secs(4);
 
-/// What the bad sector holds. For a volume, the first three belong to its own file system.
+/// The content of the bad sector. For a volume, the first three belong to its own file system.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Place {
     Data,
@@ -83,7 +83,7 @@ struct Trial<'a> {
     rng: Rng,
     /// The offset of the page of `LARGE` that the trial damages and changes.
     offset: usize,
-    /// What the application has been promised.
+    /// The state that has been acknowledged to the application.
     current: Model,
     /// Every version so far, which is what an outdated copy may hold.
     history: Model,
