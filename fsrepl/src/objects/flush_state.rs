@@ -27,7 +27,9 @@ pub struct FlushErrors {
     count: AtomicU64,
     /// The value of `count` at the last call of [`FlushErrors::mark_reported`].
     reported: AtomicU64,
-    /// Locked from before a call takes an error from the descriptor until it is recorded here.
+    /// Locked from before a flush takes an error from the descriptor until it is recorded here.
+    flushing: Mutex<()>,
+    /// Locked likewise by [`FlushErrors::poll`], which must not wait for a flush.
     latest: Mutex<Option<Errno>>,
 }
 
@@ -53,11 +55,10 @@ impl FlushErrors {
         self.reported.fetch_max(self.count.load(SeqCst), SeqCst);
     }
 
-    /// Records the error of `take_error` for later flushes, unless a running flush will take it.
+    /// Records the error of `take_error`, which must not block, for running and later flushes.
     pub fn poll(&self, take_error: impl FnOnce() -> Sys<()>) {
-        if let Some(mut latest) = self.latest.try_lock() {
-            self.record(&mut latest, take_error());
-        }
+        let mut latest = self.latest.lock();
+        self.record(&mut latest, take_error());
     }
 
     fn record(&self, latest: &mut Option<Errno>, result: Sys<()>) {
@@ -70,8 +71,10 @@ impl FlushErrors {
     /// Calls `take_error`, which must return any writeback error that the descriptor has not
     /// reported yet. Also fails if another call has failed since `ticket` was taken.
     pub fn check(&self, ticket: FlushTicket, take_error: impl FnOnce() -> Sys<()>) -> Sys<()> {
+        let _flushing = self.flushing.lock();
+        let result = take_error();
         let mut latest = self.latest.lock();
-        self.record(&mut latest, take_error());
+        self.record(&mut latest, result);
         let has_failed = self.has_failed_since(ticket);
         latest.filter(|_| has_failed).map_or(Ok(()), Err)
     }

@@ -56,6 +56,23 @@ fn fsync_reports_an_error_that_a_read_has_taken() {
     model_error_taken_by_another_request(true);
 }
 
+/// Regression test: a read skipped its check during a flush, and could return a lost page.
+#[test]
+fn read_takes_an_error_during_a_flush() {
+    check(3, || {
+        let errors = FlushErrors::default();
+        let ticket = errors.take_ticket();
+        run_in_two_threads(move |thread| {
+            if thread == 0 {
+                errors.poll(|| Err(Errno::IO));
+                assert!(errors.has_failed_since(ticket));
+            } else {
+                let _ = errors.check(ticket, || Ok(()));
+            }
+        });
+    });
+}
+
 fn model_error_taken_by_another_request(is_read: bool) {
     check(3, move || {
         let (errors, has_error) = (FlushErrors::default(), AtomicBool::new(true));

@@ -78,18 +78,18 @@ impl<T> Mutex<T> {
         Mutex(loom::sync::Mutex::new(value))
     }
 
-    pub fn lock(&self) -> MutexGuard<'_, T> {
-        MutexGuard {
-            mutex: self,
-            inner: Some(self.0.lock().expect(NOT_POISONED)),
-        }
-    }
-
     pub fn try_lock(&self) -> Option<MutexGuard<'_, T>> {
         Some(MutexGuard {
             mutex: self,
             inner: Some(self.0.try_lock().ok()?),
         })
+    }
+
+    pub fn lock(&self) -> MutexGuard<'_, T> {
+        MutexGuard {
+            mutex: self,
+            inner: Some(self.0.lock().expect(NOT_POISONED)),
+        }
     }
 }
 
