@@ -350,9 +350,9 @@ pub const BUSY_PERIOD: Duration = Duration::from_millis(100);
 pub const BUSY_MAX_PAUSE: Duration = Duration::from_millis(200);
 /// The number of pipelined content queries. Their responses arrive while content is being sent.
 pub const RESYNC_PIPELINE_DEPTH: usize = 2;
-/// Maximum ID ranges in one response that lists the objects that the secondary recreated during a
-/// resync.
-pub const RESYNC_CREATED_RANGES: usize = 8 * 1024;
+/// ID ranges in a full response about the objects that the secondary recreated during a resync.
+/// Both nodes must agree on it, because a shorter response is the last one.
+pub const RESYNC_CREATED_RANGES: usize = 4 * 1024;
 /// How often an operation may fail to apply to one object before the session is closed.
 pub const RESYNC_MAX_OBJECT_FAILURES: u32 = 3;
 /// How long a primary whose bulk connection has failed waits for the secondary to report the cause.
@@ -369,6 +369,8 @@ pub const RESYNC_WINDOW: usize = 2 * RESYNC_BATCH;
 /// Replaces [`RESYNC_WINDOW`] while the application is busy, because its operations queue behind
 /// the window.
 pub const BUSY_RESYNC_WINDOW: usize = 4 * 1024 * 1024;
+/// Maximum time for which links and renames wait so that a resync can end.
+pub const RESYNC_LINK_PAUSE: Duration = Duration::from_secs(2);
 /// Maximum bytes that the secondary receives and applies at once during a resync.
 pub const RESYNC_BATCH: usize = 8 * 1024 * 1024;
 /// Maximum bytes of object details, or of names, in one verify response.

@@ -13,10 +13,11 @@
 use crate::activity_log::{Aspect, DirtySet, Level, RegionKey};
 use crate::id::{IdSet, ObjectId};
 use crate::objects::Kind;
-use parking_lot::{Mutex, MutexGuard, RwLock};
+use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 use rustc_hash::{FxHashMap, FxHashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::time::Instant;
 
 /// The work of one resync, determined when it starts.
 #[derive(Clone, Debug)]
@@ -188,6 +189,9 @@ pub struct ResyncState {
     /// Unnamed files that are being linked and have a copy in the staging directory of the current
     /// session's secondary. No other lock is taken while this one is held.
     pub staged: Mutex<FxHashSet<ObjectId>>,
+    /// See [`ResyncState::pause_links`]. This is a leaf lock.
+    links_paused_until: Mutex<Option<Instant>>,
+    ended: Condvar,
 }
 
 impl ResyncState {
@@ -202,6 +206,24 @@ impl ResyncState {
     /// Removes the scope when the resync ends.
     pub fn clear_scope(&self) {
         *self.scope.write() = None;
+        *self.links_paused_until.lock() = None;
+        self.ended.notify_all();
+    }
+
+    /// Makes new links and renames wait until `deadline` or the end of the resync.
+    ///
+    /// They can add work, and a resync ends only after a round trip without any. A busy mail spool
+    /// would otherwise never get in sync.
+    pub fn pause_links(&self, deadline: Instant) {
+        *self.links_paused_until.lock() = Some(deadline);
+    }
+
+    /// Waits as [`ResyncState::pause_links`] has requested. The caller holds no lock.
+    pub fn wait_while_links_are_paused(&self) {
+        let mut paused_until = self.links_paused_until.lock();
+        if let Some(deadline) = *paused_until {
+            self.ended.wait_until(&mut paused_until, deadline);
+        }
     }
 
     /// Calls `query` with the resync scope of replication session `epoch`. Returns `None` if that

@@ -143,6 +143,8 @@ impl Bridge {
         name: &OsStr,
         done: impl FnOnce(Sys<ObjectStat>) + Send + 'static,
     ) {
+        let resync = &self.replicated_dir.resync_state;
+        resync.wait_while_links_are_paused();
         self.replicated_dir.link(
             id,
             parent,
@@ -173,6 +175,8 @@ impl Bridge {
         flags: u32,
         done: impl FnOnce(Sys<()>) + Send + 'static,
     ) {
+        let resync = &self.replicated_dir.resync_state;
+        resync.wait_while_links_are_paused();
         let (bridge, dirs) = (self.clone(), [from.0, to.0]);
         self.replicated_dir.rename(from, to, flags, move |result| {
             dirs.into_iter()

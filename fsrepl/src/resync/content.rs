@@ -36,8 +36,8 @@ enum RepairOp {
 }
 
 impl ResyncSource<'_> {
-    /// Brings all queued objects in sync. Returns true if directories were queued in the meantime.
-    pub(super) fn sync_content(&mut self, bulk: &mut dyn BulkChannel) -> Result<bool, ResyncError> {
+    /// Brings all queued objects in sync.
+    pub(super) fn sync_content(&mut self, bulk: &mut dyn BulkChannel) -> Result<(), ResyncError> {
         credentials::switch_to_root();
         while let Some(round) = self.await_next_query_batch(bulk)? {
             for StatCheck {
@@ -71,12 +71,9 @@ impl ResyncSource<'_> {
             self.contents
                 .density
                 .update_budget_for_skipping_comparison();
-            if self.is_query_pipeline_empty() {
-                self.queue_objects_moved_into_synced_dirs();
-            }
             self.yield_to_application()?;
         }
-        Ok(!self.directories.is_empty())
+        Ok(())
     }
 
     fn count_file_as_done_or_save_progress(&mut self, id: ObjectId, file: FileSync) {
@@ -518,12 +515,6 @@ impl ResyncSource<'_> {
             }
         }
         Ok(Some(round))
-    }
-
-    /// Returns true if no query batch (round) is in flight and no file is waiting for its next
-    /// batch of ranges to be queried.
-    pub(super) fn is_query_pipeline_empty(&self) -> bool {
-        self.contents.rounds.is_empty() && self.contents.continued.is_none()
     }
 
     fn build_query_batch(

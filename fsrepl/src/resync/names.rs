@@ -5,7 +5,9 @@ use super::progress::ResyncActivity;
 use super::source::{BulkChannel, ResyncError, ResyncSource};
 use crate::apply::{META_DIR, build_create_message, read_directory};
 use crate::id::ObjectId;
-use crate::limits::{RESYNC_MAX_OBJECT_FAILURES, RESYNC_NAMES, RESYNC_NAMES_BYTES};
+use crate::limits::{
+    RESYNC_CREATED_RANGES, RESYNC_MAX_OBJECT_FAILURES, RESYNC_NAMES, RESYNC_NAMES_BYTES,
+};
 use crate::objects::{Kind, OpenObject, credentials, mtime};
 use crate::op::{self, Create, Op, QueryRequest, QueryResult, SyncNames, kind};
 use crate::os::sys::{Sys, to_cstring};
@@ -228,9 +230,8 @@ impl ResyncSource<'_> {
             let QueryResult::Created(runs) = self.await_response(bulk, query_id)? else {
                 return Err(ResyncError::unexpected_response());
             };
-            if runs.is_empty() {
-                return Ok(has_new_work);
-            }
+            // No response may ever be empty while the application keeps adding objects.
+            let is_last_batch = runs.len() < RESYNC_CREATED_RANGES;
             for run in runs {
                 // Clamp the range to the assigned IDs, so that the secondary cannot cause an
                 // unbounded loop.
@@ -240,6 +241,9 @@ impl ResyncSource<'_> {
                         self.requeue_object_if_secondary_lacks_content(id, run.empty)?;
                     self.throttle()?;
                 }
+            }
+            if is_last_batch {
+                return Ok(has_new_work);
             }
         }
     }

@@ -9,7 +9,7 @@ use crate::faults::inject_fault_at;
 use crate::id::{IdSet, ObjectId, Seq, Timestamp};
 use crate::io::activity::REQUESTS;
 use crate::io::pacer::Pacer;
-use crate::limits::{BUSY_RESYNC_WINDOW, RESYNC_ROUND, RESYNC_WINDOW};
+use crate::limits::{BUSY_RESYNC_WINDOW, RESYNC_LINK_PAUSE, RESYNC_ROUND, RESYNC_WINDOW};
 use crate::objects::Kind;
 use crate::op::{DecodeError, Op, Query, QueryRequest, QueryResponse, QueryResult, kind};
 use crate::os::sys::Sys;
@@ -301,8 +301,14 @@ impl<'a> ResyncSource<'a> {
         // still found its file in the list has then already marked its directory dirty.
         self.volume.resync_state.staged.lock().clear();
         self.start_live_replication_during_resync();
-        let mut purged = false;
+        let (mut purged, mut pass_began) = (false, Instant::now());
         loop {
+            let previous_pass = std::mem::replace(&mut pass_began, Instant::now()).elapsed();
+            // Little work can have accumulated during a short pass, so the pause is short too.
+            if purged && previous_pass < RESYNC_LINK_PAUSE / 2 {
+                let deadline = pass_began + RESYNC_LINK_PAUSE;
+                self.volume.resync_state.pause_links(deadline);
+            }
             self.queue_objects_moved_into_synced_dirs();
             while let Some(directory) = self.directories.pop_front() {
                 self.sync_directory(directory)?;
@@ -328,9 +334,7 @@ impl<'a> ResyncSource<'a> {
                 self.progress.is_comparing_names.store(false, Relaxed);
                 purged = true;
             }
-            if self.sync_content(bulk)? {
-                continue;
-            }
+            self.sync_content(bulk)?;
             // The secondary may have been unable to apply the most recent operations.
             if self.query_objects_created_on_secondary(bulk)?
                 || !self.volume.resync_queue.lock().is_empty()
@@ -508,7 +512,7 @@ impl<'a> ResyncSource<'a> {
 
     /// Queues the objects that the application's operations have brought into directories that are
     /// in sync.
-    pub(super) fn queue_objects_moved_into_synced_dirs(&mut self) {
+    fn queue_objects_moved_into_synced_dirs(&mut self) {
         let ids = std::mem::take(&mut *self.volume.resync_queue.lock());
         for id in ids {
             if self.volume.objects.table.with_entry(id, |entry| entry.kind) == Some(Kind::Directory)

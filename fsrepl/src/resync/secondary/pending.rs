@@ -51,7 +51,7 @@ impl PendingObjects {
         let mut ranges = Vec::new();
         for (first, last) in self
             .unreported
-            .take_consecutive_ranges(RESYNC_CREATED_RANGES / 2)
+            .take_consecutive_ranges(RESYNC_CREATED_RANGES)
         {
             for id in (first.0..=last.0).map(ObjectId) {
                 let empty = self.empty.contains(id);
