@@ -4,6 +4,8 @@
 mod controls;
 #[path = "fault_injection/farm.rs"]
 mod farm;
+#[path = "fault_injection/latent/mod.rs"]
+mod latent;
 #[path = "fault_injection/partial_failures.rs"]
 mod partial_failures;
 

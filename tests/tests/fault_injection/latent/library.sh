@@ -1,0 +1,161 @@
+#!/bin/sh
+# Functions for the scripts of latent faults, which run in the directory of a simulated host.
+#
+# A script may change only the scenario's files and the host's namespaces. The machine's devices and
+# programs are therefore covered with mounts, and never modified.
+
+# Installs the application and a fence agent in OPT, which has other content on each node.
+install_programs() {
+    mkdir -p opt "$OPT"
+    mount --bind opt "$OPT"
+    ln -s /bin/sh opt/interpreter
+    touch opt/licence opt/password
+    cat > opt/server << END
+#!$OPT/interpreter
+touch $OPT/started
+[ -e $OPT/licence ] && exec $HAND "\$@"
+END
+    cat > opt/fence-agent << END
+#!/bin/sh
+touch $LAB/fenced
+[ -e $OPT/password ] && [ -e $LAB/\$UNDERSTUDY_NODE.off ]
+END
+    chmod +x opt/server opt/fence-agent
+    ln -sf "$OPT/fence-agent" "$LAB/fence-agent"
+    sed -i "s|$HAND|$OPT/server|" "$MODULE/module.toml"
+    # The status must be readable while the installed program is hidden.
+    touch cli
+    mount --bind "$PROGRAM" cli
+}
+
+# Adds the lines $2 after the line of module.toml that matches $1.
+configure() {
+    sed -i "/$1/a $2" "$MODULE/module.toml"
+}
+
+add_check() {
+    printf '%s\n' '[[check]]' "kind = '$1'" "$2" >> "$MODULE/module.toml"
+}
+
+# With `sync`, the volume promises every acknowledged write, like a directory.
+use_volume() {
+    sed -i 's/^..replicate..$/[[volume]]/; s/^directory =/mount =/' "$MODULE/module.toml"
+    configure '^mount =' 'name = "data"\nsize = "32MiB"\nmount_options = ["sync"]'
+}
+
+# Leaves eth0 to the clients, so that heartbeats do not reveal its faults.
+use_client_network() {
+    sed -i 's/^addresses = ."[^"]*", /addresses = [/' config/cluster.toml
+}
+
+# The script stands for a cloud's API. Its ARP request gives the client the new MAC address.
+use_address_script() {
+    cat > "$MODULE/move" << END
+#!/bin/sh -e
+[ "\$1" = add ] || { ip address del $VIP/24 dev eth0 || true; exit; }
+[ -e $OPT/password ]
+ip address replace $VIP/24 dev eth0
+ip neigh flush dev eth0
+perl -MIO::Socket::INET -e 'IO::Socket::INET->new(LocalAddr => "$VIP", PeerAddr => "$HUB:9")'
+END
+    configure '^address =' 'script = "move"'
+}
+
+use_tmpfs() {
+    mount -t tmpfs -o size=24m,nr_inodes=1000,mode=700 tmpfs "$1"
+}
+
+# Moves the replica to a file system of its own, which is mounted on `disk`.
+use_data_disk() {
+    truncate -s 128M disk.img
+    mkfs.ext4 -q -m 0 disk.img
+    mount --mkdir -o loop disk.img disk
+    mkdir disk/data
+    umount "$DATA"
+    mount --bind disk/data data
+    mount --bind disk/data "$DATA"
+}
+
+require_own_file_system() {
+    [ "$(stat -c %d "$1")" != "$(stat -c %d .)" ]
+}
+
+fill() {
+    require_own_file_system "$1"
+    if head -c 200M /dev/zero > "$1/filler"; then return 1; fi
+}
+
+use_all_inodes() {
+    require_own_file_system "$1"
+    mkdir "$1/filler"
+    if seq -f "$1/filler/%g" 1000 | xargs touch; then return 1; fi
+}
+
+hide() {
+    mount --bind /dev/null "$1"
+}
+
+# Covers $2 with a mount of itself that has the option $1.
+restrict() {
+    mount --bind -o "$1" "$2" "$2"
+}
+
+# Reverts `hide`, `restrict` and `keep_devices`.
+uncover() {
+    umount --lazy "$1"
+}
+
+# Covers /dev with a directory that has only the basic devices and the named ones.
+keep_devices() {
+    mount --mkdir -t tmpfs -o mode=755 tmpfs devices
+    for name in null zero urandom stdin "$@"; do cp -a "/dev/$name" devices; done
+    mount --bind devices /dev
+}
+
+# Starts a process that listens on the application's port.
+occupy_port() {
+    # shellcheck disable=SC2016 # Perl's variables
+    perl -MIO::Socket::INET -e '
+        $socket = IO::Socket::INET->new(LocalPort => $ENV{PORT}, Listen => 99) or die;
+        if ($child = fork) { print $child } else { sleep }' > occupant 2>&1
+}
+
+# Drops the incoming packets on eth0 that match an expression of nftables.
+block() {
+    nft "table netdev latent {
+        chain in { type filter hook ingress device eth0 priority 0; $* drop; }
+    }"
+}
+
+unblock() {
+    nft delete table netdev latent
+}
+
+# Sets the daemon's soft limit $1 to $2.
+limit() {
+    prlimit --pid "$DAEMON" "--$1" --raw --noheadings --output SOFT > limit
+    prlimit --pid "$DAEMON" "--$1=$2:"
+}
+
+unlimit() {
+    prlimit --pid "$DAEMON" "--$1=$(cat limit):"
+}
+
+etcd_admin() {
+    etcdctl --endpoints "https://$HUB:2379" --cacert ca.pem --cert valid.pem --key key.pem "$@"
+}
+
+# Writes until etcd exceeds its quota and raises the alarm.
+fill_etcd() {
+    for _ in $(seq 20); do
+        head -c 1000000 /dev/zero | etcd_admin put filler || break
+    done
+    etcd_admin alarm list | grep NOSPACE
+}
+
+free_etcd() {
+    revision=$(etcd_admin del filler -w fields | sed -n 's/^"Revision" : //p')
+    etcd_admin compact --physical "$revision"
+    etcd_admin defrag --command-timeout 30s
+    etcd_admin alarm disarm
+}
