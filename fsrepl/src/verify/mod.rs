@@ -133,6 +133,12 @@ pub enum VerifyError {
          overwritten"
     )]
     SourceUnreadable,
+    /// The primary is no default source, because the secondary probably has the better copy.
+    #[error(
+        "a flush has failed on the primary, so its disk may lack acknowledged writes; nothing was \
+         overwritten"
+    )]
+    SourceInDoubt,
     /// A conflict copy could not be created, so the repair did not start.
     #[error("cannot save the {0}'s data as a conflict copy: {1}; nothing was overwritten")]
     Preserve(Side, PreserveError),

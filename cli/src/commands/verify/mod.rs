@@ -367,6 +367,7 @@ impl Verification<'_> {
     fn build_repair_request(&self) -> VerifyRequest {
         VerifyRequest {
             repair: true,
+            default_source: self.args.repair && self.args.source.is_none(),
             max_rate: self.args.max_rate.unwrap_or(0),
             preserve: if self.args.no_preserve {
                 Preserve::Nothing

@@ -243,6 +243,9 @@ pub struct VerifyRequest {
     /// not delay a failback.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub automatic: bool,
+    /// Marks a repair, or its dry run, for which the operator has named no source.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub default_source: bool,
 }
 
 impl VerifyRequest {
@@ -251,6 +254,7 @@ impl VerifyRequest {
         VerifyRequest {
             repair: true,
             full: true,
+            default_source: true,
             ..VerifyRequest::default()
         }
     }

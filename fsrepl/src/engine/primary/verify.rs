@@ -39,6 +39,18 @@ pub(crate) fn start_verify_job(
             "try again when `understudy status` shows that the nodes are in sync",
         ));
     }
+    if let Err(cause) = check_default_source(shared, request) {
+        let name = &shared.options.name;
+        return Err(Failure::new(
+            FailureKind::Refused,
+            format!("cannot overwrite the secondary of {name}"),
+            cause.to_string(),
+            format!(
+                "run `understudy verify {name} --repair --source NODE` for the node with the \
+                 correct data, which is usually the secondary"
+            ),
+        ));
+    }
     if !request.automatic {
         shared.verify.stop_automatic_jobs(&shared.status);
     }
@@ -102,6 +114,13 @@ pub(crate) fn start_verify_job(
     shared.verify.status(directories)
 }
 
+fn check_default_source(shared: &PrimaryShared, request: VerifyRequest) -> Result<(), VerifyError> {
+    match request.default_source && shared.has_failed_flush() {
+        true => Err(VerifyError::SourceInDoubt),
+        false => Ok(()),
+    }
+}
+
 /// A directory's verify job and the differences that it has found.
 type Finding<'a> = (&'a VerifyJob, Differences);
 
@@ -131,6 +150,8 @@ fn run_verify_jobs(
             if request.repair && differences.list_unreadable(Side::Primary).is_some() {
                 return Err(VerifyError::SourceUnreadable);
             }
+            // The comparison itself may have revealed a failed writeback.
+            check_default_source(shared, request)?;
             findings.push((&**job, differences));
         }
     }

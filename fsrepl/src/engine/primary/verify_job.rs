@@ -107,10 +107,10 @@ impl VerifyJob {
         self.state.lock().remaining.unwrap_or(found)
     }
 
-    /// Returns `None` unless the job has completed or has found differences. Those count even if
-    /// the job is interrupted.
+    /// Returns `None` unless the job has completed a comparison or has found differences. Those
+    /// count even if the job is interrupted.
     fn outcome(&self) -> Option<VerifyOutcome> {
-        let is_done = self.state.lock().phase == Phase::Done;
+        let is_done = self.state.lock().phase == Phase::Done && self.request.compares_copies();
         let (differences, unreadable) = self.count_problems();
         let started_at = self.started_at.duration_since(UNIX_EPOCH);
         (is_done || differences > 0).then(|| VerifyOutcome {
