@@ -370,6 +370,10 @@ impl StatusStore {
         let (module, path) = (module.to_owned(), self.desired_state_path(module));
         let stored = self.read_desired_state(&module);
         let writer = IoQueue::new(1, move |desired: DesiredState, _| {
+            // Defaults must not replace a record that may hold an unfinished restore.
+            if state_file::is_unreadable(&path) {
+                return log_unsaved_desired_state(&module, &io::Error::other("it is unreadable"));
+            }
             let written = serde_json::to_vec(&desired)
                 .map_err(io::Error::other)
                 .and_then(|text| durable::replace_file_using_spare_file(&path, &text));
@@ -382,12 +386,29 @@ impl StatusStore {
 
     /// Returns the saved desired state, or `None` if its file is missing or damaged.
     fn read_desired_state(&self, module: &str) -> Option<DesiredState> {
+        if self.is_desired_state_unreadable(module) {
+            return None;
+        }
         serde_json::from_slice(&state_file::read(&self.desired_state_path(module)).ok()??).ok()
     }
 
-    /// Returns true if the module may have a saved desired state that cannot be read.
+    /// Returns true if the module may have a saved desired state that could not be read. This
+    /// lasts until the daemon exits, because it has been using the defaults.
     pub fn is_desired_state_unreadable(&self, module: &str) -> bool {
-        state_file::read(&self.desired_state_path(module)).is_err()
+        state_file::is_unreadable(&self.desired_state_path(module))
+    }
+
+    /// Returns a condition for each unreadable record. A desired state concerns its module.
+    pub fn describe_unreadable_records(&self) -> Vec<Condition> {
+        let (node, inner) = (self.node.as_str(), self.inner.lock());
+        let describe = |path: &PathBuf| {
+            let mut modules = inner.local.keys().map(String::as_str);
+            let module = modules.find(|module| self.desired_state_path(module) == *path);
+            let (module, path) = (module.unwrap_or(""), path.display().to_string());
+            let text = format!("On {node}, the daemon could not read {path}, and runs without it.");
+            Condition::new(ConditionCode::RecordUnreadable, module, node, text).with_item(path)
+        };
+        state_file::list_unreadable().iter().map(describe).collect()
     }
 
     /// Returns true if the module is recorded as stopped. A missing or damaged record does not

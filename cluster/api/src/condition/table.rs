@@ -407,6 +407,12 @@ conditions! {
         "If {node} is still primary and the other disk is intact, run `understudy swap {module}`. \
          Check or replace the disk, run `understudy verify {module}`, and repair any differences \
          from the intact copy.";
+    RecordUnreadable: Warning, Prompt,
+        "a record of the daemon is unreadable",
+        "The daemon could not read a [file in its state \
+         directory](bad-sectors.md#unreadable-records-of-the-daemon).",
+        "Check that disk. Remove the file if it stays unreadable, and run `systemctl restart \
+         understudy` on {node}. \"Bad sectors\" in the manual lists what is then forgotten.";
     CopiesUnverified: Warning, Prompt,
         "the copies are not known to be equal",
         "The copies have not been [compared](repair.md#automatic-verification) since a container \

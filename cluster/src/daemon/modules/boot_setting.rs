@@ -26,8 +26,8 @@ pub fn apply_once_per_boot(node: &Node, module: &Module) {
         return;
     }
     if node.status_store.is_desired_state_unreadable(&module.name) {
-        let text = "the module is not started, because its saved state is unreadable; check the \
-                    disk, and start the module unless a restore or maintenance was unfinished";
+        let text = "the module is not started, because its saved state is unreadable; see \
+                    `understudy status`";
         node.status_store
             .log_notice(&module.name, text, ReasonCode::Stopped);
     } else {

@@ -46,6 +46,7 @@ pub fn poll_daemon(node: &Node) {
         session_renewal::list_conditions(node),
         node.faults.list_conditions(node.name()),
         node.notify.list_conditions(node.name()),
+        node.status_store.describe_unreadable_records(),
     ];
     node.publish_conditions(Monitor::Daemon, "", conditions.concat(), None);
 }

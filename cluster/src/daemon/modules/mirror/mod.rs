@@ -241,7 +241,11 @@ impl Mirror {
         let app_running = self.application.adopt(&view);
         // The earlier daemon may have died before it completed a stop.
         let name = &self.ctx.module.name;
-        if self.ctx.status_store.is_stop_recorded(name) || self.ctx.node.maintenance.is_on() {
+        let store = &self.ctx.status_store;
+        // A restore may be the reason why the application is not running.
+        let is_down = view.is_primary() && !app_running && self.ctx.module.application.is_some();
+        let may_be_held = is_down && store.is_desired_state_unreadable(name);
+        if may_be_held || store.is_stop_recorded(name) || self.ctx.node.maintenance.is_on() {
             self.feed_event_to_controller(Event::Command(Command::Stop));
         }
         self.feed_input_to_controller(Input::FoundRunning(to_engine_report(&view), app_running));

@@ -333,6 +333,15 @@ pub fn run_local_command(
             }
             return outcome;
         }
+        Request::Start(_) | Request::Promote(_)
+            if node.status_store.is_desired_state_unreadable(module) =>
+        {
+            return Err(build_refusal_failure(
+                format!("cannot start {module} on {}", node.name()),
+                "its saved state is unreadable, so a restore or maintenance may be unfinished",
+                "see the warning `record_unreadable` of `understudy status`",
+            ));
+        }
         Request::Start(_) => Command::Start,
         Request::Stop(_) => Command::Stop,
         Request::StopAll(_) => Command::StopAll,
