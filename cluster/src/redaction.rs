@@ -49,7 +49,7 @@ impl SecretStore {
     fn add_directory(&self, dir: &Path) -> Arc<Secrets> {
         let sources = SecretSources::read(dir);
         let mut known = self.known.lock();
-        if known.0 != sources {
+        if known.0 != sources || known.1.unreadable.is_some() {
             let mut secrets = sources.extract_secrets();
             secrets.merge(&known.1, MAX_REMEMBERED_SECRETS);
             *known = (sources, Arc::new(secrets));
@@ -64,7 +64,8 @@ pub fn mask_json(secrets: &Secrets, value: &mut Value) {
     edit_messages(value, &|text| secrets.mask(text));
 }
 
-fn edit_messages(value: &mut Value, edit: &impl Fn(&str) -> String) {
+/// Replaces each string in `value` that may quote a program.
+pub(crate) fn edit_messages(value: &mut Value, edit: &impl Fn(&str) -> String) {
     match value {
         Value::String(text) if text.contains(' ') => *text = edit(text),
         Value::Array(items) => items.iter_mut().for_each(|item| edit_messages(item, edit)),

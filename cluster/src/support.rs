@@ -2,11 +2,12 @@
 //!
 //! It reads only the node's directories, so it works without a daemon and includes modules that
 //! failed to load. The result contains no secrets: configuration values are included only if they
-//! are on an allowlist, and all others are masked in the logs (ADR 89).
+//! are on an allowlist, and all others are masked in the logs (ADR 89). If some secrets cannot be
+//! read, all logs and messages are omitted.
 
-use crate::redaction::{mask_json, mask_log};
+use crate::redaction::{edit_messages, mask_json, mask_log};
 use cluster_api::TextFile;
-use cluster_config::secrets::{SecretSources, Secrets, redact_config};
+use cluster_config::secrets::{REMOVED, SecretSources, Secrets, redact_config};
 use serde_json::Value;
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
@@ -50,9 +51,10 @@ pub fn collect_files(
     let max_bytes = (max_total_bytes / tails.len() as u64).min(MAX_TAIL_BYTES);
     files.extend(tails.into_iter().map(|(name, path)| TextFile {
         name,
-        text: match read_tail(&path, max_bytes) {
-            Ok(text) => mask_log(secrets, &text),
-            Err(err) => format!("cannot be read: {err}"),
+        text: match (read_tail(&path, max_bytes), &secrets.unreadable) {
+            (_, Some(file)) => format!("omitted: cannot read the secrets in {}", file.display()),
+            (Ok(text), None) => mask_log(secrets, &text),
+            (Err(err), None) => format!("cannot be read: {err}"),
         },
     }));
     files
@@ -60,7 +62,10 @@ pub fn collect_files(
 
 /// Returns a file with the JSON `value`, in which `secrets` are masked.
 pub fn build_json_file(name: &str, mut value: Value, secrets: &Secrets) -> TextFile {
-    mask_json(secrets, &mut value);
+    match secrets.unreadable {
+        Some(_) => edit_messages(&mut value, &|_| REMOVED.to_owned()),
+        None => mask_json(secrets, &mut value),
+    }
     TextFile {
         name: name.to_owned(),
         text: format!("{value:#}"),
@@ -139,5 +144,25 @@ mod tests {
         assert!(files.iter().all(|file| !file.text.contains("hunter2")));
         assert!(files[2].text.ends_with("last line") && files[3].text.ends_with("last line"));
         assert!(files[2..].iter().map(|file| file.text.len()).sum::<usize>() <= 700);
+    }
+
+    /// Regression test: such secrets stayed in the logs.
+    #[test]
+    fn text_is_omitted_while_secrets_are_unreadable() {
+        for name in ["cluster.toml", "modules/db/module.toml", "modules/db/.env"] {
+            let temp = tempfile::tempdir().unwrap();
+            let dir = temp.path();
+            fs::create_dir_all(dir.join("modules/db")).unwrap();
+            fs::write(dir.join(name), b"KEY='hunter2' # \xff").unwrap();
+            fs::write(dir.join("db.engine.log"), "hunter2 was rejected").unwrap();
+            let store = crate::redaction::SecretStore::new(dir);
+            let secrets = store.refresh();
+            let mut files = collect_files(dir, dir, dir, 700, &secrets);
+            files.push(build_json_file("status", "with hunter2".into(), &secrets));
+            assert!(files.iter().all(|file| !file.text.contains("hunter2")));
+            assert!(files[0].text.ends_with(name), "{}", files[0].text);
+            fs::remove_file(dir.join(name)).unwrap();
+            assert_eq!(store.refresh().unreadable, None);
+        }
     }
 }

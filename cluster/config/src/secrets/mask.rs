@@ -3,6 +3,7 @@
 use super::{REMOVED, redact_url};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::path::PathBuf;
 
 /// The length in bytes below which a value is not masked, because it would match by chance.
 const MIN_LEN: usize = 4;
@@ -15,6 +16,8 @@ const ELLIPSES: [&str; 2] = ["…", "..."];
 #[derive(Clone, Default)]
 pub struct Secrets {
     patterns: BTreeSet<String>,
+    /// A file or directory whose secrets may be missing, because it could not be read.
+    pub unreadable: Option<PathBuf>,
 }
 
 impl Secrets {
@@ -38,7 +41,10 @@ impl Secrets {
             }
         }
         patterns.retain(|pattern| pattern.len() >= MIN_LEN);
-        Secrets { patterns }
+        Secrets {
+            patterns,
+            unreadable: None,
+        }
     }
 
     /// Adds the secrets of `other`, as long as there are fewer than `max_count` in total.

@@ -11,6 +11,7 @@ pub use allowlist::{redact_config, redact_url};
 pub use mask::Secrets;
 
 use crate::load::{CLUSTER_FILE, MODULE_FILE, MODULES_DIR, list_module_names};
+use crate::lookup::none_if_missing;
 use crate::read::read_text;
 use std::path::{Path, PathBuf};
 
@@ -46,18 +47,32 @@ pub struct SecretSources {
     pub settings: Vec<(String, String)>,
     /// The text of each `.env` file, which scripts commonly read.
     environments: Vec<String>,
+    unreadable: Option<PathBuf>,
+}
+
+/// Returns the text of `path`. If that fails and it may be a file, stores it in `unreadable`.
+fn read_source(path: PathBuf, unreadable: &mut Option<PathBuf>) -> Option<String> {
+    let is_no_file = none_if_missing(path.metadata())
+        .is_ok_and(|found| found.is_none_or(|found| !found.is_file()));
+    let text = read_text(&path).ok();
+    if text.is_none() && !is_no_file {
+        *unreadable = Some(path);
+    }
+    text
 }
 
 impl SecretSources {
-    /// Reads the files in `dir`. Those that cannot be read are skipped.
+    /// Reads the files in `dir`. [`Secrets::unreadable`] reports a failure.
     pub fn read(dir: &Path) -> SecretSources {
-        let modules = list_module_names(dir).unwrap_or_default();
+        let modules = list_module_names(dir);
+        let mut unreadable = modules.is_err().then(|| dir.join(MODULES_DIR));
+        let modules = modules.unwrap_or_default();
         let in_modules = |file: &'static str| {
             modules
                 .iter()
                 .map(move |module| format!("{MODULES_DIR}/{module}/{file}"))
         };
-        let read = |name: &String| read_text(&dir.join(name)).ok();
+        let mut read = |name: &String| read_source(dir.join(name), &mut unreadable);
         let settings = std::iter::once(CLUSTER_FILE.to_owned()).chain(in_modules(MODULE_FILE));
         let environments = std::iter::once(".env".to_owned()).chain(in_modules(".env"));
         SecretSources {
@@ -66,6 +81,7 @@ impl SecretSources {
                 .filter_map(|name| read(&name).map(|text| (name, text)))
                 .collect(),
             environments: environments.filter_map(|name| read(&name)).collect(),
+            unreadable,
         }
     }
 
@@ -82,9 +98,13 @@ impl SecretSources {
             values.add_assignments(text);
         }
         let files = values.credential_files.iter();
-        let credentials = files.filter_map(|file| read_text(&self.dir.join(file)).ok());
+        let mut unreadable = self.unreadable.clone();
+        let credentials =
+            files.filter_map(|file| read_source(self.dir.join(file), &mut unreadable));
         values.secret.extend(credentials);
-        Secrets::new(&values.secret, &values.public)
+        let mut secrets = Secrets::new(&values.secret, &values.public);
+        secrets.unreadable = unreadable;
+        secrets
     }
 }
 
