@@ -241,15 +241,9 @@ impl<'a> Verifier<'a> {
     /// Compares only the given objects.
     pub fn verify_only_objects(mut self, ids: &[ObjectId]) -> Result<Differences, VerifyError> {
         self.progress.objects.0.store(ids.len() as u64, Relaxed);
-        let kind = |id: &ObjectId| {
-            Some((
-                *id,
-                self.replicated_dir
-                    .objects
-                    .table
-                    .with_entry(*id, |entry| entry.kind)?,
-            ))
-        };
+        let table = &self.replicated_dir.objects.table;
+        let table_failures = table.read_failure_count();
+        let kind = |id: &ObjectId| Some((*id, table.with_entry(*id, |entry| entry.kind)?));
         let existing: Vec<_> = ids.iter().filter_map(kind).collect();
         let mut pending = None;
         for batch in existing.chunks(RESYNC_ROUND) {
@@ -257,7 +251,9 @@ impl<'a> Verifier<'a> {
         }
         self.finish_batch_comparison(pending)?;
         self.report_objects_unknown_to_secondary();
-        if let Some(known) = &mut *self.replicated_dir.differing_objects.lock() {
+        if table.read_failure_count() != table_failures {
+            self.record_unreadable_metadata(ObjectId::ROOT, Side::Primary);
+        } else if let Some(known) = &mut *self.replicated_dir.differing_objects.lock() {
             for id in ids.iter().filter(|id| !self.differing.contains(**id)) {
                 known.remove(*id);
             }

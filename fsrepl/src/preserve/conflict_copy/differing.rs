@@ -289,6 +289,7 @@ impl Placer<'_> {
             .open_for_reading(id)
             .and_then(|source| Ok((fstat(&*source)?, source)));
         let (stat, source) = match opened {
+            Err(Errno::STALE) if self.objects.table.is_damaged() => return Err(Errno::IO.into()),
             // The object does not exist on this node, so a repair cannot overwrite it.
             Err(Errno::STALE | Errno::NOENT) => return Ok(()),
             other => other?,

@@ -441,8 +441,14 @@ pub fn list_copies(meta_dir: impl AsFd) -> io::Result<Vec<Manifest>> {
 /// Like [`list_copies`], but includes those whose manifest is unreadable. Such an entry does not
 /// say which blocks a resync must still save.
 pub fn list_copies_for_display(meta_dir: impl AsFd) -> io::Result<Vec<Manifest>> {
-    list_copies_with(meta_dir, |id, err| {
+    list_copies_with(&meta_dir, |id, err| {
         Ok(Some(describe_damaged_copy(id, err.to_string())))
+    })
+    .or_else(|err| {
+        // A disk that has failed as a whole is reported elsewhere, and may have no copies.
+        copy::list_names(copy::open_directory(meta_dir.as_fd(), c".")?.as_fd())?;
+        let reason = format!("cannot list {META_DIR}/conflicts: {err}; check the disk");
+        Ok(vec![describe_damaged_copy(c"unknown", reason)])
     })
 }
 

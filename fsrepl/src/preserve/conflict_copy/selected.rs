@@ -132,4 +132,12 @@ mod tests {
         assert!(preserve().unwrap().is_some());
         assert_eq!(list_copies(&meta_dir).unwrap().len(), 3);
     }
+
+    #[test]
+    fn copies_that_cannot_be_listed_are_not_shown_as_none() {
+        let temp = tempfile::tempdir().unwrap();
+        fs::write(temp.path().join("conflicts"), "").unwrap();
+        let copies = super::super::list_copies_for_display(fs::File::open(&temp).unwrap());
+        assert!(copies.unwrap()[0].reason.starts_with("cannot list"));
+    }
 }

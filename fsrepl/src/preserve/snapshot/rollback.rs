@@ -35,6 +35,7 @@ use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::{AtFlags, Mode, OFlags, Stat, openat, statat};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
+use std::cell::RefCell;
 use std::ffi::{CStr, CString};
 use std::io;
 use std::sync::atomic::AtomicBool;
@@ -162,6 +163,7 @@ pub fn roll_back(root: BorrowedFd<'_>, meta_dir: &OwnedFd) -> io::Result<Rollbac
         snapshot_dir: &snapshot_dir,
         displaced_dir,
         number,
+        skipped: RefCell::default(),
         report: RollbackReport::default(),
     };
     (
@@ -172,6 +174,8 @@ pub fn roll_back(root: BorrowedFd<'_>, meta_dir: &OwnedFd) -> io::Result<Rollbac
     rollback.restore_content(&saved, &log, ContentPass::Shorten)?;
     rollback.delete_new_entries(&saved.names)?;
     rollback.restore_directory_entries(&saved.names)?;
+    // The leftovers would include the files of a directory that was skipped.
+    rollback.confirm_removals()?;
     let emptied = rollback.empty_leftover_files(meta_dir)?;
     saved
         .attributes
@@ -180,6 +184,7 @@ pub fn roll_back(root: BorrowedFd<'_>, meta_dir: &OwnedFd) -> io::Result<Rollbac
         rollback.restore_content(&saved, &log, pass)?;
     }
     rollback.restore_attributes(&saved.attributes)?;
+    rollback.confirm_removals()?;
     inject_disk_fault_at("rollback-flush")?;
     crate::io::flush_file_system(root)?;
     log.set_stage_after_data_is_flushed(Stage::Prepared, &boot_id().unwrap_or_default())?;
@@ -194,6 +199,8 @@ struct Rollback<'a> {
     snapshot_dir: &'a OwnedFd,
     displaced_dir: OwnedFd,
     number: u64,
+    /// The objects that await [`Rollback::confirm_removals`].
+    skipped: RefCell<Vec<ObjectRef>>,
     report: RollbackReport,
 }
 
@@ -205,9 +212,31 @@ impl Rollback<'_> {
         match sys::open_by_handle(self.root, &handle, flags | libc::O_NOFOLLOW) {
             // A removed object can still be opened while a process holds it open.
             Ok(fd) => Ok((statat(&fd, c"", AtFlags::EMPTY_PATH)?.st_nlink > 0).then_some(fd)),
-            Err(Errno::STALE | Errno::NOENT) => Ok(None),
+            Err(Errno::STALE | Errno::NOENT) => {
+                self.skipped.borrow_mut().push(object.clone());
+                Ok(None)
+            }
             Err(err) => Err(err),
         }
+    }
+
+    /// Fails if an object that was skipped as removed may merely have been unreadable. A handle
+    /// gives `ESTALE` in both cases, so every object is accessed by name.
+    fn confirm_removals(&self) -> io::Result<()> {
+        let skipped = self.skipped.take();
+        if skipped.is_empty() {
+            return Ok(());
+        }
+        walk_tree(self.root, |dir, name, _| {
+            let stat = sys::stat_if_present(dir, name)?;
+            Ok(stat.is_some_and(|stat| Kind::from_mode(stat.st_mode) == Kind::Directory))
+        })?;
+        for object in &skipped {
+            if self.open_object(object, libc::O_PATH)?.is_some() {
+                return Err(Errno::IO.into());
+            }
+        }
+        Ok(())
     }
 
     fn open_saved_object(&self, attributes: &Attributes) -> Sys<Option<OwnedFd>> {

@@ -400,3 +400,33 @@ fn snapshot_at_its_size_limit_remains_restorable() {
     }
     assert!(failures > 0, "no snapshot reached its limit");
 }
+
+/// Regression test: the file counted as removed, and kept the changes of the resync.
+#[test]
+fn rollback_fails_until_an_unreadable_inode_is_repaired() {
+    let temp = tempfile::tempdir().unwrap();
+    let run = |script: &str| {
+        let mut shell = Command::new("sh");
+        shell.args(["-ec", script]).current_dir(temp.path());
+        let output = shell.output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    };
+    let open = |path: &str| OwnedFd::from(std::fs::File::open(temp.path().join(path)).unwrap());
+    crate::os::sys::run_in_private_mount_namespace(|| {
+        run("mkdir mnt; mkfs.ext4 -q -b 4096 -e continue -O metadata_csum image 256M");
+        run("mount -o loop image mnt; mkdir mnt/meta; touch mnt/file");
+        prepare_snapshot(&open("mnt/meta"), build_undo_header(1 << 20)).unwrap();
+        let snapshot = Snapshot::open(&open("mnt/meta"), BOOT, || Ok(()))
+            .unwrap()
+            .unwrap();
+        SnapshotWriter::save_attributes(&*snapshot, open("mnt/file").as_fd()).unwrap();
+        drop(snapshot);
+        run("echo new > mnt/file; fsfreeze -f mnt; cp image bad || :; fsfreeze -u mnt");
+        run("debugfs -w -R 'set_inode_field file checksum 1' bad; mount -o loop bad mnt");
+        roll_back(open("mnt").as_fd(), &open("mnt/meta")).unwrap_err();
+        run("fsfreeze -f mnt; cp bad repaired || :; fsfreeze -u mnt");
+        run("e2fsck -fy repaired || :; mount -o loop repaired mnt; test -s mnt/file");
+        roll_back(open("mnt").as_fd(), &open("mnt/meta")).unwrap();
+        run("cmp mnt/file /dev/null");
+    });
+}

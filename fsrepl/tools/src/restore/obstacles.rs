@@ -52,14 +52,14 @@ pub fn find_obstacle(
 ) -> io::Result<Option<Obstacle>> {
     let (Incoming::Backup(top) | Incoming::Preserved(top)) = incoming;
     let is_preserved = matches!(incoming, Incoming::Preserved(_));
-    let is_directory = |path: &Path| {
-        path.symlink_metadata()
-            .is_ok_and(|metadata| metadata.is_dir())
+    let is_directory = |path: &Path| match path.symlink_metadata() {
+        Err(err) if fsrepl::os::sys::is_media_error(&err) => Err(err),
+        found => Ok(found.is_ok_and(|metadata| metadata.is_dir())),
     };
     // The restore of a backup creates the parents.
     if let Some(parent) = target.path.parent().filter(|_| is_preserved)
         && !parent.as_os_str().is_empty()
-        && !is_directory(&root.join(parent))
+        && !is_directory(&root.join(parent))?
     {
         return Ok(Some(Obstacle::MissingParent(target.root.join(parent))));
     }
@@ -84,7 +84,7 @@ pub fn find_obstacle(
                     pending.push((stored.join(&name), path.join(name)));
                 }
             }
-        } else if is_directory(&root.join(&path)) {
+        } else if is_directory(&root.join(&path))? {
             let path = target.root.join(path);
             return Ok(Some(Obstacle::DirectoryWithExclusions(path)));
         }
