@@ -103,9 +103,9 @@ impl VerifyRecord {
         &self.disks
     }
 
-    /// Forgets the errors of disks that have been replaced.
-    pub fn forget_disks(&mut self) {
-        self.disks.clear();
+    /// Forgets the errors of the directories whose disks have been replaced.
+    pub fn forget_disks(&mut self, is_replaced: impl Fn(&str) -> bool) {
+        self.disks.retain(|directory, _| !is_replaced(directory));
     }
 
     pub fn is_damaged(&self) -> bool {

@@ -27,7 +27,7 @@ use fsrepl::engine::offline::OfflineReplica;
 use fsrepl::engine::options::DirectoryOptions;
 use fsrepl::os::resolved_dir::ResolvedDir;
 use fsrepl::preserve::snapshot::RollbackReport;
-use fsrepl_types::identity::{Identity, IdentityChange, LeaseHolder};
+use fsrepl_types::identity::{Identity, IdentityChange, LeaseHolder, MemberState};
 use fsrepl_types::report::{DataState, Failure, FailureKind};
 use parking_lot::Mutex;
 use rustix::process::Signal;
@@ -262,6 +262,14 @@ impl LocalReplica {
     /// Returns true if at least one directory has been replicated.
     pub fn is_replica(&self) -> bool {
         self.identity.is_some()
+    }
+
+    /// Returns true if the disk of the directory `name` has not held its replica yet.
+    pub fn has_new_disk(&self, name: &str) -> bool {
+        self.identity.as_ref().is_none_or(|identity| {
+            let mut members = identity.directories.iter();
+            members.any(|member| member.name == name && member.state == MemberState::Replaced)
+        })
     }
 
     /// Returns a clause for each directory that makes the replica inconsistent.

@@ -249,9 +249,7 @@ impl Mirror {
         if let Some(reason) = self.disk.unavailable.clone() {
             return Err(EngineStartError::Unavailable(reason));
         }
-        if !self.disk.is_replica() {
-            self.verification.forget_disks();
-        }
+        self.verification.forget_replaced_disks(&self.disk);
         if matches!(role, RoleSpec::Primary(_)) {
             self.disk.mark_primary_engine_running();
         }

@@ -65,8 +65,8 @@ impl Verification {
         &self.record
     }
 
-    pub fn forget_disks(&mut self) {
-        self.record.forget_disks();
+    pub fn forget_replaced_disks(&mut self, disk: &LocalReplica) {
+        self.record.forget_disks(|name| disk.has_new_disk(name));
     }
 
     /// Adds the peer's record, new exposures and the engine's results to the record.
