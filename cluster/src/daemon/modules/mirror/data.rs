@@ -655,6 +655,7 @@ impl UnmountWorker {
         let mut started = Instant::now();
         let mut signalled: Vec<(ProcessIdentity, Instant)> = Vec::new();
         let mut interval = HOLDER_SCAN_INTERVAL.0;
+        let mut remaining = (self.volumes.is_any_attached(), self.mounted.len());
         loop {
             std::thread::sleep(interval);
             interval = (interval * 2).min(HOLDER_SCAN_INTERVAL.1);
@@ -662,8 +663,11 @@ impl UnmountWorker {
                 return;
             }
             let users = self.find_blocking_processes();
-            // The directories stay mounted for as long as a volume is being flushed.
-            if users.is_empty() && self.volumes.is_any_attached() {
+            // The directories stay mounted for as long as a volume is being flushed. They are then
+            // unmounted one after another, and each of these steps gets the whole delay.
+            let is_attached = self.volumes.is_any_attached();
+            let before = std::mem::replace(&mut remaining, (is_attached, self.count_mounted()));
+            if users.is_empty() && (is_attached || remaining < before) {
                 started = Instant::now();
             }
             if started.elapsed() >= FORCED_UNMOUNT_DELAY {
@@ -712,14 +716,19 @@ impl UnmountWorker {
             .collect()
     }
 
+    fn count_mounted(&self) -> usize {
+        self.mounted
+            .iter()
+            .filter(|(directory, device)| {
+                fuse_device_mounted_on(directory).as_ref() == Some(device)
+            })
+            .count()
+    }
+
     /// Forces the unmount. Does nothing if the directories are no longer in use, because the engine
     /// is then draining its last writes, which has no time limit.
     fn force_unmount(&self, users: &[Holder]) {
-        let is_mounted = self
-            .mounted
-            .iter()
-            .any(|(directory, device)| fuse_device_mounted_on(directory).as_ref() == Some(device));
-        if !is_mounted && users.is_empty() {
+        if self.count_mounted() == 0 && users.is_empty() {
             return;
         }
         let description = if users.is_empty() {
