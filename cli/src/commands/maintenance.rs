@@ -135,7 +135,9 @@ fn find_pending_module_step(
             .filter(|member| member.reachable && nodes.contains(&&*member.node))
     };
     let describe = |member: &ModuleOnNode| format!("{}: {}", member.node, member.reason);
-    if let Some(one) = states().find(|member| member.maintenance != is_on) {
+    // A secondary stays in maintenance until it has received the whole of a restore.
+    let mut complete = states().filter(|member| !member.restore.may_be_incomplete());
+    if let Some(one) = complete.find(|member| member.maintenance != is_on) {
         return Ok(Some(format!(
             "{} has not applied the setting yet",
             one.node

@@ -104,11 +104,12 @@ impl Hold {
     }
 
     /// Returns the hold after `maintenance on` or `off`, or `None` if that must be refused. The
-    /// latter also ends a restore that has not changed any file.
-    pub fn switch_maintenance(self, is_on: bool) -> Option<Hold> {
+    /// latter also ends a restore that has not changed any file. If `has_peer_restored`,
+    /// this node only awaits its resync, which ends the rest of the hold.
+    pub fn switch_maintenance(self, is_on: bool, has_peer_restored: bool) -> Option<Hold> {
         let restore = match self.restore {
             state if is_on => state,
-            state if state.may_be_incomplete() => return None,
+            state if state.may_be_incomplete() => has_peer_restored.then_some(state)?,
             // The incomplete copy still uses space.
             RestoreState::Preparing => RestoreState::Undoable,
             state => state,

@@ -113,10 +113,14 @@ impl World {
         }
         for node in [from, 1 - from] {
             let forced = Some(Hold::default()).filter(|_| self.defects.maintenance_ends_restore);
+            let daemon = self.hosts[node].daemon.as_ref();
+            let has_peer_restored = daemon
+                .and_then(|daemon| daemon.peer_hold)
+                .is_some_and(|(state, hold)| state.is_primary() && !hold.restore.is_in_progress());
             if let Some(hold) = self.hosts[node]
                 .disk
                 .hold
-                .switch_maintenance(is_on)
+                .switch_maintenance(is_on, has_peer_restored && forced.is_none())
                 .or(forced)
                 && self.is_daemon_reachable(from, node)
             {

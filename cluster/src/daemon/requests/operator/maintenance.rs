@@ -28,7 +28,13 @@ pub(super) fn switch_module(
 ) -> Result<NodeOutcome, Failure> {
     let name = &handle.module.name;
     let before = node.status_store.desired_state(name).hold();
-    let Some(after) = before.switch_maintenance(is_on) else {
+    let peer = handle.peer_of(node.config.local_id);
+    let remote = peer.and_then(|id| node.status_store.remote_status(id));
+    let peer = remote.as_ref().and_then(|remote| remote.modules.get(name));
+    let has_peer_restored = peer.is_some_and(|PeerStatus { snapshot, .. }| {
+        snapshot.state.known().is_some_and(State::is_primary) && !snapshot.restore.is_in_progress()
+    });
+    let Some(after) = before.switch_maintenance(is_on, has_peer_restored) else {
         let hint = format!("run `understudy restore {name}` with --resume or --undo");
         return Err(build_refusal_failure(
             format!("cannot end the maintenance of {name}"),
@@ -43,7 +49,7 @@ pub(super) fn switch_module(
             desired.set_hold(
                 desired
                     .hold()
-                    .switch_maintenance(is_on)
+                    .switch_maintenance(is_on, has_peer_restored)
                     .unwrap_or(desired.hold()),
             )
         });
