@@ -177,10 +177,19 @@ pub fn format_verify_progress(verify_status: &VerifyStatus) -> String {
     if let Some(eta) = verify_status.eta_seconds {
         line += &format!(", {} remaining", format_age(eta.max(0.0).ceil() as u64));
     }
-    line + &format!(
-        ", {}",
-        format_count(verify_status.difference_count, "difference")
-    )
+    format!("{line}, {}", format_findings(verify_status))
+}
+
+/// Counts the differences between readable data, and mentions any unreadable data.
+pub fn format_findings(status: &VerifyStatus) -> String {
+    let differences = status
+        .difference_count
+        .saturating_sub(status.unreadable_count);
+    match (differences, status.unreadable_count) {
+        (_, 0) => format_count(differences, "difference"),
+        (0, _) => "unreadable data".into(),
+        _ => format_count(differences, "difference") + " and unreadable data",
+    }
 }
 
 fn format_verify_phase(verify_status: &VerifyStatus) -> String {
@@ -199,19 +208,20 @@ fn format_verify_status_summary(verify: &VerifyStatus) -> String {
             "{}: {}, {}",
             format_verify_phase(verify),
             format_count(done, "object"),
-            format_count(verify.difference_count, "difference")
+            format_findings(verify)
         ),
     }
 }
 
-/// Lists the differences that a verify found, one per line, followed by a summary.
-pub fn render_verify_report(result: &VerifyStatus) -> String {
+/// Lists the differences that a verify found, one per line, followed by a summary. `nodes`
+/// describes the primary and the secondary.
+pub fn render_verify_report(result: &VerifyStatus, nodes: &[String; 2]) -> String {
     let mut lines: Vec<String> = result
         .differences
         .iter()
         .map(|found| match &found.directory {
-            Some(name) => format!("{name}:{}", describe_difference(&found.difference)),
-            None => describe_difference(&found.difference),
+            Some(name) => format!("{name}:{}", describe_difference(&found.difference, nodes)),
+            None => describe_difference(&found.difference, nodes),
         })
         .collect();
     let (count, listed) = (result.difference_count, result.differences.len() as u64);
@@ -230,12 +240,12 @@ pub fn render_verify_report(result: &VerifyStatus) -> String {
     lines.push(format!(
         "{} and {read} compared in {seconds:.1} s: {}",
         format_count(objects, "object"),
-        format_count(count, "difference")
+        format_findings(result)
     ));
     join_lines(&lines)
 }
 
-fn describe_difference(found: &Difference) -> String {
+fn describe_difference(found: &Difference, [primary, secondary]: &[String; 2]) -> String {
     let ranges = found
         .ranges
         .iter()
@@ -245,14 +255,14 @@ fn describe_difference(found: &Difference) -> String {
         list => format!("at {list} (offset+length in bytes)"),
     };
     let description = match found.kind {
-        DifferenceKind::Missing => "is missing on the secondary".into(),
-        DifferenceKind::Extra => "exists only on the secondary".into(),
+        DifferenceKind::Missing => format!("is missing on {secondary}"),
+        DifferenceKind::Extra => format!("exists only on {secondary}"),
         DifferenceKind::Replaced => "is a different object on each node".into(),
         DifferenceKind::Attributes => format!("differs in {}", found.attributes.join(", ")),
         DifferenceKind::Content => format!("differs in content {location}"),
-        DifferenceKind::UnreadableOnPrimary => format!("is unreadable on the primary {location}"),
+        DifferenceKind::UnreadableOnPrimary => format!("is unreadable on {primary} {location}"),
         DifferenceKind::UnreadableOnSecondary => {
-            format!("is unreadable on the secondary {location}")
+            format!("is unreadable on {secondary} {location}")
         }
     };
     format!("{}: {description}", found.path)
@@ -621,7 +631,7 @@ mod tests {
             ],
         });
         assert_eq!(
-            render_verify_report(&parse_response(&result)),
+            render_verify_report(&parse_response(&result), &Default::default()),
             "/a b: differs in content at 4096+8192, 1048576+100 (offset+length in bytes)\n\
              /c: differs in mode, xattr user.x\n\
              and 1 more\n\

@@ -315,7 +315,8 @@ fn failing_resync_is_reported_with_node_path_and_error() {
             );
             assert!(!check.contains("private"), "{check}");
             let screen = site.nodes[index].try_run_cli(["status", MODULE]).1;
-            assert!(screen.contains("failed at: private/link?[2J"), "{screen}");
+            let line = format!("failed at: {}/private/link?[2J", primary.data[0].display());
+            assert!(screen.contains(&line), "{screen}");
         }
 
         let session = || {

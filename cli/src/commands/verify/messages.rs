@@ -35,7 +35,7 @@ impl Subject {
     }
 
     /// Returns "node1 (the primary)" or, without a cluster, "the primary".
-    fn describe_node_with_role(&self, side: Side) -> String {
+    pub fn describe_node_with_role(&self, side: Side) -> String {
         match self.node_name(side) {
             Some(node) => format!("{node} (the {side})"),
             None => format!("the {side}"),
@@ -218,7 +218,7 @@ pub fn verify_status_to_result(
     } else {
         format!("the conflict copies (`understudy conflicts {name}` lists them)")
     };
-    let differences = render::format_count(count, "difference");
+    let differences = render::format_findings(status);
     let (cause, hint) = match status.remaining_count {
         None => (
             format!("verify found {differences} and cannot determine which copy is correct"),
@@ -242,7 +242,7 @@ pub fn verify_status_to_result(
             ),
         ),
         Some(remaining) => (
-            format!("the repair from {source} left {remaining} of {differences} unrepaired"),
+            format!("the repair from {source} left {remaining} of {count} findings unrepaired"),
             "check the logs and the disks of both nodes".to_owned(),
         ),
     };

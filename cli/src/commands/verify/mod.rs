@@ -314,7 +314,9 @@ impl Verification<'_> {
     }
 
     fn print_comparison(&self, status: &VerifyStatus) {
-        self.print_text(&render::render_verify_report(status));
+        let describe = |side| self.subject.describe_node_with_role(side);
+        let nodes = [Side::Primary, Side::Secondary].map(describe);
+        self.print_text(&render::render_verify_report(status, &nodes));
         self.print_text(&messages::format_conflict_copies(&self.subject, status));
         if status.phase == VerifyPhase::Done
             && status.difference_count > status.unreadable_count

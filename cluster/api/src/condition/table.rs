@@ -316,7 +316,8 @@ conditions! {
         "The last resync ended with an error, or the running one has not advanced for several \
          seconds.",
         "There is no second copy. Fix the cause; the resync is retried automatically. If a file \
-         is affected, `understudy status {module}` shows its path.";
+         is affected, `understudy status {module}` shows its path. If {node} cannot read it, \
+         restore or remove it there: it is not repaired from {peer}, whose version may be older.";
     SnapshotDiscarded: Warning, Prompt,
         "the resync has no snapshot",
         "The running resync has no pre-resync snapshot.",

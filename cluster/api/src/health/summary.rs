@@ -90,7 +90,9 @@ pub(super) fn summarize_module(
             is_symptom(condition),
         )
     });
-    if let Some(worst) = worst.filter(|worst| worst.level > summary.level) {
+    // The operator knows of the setting, and it must not hide a risk to the data.
+    let doubt = active().find(|one| matches!(case, Case::FailoverOff) && is_doubt(one));
+    if let Some(worst) = worst.filter(|worst| worst.level > summary.level).or(doubt) {
         let template = match module.nodes.iter().any(ModuleOnNode::is_serving) {
             true if module.is_mirror() => "{module} is running on {node}{since}, but",
             true => "{module} is running on {nodes}, but",

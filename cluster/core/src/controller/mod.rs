@@ -261,7 +261,6 @@ impl Refusal {
                 step.reason_code,
                 ReasonCode::OtherConfiguration
                     | ReasonCode::PeerIneligible
-                    | ReasonCode::DiskDamaged
                     | ReasonCode::PeerServing
                     | ReasonCode::AlreadySecondary
                     | ReasonCode::Stopped

@@ -246,8 +246,7 @@ const COMMAND_ROWS: &[Row] = rows_of![
         SwapNotReady;
     &[Prim, RestartDelay], Swap, ONLY_PEER_DAMAGED => None,
         [Refuse],
-        "a disk of {peer} is damaged, so the module would move back; \
-         run `understudy verify` first, or `understudy failover off` to move it regardless",
+        "a disk of {peer} is damaged, so the module would move back",
         DiskDamaged;
     &[Prim, RestartDelay], Swap, PEER_READY => Some(SwitchoverStop),
         [StopApplication, StartTimer(Timer::Stop)], "switchover: stopping the application", Swap;

@@ -501,7 +501,7 @@ pub struct ResyncFailure {
     pub error: String,
     /// True if the error occurred on the primary, and false if on the secondary.
     pub on_primary: bool,
-    /// The affected file, relative to its replicated directory. It is never served over HTTP.
+    /// The full path of the affected file. It is never served over HTTP.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub path: Option<String>,
 }

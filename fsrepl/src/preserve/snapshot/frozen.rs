@@ -37,7 +37,7 @@ pub enum ViewError {
     /// The engine no longer preserves the state, for the given reason.
     #[error("{0}")]
     Lost(String),
-    #[error("the replica cannot be read: {0} (`understudy verify` repairs bad sectors)")]
+    #[error("the replica cannot be read: {0} (`understudy verify MODULE` repairs bad sectors)")]
     Io(#[from] io::Error),
 }
 

@@ -245,8 +245,15 @@ impl Verification {
             status.conditions.push(self.describe_exposure(ctx));
         }
         for (directory, disk) in record.disks() {
-            let conditions = describe_disk(ctx, directory, disk);
-            status.conditions.extend(conditions.into_iter().flatten());
+            let [errors, damage] = describe_disk(ctx, directory, disk);
+            let damage = damage.map(|damage| match engine.primary_view() {
+                Some(_) => damage,
+                None => damage.with_next_step(format!(
+                    "Check or replace the disk of {node}. When the nodes are in sync, run \
+                     `understudy verify {name}`, and repair any differences from the intact copy."
+                )),
+            });
+            status.conditions.extend(errors.into_iter().chain(damage));
         }
         status.verify_record = record.clone();
         // Only the primary draws conclusions, because the secondary learns of a new result later.

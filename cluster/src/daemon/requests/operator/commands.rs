@@ -440,6 +440,10 @@ pub fn run_local_command(
                 None if reason_code == Some(ReasonCode::Maintenance) && !is_restoring => {
                     format!("end it with `understudy maintenance off {module}`")
                 }
+                None if reason_code == Some(ReasonCode::DiskDamaged) => format!(
+                    "run `understudy verify {module}` first, or `understudy failover off \
+                     {module}` to move it regardless"
+                ),
                 None => "see `understudy status`".to_owned(),
             };
             let note = kept

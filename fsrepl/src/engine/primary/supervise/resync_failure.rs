@@ -102,16 +102,17 @@ impl PrimaryShared {
         else {
             return;
         };
-        failure.path = object.and_then(|(index, id)| self.resolve_relative_path(index, id));
+        failure.path = object.and_then(|(index, id)| self.resolve_path(index, id));
         self.resync_failure.lock().record(failure, progress);
         self.status.notify_watchers();
     }
 
     /// Returns the printable path of an object, or `None` for the root or an unknown object.
-    fn resolve_relative_path(&self, directory: usize, id: ObjectId) -> Option<String> {
-        let path = crate::verify::place_of(&self.directories.get(directory)?.replicated_dir, id);
+    fn resolve_path(&self, directory: usize, id: ObjectId) -> Option<String> {
+        let directory = self.directories.get(directory)?;
+        let path = crate::verify::place_of(&directory.replicated_dir, id);
         let relative = path.strip_prefix('/').filter(|path| !path.is_empty())?;
-        Some(sanitize_path(Path::new(relative)))
+        Some(sanitize_path(&directory.options.path.join(relative)))
     }
 }
 
