@@ -13,7 +13,7 @@ use tests::slow_disk::{Defect, SECTOR, SlowDisk, blocks};
 
 fn run_on_plain_ext4(body: impl FnOnce(&SlowDisk, &Path, &Model) + Send + 'static) {
     run_scenario("bs-plain", LIMIT, |lab| {
-        let disk = create_disk(false);
+        let disk = create_disk("ext4");
         let host = lab.start_host("plain");
         mount(&host, disk.device_path(), &host.dir);
         let tree = host.path_from_test_process(&host.dir).join(TREE);

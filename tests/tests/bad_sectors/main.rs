@@ -7,6 +7,7 @@ mod damage;
 mod postgresql;
 mod read_errors;
 mod read_repair;
+mod recovery;
 mod rig;
 mod scrub;
 mod sweep;

@@ -144,7 +144,7 @@ fn outdated_secondary_does_not_supply_its_old_page() {
 fn restore_from_an_unreadable_backup_fails() {
     run("bs-source", DIRECTORY, |rig| {
         let content = rig.create_file("file");
-        let (disk, host) = (create_disk(false), &rig.site.nodes[A].host);
+        let (disk, host) = (create_disk("ext4"), &rig.site.nodes[A].host);
         let backup = rig.lab.dir.join("backup");
         mount(host, disk.device_path(), &backup);
         rig.run_shell(A, "rsync -aR $DATA/file backup");

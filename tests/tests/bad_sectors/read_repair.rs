@@ -168,7 +168,7 @@ fn checksum_error_of_btrfs_is_repaired() {
     run(
         "bs-btrfs",
         Options {
-            is_btrfs: true,
+            filesystem: "btrfs",
             ..DIRECTORY
         },
         |rig| {

@@ -35,15 +35,15 @@ pub enum Storage {
 #[derive(Clone, Copy)]
 pub struct Options {
     pub storage: Storage,
-    /// True if the disks have Btrfs instead of ext4.
-    pub is_btrfs: bool,
+    /// The file system of the disks: `ext4`, `xfs` or `btrfs`.
+    pub filesystem: &'static str,
     /// Further top-level lines of `module.toml`.
     pub module_keys: &'static str,
 }
 
 pub const DIRECTORY: Options = Options {
     storage: Storage::Directory,
-    is_btrfs: false,
+    filesystem: "ext4",
     module_keys: "",
 };
 pub const VOLUME: Options = Options {
@@ -64,13 +64,13 @@ pub fn run(name: &str, options: Options, body: impl FnOnce(&mut Rig) + Send + 's
     run_scenario(name, LIMIT, move |lab| body(&mut Rig::start(lab, options)));
 }
 
-pub fn create_disk(is_btrfs: bool) -> SlowDisk {
-    if !is_btrfs {
+pub fn create_disk(filesystem: &str) -> SlowDisk {
+    if filesystem == "ext4" {
         return SlowDisk::create_with_ext4(1).expect("create a disk");
     }
     let disk = SlowDisk::create(1).expect("create a disk");
     run_tool(
-        Command::new("mkfs.btrfs")
+        Command::new(format!("mkfs.{filesystem}"))
             .arg("-qK")
             .arg(disk.device_path()),
     );
@@ -89,7 +89,7 @@ pub fn mount(host: &Host, device: &Path, dir: &Path) {
 
 impl Rig {
     fn start(lab: &Arc<Lab>, options: Options) -> Rig {
-        let disks = [A, B].map(|_| create_disk(options.is_btrfs));
+        let disks = [A, B].map(|_| create_disk(options.filesystem));
         let devices = disks.each_ref().map(|disk| disk.device_path().to_owned());
         let on_boot = move |host: &Host| {
             mount(
@@ -125,7 +125,7 @@ impl Rig {
                 };
                 format!("{}\n{text}", options.module_keys)
             });
-            // Btrfs has none.
+            // Only ext4 has one.
             let _ = fs::remove_dir(node.backing_dir().join("lost+found"));
         }
         site.perform_first_start();
