@@ -14,6 +14,7 @@ mod lifecycle;
 mod log;
 mod maintenance;
 mod module;
+mod new_witness;
 mod operation;
 mod process;
 mod protect;

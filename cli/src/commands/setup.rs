@@ -4,6 +4,7 @@
 //! a code that the operator passes to another machine, where `join` uses it to become a node or the
 //! witness. `node` replaces a server, and `shutdown` stops all modules on one.
 
+use super::new_witness;
 use crate::args::{
     ConsoleArgs, Global, InitArgs, InviteArgs, JoinArgs, NewNode, NodeArgs, NodeCommand,
     NodeReplaceArgs, ShutdownArgs,
@@ -16,9 +17,9 @@ use cluster::module::systemd::Systemd;
 use cluster_api::codes::FailureCode;
 use cluster_api::setup::{NewCluster, Step};
 use cluster_api::{ConsoleLink, NodeReplaceResponse, Request, ShutdownResponse};
-use cluster_config::Problem;
 use cluster_config::edit::render_cluster_template;
 use cluster_config::load::{CLUSTER_FILE, load_cluster_file};
+use cluster_config::{Cluster, Problem};
 use cluster_console::api::SetupComplete;
 use cluster_console::setup;
 use cluster_core::failover::State;
@@ -275,6 +276,11 @@ pub fn run_invite_command(args: &InviteArgs, global: &Global) -> EngineResult {
         daemon.as_deref(),
         daemon.is_some(),
     )?;
+    let cluster = load_local_cluster(global)?;
+    let coordinator = daemon.filter(|_| args.witness && cluster.nodes.len() > 1);
+    if let Some(local) = &coordinator {
+        new_witness::distribute_key(&cluster, local, global)?;
+    }
     let address = host.display_address();
     let command = format!("understudy join {address} {}", host.invitation_code());
     print_as_json_or_text(
@@ -311,30 +317,39 @@ pub fn run_invite_command(args: &InviteArgs, global: &Global) -> EngineResult {
     })?;
     // Close the invitation's listener, because the daemon needs the same port.
     drop(host);
+    let cluster = load_local_cluster(global)?;
+    let addresses: Vec<String> = joined.addresses.iter().map(ToString::to_string).collect();
+    let print_joined = |next: &str| {
+        let event = json!({ "event": "joined", "name": joined.name, "addresses": addresses });
+        print_as_json_or_text(global, &event, || {
+            format!(
+                "{} has joined ({})\n{next}",
+                joined.name,
+                addresses.join(", ")
+            )
+        });
+    };
+    if coordinator.is_some() {
+        print_joined("waiting until the witness responds");
+        return new_witness::activate(&cluster, args.timeout, global);
+    }
     let daemon_start = node::ensure_daemon_running(global);
-    let node_count =
-        cluster_config::load_cluster(&global.config).map_or(0, |cluster| cluster.nodes.len());
     let has_modules = cluster_config::load::list_module_names(&global.config)
         .is_ok_and(|names| !names.is_empty());
-    let addresses: Vec<String> = joined.addresses.iter().map(ToString::to_string).collect();
-    print_as_json_or_text(
-        global,
-        &json!({ "event": "joined", "name": joined.name, "addresses": addresses }),
-        || {
-            format!(
-                "{} has joined ({})\n{}",
-                joined.name,
-                addresses.join(", "),
-                format_next_step_hint(
-                    args.witness,
-                    node_count,
-                    has_modules,
-                    daemon_start.as_ref().ok()
-                )
-            )
-        },
-    );
+    print_joined(&format_next_step_hint(
+        args.witness,
+        cluster.nodes.len(),
+        has_modules,
+        daemon_start.as_ref().ok(),
+    ));
     daemon_start.map(drop)
+}
+
+fn load_local_cluster(global: &Global) -> Result<Cluster, Failure> {
+    cluster_config::load_cluster(&global.config).map_err(|problems| {
+        let (reason, hint) = (Problem::summarize(&problems), "correct the file");
+        Failure::new(FailureKind::Usage, "cannot load cluster.toml", reason, hint)
+    })
 }
 
 fn print_as_json_or_text(global: &Global, event: &Value, text: impl Fn() -> String) {
@@ -364,8 +379,8 @@ fn format_next_step_hint(
     };
     if witness && node_count > 1 {
         format!(
-            "{daemon}run `understudy invite` for each other node, which must join again with \
-             --replace to receive the witness key"
+            "{daemon}run `understudy invite` for each other node; because no daemon was running \
+             here, a node that has joined before needs `join --replace` for the witness key"
         )
     } else if witness {
         format!("{daemon}run `understudy invite` to add the second node")

@@ -2,7 +2,7 @@
 
 use crate::apply::{History, Target};
 use crate::backup::RestoreState;
-use crate::keys::{KeyKind, KeyRequest, KeyUpdate};
+use crate::keys::{KeyKind, KeyRequest, KeyUpdate, SecretKey};
 use crate::maintenance::NodeMaintenanceRequest;
 use crate::operation::{OperationStatus, Scope};
 use crate::protect::UnitAction;
@@ -62,6 +62,8 @@ pub enum NodeStep {
     /// Compares the target with what runs, and returns a [`crate::apply::NodePreview`]. With
     /// `checks_node`, also checks that the node meets the requirements of the changed files.
     Preview { target: Target, checks_node: bool },
+    /// Stores the keys of a witness that is being invited, unless the node uses a witness.
+    StoreWitnessKeys { keys: Vec<SecretKey> },
     /// Fails if `Lock` would be refused.
     Admit { scope: Scope },
     /// Acquires or updates the lock. While `pins_lease` is true, no node uses the arbiter.

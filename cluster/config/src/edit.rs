@@ -169,32 +169,40 @@ pub fn add_node(
     )
 }
 
-/// Adds a witness as the quorum. `key_file` is relative to `dir`.
+/// Makes a witness the quorum, in place of any tiebreaker. `key_file` is relative to `dir`.
 ///
 /// # Errors
 /// On failure, the file is unchanged.
-pub fn add_witness(dir: &Path, address: SocketAddr, key_file: &str) -> Result<Cluster, EditError> {
-    let table = format!(
-        "\n[quorum]\nkind = \"witness\"\naddress = \"{address}\"\nkey_file = {}\n",
-        quote_toml_string(key_file)
-    );
+pub fn set_witness(dir: &Path, address: SocketAddr, key_file: &str) -> Result<Cluster, EditError> {
+    let change = |text: &str| {
+        let mut document = text.parse::<DocumentMut>().ok()?;
+        if !document.contains_key("quorum") {
+            document = format!("{}\n\n[quorum]\n", text.trim_end()).parse().ok()?;
+        }
+        let table = document.get_mut("quorum")?.as_table_like_mut()?;
+        let address = address.to_string();
+        for (key, text) in [
+            ("kind", "witness"),
+            ("address", address.as_str()),
+            ("key_file", key_file),
+        ] {
+            // Unlike an insertion, this keeps the comments above an existing key.
+            *table.entry(key).or_insert(value(text)) = value(text);
+        }
+        Some(document.to_string())
+    };
     let is_applied = |cluster: &Cluster| {
         matches!(
             &cluster.quorum,
             Some(Quorum::Witness { address: found, .. }) if *found == address
         )
     };
-    edit_file(
-        dir,
-        |text| Some(format!("{}\n{table}", text.trim_end_matches('\n'))),
-        is_applied,
-        || {
-            EditError::Io(io::Error::other(
-                "cannot add the witness to cluster.toml automatically; add a [quorum] table with \
+    edit_file(dir, change, is_applied, || {
+        EditError::Io(io::Error::other(
+            "cannot add the witness to cluster.toml automatically; add a [quorum] table with \
                  kind = \"witness\", `address` and `key_file` by hand",
-            ))
-        },
-    )
+        ))
+    })
 }
 
 /// Generates a `cluster.toml` for `nodes`, with one address per node and network.
@@ -445,12 +453,29 @@ mod tests {
             "the network roles differ"
         );
         let cluster =
-            add_witness(dir.path(), "10.0.0.9:7409".parse().unwrap(), "witness.key").unwrap();
+            set_witness(dir.path(), "10.0.0.9:7409".parse().unwrap(), "witness.key").unwrap();
         assert_eq!((cluster.nodes.len(), cluster.ports.http), (3, 7481));
-        assert!(
-            add_witness(dir.path(), "10.0.0.9:7409".parse().unwrap(), "witness.key").is_err(),
-            "a quorum already exists"
-        );
+    }
+
+    #[test]
+    fn witness_replaces_a_weaker_quorum_in_any_layout() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(CLUSTER_FILE);
+        for text in [
+            format!("{TEXT}[quorum]\n# Kept.\nkind = 'tiebreaker'\naddress = '10.0.0.254'\n"),
+            format!("# Kept.\nquorum = {{ kind = 'none' }}\n{TEXT}"),
+            format!("# Kept.\nquorum.kind = 'none'\n{TEXT}"),
+        ] {
+            fs::write(&path, text).unwrap();
+            let address = "10.0.0.9:7409".parse().unwrap();
+            let cluster = set_witness(dir.path(), address, "witness.key").unwrap();
+            assert!(matches!(cluster.quorum, Some(Quorum::Witness { .. })));
+            let edited = fs::read_to_string(&path).unwrap();
+            assert!(
+                edited.contains(TEXT) && edited.contains("# Kept."),
+                "{edited}"
+            );
+        }
     }
 
     fn render_sample_cluster_toml() -> String {

@@ -12,7 +12,7 @@ use super::{
 use crate::net::secure::{MessageKind, SecureConnection};
 use crate::net::{ErrorCode, Message, NodeIdentity, Serials, Server, SharedKeys, limits};
 use cluster_config::edit::EditError;
-use cluster_config::load::CLUSTER_FILE;
+use cluster_config::load::{CLUSTER_FILE, WITNESS_KEY_FILE};
 use cluster_config::push::{self, FileImage, PushError};
 use cluster_config::{Cluster, NodeConfig, Problem, Quorum};
 use cluster_core::NodeId;
@@ -567,8 +567,6 @@ impl JoinHandler {
 
 /// The port on which a witness listens.
 pub const WITNESS_PORT: u16 = 7409;
-/// The name of the witness key file, next to `cluster.toml`.
-const WITNESS_KEY: &str = "witness.key";
 
 /// The reason for a refusal, and a hint for the operator, which may be empty.
 type JoinRefusal = (String, String);
@@ -768,7 +766,16 @@ fn choose_node_name(cluster: &Cluster, request: &JoinRequest) -> Result<String, 
         .unwrap_or(host))
 }
 
-/// Admits a witness. It receives a separate key, and its address is added to `cluster.toml`.
+/// Returns the keys for a new witness of the cluster in `dir`, and creates them if there are none.
+pub fn prepare_witness_keys(dir: &Path) -> Result<KeyRing, KeyError> {
+    let file = dir.join(WITNESS_KEY_FILE);
+    match file.exists() {
+        true => KeyRing::load(&file),
+        false => KeyRing::generate_file(&file),
+    }
+}
+
+/// Admits a witness. It receives a separate key, and becomes the quorum in `cluster.toml`.
 pub(super) fn admit_witness(dir: &Path, request: &JoinRequest) -> Result<Welcome, JoinRefusal> {
     let cluster = load_cluster_config_or_refuse_join(dir)?;
     let address = request.addresses.first().ok_or_else(|| {
@@ -801,22 +808,19 @@ pub(super) fn admit_witness(dir: &Path, request: &JoinRequest) -> Result<Welcome
             address: known,
             key_file,
         }) if known.ip() == *address => key_file.clone(),
-        Some(_) => {
+        Some(Quorum::Witness { .. } | Quorum::Etcd(_)) => {
             let hint = format!("remove [quorum] from {CLUSTER_FILE} on the inviting node first");
             return Err(build_join_refusal(
                 "cluster.toml already specifies another quorum",
                 hint,
             ));
         }
-        None => {
-            let file = dir.join(WITNESS_KEY);
-            if !file.exists() {
-                KeyRing::generate_file(&file).map_err(join_refusal_from_key_file_error)?;
-            }
+        None | Some(Quorum::Tiebreaker { .. } | Quorum::Disabled) => {
+            prepare_witness_keys(dir).map_err(join_refusal_from_key_file_error)?;
             let listens = SocketAddr::new(*address, WITNESS_PORT);
-            cluster_config::edit::add_witness(dir, listens, WITNESS_KEY)
+            cluster_config::edit::set_witness(dir, listens, WITNESS_KEY_FILE)
                 .map_err(join_refusal_from_config_edit_error)?;
-            file
+            dir.join(WITNESS_KEY_FILE)
         }
     };
     let key = push::read_key_file_for_transfer(dir, &file).map_err(|err| {
@@ -849,7 +853,7 @@ mod tests {
             (ErrorKind::OutOfMemory, ""),
         ] {
             let key_error = KeyError::Io {
-                path: WITNESS_KEY.into(),
+                path: WITNESS_KEY_FILE.into(),
                 what: "create",
                 source: kind.into(),
             };

@@ -85,3 +85,5 @@ pub const MAX_GUESTS_PER_SOURCE: usize = 4;
 pub const PROOF_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for a joining server to identify itself, and again for it to write the received files.
 pub const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for a witness to respond after it has joined. Without systemd, an operator starts it.
+pub const WITNESS_START_TIMEOUT: Duration = Duration::from_secs(120);

@@ -9,7 +9,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use tests::cluster::site::REACTION_TIMEOUT;
 use tests::cluster::{MODULE, Setup, Site};
-use tests::engine::{EngineBuilder, poll_until_some};
+use tests::engine::{Engine, EngineBuilder, poll_until_some};
 use tests::lab::run_scenario;
 
 #[test]
@@ -114,47 +114,10 @@ fn nodes_join_cluster_by_invitation() {
             "data"
         );
         // Add a witness on the hub while the module is running, so that its engines must start
-        // using it. The other node then rejoins to get the key.
+        // using it.
         let invitation = site.nodes[0].create_invitation(&["--witness"]);
-        let dir_options = ["config", "state", "run"].map(|name| {
-            (
-                format!("--{name}"),
-                site.hub.dir.join(name).display().to_string(),
-            )
-        });
-        let args: Vec<String> = invitation
-            .command
-            .iter()
-            .cloned()
-            .chain(
-                dir_options
-                    .into_iter()
-                    .flat_map(|(name, path)| [name, path]),
-            )
-            .collect();
-        let output = site.hub.run(
-            std::iter::once(tests::lab::understudy_binary().display().to_string()).chain(args),
-        );
-        assert!(
-            output.contains("understudy witness --listen 10.77."),
-            "{output}"
-        );
-        invitation.wait_for_exit();
-        let listen = format!("{}:7409", site.host_address(9));
-        let witness = EngineBuilder::for_subcommand_without_dir(&site.hub, "witness")
-            .args(["--listen", &listen, "--keys"])
-            .args([site.hub.dir.join("config/witness")])
-            .spawn();
-        witness.wait_ready();
-
-        let invitation = site.nodes[0].create_invitation(&[]);
-        site.nodes[1].run_cli(
-            invitation
-                .command
-                .iter()
-                .map(String::as_str)
-                .chain(["--replace"]),
-        );
+        join_as_witness(&site, &invitation.command);
+        let _witness = start_witness(&site);
         invitation.wait_for_exit();
         assert!(site.nodes.iter().all(|node| {
             node.send_daemon_request("status", &json!({}))
@@ -180,4 +143,28 @@ fn nodes_join_cluster_by_invitation() {
         );
         site.nodes[0].run_cli(["stop", MODULE]);
     });
+}
+
+/// Runs the `join` command of an invitation on the hub.
+fn join_as_witness(site: &Site, arguments: &[String]) {
+    let mut command = vec![tests::lab::understudy_binary().display().to_string()];
+    command.extend_from_slice(arguments);
+    for name in ["config", "state", "run"] {
+        command.push(format!("--{name}={}", site.hub.dir.join(name).display()));
+    }
+    let output = site.hub.run(command);
+    assert!(
+        output.contains("understudy witness --listen 10.77."),
+        "{output}"
+    );
+}
+
+fn start_witness(site: &Site) -> Engine {
+    let listen = format!("{}:7409", site.host_address(9));
+    let witness = EngineBuilder::for_subcommand_without_dir(&site.hub, "witness")
+        .args(["--listen", &listen, "--keys"])
+        .args([site.hub.dir.join("config/witness")])
+        .spawn();
+    witness.wait_ready();
+    witness
 }

@@ -25,6 +25,8 @@ use std::path::{Component, Path, PathBuf};
 
 /// The name of the cluster file in a configuration directory.
 pub const CLUSTER_FILE: &str = "cluster.toml";
+/// The name of the key file of an invited witness, in a configuration directory.
+pub const WITNESS_KEY_FILE: &str = "witness.key";
 /// The subdirectory of a configuration directory that contains the module directories.
 pub const MODULES_DIR: &str = "modules";
 /// The name of the module file in a module directory.

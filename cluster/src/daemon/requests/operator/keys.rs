@@ -18,10 +18,11 @@ use cluster_api::keys::{
 };
 use cluster_api::operation::OperationKind;
 use cluster_config::Quorum;
+use cluster_config::load::WITNESS_KEY_FILE;
 use cluster_ops::key_rotation;
 use fsrepl::engine::control::api::Confirmed;
 use fsrepl::engine::control::list_running_engines;
-use fsrepl_net::wire::KeyRing;
+use fsrepl_net::wire::{Key, KeyRing};
 use fsrepl_types::report::{Failure, FailureKind};
 use std::path::Path;
 use std::sync::Arc;
@@ -239,6 +240,28 @@ pub fn update_keys(node: &Node, kind: KeyKind, update: &KeyUpdate) -> Result<Nod
     node.running.reloads.fetch_add(1, SeqCst);
     config_monitor::refresh(node);
     confirmed
+}
+
+/// Stores the keys of a witness that is being invited. Keys that are in use are left unchanged,
+/// because only a rotation can replace them safely.
+pub fn store_witness_keys(node: &Node, keys: &[SecretKey]) -> Result<(), Failure> {
+    let _key_files = node.running.key_files.lock();
+    if locate_keys(node, KeyKind::Witness).is_ok() {
+        return Ok(());
+    }
+    let path = node.config.dir.join(WITNESS_KEY_FILE);
+    let operation = format!("cannot write {} on {}", path.display(), node.name());
+    let keys: Option<Vec<Key>> = keys.iter().map(|key| Key::from_line(&key.0)).collect();
+    let Some(ring) = keys.and_then(KeyRing::new) else {
+        let hint = "use the same version of understudy on all nodes";
+        return Err(build_refusal_failure(
+            operation,
+            "the keys are invalid",
+            hint,
+        ));
+    };
+    fsrepl::os::durable::replace_file(&path, ring.to_file_text().as_bytes())
+        .map_err(|err| Failure::from_io(operation, &err, "make the directory writable"))
 }
 
 /// Returns the daemon's keys if the key file and every running engine have the same ones.

@@ -113,6 +113,7 @@ pub fn perform_step(node: &Arc<Node>, request: &StepRequest) -> Result<Value, Fa
         NodeStep::Preview { checks_node, .. } => {
             return Ok(json!(preview_config(node, &request.files, *checks_node)?));
         }
+        NodeStep::StoreWitnessKeys { keys } => keys::store_witness_keys(node, keys)?,
         NodeStep::Admit { scope } => {
             locks::admit(node, id, scope, &format!("cannot begin {scope}"))?
         }
