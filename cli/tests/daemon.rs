@@ -548,7 +548,10 @@ fn init_and_module_create_work_without_a_daemon() {
     let config = dir.path().join("config");
     let config_arg = config.to_str().expect("plain").to_owned();
     let understudy = |args: &[&str]| {
-        let output = run_understudy(dir.path(), &[&["--config", &config_arg], args].concat());
+        let mut all = [&["--config", config_arg.as_str()], args].concat();
+        // This test has no network namespace, and must not ping the machine's gateway.
+        all.extend(args.contains(&"init").then_some("--no-tiebreaker"));
+        let output = run_understudy(dir.path(), &all);
         (
             output.status.code(),
             decode_output(&output.stdout),

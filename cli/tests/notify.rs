@@ -117,6 +117,7 @@ fn webhook_and_mail_are_delivered_over_tls() {
             home,
             &[
                 "init",
+                "--no-tiebreaker",
                 "--name",
                 "shop",
                 "--node",

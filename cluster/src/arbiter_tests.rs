@@ -9,6 +9,9 @@ use fsrepl_types::identity::{Identity, Side};
 use std::net::TcpListener;
 use std::sync::atomic::AtomicUsize;
 
+/// The broadcast address of the loopback network. A ping to it fails without leaving the machine.
+const UNREACHABLE_TIEBREAKER: &str = "127.255.255.255";
+
 const SET: Uuid = Uuid::from_u128(77);
 const LONG: Duration = Duration::from_secs(60);
 
@@ -126,7 +129,7 @@ fn one_working_network_suffices_to_get_peer_consent() {
     let decision = request_permission_to_continue_alone(arbiter_settings(
         vec![dead, server.addresses()[0]],
         QuorumClient::Tiebreaker {
-            address: "240.0.0.1".parse().unwrap(),
+            address: UNREACHABLE_TIEBREAKER.parse().unwrap(),
         },
     ));
     assert_eq!(
@@ -148,7 +151,7 @@ fn peer_with_newer_data_refuses_consent() {
     let decision = request_permission_to_continue_alone(arbiter_settings(
         server.addresses().to_vec(),
         QuorumClient::Tiebreaker {
-            address: "240.0.0.1".parse().unwrap(),
+            address: UNREACHABLE_TIEBREAKER.parse().unwrap(),
         },
     ));
     assert!(
@@ -174,7 +177,7 @@ fn consent_request_is_retried_until_response_matches_it() {
     let decision = request_permission_to_continue_alone(arbiter_settings(
         server.addresses().to_vec(),
         QuorumClient::Tiebreaker {
-            address: "240.0.0.1".parse().unwrap(),
+            address: UNREACHABLE_TIEBREAKER.parse().unwrap(),
         },
     ));
     assert!(matches!(
@@ -274,7 +277,7 @@ fn promotion_is_granted_only_if_tiebreaker_answers_pings() {
     let mut short = arbiter_settings(
         vec![dead],
         QuorumClient::Tiebreaker {
-            address: "240.0.0.1".parse().unwrap(),
+            address: UNREACHABLE_TIEBREAKER.parse().unwrap(),
         },
     );
     short.profile.suspend_timeout = Duration::from_millis(300);

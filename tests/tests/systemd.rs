@@ -24,6 +24,8 @@ mod console_unit;
 mod ports;
 #[path = "systemd/protect.rs"]
 mod protect;
+#[path = "systemd/pulled_cable.rs"]
+mod pulled_cable;
 #[path = "systemd/stale_redis.rs"]
 mod stale_redis;
 #[path = "systemd/templates.rs"]
@@ -70,6 +72,18 @@ const SLOW: SlowSuite = SlowSuite {
 #[test]
 fn readme_quick_start_cluster_survives_upgrade_and_reboots() {
     run_with_image("systemd-reboots", "base", run_quick_start);
+}
+
+#[test]
+fn readme_quick_start_cluster_keeps_all_writes_after_a_pulled_cable() {
+    run_with_image("systemd-cable", "base", pulled_cable::run_with_tiebreaker);
+}
+
+#[test]
+fn witness_replaces_the_tiebreaker_with_two_commands() {
+    if SLOW.should_run() {
+        run_with_image("systemd-witness", "base", pulled_cable::run_with_witness);
+    }
 }
 
 #[test]
@@ -487,6 +501,8 @@ fn run_console_setup(lab: &Arc<Lab>, image: &Path) {
         "values": checked["values"],
     });
     let planned = call("protection/plan", &token, &choices);
+    let has_warning = planned.to_string().contains("causes a split brain");
+    assert!(has_warning, "{planned}");
     let started = call("protection", &token, &json!({ "confirm": planned["id"] }));
     assert_eq!(started["module"], "pg", "{started} {planned}");
     let wait_for_task = |expected_state: &str| {
@@ -680,12 +696,17 @@ impl Pair {
                 "sed -i '1i host all all 10.0.0.0/24 trust' /etc/postgresql/15/main/pg_hba.conf",
             );
         }
+        pair.run_readme_commands(wanted);
+        pair
+    }
+
+    fn run_readme_commands(&self, wanted: fn(&str) -> bool) {
         let mut code = String::new();
         for (target_node, line) in parse_readme_commands()
             .into_iter()
             .filter(|(_, line)| wanted(line))
         {
-            for node in pair
+            for node in self
                 .nodes
                 .iter()
                 .filter(|node| target_node == "both" || target_node == node.name)
@@ -694,18 +715,17 @@ impl Pair {
                     node.copy_to_root(&PACKAGE, name);
                 }
                 match line.as_str() {
-                    "understudy invite" => code = node.start_invitation(),
+                    "understudy invite" => code = node.start_invitation(""),
                     _ if line.starts_with("understudy protect ") => {
                         drop(node.run_shell_command(&format!("{line} --yes")))
                     }
                     _ => drop(node.run_shell_command(&line.replace("CODE", &code))),
                 }
                 if line.starts_with("understudy join ") {
-                    pair.nodes[0].wait_for_invite_exit();
+                    self.nodes[0].wait_for_invite_exit();
                 }
             }
         }
-        pair
     }
 
     /// Boots node `index` after [`Machine::cut_power`], on a new host with the same disk.
@@ -921,10 +941,11 @@ impl Machine {
 
     /// Runs `understudy invite` and returns the code with which another machine can join the
     /// cluster.
-    fn start_invitation(&self) -> String {
-        self.run_shell_command(
-            ": > /run/invite; (understudy invite; echo ended with $?) >> /run/invite 2>&1 &",
-        );
+    fn start_invitation(&self, options: &str) -> String {
+        self.run_shell_command(&format!(
+            ": > /run/invite; \
+             (understudy invite {options}; echo ended with $?) >> /run/invite 2>&1 &"
+        ));
         let code = || {
             self.run_shell_command("cat /run/invite")
                 .lines()

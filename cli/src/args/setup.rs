@@ -295,6 +295,9 @@ pub struct InitArgs {
     /// join later
     #[arg(long, value_name = "NAME=IP[,IP]...", value_parser = parse_new_node)]
     pub node: Vec<NewNode>,
+    /// Do not ping the default gateway, and do not make it the tiebreaker
+    #[arg(long)]
+    pub no_tiebreaker: bool,
     /// Print the file instead of writing it
     #[arg(long)]
     pub dry_run: bool,

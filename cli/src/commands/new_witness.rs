@@ -47,7 +47,7 @@ pub fn activate(cluster: &Cluster, timeout: Duration, global: &Global) -> Engine
     let options = ApplyOptions {
         dry_run: false,
         yes: false,
-        timeout,
+        timeout: timeout.max(WITNESS_START_TIMEOUT),
     };
     wait_for_witness(cluster, timeout.min(WITNESS_START_TIMEOUT))
         .and_then(|()| apply_config(Source::LocalFiles, Purpose::Change, &options, global))

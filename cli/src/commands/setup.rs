@@ -12,6 +12,7 @@ use crate::args::{
 use crate::{engine, node, output};
 use cluster::invite::guest::{self, JoinOptions, Joined};
 use cluster::invite::host::Host;
+use cluster::invite::tiebreaker::{self, TiebreakerError};
 use cluster::invite::{self, InvitedAs};
 use cluster::module::systemd::Systemd;
 use cluster_api::codes::FailureCode;
@@ -47,8 +48,15 @@ pub fn run_init(args: &InitArgs, global: &Global) -> EngineResult {
     };
     let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
     let addresses: Vec<_> = nodes.iter().map(|node| node.addresses.clone()).collect();
-    let text = render_cluster_template(&args.name, &names, &addresses);
     let file = global.config.join(CLUSTER_FILE);
+    let choice = match load_cluster_file(&file) {
+        // A repeated command must not depend on the state of the network.
+        Ok(existing) => Ok(existing.tiebreaker()),
+        Err(_) if args.no_tiebreaker => Ok(None),
+        Err(_) => tiebreaker::detect(&addresses.concat()).map(Some),
+    };
+    let address = choice.as_ref().ok().copied().flatten();
+    let text = render_cluster_template(&args.name, &names, &addresses, address);
     if args.dry_run && !global.json {
         output::print_text(&text);
         return Ok(());
@@ -72,8 +80,7 @@ pub fn run_init(args: &InitArgs, global: &Global) -> EngineResult {
             return Ok(());
         }
     };
-    print_created_cluster(&file, &key, key_created, &nodes, global);
-    Ok(())
+    print_created_cluster(&file, &key, key_created, &nodes, choice.err(), global)
 }
 
 /// The part of the requested cluster that already exists.
@@ -232,20 +239,24 @@ fn print_created_cluster(
     key: &Path,
     key_created: bool,
     nodes: &[NewNode],
+    gateway_problem: Option<TiebreakerError>,
     global: &Global,
-) {
+) -> EngineResult {
+    let cluster = load_local_cluster(global)?;
     let (file, key) = (file.display().to_string(), key.display().to_string());
     if global.json {
-        return output::print_line(
+        output::print_line(
             &json!({
                 "schema": output::SCHEMA,
                 "file": file,
                 "key_file": key,
                 "key_made": key_created,
+                "tiebreaker": cluster.tiebreaker(),
                 "changed": true,
             })
             .to_string(),
         );
+        return Ok(());
     }
     let nodes: Vec<String> = nodes
         .iter()
@@ -257,9 +268,18 @@ fn print_created_cluster(
     } else {
         format!("{key} already exists and is reused")
     });
+    if let Some(cause) = gateway_problem {
+        output::print_line(&format!(
+            "warning: no gateway is used as tiebreaker: {cause}"
+        ));
+    }
+    if let Some(risk) = cluster.describe_split_brain_risk() {
+        output::print_line(&risk);
+    }
     output::print_line(
         "next: run `understudy invite`, which prints the command for the other machine",
     );
+    Ok(())
 }
 
 pub fn run_invite_command(args: &InviteArgs, global: &Global) -> EngineResult {
@@ -411,6 +431,10 @@ pub fn run_join(args: &JoinArgs, global: &Global) -> EngineResult {
     let (event, text, daemon_start) = match joined {
         Joined::Node { cluster, name } => {
             let daemon_start = node::ensure_daemon_running(global);
+            let problem = tiebreaker::find_problem(&global.config);
+            let warning = problem
+                .as_ref()
+                .map_or_else(String::new, |text| format!("\nwarning: {text}"));
             let next = if matches!(daemon_start, Ok(node::DaemonStart::Manual)) {
                 "\nnext: start the daemon with `understudy daemon`"
             } else {
@@ -418,7 +442,7 @@ pub fn run_join(args: &JoinArgs, global: &Global) -> EngineResult {
             };
             let text = format!(
                 "this machine is node {name} of the cluster {cluster}; its key and its \
-                 configuration are in {}{next}",
+                 configuration are in {}{warning}{next}",
                 global.config.display()
             );
             (
@@ -428,6 +452,7 @@ pub fn run_join(args: &JoinArgs, global: &Global) -> EngineResult {
                     "role": "node",
                     "cluster": cluster,
                     "node": name,
+                    "warning": problem,
                 }),
                 text,
                 daemon_start.map(drop),
@@ -534,12 +559,13 @@ fn print_console_link(link: &ConsoleLink, global: &Global) {
 fn serve_setup_page(args: &ConsoleArgs, step: Step, global: &Global) -> EngineResult {
     let address = build_node_config_for_this_machine(args.address.as_slice())?.addresses[0];
     let global_options = global.clone();
-    let init = Box::new(move |new_cluster: NewCluster| {
+    let init = Box::new(move |new_cluster: NewCluster, tiebreaker: Option<IpAddr>| {
         create_cluster_files(
             &render_cluster_template(
                 &new_cluster.name,
                 &[&new_cluster.node],
                 &[new_cluster.addresses],
+                tiebreaker,
             ),
             &global_options,
         )

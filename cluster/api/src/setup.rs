@@ -16,6 +16,10 @@ pub struct SetupProgress {
     pub invitation: Option<Invitation>,
     /// The error of the last invitation, if it failed.
     pub error: Option<String>,
+    /// The tiebreaker with which the cluster was created.
+    pub tiebreaker: Option<IpAddr>,
+    /// The reason why this server cannot use a tiebreaker, if it has tried one.
+    pub warning: Option<String>,
 }
 
 /// The next setup step.
@@ -48,6 +52,9 @@ pub struct NewCluster {
     pub node: String,
     /// This server's addresses, one per network, in order.
     pub addresses: Vec<IpAddr>,
+    /// Neither pings the default gateway, nor makes it the tiebreaker.
+    #[serde(default)]
+    pub no_tiebreaker: bool,
 }
 
 /// The parameters of an invitation, as for `understudy invite`.

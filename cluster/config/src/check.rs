@@ -134,7 +134,7 @@ pub fn check_local_node(
     check_keys_and_credentials(cluster, &mut findings);
     check_node_addresses(cluster, node, &mut findings);
     check_fence_and_notify_commands(cluster, &mut findings);
-    check_fence_timing(cluster, &mut findings);
+    check_fence_settings(cluster, &mut findings);
     all.extend(
         modules
             .iter()
@@ -365,7 +365,14 @@ fn check_fence_and_notify_commands(cluster: &Cluster, findings: &mut ConfigFindi
 /// in less time.
 const SHORTEST_FENCE_DELAY: Duration = Duration::from_secs(2);
 
-fn check_fence_timing(cluster: &Cluster, findings: &mut ConfigFindings<'_>) {
+fn check_fence_settings(cluster: &Cluster, findings: &mut ConfigFindings<'_>) {
+    if cluster.fence.is_some() && cluster.tiebreaker().is_some() {
+        findings.add(
+            Severity::Warning,
+            "the tiebreaker arbitrates instead of [fence], and can allow both nodes to continue",
+            "remove the tiebreaker: in [quorum], set `kind = \"none\"` and delete `address`",
+        );
+    }
     let Some(fence) = cluster.fence_config_if_used_instead_of_quorum() else {
         return;
     };

@@ -257,6 +257,34 @@ impl Cluster {
         self.fence.as_ref().filter(|_| has_no_quorum)
     }
 
+    /// Returns the address of the tiebreaker, if that is the quorum.
+    pub fn tiebreaker(&self) -> Option<IpAddr> {
+        match self.quorum {
+            Some(Quorum::Tiebreaker { address }) => Some(address),
+            _ => None,
+        }
+    }
+
+    /// Describes what a network failure can cause, or returns `None` if the arbiter prevents a
+    /// split brain.
+    pub fn describe_split_brain_risk(&self) -> Option<String> {
+        let risk = match &self.quorum {
+            Some(Quorum::Tiebreaker { address }) => format!(
+                "The tiebreaker {address} stops a node that loses its network. The nodes still \
+                 split if both reach it but not each other, and if it is hosted on a node, the \
+                 loss of that node stops the service."
+            ),
+            None | Some(Quorum::Disabled) if self.fence.is_none() => {
+                "Without a quorum or fencing, a pulled cable causes a split brain: both nodes run \
+                 the application. When they reconnect, acknowledged writes may be taken out of \
+                 service, and remain only in a conflict copy."
+                    .to_owned()
+            }
+            _ => return None,
+        };
+        Some(risk + " For production, add a witness with `understudy invite --witness`.")
+    }
+
     /// Returns the node with the given name.
     pub fn node(&self, name: &str) -> Option<&NodeConfig> {
         self.nodes.iter().find(|node| node.name == name)

@@ -208,7 +208,12 @@ pub fn set_witness(dir: &Path, address: SocketAddr, key_file: &str) -> Result<Cl
 /// Generates a `cluster.toml` for `nodes`, with one address per node and network.
 ///
 /// The result loads unchanged if the names and addresses are valid (see [`super::load_cluster`]).
-pub fn render_cluster_template(name: &str, nodes: &[&str], addresses: &[Vec<IpAddr>]) -> String {
+pub fn render_cluster_template(
+    name: &str,
+    nodes: &[&str],
+    addresses: &[Vec<IpAddr>],
+    tiebreaker: Option<IpAddr>,
+) -> String {
     let mut text = format!(
         "{TEMPLATE_HEADER}name = {}\n{TEMPLATE_SETTINGS}",
         quote_toml_string(name)
@@ -229,7 +234,10 @@ pub fn render_cluster_template(name: &str, nodes: &[&str], addresses: &[Vec<IpAd
         )
         .expect("writing to a String should succeed");
     }
-    text + TEMPLATE_OPTIONAL_TABLES
+    let quorum = tiebreaker.map_or(TEMPLATE_WITNESS.to_owned(), |address| {
+        format!("[quorum]\nkind = \"tiebreaker\"\naddress = \"{address}\"\n")
+    });
+    format!("{text}{TEMPLATE_QUORUM_COMMENT}{quorum}{TEMPLATE_OPTIONAL_TABLES}")
 }
 
 const TEMPLATE_HEADER: &str = "# Cluster configuration. This file must be identical on every node.
@@ -258,15 +266,21 @@ profile = \"lan\"
 \"replication\"] }
 ";
 
-const TEMPLATE_OPTIONAL_TABLES: &str = "
+const TEMPLATE_QUORUM_COMMENT: &str = "
 # The quorum arbitrates when the nodes cannot reach each other. Without one, both nodes continue
 # (split brain), and the changes of one node are saved as a conflict copy when they reconnect.
-# With a witness on a third machine, only one node continues:
+# With a tiebreaker, each node that can ping its address continues. With a witness on a third
+# machine (`understudy invite --witness`), only one node continues.
+";
+
+const TEMPLATE_WITNESS: &str = "\
 # [quorum]
 # kind = \"witness\"
 # address = \"10.0.0.9:7409\"
 # key_file = \"witness.key\"
+";
 
+const TEMPLATE_OPTIONAL_TABLES: &str = "
 # [ports]
 # heartbeat = 7400       # UDP
 # control = 7400         # TCP: control and replication
@@ -276,7 +290,7 @@ const TEMPLATE_OPTIONAL_TABLES: &str = "
 
 # A fence agent powers off the node named in UNDERSTUDY_NODE before its modules are taken over.
 # Without a quorum, it also arbitrates between isolated nodes: the second node waits for `delay`,
-# so the first survives.
+# so the first survives. A tiebreaker would arbitrate instead, so replace it with the kind \"none\".
 # [fence]
 # command = [\"/usr/local/sbin/power-off\"]
 # timeout = \"30s\"
@@ -481,7 +495,7 @@ mod tests {
     fn render_sample_cluster_toml() -> String {
         let addresses = [["10.0.0.1", "fd00::1"], ["10.0.0.2", "fd00::2"]];
         let addresses = addresses.map(|node| node.map(|address| address.parse().unwrap()).to_vec());
-        render_cluster_template("shop", &["alpha", "beta"], &addresses)
+        render_cluster_template("shop", &["alpha", "beta"], &addresses, None)
     }
 
     fn load_from_text(text: &str) -> crate::Cluster {
@@ -501,6 +515,20 @@ mod tests {
                 .to_string(),
             "fd00::2"
         );
+    }
+
+    #[test]
+    fn risk_of_a_split_brain_is_stated_unless_an_arbiter_prevents_it() {
+        let describe =
+            |tables: &str| load_from_text(&format!("{TEXT}{tables}")).describe_split_brain_risk();
+        for tables in ["", "[quorum]\nkind = 'none'"] {
+            assert!(describe(tables).unwrap().contains("out of service"));
+        }
+        let tiebreaker = "[quorum]\nkind = 'tiebreaker'\naddress = '10.0.0.9'";
+        assert!(describe(tiebreaker).unwrap().contains("still split"));
+        assert_eq!(describe("[fence]\ncommand = ['/bin/true']"), None);
+        let witness = "[quorum]\nkind = 'witness'\naddress = '10.0.0.9'\nkey_file = 'w'";
+        assert_eq!(describe(witness), None);
     }
 
     /// The commented-out examples must be valid too.
@@ -530,6 +558,7 @@ mod tests {
             "a\"\nkey_file = \"x",
             &["b\\"],
             &[vec!["10.0.0.1".parse().unwrap()]],
+            None,
         );
         assert!(toml::from_str::<toml::Table>(&text).is_ok(), "{text}");
     }

@@ -19,11 +19,11 @@ use cluster::daemon::http;
 use cluster::daemon::http::web::WebProcess;
 use cluster::invite::guest::{self, JoinOptions, Joined};
 use cluster::invite::host::{Host, InvitationEvent};
-use cluster::invite::{self, InvitedAs};
+use cluster::invite::{self, InvitedAs, tiebreaker};
 use cluster::net::SharedKeys;
 use cluster_api::setup::{Invitation, Invite, Join, NewCluster, SetupProgress, Step};
 use cluster_api::{ConsoleLink, SCHEMA};
-use cluster_config::Ports;
+use cluster_config::{Ports, Quorum};
 use crossbeam::channel::{Sender, bounded};
 use fsrepl::engine::options::EngineResult;
 use fsrepl_net::connection_limiter::PortSlots;
@@ -41,8 +41,8 @@ use tokio::sync::{Semaphore, oneshot};
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const FAILED_OPERATION: &str = "cannot set up this node";
 
-/// The callback that performs `understudy init`.
-type Init = Box<dyn Fn(NewCluster) -> EngineResult + Send + Sync>;
+/// The callback that performs `understudy init`, with the given tiebreaker.
+type Init = Box<dyn Fn(NewCluster, Option<IpAddr>) -> EngineResult + Send + Sync>;
 
 pub(crate) struct SetupConsole {
     config: PathBuf,
@@ -103,10 +103,9 @@ pub fn detect_setup_step(config: &Path) -> Option<Step> {
     let single_node = cluster_config::load_cluster(config)
         .ok()
         .filter(|cluster| cluster.nodes.len() == 1 && cluster.ports.console != 0)?;
-    Some(if single_node.quorum.is_some() {
-        Step::Other
-    } else {
-        Step::Witness
+    Some(match single_node.quorum {
+        None | Some(Quorum::Tiebreaker { .. }) => Step::Witness,
+        Some(_) => Step::Other,
     })
 }
 
@@ -133,6 +132,7 @@ pub fn serve_setup_console(
     certificates.issued.write().node = Some(temporary.map_err(setup_failure)?);
     let address = SocketAddr::new(address, Ports::default().console);
     let listener = TcpListener::bind(address).map_err(|err| listen_failure(address, &err))?;
+    let resumed = cluster_config::load_cluster(config).ok();
     let (start_sender, input) = bounded(1);
     let console = Arc::new(SetupConsole {
         config: config.to_owned(),
@@ -147,6 +147,7 @@ pub fn serve_setup_console(
             progress_report: SetupProgress {
                 schema: SCHEMA,
                 step,
+                tiebreaker: resumed.and_then(|cluster| cluster.tiebreaker()),
                 ..SetupProgress::default()
             },
             inviting: None,
@@ -251,6 +252,7 @@ impl State {
                         .join(", "),
                     "a machine has joined"
                 );
+                progress_report.warning = None;
                 progress_report.step = if progress_report
                     .invitation
                     .as_ref()
@@ -394,7 +396,15 @@ async fn create_cluster(call: SetupCall<NewCluster>) -> Result<SetupProgress, Ht
                 "{address} is not an address of this node that other nodes can reach"
             )));
         }
-        (console.init)(new).map(|()| state.progress_report.step = Step::Witness)
+        let choice = (!new.no_tiebreaker).then(|| tiebreaker::detect(&new.addresses));
+        let (address, warning) = match choice.transpose() {
+            Ok(address) => (address, None),
+            Err(cause) => (None, Some(cause.to_string())),
+        };
+        (console.init)(new, address)?;
+        let report = &mut state.progress_report;
+        (report.step, report.tiebreaker, report.warning) = (Step::Witness, address, warning);
+        Ok(())
     })
     .await
 }
@@ -468,6 +478,9 @@ async fn join_existing_cluster(call: SetupCall<Join>) -> Result<SetupProgress, H
                 config: console.config.clone(),
                 replace: false,
             })?);
+            if matches!(state.joined, Some(Joined::Node { .. })) {
+                state.progress_report.warning = tiebreaker::find_problem(&console.config);
+            }
             state.progress_report.step = Step::Start;
             Ok(())
         },

@@ -4,7 +4,8 @@
 //!
 //! - [`Code`]: the invitation code, and `exchange`: the key exchange based on it;
 //! - [`host`]: the inviting node, which adds the guest to the cluster's configuration;
-//! - [`guest`]: the joining machine.
+//! - [`guest`]: the joining machine;
+//! - [`tiebreaker`]: the default quorum, which both of them check.
 
 #[doc(hidden)] // Public only for the fuzz targets.
 pub mod exchange;
@@ -12,6 +13,7 @@ pub mod guest;
 pub mod host;
 #[cfg(test)]
 mod tests;
+pub mod tiebreaker;
 
 use crate::net::limits;
 use cluster_config::is_valid_name;

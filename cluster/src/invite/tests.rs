@@ -34,7 +34,7 @@ impl Pair {
             net,
         };
         fs::create_dir(pair.path("a")).unwrap();
-        let text = render_cluster_template("shop", &["alpha"], &[vec![pair.host_ip(1)]]);
+        let text = render_cluster_template("shop", &["alpha"], &[vec![pair.host_ip(1)]], None);
         fs::write(pair.path("a").join("cluster.toml"), text).unwrap();
         KeyRing::generate_file(&pair.path("a").join("cluster.key")).unwrap();
         let module_dir = pair.path("a").join("modules/web");

@@ -87,3 +87,7 @@ pub const PROOF_TIMEOUT: Duration = Duration::from_secs(10);
 pub const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for a witness to respond after it has joined. Without systemd, an operator starts it.
 pub const WITNESS_START_TIMEOUT: Duration = Duration::from_secs(120);
+/// The number of pings after which a tiebreaker counts as unresponsive during the setup.
+pub const SETUP_PINGS: u32 = 3;
+/// Timeout for the reply to each of them.
+pub const SETUP_PING_TIMEOUT: Duration = Duration::from_secs(1);

@@ -119,7 +119,12 @@ mod tests {
     fn loopback_replies_and_reserved_address_does_not() {
         testbed::require_root();
         assert!(ping("127.0.0.1".parse().unwrap(), Duration::from_secs(60)).unwrap());
-        assert!(!ping("240.0.0.1".parse().unwrap(), Duration::from_millis(50)).unwrap());
+        let namespace = testbed::net::Namespace::new().unwrap();
+        let dead_end = "link add v0 up type veth peer name v1\nlink set v1 up\n\
+                        address add 240.0.0.2/24 dev v0";
+        namespace.run_ip_commands(dead_end).unwrap();
+        let send = || ping("240.0.0.1".parse().unwrap(), Duration::from_millis(50));
+        assert!(!namespace.run_in_namespace(send).unwrap().unwrap());
         if std::net::UdpSocket::bind(("::1", 0)).is_err() {
             return testbed::skip("the loopback interface has no IPv6 address");
         }

@@ -608,16 +608,19 @@ pub struct Invitation {
 
 impl Invitation {
     /// Waits for `invite` to exit successfully after the join, and returns the rest of its output.
-    pub fn wait_for_exit(mut self) -> String {
+    pub fn wait_for_exit(self) -> String {
+        let (code, output) = self.wait_for_exit_code();
+        assert_eq!(code, Some(0), "{output}");
+        output
+    }
+
+    /// Waits for `invite` to exit, and returns its exit code and the rest of its output.
+    pub fn wait_for_exit_code(mut self) -> (Option<i32>, String) {
         let mut output = String::new();
         self.out
             .read_to_string(&mut output)
             .expect("read the output of invite");
-        assert!(
-            self.child.wait().expect("wait for a child").success(),
-            "{output}"
-        );
-        output
+        (self.child.wait().expect("wait for a child").code(), output)
     }
 }
 

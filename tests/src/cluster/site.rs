@@ -256,6 +256,7 @@ impl Site {
         });
         first.run_cli([
             "init",
+            "--no-tiebreaker",
             "--name",
             "demo",
             "--node",

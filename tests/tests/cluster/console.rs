@@ -1077,6 +1077,7 @@ pub fn run_sql(site: &Site, statement: &str) -> String {
 pub fn protect_postgresql_in_browser(site: &Site) -> Browser<'_> {
     let (hub, [a, b]) = (&site.hub, &site.nodes);
     let [first, second, third] = [1, 2, 9].map(|host| site.host_address(host).to_string());
+    a.host.run(["ip", "route", "add", "default", "via", &third]);
     let url = start_setup_console(&a.host, &first);
     let browser = Browser::open(hub, &url);
     browser.fill_field("Cluster name", "shop");
@@ -1113,7 +1114,8 @@ pub fn protect_postgresql_in_browser(site: &Site) -> Browser<'_> {
     browser.act_on_element("//*[@id='first-name']", "value", &json!({ "text": "a" }));
     browser.assert_accessible_and_fits_phone("server");
     browser.click("//button[.='Create cluster']");
-    browser.expect_text("causes a split brain");
+    browser.expect_text(&format!("The gateway {third} is the tiebreaker"));
+    a.host.run(["ip", "route", "del", "default"]);
     for (button, host, address, end) in [
         ("a witness", hub, third, "is the witness"),
         ("the other node", &b.host, second, "now form a cluster"),

@@ -7,25 +7,22 @@ use crate::SCENARIO_TIMEOUT;
 use serde_json::json;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
+use std::sync::Arc;
 use tests::cluster::site::REACTION_TIMEOUT;
 use tests::cluster::{MODULE, Setup, Site};
 use tests::engine::{Engine, EngineBuilder, poll_until_some};
-use tests::lab::run_scenario;
+use tests::lab::{Lab, run_scenario};
 
 #[test]
 fn nodes_join_cluster_by_invitation() {
     run_scenario("c-joining", SCENARIO_TIMEOUT, |lab| {
         let data = lab.dir.join("data");
-        let mut site = Site::create_without_module(
-            lab,
-            Setup::default(),
-            vec![data.clone()],
-            Box::new(|_| ()),
-        );
+        let mut site = create_bare_site(lab);
         let configs = [0, 1].map(|which: usize| site.nodes[which].host.dir.join("config"));
         configs
             .iter()
             .for_each(|config| fs::remove_dir(config).expect("a machine without a configuration"));
+        set_gateway(&site, 9);
         let address = format!("a={}", site.host_address(1));
         site.nodes[0].run_cli(["init", "--name", "demo", "--node", &address]);
         site.nodes[0].start_daemon();
@@ -48,7 +45,8 @@ fn nodes_join_cluster_by_invitation() {
             code == Some(3) && output.contains("the code is wrong") && !configs[1].exists(),
             "{output}"
         );
-        site.nodes[1].join_cluster(&invitation);
+        let output = site.nodes[1].join_cluster(&invitation);
+        assert!(!output.contains("warning"), "{output}");
         let invite_output = invitation.wait_for_exit();
         assert!(
             invite_output.contains("wrong_code") && invite_output.contains("\"name\":\"b\""),
@@ -115,14 +113,12 @@ fn nodes_join_cluster_by_invitation() {
         );
         // Add a witness on the hub while the module is running, so that its engines must start
         // using it.
+        assert_quorum(&site, "tiebreaker");
         let invitation = site.nodes[0].create_invitation(&["--witness"]);
         join_as_witness(&site, &invitation.command);
         let _witness = start_witness(&site);
         invitation.wait_for_exit();
-        assert!(site.nodes.iter().all(|node| {
-            node.send_daemon_request("status", &json!({}))
-                .is_ok_and(|status| status["quorum"]["kind"] == "witness")
-        }));
+        assert_quorum(&site, "witness");
         site.wait_in_sync_with_primary(0);
         site.nodes[0].wait_for_status("ready to fail over", REACTION_TIMEOUT, |module| {
             module["can_fail_over"]["now"] == true
@@ -143,6 +139,93 @@ fn nodes_join_cluster_by_invitation() {
         );
         site.nodes[0].run_cli(["stop", MODULE]);
     });
+}
+
+fn create_bare_site(lab: &Arc<Lab>) -> Site {
+    let data = vec![lab.dir.join("data")];
+    Site::create_without_module(lab, Setup::default(), data, Box::new(|_| ()))
+}
+
+#[test]
+fn gateway_is_the_tiebreaker_only_if_it_is_usable() {
+    run_scenario("c-joining-gateway", SCENARIO_TIMEOUT, |lab| {
+        let site = create_bare_site(lab);
+        let [a, b] = &site.nodes;
+        let config = a.host.dir.join("config");
+        let init = |options: &str| a.run_cli(format!("init --name demo {options}").split(' '));
+        let local = "--node a=10.77.0.1";
+        let assert_unused = |options: &str, cause: &str| {
+            let output = init(options);
+            assert!(
+                output.contains(cause) && output.contains("Without a quorum"),
+                "{output}"
+            );
+            fs::remove_dir_all(&config).expect("remove the configuration");
+        };
+        assert_unused(local, "no default gateway");
+        set_gateway(&site, 77);
+        assert_unused(local, "does not respond to ping");
+        set_gateway(&site, 2);
+        assert_unused(&format!("{local} --node b=10.77.0.2"), "belongs to a node");
+        set_gateway(&site, 9);
+        assert_unused("--node elsewhere=10.77.0.5", "no default gateway");
+        assert_unused(&format!("{local} --no-tiebreaker"), "");
+        let output = init(local);
+        assert!(output.contains("The tiebreaker 10.77.0.9"), "{output}");
+
+        // An interrupted command is completed with its earlier choice.
+        set_gateway(&site, 77);
+        fs::remove_file(config.join("cluster.key")).expect("remove the key");
+        assert_eq!(init(local), output);
+
+        b.host.run(["ip", "route", "add", "blackhole", "10.77.0.9"]);
+        let invitation = a.create_invitation(&[]);
+        let output = b.join_cluster(&invitation);
+        assert!(output.contains("10.77.0.9 does not respond"), "{output}");
+        invitation.wait_for_exit();
+    });
+}
+
+#[test]
+fn config_apply_completes_a_failed_invitation_of_a_witness() {
+    run_scenario("c-joining-late", SCENARIO_TIMEOUT, |lab| {
+        let mut site = create_bare_site(lab);
+        site.nodes[0].run_cli(["init", "--name", "demo", "--node", "a=10.77.0.1"]);
+        let invitation = site.nodes[0].create_invitation(&[]);
+        site.nodes[1].join_cluster(&invitation);
+        invitation.wait_for_exit();
+
+        // No code is printed while a node cannot receive the key.
+        site.nodes[0].start_daemon();
+        let (code, output) = site.nodes[0].try_run_cli(["invite", "--witness", "--timeout=1s"]);
+        assert!(
+            code == Some(6) && !output.contains("understudy join"),
+            "{output}"
+        );
+
+        site.nodes[1].start_daemon();
+        let a = &site.nodes[0];
+        let invitation = a.create_invitation(&["--witness", "--timeout=8s"]);
+        join_as_witness(&site, &invitation.command);
+        assert_eq!(invitation.wait_for_exit_code().0, Some(4));
+        assert_quorum(&site, "none");
+        let _witness = start_witness(&site);
+        a.run_cli(["config", "apply"]);
+        assert_quorum(&site, "witness");
+    });
+}
+
+/// Makes the host with this number the default gateway of the first node.
+fn set_gateway(site: &Site, host: u8) {
+    let command = format!("ip route replace default via {}", site.host_address(host));
+    site.nodes[0].host.run(command.split(' '));
+}
+
+fn assert_quorum(site: &Site, kind: &str) {
+    for node in &site.nodes {
+        let status = node.send_daemon_request("status", &json!({}));
+        assert_eq!(status.expect("the daemon responds")["quorum"]["kind"], kind);
+    }
 }
 
 /// Runs the `join` command of an invitation on the hub.

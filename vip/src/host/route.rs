@@ -61,15 +61,25 @@ pub fn look_up_client_routes(ip: IpAddr, prefix: u8) -> io::Result<ClientRoutes>
             subnet = (route != Route::Local).then_some(route);
         }
     }
-    let remote = match ip {
-        IpAddr::V4(_) => IpAddr::V4(REMOTE_V4),
-        IpAddr::V6(_) => IpAddr::V6(REMOTE_V6),
-    };
     Ok(ClientRoutes {
         inbound: look_up_route(&netlink, ip, ip)?,
         subnet,
-        remote: look_up_route(&netlink, ip, remote)?,
+        remote: look_up_route(&netlink, ip, choose_remote_address(ip))?,
     })
+}
+
+fn choose_remote_address(source: IpAddr) -> IpAddr {
+    match source {
+        IpAddr::V4(_) => IpAddr::V4(REMOTE_V4),
+        IpAddr::V6(_) => IpAddr::V6(REMOTE_V6),
+    }
+}
+
+/// Returns the next hop of the default route for packets from `source`, if there is one.
+pub fn look_up_default_gateway(source: IpAddr) -> io::Result<Option<IpAddr>> {
+    let parse = |payload: &[u8]| Some(parse_gateway(payload).map(|gateway| gateway.ip));
+    let remote = choose_remote_address(source);
+    Ok(query_route(&Netlink::open()?, source, remote, parse)?.flatten())
 }
 
 pub(super) fn look_up_route(
@@ -77,17 +87,25 @@ pub(super) fn look_up_route(
     source: IpAddr,
     destination: IpAddr,
 ) -> Result<Route, Errno> {
+    Ok(query_route(netlink, source, destination, parse_route)?.unwrap_or(Route::Missing))
+}
+
+/// Returns `None` if there is no route, or if it discards the packet.
+fn query_route<T>(
+    netlink: &Netlink,
+    source: IpAddr,
+    destination: IpAddr,
+    parse: impl Fn(&[u8]) -> Option<T>,
+) -> Result<Option<T>, Errno> {
     let prefix = host_prefix_len(source);
     let request = RouteMessageBuilder::<IpAddr>::new()
         .destination_prefix(destination, prefix)
         .and_then(|request| request.source_prefix(source, prefix))
         .map_err(|_| Errno::AFNOSUPPORT)?;
-    match netlink.get(GetRoute(request.build()), parse_route) {
+    match netlink.get(GetRoute(request.build()), parse) {
         // The last three are the results of unreachable, prohibit and blackhole routes.
-        Err(Errno::NETUNREACH | Errno::HOSTUNREACH | Errno::ACCESS | Errno::INVAL) => {
-            Ok(Route::Missing)
-        }
-        other => other,
+        Err(Errno::NETUNREACH | Errno::HOSTUNREACH | Errno::ACCESS | Errno::INVAL) => Ok(None),
+        other => other.map(Some),
     }
 }
 

@@ -115,7 +115,7 @@ fn registered_directory_without_metadata_is_reported() {
 }
 
 #[test]
-fn unsuitable_fence_times_are_reported() {
+fn unsuitable_fence_settings_are_reported() {
     let dir = TempConfigDir::new();
     let _data = RemoveOnDrop(write_valid_config(&dir, 64));
     let base = std::fs::read_to_string(dir.path().join("cluster.toml")).unwrap();
@@ -125,6 +125,9 @@ fn unsuitable_fence_times_are_reported() {
         run_local_checks(&dir).join("\n")
     };
     assert_eq!(findings(""), "");
+    let tiebreaker = "[quorum]\nkind = 'tiebreaker'\naddress = '127.0.0.9'";
+    assert!(findings(tiebreaker).contains("remove the tiebreaker"));
+    assert_eq!(findings("[quorum]\nkind = 'none'"), "");
     assert!(findings("delay = \"0s\"").contains("power each other off"));
     assert!(findings("delay = \"30s\"").contains("raise `suspend_timeout` in [times]"));
 }

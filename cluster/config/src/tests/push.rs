@@ -306,6 +306,8 @@ fn push_is_rejected_if_it_omits_quorum_or_adds_witness_without_key() {
             .contains("the received configuration has no [quorum], but this node has one")
     );
     assert!(push_error(&without_quorum, CLUSTER).contains("a witness whose key this node lacks"));
+    let initial = format!("{without_quorum}[quorum]\nkind = 'tiebreaker'\naddress = '10.0.0.254'");
+    assert_eq!(push_error(&initial, &without_quorum), "");
     assert_eq!(
         (
             push_error(CLUSTER, CLUSTER),

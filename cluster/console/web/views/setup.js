@@ -21,7 +21,8 @@ async function advance(response) {
 
 /** @param {string} name */
 function serverStep(name) {
-  const create = onSubmit(({ name, node, addresses }) => advance(request("POST /setup/init", {}, { name, node, addresses: addresses.split(/[ ,]+/) })));
+  const create = onSubmit(({ name, node, addresses, tiebreaker }) =>
+    advance(request("POST /setup/init", {}, { name, node, addresses: addresses.split(/[ ,]+/), no_tiebreaker: !tiebreaker })));
   const join = onSubmit(({ to, code, node }) => advance(request("POST /setup/join", {}, { to, code, node })));
   return [
     setupHeading("server", STEPS),
@@ -31,6 +32,7 @@ function serverStep(name) {
         field(t("cluster_name"), { name: "name" }),
         field(t("local_name"), { name: "node", id: "first-name", value: name }),
         field(t("local_addresses"), { name: "addresses", value: location.hostname.replace(/[[\]]/g, "") }),
+        h("label", { class: "row" }, h("input", { type: "checkbox", name: "tiebreaker", checked: true }), t("use_gateway")),
         h("button", { class: "primary" }, t("init"))),
       h("form", { class: "card", "aria-label": t("is_invited"), onsubmit: join },
         h("h2", {}, t("is_invited")),
@@ -42,7 +44,8 @@ function serverStep(name) {
 }
 
 /** @param {Api.SetupProgress} progress */
-function invitationStep({ step, invitation, error }) {
+function invitationStep({ step, invitation, error, tiebreaker, warning }) {
+  const risk = tiebreaker ? t("has_tiebreaker", { address: tiebreaker }) : t("no_witness");
   const isForNode = step === "other" || invitation?.witness === false;
   /** @type {(witness: boolean, label: string, isPrimary: boolean) => Node} */
   const inviteButton = (witness, label, isPrimary) => h("button", {
@@ -52,7 +55,8 @@ function invitationStep({ step, invitation, error }) {
   }, label);
   return [
     setupHeading(isForNode ? "other" : "witness", STEPS),
-    h("p", { class: step === "other" ? "callout ok" : "callout" }, t(step === "other" ? "has_witness" : "no_witness")),
+    h("p", { class: step === "other" ? "callout ok" : "callout" }, step === "other" ? t("has_witness") : risk),
+    warning && h("p", { class: "callout warning" }, t("no_tiebreaker", { reason: warning })),
     invitation && h("section", { class: "card invitation" },
       h("p", {}, prose(t(isForNode ? "on_other" : "on_witness"))),
       facts([t("first_address"), copyable(invitation.to)], [t("code"), copyable(invitation.code, { id: "code" })]),
@@ -71,6 +75,7 @@ function invitationStep({ step, invitation, error }) {
  */
 const handOverStep = ({ link, at_boot }) => [
   h("h1", {}, t(link ? "is_node" : "is_witness")),
+  setup.progress?.warning && h("p", { class: "callout warning", role: "alert" }, prose(setup.progress.warning)),
   !at_boot && h("p", { class: "callout warning" }, prose(t("not_at_boot"))),
   link && h("section", { class: "card" },
     h("p", {}, t("warns_again")),

@@ -75,7 +75,13 @@ pub fn plan_protection(
         units,
     };
     let trials = try_on_nodes(node, &options.nodes, trial)?;
-    build_plan(&facts, &trials, &options).map_err(refuse)
+    let mut plan = build_plan(&facts, &trials, &options).map_err(refuse)?;
+    let cluster = &node.config.cluster;
+    match cluster.tiebreaker() {
+        Some(_) => plan.notes.extend(cluster.describe_split_brain_risk()),
+        None => plan.warnings.extend(cluster.describe_split_brain_risk()),
+    }
+    Ok(plan)
 }
 
 /// Returns the module that runs all `units`, or fails if one runs only some of them.

@@ -1,0 +1,67 @@
+//! Chooses the default gateway as the tiebreaker of a new cluster, and checks it again on each node
+//! that joins (ADR 140).
+
+use crate::net::{limits, ping};
+use cluster_config::Problem;
+use std::io;
+use std::net::{IpAddr, UdpSocket};
+use std::path::Path;
+use vip::host::route::look_up_default_gateway;
+
+/// The reason why a node has no usable tiebreaker.
+#[derive(Debug, thiserror::Error)]
+pub enum TiebreakerError {
+    #[error("this node's addresses have no default gateway, or only a link-local IPv6 one")]
+    NoGateway,
+    #[error("{0} belongs to a node")]
+    IsNode(IpAddr),
+    #[error("{0} does not respond to ping")]
+    Silent(IpAddr),
+    #[error("it cannot be tested ({0})")]
+    Io(#[from] io::Error),
+}
+
+/// Returns the default gateway if it responds. `addresses` are those of all nodes; nothing is sent
+/// unless this machine has one of them.
+pub fn detect(addresses: &[IpAddr]) -> Result<IpAddr, TiebreakerError> {
+    for &source in addresses.iter().filter(|&&address| is_local(address)) {
+        match look_up_default_gateway(source)? {
+            // The configuration cannot name the interface that such an address needs.
+            Some(IpAddr::V6(gateway)) if gateway.is_unicast_link_local() => {}
+            Some(gateway) => return probe(gateway, addresses.contains(&gateway)).map(|()| gateway),
+            None => {}
+        }
+    }
+    Err(TiebreakerError::NoGateway)
+}
+
+/// Returns a warning if this node cannot use the tiebreaker of the configuration in `dir`.
+pub fn find_problem(dir: &Path) -> Option<String> {
+    let address = match cluster_config::load_cluster(dir) {
+        Ok(cluster) => cluster.tiebreaker()?,
+        Err(problems) => return Some(Problem::summarize(&problems)),
+    };
+    let is_node = super::source_address_for(address).is_ok_and(|source| source == address);
+    let cause = probe(address, is_node).err()?;
+    Some(format!(
+        "automatic failover cannot rely on the tiebreaker: {cause}; add a witness with \
+         `understudy invite --witness`, or set `address` in [quorum] of cluster.toml to a router \
+         that both nodes can ping, and run `understudy config apply`"
+    ))
+}
+
+fn is_local(address: IpAddr) -> bool {
+    !address.is_loopback() && UdpSocket::bind((address, 0)).is_ok()
+}
+
+fn probe(address: IpAddr, is_node: bool) -> Result<(), TiebreakerError> {
+    if is_node {
+        return Err(TiebreakerError::IsNode(address));
+    }
+    for _ in 0..limits::SETUP_PINGS {
+        if ping::ping(address, limits::SETUP_PING_TIMEOUT)? {
+            return Ok(());
+        }
+    }
+    Err(TiebreakerError::Silent(address))
+}
