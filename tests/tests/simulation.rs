@@ -151,6 +151,32 @@ fn change_of_the_arbiter_loses_no_acknowledged_write() {
     }
 }
 
+/// The nodes may split only if both have continued under the tiebreaker.
+#[test]
+fn replacement_of_the_tiebreaker_causes_no_split_brain() {
+    let first = rng::choose_and_print_seed("tiebreaker replacements");
+    let simulator = Simulator::new(Defects::default());
+    for n in 0..testbed::scale_case_count_to_test_tier(ARBITER_CHANGE_HISTORIES) {
+        let plan = Plan::with_tiebreaker_replacement(first.wrapping_add(n));
+        if let Some(failure) = &simulator.run_fault_plan(&plan, Verbosity::Off).failure {
+            panic!("{}", simulator.explain_failure(&plan, failure));
+        }
+    }
+}
+
+#[test]
+fn simulator_detects_unprotected_replacement_of_the_tiebreaker() {
+    let simulator = Simulator::new(Defects {
+        never_suspends_arbiter: true,
+        ..Defects::default()
+    });
+    assert!((0..CONTROL_HISTORIES).any(|seed| {
+        let plan = Plan::with_tiebreaker_replacement(seed);
+        let failure = simulator.run_fault_plan(&plan, Verbosity::Off).failure;
+        failure.is_some_and(|failure| DATA_LOSS_RULES.contains(&failure.rule))
+    }));
+}
+
 #[test]
 fn simulator_detects_unprotected_change_of_the_arbiter() {
     let variants = [

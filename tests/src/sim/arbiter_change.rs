@@ -1,6 +1,6 @@
-//! Switches a node between the witness and fencing, as `config apply` or a restart with edited
-//! files does (ADR 94). Each node changes on its own, so a fault can interrupt the change
-//! at any step.
+//! Switches a node between the witness and fencing, or from the tiebreaker to a witness, as `config
+//! apply` or a restart with edited files does (ADR 94). Each node changes on its own, so a fault
+//! can interrupt the change at any step.
 
 use super::log::node_name;
 use super::queue::Proc;
@@ -10,7 +10,7 @@ use cluster_core::failover::{Event, Policy};
 use cluster_core::quorum::QuorumKind;
 use cluster_core::quorum::lease::may_adopt_new_arbiter;
 
-/// A node's arbiter. `false` stands for the configured one, and `true` for fencing.
+/// A node's arbiter. `false` stands for the configured one, and `true` for its replacement.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ArbiterChoice {
     /// The arbiter in the configuration files.
@@ -23,27 +23,52 @@ pub(super) struct ArbiterChoice {
     is_unconfirmed: bool,
     /// The number of daemon ticks until the daemon restarts. The lease is pinned meanwhile.
     ticks_until_restart: Option<u8>,
+    /// True if the node has continued alone under the configured arbiter since it was last in sync.
+    has_continued_unreplaced: bool,
 }
 
 impl World {
     /// Returns the policy under which a process of `node` arbitrates.
     pub(super) fn policy_of(&self, node: usize, process: Proc) -> Policy {
         let arbiter = self.hosts[node].arbiter;
-        let uses_fencing = match process {
+        let is_replaced = match process {
             Proc::Engine => arbiter.in_engine,
             Proc::Daemon | Proc::App => arbiter.in_daemon,
         };
         let mut policy = self.config.policy;
-        if uses_fencing {
+        if is_replaced && policy.kind == QuorumKind::Tiebreaker {
+            policy.kind = QuorumKind::Witness;
+        } else if is_replaced {
             (policy.kind, policy.arbitrates_by_fencing) = (QuorumKind::None, true);
         }
         policy
     }
 
-    /// Edits the files of `node`, and restarts its daemon after `ticks`.
-    pub(super) fn change_arbiter(&mut self, node: usize, uses_fencing: bool, ticks: u8) {
+    /// Records under which arbiter `node` continues without its peer.
+    pub(super) fn record_arbiter_of_generation(&mut self, node: usize) {
         let arbiter = &mut self.hosts[node].arbiter;
-        (arbiter.in_files, arbiter.ticks_until_restart) = (uses_fencing, Some(ticks));
+        arbiter.has_continued_unreplaced |= !arbiter.in_engine;
+    }
+
+    /// Records that the nodes have one history again.
+    pub(super) fn forget_arbiters_of_generations(&mut self) {
+        for host in &mut self.hosts {
+            host.arbiter.has_continued_unreplaced = false;
+        }
+    }
+
+    /// Returns true if a replacement has begun, and the previous arbiter cannot explain a split
+    /// brain, because at most one node has continued under it.
+    pub(super) fn is_protected_by_new_arbiter(&self) -> bool {
+        let arbiters = || self.hosts.iter().map(|host| host.arbiter);
+        arbiters().any(|arbiter| arbiter.in_daemon)
+            && !arbiters().all(|arbiter| arbiter.has_continued_unreplaced)
+    }
+
+    /// Edits the files of `node`, and restarts its daemon after `ticks`.
+    pub(super) fn change_arbiter(&mut self, node: usize, is_replaced: bool, ticks: u8) {
+        let arbiter = &mut self.hosts[node].arbiter;
+        (arbiter.in_files, arbiter.ticks_until_restart) = (is_replaced, Some(ticks));
     }
 
     /// Gives both nodes the files of the first.

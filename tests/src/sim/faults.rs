@@ -181,9 +181,9 @@ impl World {
                 .push(self.now, SimEvent::Operator { node, command }),
             Fault::ChangeArbiter {
                 node,
-                uses_fencing,
+                is_replaced,
                 ticks,
-            } => self.change_arbiter(node, uses_fencing, ticks),
+            } => self.change_arbiter(node, is_replaced, ticks),
             Fault::AddressConflict { length } => self.address_conflict_until = self.now + length,
             Fault::Restore => self.begin_restore(false),
             Fault::Maintenance { node, is_on } => self.switch_maintenance(node, is_on),

@@ -213,8 +213,8 @@ pub enum Fault {
     ChangeArbiter {
         /// The affected node.
         node: usize,
-        /// True for fencing, and false for the cluster's original arbiter.
-        uses_fencing: bool,
+        /// False for the original arbiter. Fencing replaces a witness, and a witness a tiebreaker.
+        is_replaced: bool,
         /// The number of daemon ticks for which the failover lease is pinned before the restart.
         ticks: u8,
     },
@@ -355,6 +355,8 @@ pub(super) fn build_cluster_configs() -> Vec<Config> {
 
 /// The indexes in [`build_cluster_configs`] of the clusters that use fencing instead of a quorum.
 const FENCING_CONFIGS: [usize; 3] = [8, 9, 10];
+/// The index of the cluster with a tiebreaker.
+const TIEBREAKER_CONFIG: usize = 5;
 
 impl Plan {
     /// Returns the faults of [`Plan::from_seed`] plus two long outages, for a cluster that uses
@@ -405,13 +407,13 @@ impl Plan {
         let mut rng = Rng::new(seed ^ 0xa2_b1);
         let mut faults = Plan::with_fencing(seed).faults;
         let mut times = [0; 2];
-        for uses_fencing in [true, false].into_iter().take(rng.pick(&[1, 2])) {
+        for is_replaced in [true, false].into_iter().take(rng.pick(&[1, 2])) {
             for (node, at) in times.iter_mut().enumerate() {
                 *at += rng.random_below(FAULT_WINDOW);
                 let ticks = rng.pick(&[0, 1, 4]);
                 let change = Fault::ChangeArbiter {
                     node,
-                    uses_fencing,
+                    is_replaced,
                     ticks,
                 };
                 faults.push((*at, change));
@@ -423,6 +425,25 @@ impl Plan {
             config: rng.pick(&[0, 1, 2]),
             faults,
         }
+    }
+
+    /// Returns the faults of [`Plan::with_fencing`] for a cluster with a tiebreaker, whose nodes
+    /// switch to a witness, each at a random time. Half of the changes precede most of the faults.
+    pub fn with_tiebreaker_replacement(seed: u64) -> Plan {
+        let mut rng = Rng::new(seed ^ 0x71_eb);
+        let mut plan = Plan::with_fencing(seed);
+        plan.config = TIEBREAKER_CONFIG;
+        for node in 0..2 {
+            let window = rng.pick(&[FAULT_WINDOW / 8, 2 * FAULT_WINDOW]);
+            let change = Fault::ChangeArbiter {
+                node,
+                is_replaced: true,
+                ticks: rng.pick(&[0, 1, 4]),
+            };
+            plan.faults.push((rng.random_below(window), change));
+        }
+        plan.faults.sort_by_key(|(at, _)| *at);
+        plan
     }
 
     /// Returns the faults of [`Plan::from_seed`], during which one or both disks are imaged. The

@@ -282,6 +282,7 @@ impl World {
     /// Records that the node's engine has started a new generation to continue without its peer,
     /// and checks its data.
     pub fn check_data_on_entering_degraded_mode(&mut self, node: usize) {
+        self.record_arbiter_of_generation(node);
         let may_diverge = self.is_split_brain_permitted();
         self.log.detail(self.now, node_name(node), || {
             "starts a new generation".into()
@@ -314,7 +315,9 @@ impl World {
     /// Returns true if a split brain is permitted now: the quorum keeps no records, and the nodes
     /// are or recently were unable to communicate.
     pub fn is_split_brain_permitted(&self) -> bool {
-        if self.config.policy.arbitrates_by_fencing && !self.accepted {
+        let is_protected =
+            self.config.policy.arbitrates_by_fencing || self.is_protected_by_new_arbiter();
+        if is_protected && !self.accepted {
             return false;
         }
         let grace = self.config.policy.profile.promote.as_millis() as Ms * 10;

@@ -183,6 +183,7 @@ impl World {
         // Check that the nodes are in sync only if the generation is still current.
         if self.hosts[1 - node].disk.replica.current == Some(sender.current) {
             let data = self.data_of_both_nodes();
+            self.forget_arbiters_of_generations();
             let broken = self.ledger.record_in_sync(node, data);
             self.report_violation(node, broken);
         }
