@@ -35,7 +35,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.module }} is not available to its clients"
+          summary: "{{ $labels.module }}, or some of its data, is not available to its clients"
           description: "`understudy status {{ $labels.module }}` shows the cause and the next step."
 
       # An application that fails after every start never stays critical for a minute. Switchovers

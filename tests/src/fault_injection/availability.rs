@@ -10,13 +10,14 @@ pub const OUTAGE_LIMIT: Duration = Duration::from_secs(10);
 /// The time after the last fault was healed at which the status must be OK.
 pub const LIVENESS_LIMIT: Duration = Duration::from_secs(60);
 /// The reason codes with which the product waits for an operator in order to protect data.
-pub const OPERATOR_DECISION_CODES: [&str; 6] = [
+pub const OPERATOR_DECISION_CODES: [&str; 7] = [
     "disk_damaged",
     "flush_failed",
     "conflict_copies",
     "peer_split",
     "resync_blocked",
     "split_brain",
+    "split_brain_copy",
 ];
 
 /// One attempt to commit a record through the virtual IP. Attempts may overlap.

@@ -43,7 +43,7 @@ fn read_documented_codes() -> [Vec<DocumentedCode>; 3] {
             Some(DocumentedCode {
                 code,
                 level,
-                can_acknowledge,
+                can_acknowledge: can_acknowledge || code == "split_brain_copy",
                 notified_after,
             })
         };

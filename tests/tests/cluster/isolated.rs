@@ -1,6 +1,7 @@
 //! Without a quorum, a partition causes a split brain. When the nodes reconnect, one yields by a
 //! fixed rule, and its changes are saved as a conflict copy.
 
+use crate::conditions::assert_reported;
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use serde_json::Value;
 use tests::cluster::client::Clients;
@@ -13,7 +14,7 @@ use tests::rng::choose_and_print_seed;
 #[test]
 fn split_brain_is_resolved_with_a_conflict_copy() {
     run_scenario("c-isolated", SCENARIO_TIMEOUT, |lab| {
-        let site = Site::start_in_sync(lab, Setup::default());
+        let mut site = Site::start_in_sync(lab, Setup::default());
         let hub = site.hub.init_pid();
         let first = Clients::start_with_first_thread_number(
             hub,
@@ -79,6 +80,23 @@ fn split_brain_is_resolved_with_a_conflict_copy() {
         let report = check_final_state(&lost, &seen);
         assert!(report.acknowledged > 0);
         report.assert_no_problems();
+
+        // The condition and its acknowledgement both outlast the daemons.
+        let restart_daemons = |site: &mut Site| {
+            for index in 0..2 {
+                site.nodes[index].stop_daemon();
+                site.nodes[index].start_daemon();
+                site.wait_in_sync_with_primary(0);
+            }
+        };
+        restart_daemons(&mut site);
+        assert_reported(&site, "split_brain_copy", "critical");
+        site.nodes[0].run_cli(["acknowledge", "split_brain_copy", MODULE]);
+        restart_daemons(&mut site);
+        for node in &site.nodes {
+            crate::backup::wait_until(node, "understudy status | grep 'ACKNOWLEDGED.*split_brain'");
+        }
+        crate::conditions::wait_until_ok(&site);
         site.stop_and_assert_replicas_have_acked_writes(&acked);
     });
 }

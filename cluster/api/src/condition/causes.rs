@@ -1,6 +1,6 @@
 //! Groups the conditions so that each cause is shown and notified once.
 
-use super::{Condition, ConditionCode, Level, Severity};
+use super::{Condition, ConditionCode, Level};
 use fsrepl_types::report::OpenEnum;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -105,7 +105,7 @@ pub(crate) fn describe_cause(root: &Condition, group: &[&Condition]) -> Cause {
         details: details.collect(),
         paths: root.paths.clone(),
         acknowledged: root.acknowledged,
-        can_acknowledge: root.severity() == Severity::Advisory,
+        can_acknowledge: root.can_acknowledge(),
     }
 }
 

@@ -116,6 +116,12 @@ impl Condition {
         }
     }
 
+    pub fn can_acknowledge(&self) -> bool {
+        self.code
+            .known()
+            .is_some_and(ConditionCode::can_acknowledge)
+    }
+
     pub fn notify_policy(&self) -> NotifyPolicy {
         self.code
             .known()

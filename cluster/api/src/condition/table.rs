@@ -33,11 +33,11 @@ pub enum Level {
 pub enum Severity {
     /// Nothing is wrong.
     Info,
-    /// The service and its data are protected for now. Only such a warning can be acknowledged.
+    /// The service and its data are protected for now.
     Advisory,
     /// The service or its data is not fully protected, or is not known to be.
     Warning,
-    /// The service is unavailable.
+    /// The service, or data that it has acknowledged, is unavailable.
     Critical,
 }
 
@@ -100,6 +100,11 @@ impl Definition {
 }
 
 impl ConditionCode {
+    /// Returns true if an operator may accept the condition, so that it affects no level.
+    pub fn can_acknowledge(self) -> bool {
+        self.definition().severity == Severity::Advisory || self == ConditionCode::SplitBrainCopy
+    }
+
     /// Returns the code that names the cause of this one if a module has both.
     pub(crate) fn probable_cause(self) -> Option<ConditionCode> {
         (self == ConditionCode::FarmFailure).then_some(ConditionCode::ApplicationUnreachable)
@@ -562,6 +567,13 @@ conditions! {
         "The primary is unreachable and automatic failover is disabled.",
         "Bring {peer} back, or {switch_off} and fail over to {node} with `understudy promote \
          {module} --node {node}`.";
+    SplitBrainCopy: Critical, Prompt,
+        "acknowledged writes are out of service after a split brain",
+        "The writes of one side of a [split brain](split-brain.md#recovering-from-a-split-brain) \
+         exist only in a conflict copy. This condition can be acknowledged.",
+        "To get them back, export the copy as `understudy conflicts {module}` shows, and transfer \
+         them into the application. Then remove the copy, or run `understudy acknowledge \
+         split_brain_copy {module}`.";
     FenceFailed: Critical, Prompt,
         "fencing has failed",
         "Writes are suspended because [fencing](fencing.md) has failed.",

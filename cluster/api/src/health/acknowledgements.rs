@@ -1,6 +1,6 @@
 //! The warnings that an operator has acknowledged.
 
-use super::{Condition, Severity};
+use super::Condition;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -63,7 +63,7 @@ fn select_stage(condition: &Condition) -> &String {
 impl Acknowledgements {
     /// Returns true if `condition` was acknowledged and has not changed since.
     pub fn covers(&self, condition: &Condition) -> bool {
-        condition.severity() == Severity::Advisory
+        condition.can_acknowledge()
             && self.stages.get(&condition.id()) == Some(select_stage(condition))
     }
 

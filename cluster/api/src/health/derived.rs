@@ -87,6 +87,7 @@ pub(super) fn list_conditions(status: &ClusterStatus) -> Vec<Condition> {
         found.extend(list_farm_settings_problems(module));
         found.extend(find_drift(module));
         found.extend(find_backup_problem(module));
+        found.extend(list_split_brain_copies(module));
         found.extend(find_conflict_copies(module));
         found.extend(list_operator_states(module));
     }
@@ -277,15 +278,32 @@ fn find_backup_problem(module: &ModuleStatus) -> Option<Condition> {
     Some(Condition::new(Code::BackupFailed, name, "", text))
 }
 
+/// Returns a condition for each copy, so that an acknowledgement does not cover a later one.
+fn list_split_brain_copies(module: &ModuleStatus) -> impl Iterator<Item = Condition> {
+    let copies = module.conflict_copies.iter();
+    copies.filter(|copy| copy.after_split_brain).map(|copy| {
+        let (name, id) = (&module.name, &copy.id);
+        let node = copy.node.as_ref().unwrap_or(&module.node);
+        let text = format!(
+            "Any writes to {name} that {node} acknowledged during a split brain are out of \
+             service. They exist only in its conflict copy {id}."
+        );
+        Condition::new(Code::SplitBrainCopy, name, node, text)
+            .with_item(id)
+            .with_stage(id)
+    })
+}
+
 fn find_conflict_copies(module: &ModuleStatus) -> Option<Condition> {
-    let (name, copies) = (&module.name, &module.conflict_copies);
+    let (name, mut copies) = (&module.name, module.conflict_copies.clone());
+    copies.retain(|copy| !copy.after_split_brain);
     let newest = copies.iter().map(|copy| &copy.id).max()?;
     let nodes = BTreeSet::from_iter(copies.iter().filter_map(|copy| copy.node.as_deref()));
     let location = match nodes.is_empty() {
         true => String::new(),
         false => format!(" on {}", Vec::from_iter(nodes).join(" and ")),
     };
-    let count = match group_conflict_copies(copies).len() {
+    let count = match group_conflict_copies(&copies).len() {
         1 => "one copy".to_owned(),
         count => format!("{count} copies"),
     };

@@ -15,7 +15,8 @@ use fsrepl_types::report::{DataState, OpenEnum};
 use std::time::{Duration, SystemTime};
 
 /// The conditions with which a summary must not state that no data is lost.
-const DOUBTS_ABOUT_DATA: [ConditionCode; 8] = [
+const DOUBTS_ABOUT_DATA: [ConditionCode; 9] = [
+    ConditionCode::SplitBrainCopy,
     ConditionCode::DataLeftBehind,
     ConditionCode::FlushFailed,
     ConditionCode::DiskDamaged,

@@ -835,7 +835,7 @@ fn every_problem_reaches_the_summary_unless_it_is_acknowledged() {
         let mut assessor = Assessor::default();
         assessor.acknowledgements.set(&published, true);
         assessor.assess(&mut status, vec![published], fixed_test_time());
-        let expected = if severity == Severity::Advisory {
+        let expected = if severity == Severity::Advisory || code == ConditionCode::SplitBrainCopy {
             Level::Ok
         } else {
             severity.level()
@@ -956,4 +956,16 @@ fn dead_node_is_one_cause_with_the_level_of_its_worst_consequence() {
     );
     assert_eq!(cause.modules, ["pg", "web"]);
     assert!(cause.details[0].contains("`understudy promote web --node node1 --accept outdated`"));
+}
+
+#[test]
+fn only_conflict_copies_from_a_split_brain_are_critical() {
+    for (is_split, code) in [(false, "conflict_copies"), (true, "split_brain_copy")] {
+        let mut module = make_healthy_status();
+        let part = json!({ "id": "1", "node": "node2", "after_split_brain": is_split });
+        module["conflict_copies"] = json!([part, part]);
+        let status = assess(&module, &[]);
+        assert_eq!(list_codes(&status), [code]);
+        assert_eq!(status.level() == Level::Critical, is_split);
+    }
 }

@@ -579,6 +579,9 @@ pub struct ConflictCopyInfo {
     /// Whether the only known cause of the copy is that both nodes lost unflushed writes.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub after_power_cut: bool,
+    /// Whether the node had acknowledged writes alone, in a history that was then given up.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub after_split_brain: bool,
     pub path: PathBuf,
     /// The replicated directory that the conflict copy belongs to, if the module has several.
     #[serde(skip_serializing_if = "Option::is_none")]

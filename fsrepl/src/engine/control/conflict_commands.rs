@@ -61,6 +61,7 @@ pub(crate) fn list_copies(meta_dir: &OwnedFd, dir: &Path) -> Vec<ConflictCopyInf
         whole: tree.whole,
         moving: tree.moving,
         after_power_cut: tree.after_power_cut,
+        after_split_brain: tree.after_split_brain,
         ..ConflictCopyInfo::default()
     };
     let describe = |manifest: Manifest| {
@@ -97,7 +98,9 @@ pub fn summarize_newest_copies(mut copies: Vec<ConflictCopyInfo>) -> Vec<Conflic
     copies.sort_by(|first, second| first.time.cmp(&second.time));
     // A copy has one entry per replicated directory, and is reported with all of them.
     let mut newest_ids = BTreeSet::new();
-    for part in copies.iter().rev() {
+    // Later copies must not displace those that are critical.
+    let critical = copies.iter().rev().filter(|part| part.after_split_brain);
+    for part in critical.chain(copies.iter().rev()) {
         if newest_ids.len() < MAX_REPORTED_CONFLICT_COPIES {
             newest_ids.insert(part.id.clone());
         }
@@ -707,10 +710,11 @@ mod tests {
         let parts = (0..3 * (MAX_REPORTED_CONFLICT_COPIES + 1)).map(|index| ConflictCopyInfo {
             id: (index / 3).to_string(),
             time: format!("{index:04}"),
+            after_split_brain: index < 3,
             ..ConflictCopyInfo::default()
         });
         let summary = summarize_newest_copies(parts.collect());
         assert_eq!(summary.len(), 3 * MAX_REPORTED_CONFLICT_COPIES);
-        assert!(summary.iter().all(|part| part.id != "0"));
+        assert!(summary.iter().all(|part| part.id != "1"));
     }
 }

@@ -76,6 +76,7 @@ pub fn save_selection_as_conflict_copy(
         generation: Uuid::nil(),
         session: None,
         after_power_cut: false,
+        after_split_brain: false,
         reason: REASON,
     };
     let finished = copied.and_then(|()| {

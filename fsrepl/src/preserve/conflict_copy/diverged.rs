@@ -240,6 +240,7 @@ mod tests {
             generation,
             session: None,
             after_power_cut: false,
+            after_split_brain: false,
             reason: "diverged",
         }
     }

@@ -195,6 +195,9 @@ pub struct Manifest {
     /// True if the only known cause of the copy is that both nodes lost unflushed writes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub after_power_cut: bool,
+    /// True if the node had acknowledged writes alone, in a history that was then given up.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub after_split_brain: bool,
 }
 
 /// The fields of a [`Manifest`] that state where a conflict copy comes from.
@@ -209,6 +212,8 @@ pub struct Provenance<'a> {
     pub session: Option<u64>,
     /// See [`Manifest::after_power_cut`].
     pub after_power_cut: bool,
+    /// See [`Manifest::after_split_brain`].
+    pub after_split_brain: bool,
     /// Why the copy was made, for the operator.
     pub reason: &'a str,
 }
@@ -366,6 +371,7 @@ impl CopyBuilder {
             image_size: self.budget.image.selected_size(),
             large_files: Some(self.budget.large_files.count()).filter(|count| *count > 0),
             after_power_cut: false,
+            after_split_brain: false,
         }
     }
 
@@ -393,6 +399,7 @@ impl CopyBuilder {
             whole: whole || self.covers_whole_volume(),
             session: provenance.session,
             after_power_cut: provenance.after_power_cut,
+            after_split_brain: provenance.after_split_brain,
             ..self.build_manifest(provenance.generation, provenance.reason)
         };
         crate::io::flush_file_system(&self.tree)?;
@@ -515,6 +522,7 @@ fn describe_damaged_copy(id: &CStr, reason: String) -> Manifest {
         image_size: None,
         large_files: None,
         after_power_cut: false,
+        after_split_brain: false,
     }
 }
 

@@ -68,6 +68,7 @@ pub fn save_matching_as_conflict_copy(
         generation,
         session: None,
         after_power_cut: false,
+        after_split_brain: false,
         reason,
     };
     builder.finish(provenance, Vec::new(), is_complete)

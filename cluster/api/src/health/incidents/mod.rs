@@ -472,6 +472,7 @@ fn describe_incident<'a>(
     let root = find_root(first, &status.conditions);
     let cause = describe_cause(root, &conditions);
     let kind = match root.severity() {
+        _ if root.code == ConditionCode::SplitBrainCopy => IncidentKind::Unprotected,
         _ if cause.level == Level::Critical => IncidentKind::Down,
         _ if !moves.is_empty() => IncidentKind::Moved,
         Severity::Advisory => IncidentKind::Warning,

@@ -30,13 +30,13 @@ pub(super) fn acknowledge_warnings(
         ));
     };
     let refusal = match code.definition().severity {
-        Severity::Advisory => None,
+        _ if code.can_acknowledge() => None,
         Severity::Info => Some(("it is not a warning", "")),
         _ if code == ConditionCode::UnreplicatedData => Some((
             "it concerns unprotected data",
             "if a path is local on purpose, list it in `local_paths` of module.toml",
         )),
-        Severity::Warning | Severity::Critical => Some((
+        _ => Some((
             "it concerns the availability of a service or the protection of its data",
             "correct the problem as `understudy status` describes",
         )),

@@ -56,6 +56,7 @@ impl Secondary {
                         generation: identity.current,
                         session: Some(number),
                         after_power_cut,
+                        after_split_brain: identity.state.has_run_degraded(),
                         reason: if after_power_cut {
                             "both nodes lost power, and their unflushed writes may differ"
                         } else {

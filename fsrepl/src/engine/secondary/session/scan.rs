@@ -150,6 +150,7 @@ impl Secondary {
                 generation: Uuid::nil(),
                 session: None,
                 after_power_cut: false,
+                after_split_brain: false,
                 reason: "these files were modified while replication was stopped, and the resync \
                      reverted them",
             };
