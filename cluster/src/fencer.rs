@@ -259,15 +259,39 @@ pub fn record_manual_power_off_confirmation(run: &Path, peer: NodeId) -> io::Res
 
 /// Runs the agent against `node` and waits for it. An error means that the node may still be on.
 pub fn run_fence_agent(config: &Fence, module: &str, node: &str) -> Result<(), CommandError> {
+    run_command(&config.command, module, node, config.timeout)
+}
+
+/// Returns the reason why fencing `node` would fail, if one is known. Never runs the agent.
+pub fn find_fence_problem(
+    config: &Fence,
+    module: &str,
+    node: &str,
+    timeout: Duration,
+) -> Option<String> {
+    let program = config.command.first()?;
+    if let Some(reason) = cluster_config::find_executable_problem(Path::new(program)) {
+        return Some(format!("the fence agent {program} {reason}"));
+    }
+    let result = run_command(config.monitor.as_ref()?, module, node, timeout);
+    result.err().map(|err| err.to_string())
+}
+
+fn run_command(
+    command: &[String],
+    module: &str,
+    node: &str,
+    timeout: Duration,
+) -> Result<(), CommandError> {
     let plan = CommandSpec {
-        command: config.command.iter().map(Into::into).collect(),
+        command: command.iter().map(Into::into).collect(),
         environment: vec![
             ("UNDERSTUDY_NODE".to_owned(), node.to_owned()),
             ("UNDERSTUDY_MODULE".to_owned(), module.to_owned()),
         ],
         working_dir: "/".into(),
     };
-    plan.run_and_require_success(&plan.program_name(), config.timeout)
+    plan.run_and_require_success(&plan.program_name(), timeout)
 }
 
 fn state_file_path(run: &Path, peer: NodeId, extension: &str) -> PathBuf {

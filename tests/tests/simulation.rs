@@ -8,6 +8,7 @@ use tests::sim::{Defects, Plan, Rule, Simulator, Verbosity, defects};
 
 mod operations;
 mod partial_failures;
+mod read_only_quorum;
 mod restored_disks;
 mod transcripts;
 

@@ -349,14 +349,15 @@ fn check_port_available(
 fn check_fence_and_notify_commands(cluster: &Cluster, findings: &mut ConfigFindings<'_>) {
     let fence = cluster
         .fence
-        .as_ref()
-        .map(|fence| ("fence", &fence.command));
+        .iter()
+        .flat_map(crate::Fence::commands)
+        .map(|command| ("fence", command));
     let notify = cluster
         .notify
         .command
         .as_ref()
         .map(|command| ("notify", command));
-    for (table, command) in fence.into_iter().chain(notify) {
+    for (table, command) in fence.chain(notify) {
         check_program_is_executable(command, &format!("[{table}]"), findings);
     }
 }

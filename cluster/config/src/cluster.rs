@@ -202,11 +202,20 @@ pub struct Fence {
     /// The program and its arguments. It receives `UNDERSTUDY_NODE` (the node to power off) and
     /// `UNDERSTUDY_MODULE`.
     pub command: Vec<String>,
+    /// A command that tests the access to the fence device, and powers nothing off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub monitor: Option<Vec<String>>,
     /// The time limit for the agent. A failure or timeout is reported and prevents the failover.
     pub timeout: std::time::Duration,
     /// Without a quorum, the extra time that the node listed later in `cluster.toml` waits before
     /// it fences, so that two isolated nodes do not power each other off.
     pub delay: std::time::Duration,
+}
+
+impl Fence {
+    pub(crate) fn commands(&self) -> impl Iterator<Item = &Vec<String>> {
+        std::iter::once(&self.command).chain(&self.monitor)
+    }
 }
 
 /// The notification channels.

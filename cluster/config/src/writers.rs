@@ -67,8 +67,8 @@ impl WriterPolicy {
 
     /// Checks `cluster.toml` in `dir`, the fence agent and the notify command.
     pub fn check_cluster(&self, cluster: &Cluster, dir: &Path) -> Vec<UnsafeFile> {
-        let fence = cluster.fence.as_ref().map(|fence| &fence.command);
-        let commands = fence.into_iter().chain(&cluster.notify.command);
+        let fence = cluster.fence.iter().flat_map(crate::Fence::commands);
+        let commands = fence.chain(&cluster.notify.command);
         let programs = commands.flat_map(|command| list_programs(command, Path::new("/")));
         self.check_files(programs.chain([dir.join(CLUSTER_FILE)]))
     }

@@ -192,6 +192,7 @@ pub fn run(
     if let Err(err) = monitors::audit::spawn_monitor(&node) {
         tracing::warn!(%err, "failed to start the thread that checks the modes of scripts");
     }
+    monitors::arbiter::spawn_monitors(&node).map_err(build_startup_failure)?;
     reconciler::spawn(&node).map_err(build_startup_failure)?;
     config::session_renewal::spawn_thread(&node).map_err(build_startup_failure)?;
     let report_start_failure = |feature, err| {
@@ -339,11 +340,6 @@ fn build_node(
         )
     })?;
     let quorum_handle = QuorumHandle::new(&quorum);
-    if let Some(witness) = quorum_handle.witness() {
-        witness
-            .enable_rollback_detection()
-            .map_err(build_startup_failure)?;
-    }
     let quorum_poller = QuorumPoller::start(quorum_handle.clone(), cluster.profile)
         .map_err(build_startup_failure)?;
     let status_store = Arc::new(
@@ -421,6 +417,7 @@ fn build_node(
             client: quorum,
             handle: quorum_handle,
             poller: quorum_poller,
+            writes: Default::default(),
         },
         secrets: crate::redaction::SecretStore::new(&options.config),
         health: node::HealthState::load(&options.state),

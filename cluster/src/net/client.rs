@@ -187,6 +187,9 @@ pub enum CallError {
          executed"
     )]
     Interrupted(String),
+    /// The quorum cannot serve requests, for this reason. The request may have been executed.
+    #[error("{0}")]
+    QuorumFailed(String),
     /// The request exceeds the message size limit.
     #[error("the request is too long: {0} bytes, limit {most}", most = limits::MAX_MESSAGE_BYTES)]
     TooLong(usize),

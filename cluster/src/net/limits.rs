@@ -62,6 +62,8 @@ pub const WITNESS_CONNECTIONS: usize = 2048;
 pub const CLUSTER_CONNECTIONS: usize = 512;
 /// Maximum bytes of a cluster's record on a witness.
 pub const MAX_RECORD_BYTES: u64 = 8 * 1024 * 1024;
+/// Duration of a write after which a witness reports its disk as hung, instead of queuing requests.
+pub const WITNESS_WRITE_STALL: Duration = Duration::from_secs(5);
 /// Interval at which a witness checks for new and changed keys.
 pub const KEY_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum requests about its keys that a cluster may send to a witness per [`KEY_REQUEST_WINDOW`].

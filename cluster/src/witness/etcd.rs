@@ -5,6 +5,7 @@
 //! ```text
 //! understudy/CLUSTER/memory    the store's incarnation and its counter
 //! understudy/CLUSTER/SET       the record of a replicated set, and the incarnation it belongs to
+//! understudy/CLUSTER/probe-N   an empty value, which node N writes to prove that it can
 //! ```
 //!
 //! An etcd restored from a snapshot has the same IDs, revisions and terms as the original, and
@@ -13,11 +14,16 @@
 //! higher value than etcd holds begins a new incarnation, in which nothing is granted until an
 //! in-sync pair has registered.
 
+use super::MAX_ERROR_CHARS;
 use crate::net::CallError;
 use crate::state_file;
 use base64::prelude::{BASE64_STANDARD, Engine};
+use cluster_core::NodeId;
 use cluster_core::quorum::witness::{Record, Reply, Witness, WitnessRequest};
 use parking_lot::Mutex;
+use rustls::CertificateError::{ExpiredContext, NotValidYetContext};
+use rustls::client::verify_server_cert_signed_by_trust_anchor;
+use rustls::pki_types::{CertificateDer, UnixTime};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -44,14 +50,8 @@ const METADATA_KEY: &str = "memory";
 /// The file in the state directory that holds the highest value of etcd's rollback-detection
 /// counter that this node has seen. A lower value in etcd reveals a restore from a backup.
 const COUNTER_FILE: &str = "etcd-count";
-/// The interval between increments of the counter that reveals a restore of etcd from a backup. The
-/// restore is detected if the backup was taken at least two intervals before a node was lost.
-const COUNTER_INTERVAL: Duration = Duration::from_secs(30);
-/// The timeout for one increment of the rollback-detection counter, and the delay before a failed
-/// increment is retried.
-const COUNTER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of keys read in one transaction. etcd allows 128.
-const KEYS_PER_TXN: usize = 100;
+pub(super) const KEYS_PER_TXN: usize = 100;
 
 /// The connection settings for etcd, and the cluster whose records it holds.
 #[derive(Clone, Debug)]
@@ -156,7 +156,9 @@ impl EtcdStore {
         timeout: Duration,
     ) -> Result<Reply, CallError> {
         let deadline = Instant::now() + timeout;
-        let sets = if let WitnessRequest::QueryMany { sets } = request {
+        let sets = if let WitnessRequest::QueryMany { sets } | WitnessRequest::Probe { sets, .. } =
+            request
+        {
             sets.as_slice()
         } else {
             std::slice::from_ref(&module)
@@ -175,6 +177,9 @@ impl EtcdStore {
             }
             let mut witness = Witness::from_records(metadata.incarnation, records);
             let (reply, changed) = witness.handle_request(module, request);
+            if let WitnessRequest::Probe { by, .. } = request {
+                return self.write_probe(*by, &stored, deadline).map(|()| reply);
+            }
             let record = witness.module_record(module).filter(|_| changed);
             let Some(record) = record else {
                 return Ok(reply);
@@ -191,65 +196,46 @@ impl EtcdStore {
         }
     }
 
-    /// Starts a thread that periodically increments the counter in etcd that reveals a restore from
-    /// a backup, and records its value on this node's disk, until the store is dropped.
-    pub fn spawn_rollback_detection_thread(self: &Arc<EtcdStore>) -> io::Result<()> {
-        let etcd = Arc::downgrade(self);
-        let run = move || {
-            let (mut count, mut last_error) = (None, None);
-            while let Some(etcd) = etcd.upgrade() {
-                let result = etcd.increment_rollback_detection_counter(count);
-                let pause = if result.is_ok() {
-                    COUNTER_INTERVAL
-                } else {
-                    COUNTER_TIMEOUT
-                };
-                match result {
-                    Ok(value) => (count, last_error) = (Some(value), None),
-                    Err(err) if last_error.as_ref() == Some(&err) => {}
-                    Err(err) => {
-                        tracing::warn!(%err, "cannot use etcd, which serves as the quorum");
-                        last_error = Some(err);
-                    }
-                }
-                drop(etcd);
-                std::thread::sleep(pause);
-            }
-        };
-        std::thread::Builder::new()
-            .name("etcd".into())
-            .spawn(run)
+    /// Writes the probe key of node `by`, provided that the keys of `stored` are writable too.
+    fn write_probe(
+        &self,
+        by: NodeId,
+        stored: &[EtcdValue],
+        deadline: Instant,
+    ) -> Result<(), CallError> {
+        let put = |key: &str| json!({ "request_put": { "key": BASE64_STANDARD.encode(key) } });
+        // A transaction without comparisons never runs `failure`, but needs the permissions for it.
+        let transaction = json!({
+            "success": [put(&format!("understudy/{}/probe-{}", self.cluster, by.0))],
+            "failure": Vec::from_iter(stored.iter().map(|value| put(&value.key))),
+        });
+        self.gateway
+            .run_transaction(&transaction, deadline)
             .map(drop)
     }
 
-    /// Increments the rollback-detection counter in etcd, unless another node has changed it from
-    /// `previous`. Records the current value on this node's disk and returns it.
-    fn increment_rollback_detection_counter(
-        &self,
-        previous: Option<u64>,
-    ) -> Result<u64, CallError> {
-        let deadline = Instant::now() + COUNTER_TIMEOUT;
+    /// Increments the rollback-detection counter in etcd, and records it on this node's disk.
+    pub fn advance_rollback_counter(&self, timeout: Duration) -> Result<(), CallError> {
+        let deadline = Instant::now() + timeout;
         let (mut metadata, stored) =
             self.read_records_and_reset_if_etcd_was_restored(&[], deadline)?;
-        if previous.is_none_or(|previous| previous == metadata.count) {
-            let next = StoreMetadata {
-                count: metadata.count.saturating_add(1),
-                ..metadata.clone()
-            };
-            if self.compare_and_swap(&stored, &stored[0], &next, deadline)? {
-                metadata = next;
-            }
+        let next = StoreMetadata {
+            count: metadata.count.saturating_add(1),
+            ..metadata.clone()
+        };
+        if self.compare_and_swap(&stored, &stored[0], &next, deadline)? {
+            metadata = next;
         }
         let path = &self.counter_path;
-        fsrepl::os::durable::replace_file(path, format!("{}\n", metadata.count).as_bytes())
-            .map_err(|err| {
+        fsrepl::os::durable::replace_file(path, format!("{}\n", metadata.count).as_bytes()).map_err(
+            |err| {
                 CallError::Unreachable(format!(
                     "failed to write {}, which is used to detect a restore of etcd from a backup: \
                      {err}",
                     path.display()
                 ))
-            })?;
-        Ok(metadata.count)
+            },
+        )
     }
 
     fn read_local_rollback_counter(&self) -> Result<u64, CallError> {
@@ -398,8 +384,6 @@ impl EtcdStore {
 
 /// The maximum size of a response or a certificate file, in bytes.
 const MAX_BODY_BYTES: u64 = 1 << 20;
-/// The maximum number of characters of an etcd error that are shown.
-const MAX_ERROR_CHARS: usize = 200;
 
 /// A client for etcd's JSON gateway. It can be shared between threads.
 pub struct Gateway {
@@ -441,7 +425,7 @@ impl Gateway {
         deadline: Instant,
     ) -> Result<TxnResponse, CallError> {
         let members = &self.config.endpoints;
-        let mut last_error = CallError::Timeout;
+        let mut errors = Vec::new();
         // A single member is tried twice, because the token may have expired.
         for attempts_left in (1..=members.len().max(2)).rev() {
             let remaining = deadline.saturating_duration_since(Instant::now());
@@ -456,10 +440,12 @@ impl Gateway {
                 Instant::now() + share,
             ) {
                 Ok(response) => return Ok(response),
-                Err(err) => last_error = err,
-            }
-            if !matches!(last_error, CallError::Timeout | CallError::Unreachable(_)) {
-                *self.session.lock() = None;
+                Err(err) => {
+                    if !matches!(err, CallError::Timeout | CallError::Unreachable(_)) {
+                        *self.session.lock() = None;
+                    }
+                    errors.push(err);
+                }
             }
             // Advance to the next member, unless another thread has already done so.
             let _ = self.preferred_member.compare_exchange(
@@ -469,7 +455,39 @@ impl Gateway {
                 Ordering::Relaxed,
             );
         }
-        Err(last_error)
+        // A member that is down must not hide the reason why the others have failed.
+        let most_specific = errors.into_iter().max_by_key(|err| match err {
+            CallError::Unreachable(_) => 0,
+            CallError::Timeout => 1,
+            CallError::Interrupted(_) => 2,
+            _ => 3,
+        });
+        Err(match most_specific {
+            None | Some(CallError::Timeout) => CallError::QuorumFailed(
+                "the request timed out: etcd is unreachable, overloaded or has no leader".into(),
+            ),
+            Some(err @ CallError::Interrupted(_)) => self.find_certificate_problem().unwrap_or(err),
+            Some(err) => err,
+        })
+    }
+
+    /// Returns an error if the client certificate is not valid at this time. etcd closes the
+    /// connection without stating that.
+    fn find_certificate_problem(&self) -> Option<CallError> {
+        let (path, _) = self.config.identity.as_ref()?;
+        let chain = read_certificates(path).ok()?;
+        let der = CertificateDer::from(chain.first()?.der());
+        let parsed = rustls::server::ParsedCertificate::try_from(&der).ok()?;
+        // The dates are verified before the purpose and the issuer.
+        let (roots, now) = (rustls::RootCertStore::empty(), UnixTime::now());
+        let result = verify_server_cert_signed_by_trust_anchor(&parsed, &roots, &[], now, &[]);
+        let problem = match result.err()? {
+            rustls::Error::InvalidCertificate(ExpiredContext { .. }) => "has expired",
+            rustls::Error::InvalidCertificate(NotValidYetContext { .. }) => "is not valid yet",
+            _ => return None,
+        };
+        let text = format!("the client certificate {} {problem}", path.display());
+        Some(CallError::Refused(text))
     }
 
     fn run_transaction_on_member(

@@ -23,12 +23,12 @@ pub use server::WitnessServer;
 pub use server::WitnessedCluster;
 
 use crate::net::{CallError, ConnectionPool, PoolPurpose, SharedKeys};
+use cluster_core::NodeId;
 use cluster_core::quorum::witness::{Reply, WitnessRequest};
 use etcd::EtcdStore;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 use uuid::Uuid;
 
@@ -37,6 +37,8 @@ const VERSION: u16 = 2;
 /// The maximum size of an encoded query in bytes. A claim (a request to continue degraded) names at
 /// most [`cluster_core::quorum::witness::MAX_LINEAGE`] generations.
 pub const MAX_QUERY_BYTES: usize = 16 * 1024;
+/// The maximum number of characters that are shown of an error from the witness or etcd.
+const MAX_ERROR_CHARS: usize = 300;
 
 /// A request about one module.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -93,7 +95,7 @@ enum Backend {
     /// A connection to an `understudy witness` process.
     Process(ConnectionPool),
     /// There is no witness process. This node applies the witness's rules to the records in etcd.
-    Etcd(Arc<EtcdStore>),
+    Etcd(Box<EtcdStore>),
 }
 
 impl WitnessClient {
@@ -112,17 +114,30 @@ impl WitnessClient {
     /// Creates a client that keeps the records in etcd.
     pub fn with_etcd(settings: EtcdSettings) -> WitnessClient {
         WitnessClient {
-            backend: Backend::Etcd(Arc::new(EtcdStore::new(settings))),
+            backend: Backend::Etcd(Box::new(EtcdStore::new(settings))),
         }
     }
 
-    /// Enables detection of an etcd that was restored to an older state, for the lifetime of this
-    /// client. Call this once per daemon.
-    pub fn enable_rollback_detection(&self) -> std::io::Result<()> {
+    /// Advances the counter that reveals an etcd that was restored to an older state. A restore is
+    /// detected if its backup was taken at least two calls before a node was lost.
+    pub fn advance_rollback_counter(&self, timeout: Duration) -> Result<(), CallError> {
         match &self.backend {
             Backend::Process(_) => Ok(()),
-            Backend::Etcd(etcd) => etcd.spawn_rollback_detection_thread(),
+            Backend::Etcd(etcd) => etcd.advance_rollback_counter(timeout),
         }
+    }
+
+    /// Verifies with a write that node `by` could change the records of `sets`.
+    pub fn probe(&self, by: NodeId, sets: &[Uuid], timeout: Duration) -> Result<(), CallError> {
+        let only_write = sets.is_empty().then_some(sets);
+        for sets in sets.chunks(etcd::KEYS_PER_TXN).chain(only_write) {
+            let sets = sets.to_vec();
+            let request = WitnessRequest::Probe { by, sets };
+            if self.send_request(Uuid::nil(), &request, timeout)? == Reply::Malformed {
+                return Err(build_version_error());
+            }
+        }
+        Ok(())
     }
 
     /// Returns true if the witness rejected this node's key at the last attempt to connect.
@@ -163,12 +178,22 @@ impl WitnessClient {
             request: request.clone(),
         };
         let response = pool.send_raw_request(&query.encode(), timeout)?;
-        decode_reply(&response).ok_or_else(|| {
-            CallError::Malformed(
-                "the witness uses another protocol version: upgrade understudy on the witness or \
-                 on this node, whichever is older"
-                    .into(),
-            )
-        })
+        match decode_reply(&response).ok_or_else(build_version_error)? {
+            Reply::Failed { cause } => {
+                let printable = cause.chars().filter(|letter| !letter.is_control());
+                Err(CallError::QuorumFailed(
+                    printable.take(MAX_ERROR_CHARS).collect(),
+                ))
+            }
+            reply => Ok(reply),
+        }
     }
+}
+
+fn build_version_error() -> CallError {
+    CallError::Malformed(
+        "the witness uses another protocol version: upgrade understudy on the witness or on this \
+         node, whichever is older"
+            .into(),
+    )
 }

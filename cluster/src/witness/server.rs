@@ -270,7 +270,7 @@ impl VoteHandler {
                 MessageKind::Response,
                 match decode_key_request(&message.bytes) {
                     Some(request) => self.change_keys(cluster, key, &request)?.encode(),
-                    None => witness::encode_reply(&self.evaluate_query(cluster, &message.bytes)?),
+                    None => witness::encode_reply(&self.evaluate_query(cluster, &message.bytes)),
                 },
             ),
             MessageKind::Response | MessageKind::Pong => {
@@ -301,26 +301,25 @@ impl VoteHandler {
         })
     }
 
-    fn evaluate_query(
-        &self,
-        cluster: &WitnessedCluster,
-        bytes: &[u8],
-    ) -> Result<Reply, SecureError> {
+    fn evaluate_query(&self, cluster: &WitnessedCluster, bytes: &[u8]) -> Reply {
         let Some(WitnessQuery { module, request }) = WitnessQuery::decode(bytes) else {
-            return Ok(Reply::Malformed);
+            return Reply::Malformed;
         };
-        cluster.handle_request(module, &request).map_err(|error| {
-            if let Some(suppressed) = self.error_log.try_acquire_permit() {
-                tracing::error!(
-                    %error,
-                    similar_messages_suppressed = suppressed,
-                    "failed to write the witness state file {}, so a node's request was not \
-                     granted",
-                    cluster.path().display()
-                );
-            }
-            SecureError::from(error)
-        })
+        cluster
+            .handle_request(module, &request)
+            .unwrap_or_else(|error| {
+                if let Some(suppressed) = self.error_log.try_acquire_permit() {
+                    tracing::error!(
+                        %error,
+                        similar_messages_suppressed = suppressed,
+                        "failed to write the witness state file {}, so a node's request was not \
+                         granted",
+                        cluster.path().display()
+                    );
+                }
+                let cause = format!("it cannot write {}: {error}", cluster.path().display());
+                Reply::Failed { cause }
+            })
     }
 }
 
@@ -631,6 +630,8 @@ pub enum RecordError {
 pub struct WitnessedCluster {
     path: PathBuf,
     content: Mutex<RecordFile>,
+    /// The start of the write that a request is waiting for, if any.
+    writing_since: Mutex<Option<Instant>>,
     connections: AtomicUsize,
     /// The start of the current period, and the number of requests about keys since then.
     key_requests: Mutex<(Instant, u32)>,
@@ -655,6 +656,7 @@ impl WitnessedCluster {
         Ok(WitnessedCluster {
             path: path.into(),
             content: Mutex::new(content),
+            writing_since: Mutex::default(),
             connections: AtomicUsize::new(0),
             key_requests: Mutex::new((Instant::now(), 0)),
         })
@@ -674,6 +676,7 @@ impl WitnessedCluster {
         Ok(WitnessedCluster {
             path,
             content: Mutex::new(content),
+            writing_since: Mutex::default(),
             connections: AtomicUsize::new(0),
             key_requests: Mutex::new((Instant::now(), 0)),
         })
@@ -704,8 +707,12 @@ impl WitnessedCluster {
     /// Handles a request. If the record changed, it is durable when this returns.
     ///
     /// # Errors
-    /// The record cannot be written. Nothing was granted, and no reply may be sent.
+    /// The record cannot be written. Nothing was granted.
     pub fn handle_request(&self, module: Uuid, request: &WitnessRequest) -> io::Result<Reply> {
+        let writing_since = *self.writing_since.lock();
+        if writing_since.is_some_and(|since| since.elapsed() >= limits::WITNESS_WRITE_STALL) {
+            return Err(io::Error::other("its disk does not respond"));
+        }
         let mut content = self.content.lock();
         if matches!(request, WitnessRequest::Query) {
             return Ok(content.memory.handle_request(module, request).0);
@@ -713,7 +720,11 @@ impl WitnessedCluster {
         let mut next = content.clone();
         let (reply, changed) = next.memory.handle_request(module, request);
         if changed {
-            durable::replace_file_using_spare_file(&self.path, encode_record(&next).as_bytes())?;
+            let text = encode_record(&next);
+            *self.writing_since.lock() = Some(Instant::now());
+            let result = durable::replace_file_using_spare_file(&self.path, text.as_bytes());
+            *self.writing_since.lock() = None;
+            result?;
             *content = next;
         }
         Ok(reply)

@@ -491,9 +491,29 @@ fn witness_grants_nothing_if_it_cannot_write_its_state_file() {
     fs::create_dir(&blocked).unwrap();
     assert!(matches!(
         client.send_request(MODULE, &build_claim_request(2, 1, 2), LONG),
-        Err(CallError::Interrupted(_))
+        Err(CallError::QuorumFailed(_))
     ));
+    let probe = |timeout| client.probe(NodeId(1), &[MODULE], timeout);
+    let before = send_witness_request(&client, &WitnessRequest::Query);
+    assert!(probe(LONG).unwrap_err().to_string().contains("directory"));
     fs::remove_dir(&blocked).unwrap();
+
+    // Opening a FIFO blocks like a hung disk.
+    let (kind, mode) = (rustix::fs::FileType::Fifo, rustix::fs::Mode::RWXU);
+    rustix::fs::mknodat(rustix::fs::CWD, blocked.as_os_str(), kind, mode, 0).unwrap();
+    let cause = || probe(Duration::from_secs(1)).unwrap_err().to_string();
+    let is_named = (0..60).any(|_| cause().contains("its disk does not respond"));
+    let _reader = fs::File::open(&blocked).unwrap();
+    fs::remove_file(&blocked).unwrap();
+    assert!(is_named);
+    let started = Instant::now();
+    while probe(LONG).is_err() {
+        assert!(started.elapsed() < LONG, "the witness did not recover");
+    }
+    assert_eq!(
+        send_witness_request(&client, &WitnessRequest::Query),
+        before
+    );
     assert_eq!(
         send_witness_request(&client, &build_claim_request(1, 1, 3)),
         build_granted_reply(3),

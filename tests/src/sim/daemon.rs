@@ -12,6 +12,7 @@ use cluster_core::controller::{Controller, Effect, IdentityChange, Input, Promot
 use cluster_core::failover::{AdvertisedState, Command, Event, Machine, Phase, Step};
 use cluster_core::heartbeat::{PeerChange, PeerMonitor, Presence};
 use cluster_core::hold::Hold;
+use cluster_core::quorum::probe::WriteProbe;
 use cluster_core::quorum::witness::{Reply, WitnessRequest};
 use cluster_core::quorum::{
     ArbitrationEvent, ArbitrationMessage, ConsentRequest, ConsentResponse, LeadDecision,
@@ -45,6 +46,8 @@ pub(super) struct Daemon {
     /// requesting process, that process's run ID, and the generation.
     pending_consent: Option<(usize, Proc, u32, Generation)>,
     quorum_queried_at: Moment,
+    probe: WriteProbe,
+    has_failed_write: bool,
     advertised: Rc<AdvertisedState>,
     advertised_hold: Hold,
     /// The state and the hold that the peer last advertised.
@@ -125,6 +128,8 @@ impl World {
             arbitration: None,
             pending_consent: None,
             quorum_queried_at: now,
+            probe: WriteProbe::default(),
+            has_failed_write: false,
             advertised,
             advertised_hold: host.disk.hold,
             peer_hold: None,
@@ -230,6 +235,7 @@ impl World {
         if changed {
             self.run_controller(node, Input::Event(Event::Steady(steady)));
         }
+        self.probe_witness(node, now);
         let armed = |daemon: &Daemon| {
             daemon
                 .controller
@@ -364,6 +370,9 @@ impl World {
                 self.advance_daemon_arbitration(node, ArbitrationEvent::Peer(next, response))
             }
             Body::WitnessReply { run, reply, .. } if run == daemon.run => {
+                if matches!(*reply, Reply::Failed { .. }) {
+                    return self.with_daemon(node, |daemon| daemon.has_failed_write = true);
+                }
                 self.advance_daemon_arbitration(node, ArbitrationEvent::Witness((*reply).clone()));
                 self.on_quorum_response(node, lease::LeaseEvent::Witness((*reply).clone()));
             }
@@ -705,6 +714,28 @@ impl World {
                 request: Rc::new(request),
             },
         );
+    }
+
+    /// Probes the witness if that is due. A probe waits until the witness is reachable.
+    fn probe_witness(&mut self, node: usize, now: Moment) {
+        let may_probe = self.is_witness_reachable(node) && !self.defects.ignores_failed_writes;
+        let Some(daemon) = &mut self.hosts[node].daemon else {
+            return;
+        };
+        if may_probe && (std::mem::take(&mut daemon.has_failed_write) || daemon.probe.is_due(now)) {
+            daemon
+                .probe
+                .record(now, self.now >= self.quorum_host.read_only_until);
+        }
+        let is_writable = !daemon.probe.is_failing();
+        if is_writable
+            != daemon
+                .controller
+                .failover_lease_state()
+                .is_quorum_writable()
+        {
+            self.run_controller(node, Input::QuorumWritable(is_writable));
+        }
     }
 
     fn query_quorum(&mut self, node: usize) {

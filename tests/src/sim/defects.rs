@@ -29,6 +29,8 @@ pub struct Defects {
     pub witness_forgets: bool,
     /// A promotion with the peer's consent ignores a refusal by the witness.
     pub ignores_witness_refusal: bool,
+    /// The daemons judge the witness only by its responses to queries.
+    pub ignores_failed_writes: bool,
     /// The daemons neither compare nor publish checkpoints.
     pub ignores_checkpoints: bool,
     /// The fence agent reports success without cutting the power.

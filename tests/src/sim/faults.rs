@@ -77,6 +77,9 @@ impl World {
                     }
                 }
             }
+            Fault::WitnessReadOnly { length } => {
+                self.quorum_host.read_only_until = self.now + length
+            }
             Fault::PauseWitness { length } => {
                 self.quorum_host.paused_until = self.quorum_host.paused_until.max(self.now + length)
             }
@@ -326,6 +329,7 @@ fn describe_fault(fault: Fault) -> String {
             process: None,
             length,
         } => format!("{} is paused for {length} ms", node_name(node)),
+        Fault::WitnessReadOnly { length } => format!("the witness only reads for {length} ms"),
         Fault::PauseWitness { length } => format!("the quorum host is paused for {length} ms"),
         Fault::Kill { node, process } => {
             format!("{} of {} is killed", process_name(process), node_name(node))

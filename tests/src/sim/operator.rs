@@ -33,6 +33,7 @@ impl World {
         });
         self.net.clear_all_faults();
         self.quorum_host.up = true;
+        self.quorum_host.read_only_until = 0;
         self.finish_arbiter_change();
         self.last_fault_at = self.now;
         for node in 0..2 {

@@ -71,6 +71,11 @@ pub enum Fault {
         /// The duration of the pause.
         length: Ms,
     },
+    /// The witness answers every request that needs no write, and fails the others.
+    WitnessReadOnly {
+        /// The duration of the fault.
+        length: Ms,
+    },
     /// The witness is paused.
     PauseWitness {
         /// The duration of the pause.
@@ -359,6 +364,23 @@ const FENCING_CONFIGS: [usize; 3] = [8, 9, 10];
 const TIEBREAKER_CONFIG: usize = 5;
 
 impl Plan {
+    /// Returns the faults of [`Plan::with_fencing`] for a cluster whose witness at times
+    /// only reads.
+    pub fn with_read_only_witness(seed: u64) -> Plan {
+        let mut rng = Rng::new(seed ^ 0x4e_ad);
+        let mut faults = Plan::with_fencing(seed).faults;
+        for at in [0, rng.random_below(2 * FAULT_WINDOW)] {
+            let length = rng.random_below(FAULT_WINDOW);
+            faults.push((at, Fault::WitnessReadOnly { length }));
+        }
+        faults.sort_by_key(|(at, _)| *at);
+        Plan {
+            seed,
+            config: rng.pick(&[0, 1, 2]),
+            faults,
+        }
+    }
+
     /// Returns the faults of [`Plan::from_seed`] plus two long outages, for a cluster that uses
     /// fencing instead of a quorum. No disk is restored from a snapshot, which only a witness can
     /// detect.

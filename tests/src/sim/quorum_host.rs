@@ -3,7 +3,7 @@
 use super::queue::{Body, Ms, Proc, QUORUM_HOST, SimEvent};
 use super::world::World;
 use cluster_core::quorum::QuorumKind;
-use cluster_core::quorum::witness::{Witness, WitnessRequest};
+use cluster_core::quorum::witness::{Reply, Witness, WitnessRequest};
 use std::rc::Rc;
 use uuid::Uuid;
 
@@ -14,6 +14,7 @@ pub(super) const MODULE: Uuid = Uuid::from_u128(77);
 pub(super) struct QuorumHost {
     pub up: bool,
     pub paused_until: Ms,
+    pub read_only_until: Ms,
     pub witness: Witness,
 }
 
@@ -53,10 +54,15 @@ impl World {
                 request,
             } => {
                 let claim = matches!(*request, WitnessRequest::Claim { .. });
-                let before = (claim && self.defects.witness_forgets)
+                let is_read_only = self.now < self.quorum_host.read_only_until;
+                let before = (is_read_only || claim && self.defects.witness_forgets)
                     .then(|| self.quorum_host.witness.clone());
-                let (reply, changed) = self.quorum_host.witness.handle_request(MODULE, &request);
-                if changed {
+                let (mut reply, changed) =
+                    self.quorum_host.witness.handle_request(MODULE, &request);
+                if changed && is_read_only {
+                    let cause = "read-only".into();
+                    reply = Reply::Failed { cause };
+                } else if changed {
                     self.log
                         .detail(self.now, "witness", || format!("records: {request:?}"));
                 }

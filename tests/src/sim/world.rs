@@ -75,6 +75,7 @@ impl World {
             quorum_host: QuorumHost {
                 up: true,
                 paused_until: 0,
+                read_only_until: 0,
                 witness: Witness::without_records(incarnation),
             },
             ledger: Ledger::default(),

@@ -194,19 +194,10 @@ fn etcd_restored_from_snapshot_grants_no_new_generation() {
         let snapshot = etcd.save_snapshot(&host);
         // Record the counter in etcd that later reveals a restore, because a snapshot has an older
         // value. A daemon does this at startup and every 30 seconds.
-        for (client, name) in nodes.iter().zip(["1", "2"]) {
-            client.enable_rollback_detection().expect("start a thread");
-            let recorded = || {
-                host.dir
-                    .join(name)
-                    .join("etcd-count")
-                    .exists()
-                    .then_some(())
-            };
-            assert!(
-                poll_until_some(WORK_TIMEOUT, recorded).is_some(),
-                "node {name} did not record the etcd counter"
-            );
+        for client in &nodes {
+            client
+                .advance_rollback_counter(WORK_TIMEOUT)
+                .expect("record the counter");
         }
         assert!(is_granted(&request_with_retry(
             &nodes[1],
@@ -333,6 +324,34 @@ fn tls_and_user_authentication_are_enforced() {
             matches!(anonymous, CallError::Interrupted(_)),
             "{anonymous}"
         );
+        // A probe changes no record, but notices one that could not be changed.
+        let probe = || node.probe(NodeId(1), &[SET], WORK_TIMEOUT);
+        let before = request_with_retry(&node, &WitnessRequest::Query);
+        let change_role = |command: &str| {
+            let command = format!("--user root:secret role grant-permission understudy {command}");
+            etcd.run_etcdctl(&host, &command.split(' ').collect::<Vec<_>>());
+        };
+        change_role("--prefix=true read understudy/demo/");
+        change_role("readwrite understudy/demo/m understudy/demo/q");
+        assert_eq!(node.probe(NodeId(1), &[], WORK_TIMEOUT), Ok(()));
+        let cause = probe().expect_err("the record is read-only").to_string();
+        assert!(cause.contains("permission denied"), "{cause}");
+        change_role("--prefix=true readwrite understudy/demo/");
+        assert_eq!(probe(), Ok(()));
+        assert_eq!(request_with_retry(&node, &WitnessRequest::Query), before);
+
+        let mut expired = params.clone();
+        expired.not_after = rcgen::date_time_ymd(2001, 1, 1);
+        let private = rcgen::KeyPair::generate().expect("make a key");
+        let expired = expired.self_signed(&private).expect("make a certificate");
+        let cause = refused(cluster_config::Etcd {
+            identity: Some((
+                write("old.pem", &expired.pem()),
+                write("old.key", &private.serialize_pem()),
+            )),
+            ..full_config.clone()
+        });
+        assert!(cause.to_string().contains("old.pem has expired"), "{cause}");
         // A running client loads a renewed password.
         for command in [
             "user delete pair",

@@ -8,6 +8,7 @@ mod ack_async;
 mod address_conflict;
 mod address_lease;
 mod application_killed;
+mod arbiter_probes;
 mod automation;
 mod auxiliary;
 mod backoff;

@@ -334,9 +334,15 @@ conditions! {
         "Unless this is a temporary bulk job, check the link between the nodes and the disk of \
          {peer}.";
     QuorumUnreachable: Warning, Prompt,
-        "the quorum is unreachable",
-        "A node cannot reach the quorum, so the secondary cannot take over.",
-        "Restore {quorum}. Until then, keep {node} running.";
+        "the quorum is unavailable",
+        "A node cannot reach the quorum or [write to it](witness.md#probes), so the secondary \
+         cannot take over.",
+        "Restore {quorum}, or the access to it. Until then, keep the primary running.";
+    FenceUnavailable: Warning, Prompt,
+        "fencing would fail",
+        "The fence agent is missing, or its [`monitor` command](fencing.md#monitoring) fails.",
+        "Check the programs in `[fence]` on {node}, their credentials and the fence device. Until \
+         then, keep both nodes running.";
     ArbiterChanging: Warning, Prompt,
         "the quorum, fencing or timings are being changed",
         "Failover is suspended until both nodes use the same quorum, fencing and timings.",

@@ -327,7 +327,7 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
         Case::QuorumUnreachable => (
             ConditionCode::QuorumUnreachable,
             "{module} is running on {node}{since}{before}. {peer} is in sync but may not take \
-             over while {quorum} is unreachable.",
+             over: {why}.",
             "{lost}",
             None,
         ),

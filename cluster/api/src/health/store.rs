@@ -18,6 +18,10 @@ pub enum Monitor {
     Environment,
     /// The modes of the scripts that root runs.
     Scripts,
+    /// The probe of the witness or etcd.
+    Quorum,
+    /// The probe of the fence agent.
+    Fence,
     /// The thread of a module.
     Module,
     /// The engine's measurement of the write path.
@@ -42,6 +46,8 @@ impl Monitor {
             Monitor::Environment | Monitor::Scripts => unknown(format!(
                 "The files and mounts on {node} have not been examined recently."
             )),
+            Monitor::Quorum => unknown(format!("{node} has not probed the quorum recently.")),
+            Monitor::Fence => unknown(format!("{node} has not probed the fence agent recently.")),
             Monitor::Module => unknown(format!(
                 "The status of {module} on {node} has not been updated recently."
             )),

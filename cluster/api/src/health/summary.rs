@@ -644,7 +644,11 @@ impl MessageRenderer<'_> {
             return "the other node has no copy".into();
         };
         let failure = match &node_status.last_failure {
-            _ if matches!(case, Case::Settling | Case::PeerCannotReachQuorum) => {
+            _ if matches!(
+                case,
+                Case::Settling | Case::QuorumUnreachable | Case::PeerCannotReachQuorum
+            ) =>
+            {
                 return self.module.can_fail_over.reason.clone();
             }
             _ if matches!(

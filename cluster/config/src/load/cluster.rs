@@ -573,8 +573,16 @@ fn read_fence(section: &Section<'_>, dir: &Path) -> Option<Fence> {
     let delay = section
         .get("delay")
         .map_or(Some(FENCE_DELAY), |value| value.parse_duration(true));
+    let monitor = section.get("monitor").map_or(Some(None), |value| {
+        let monitor = read_command(&value, dir)?;
+        if program.as_ref() == Some(&monitor) {
+            value.reject_value("would power off the peer", "use the agent's monitor action");
+        }
+        Some(Some(monitor))
+    });
     section.report_unknown_keys();
     Some(Fence {
+        monitor: monitor?,
         command: program?,
         timeout: timeout?,
         delay: delay?,

@@ -99,7 +99,9 @@ impl Values<'_> {
     fn redact_value(&mut self, table: &str, key: &str, value: &mut Value) {
         let is_command = matches!(
             (table, key),
-            ("fence" | "notify" | "backup", "command") | ("application", "run")
+            ("fence" | "notify" | "backup", "command")
+                | ("fence", "monitor")
+                | ("application", "run")
         );
         match value {
             Value::Table(inner) => {

@@ -223,6 +223,7 @@ mail_to = ["Ops <b@example.org>"]
         cluster.fence,
         Some(Fence {
             command,
+            monitor: None,
             timeout: secs(10),
             delay: secs(5)
         })

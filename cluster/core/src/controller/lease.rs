@@ -21,6 +21,7 @@ pub struct LeaseState {
     /// The time at which the witness was last notified that this node is running degraded, or
     /// `None` if there is nothing to report.
     last_notice: Option<Moment>,
+    is_quorum_writable: bool,
 }
 
 impl LeaseState {
@@ -31,6 +32,7 @@ impl LeaseState {
             secondary: None,
             recorded: None,
             last_notice: None,
+            is_quorum_writable: true,
         }
     }
 
@@ -73,6 +75,11 @@ impl LeaseState {
             .map(|(_, lease)| lease.can_survive_either_node_failing())
     }
 
+    /// Returns the last [`super::Input::QuorumWritable`] that has taken effect.
+    pub fn is_quorum_writable(&self) -> bool {
+        self.is_quorum_writable
+    }
+
     /// Returns true if the lease is being transferred, which normally completes quickly.
     pub fn is_transfer_in_progress(&self) -> bool {
         self.primary
@@ -105,9 +112,18 @@ impl Controller {
         self.update_lease_pin();
     }
 
-    /// Pins the lease to this primary for as long as the arbiter is suspended.
+    pub(super) fn set_quorum_writable(&mut self, is_writable: bool) {
+        // A failing disk can make the credentials unreadable. The peer must then be able to claim.
+        if is_writable || self.machine.decision_inputs().health.disk.is_healthy() {
+            self.lease.is_quorum_writable = is_writable;
+            self.update_lease_pin();
+        }
+    }
+
+    /// Pins the lease to this primary for as long as the arbiter is suspended or cannot be written.
     pub(super) fn update_lease_pin(&mut self) {
-        let is_pinned = self.machine.decision_inputs().is_arbiter_suspended;
+        let is_pinned =
+            self.machine.decision_inputs().is_arbiter_suspended || !self.lease.is_quorum_writable;
         if let Some((session, lease)) = &mut self.lease.primary {
             let mut actions = lease.set_pinned(self.now, is_pinned).into_iter();
             self.effects

@@ -91,6 +91,8 @@ pub enum Input {
     LeaseMessage(Session, LeaseMessage),
     /// A response from the quorum, and the time since the request was sent.
     Quorum(LeaseEvent, Duration),
+    /// Whether this node can write to the quorum. It must be repeated until it has taken effect.
+    QuorumWritable(bool),
     /// The new holder of the failover lease ([`Effect::MoveLease`]) could not be written to disk.
     LeaseMoveFailed(Session),
     /// The peer's daemon has restarted.
@@ -433,6 +435,7 @@ impl Controller {
                 self.track_witness_record(&response);
                 self.step_lease_state_machine(now.saturating_sub(age), &response)
             }
+            Input::QuorumWritable(is_writable) => self.set_quorum_writable(is_writable),
             Input::LeaseMoveFailed(session) => {
                 self.lease.on_persisting_lease_holder_failed(session, now)
             }

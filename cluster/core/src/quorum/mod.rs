@@ -8,6 +8,7 @@
 
 pub mod fence;
 pub mod lease;
+pub mod probe;
 mod request;
 #[cfg(test)]
 mod tests;

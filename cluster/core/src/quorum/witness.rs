@@ -120,12 +120,14 @@ pub enum WitnessRequest {
         generation: Generation,
         checkpoint: Checkpoint,
     },
+    /// Proves that node `by` could change the records of `sets`, with a write that changes none.
+    Probe { by: NodeId, sets: Vec<Uuid> },
 }
 
 /// A reply from the witness.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
-    /// The reply to `Query` and `Publish`.
+    /// The reply to `Query`, `Publish` and `Probe`.
     Known {
         /// The ID of the witness's storage. It changes if the witness loses its disk.
         incarnation: Uuid,
@@ -154,6 +156,8 @@ pub enum Reply {
     Blank,
     /// The request is invalid.
     Malformed,
+    /// The witness cannot store its records, and has decided nothing.
+    Failed { cause: String },
 }
 
 impl std::fmt::Display for Reply {
@@ -168,6 +172,7 @@ impl std::fmt::Display for Reply {
             }
             Reply::Blank => "it has no record of this module",
             Reply::Malformed => "the request is invalid",
+            Reply::Failed { cause } => cause.as_str(),
         })
     }
 }
@@ -201,12 +206,13 @@ impl Witness {
         self.modules.get(&module)
     }
 
-    /// Handles a request. Returns the reply and whether the record has changed. A changed record
-    /// must be durable before the reply is sent.
+    /// Handles a request. Returns the reply and whether the records must be written. They must then
+    /// be durable before the reply is sent.
     pub fn handle_request(&mut self, module: Uuid, request: &WitnessRequest) -> (Reply, bool) {
         let existing = self.modules.get(&module);
         match request {
             WitnessRequest::Query => (self.report_record(module), false),
+            WitnessRequest::Probe { .. } => (self.report_record(module), true),
             WitnessRequest::Publish {
                 generation,
                 checkpoint,

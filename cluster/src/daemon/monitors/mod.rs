@@ -1,5 +1,6 @@
 //! Measures this node and its surroundings, and publishes the resulting conditions.
 
+pub(super) mod arbiter;
 pub(super) mod audit;
 pub(super) mod client_network;
 pub(super) mod environment;

@@ -37,6 +37,8 @@ enum QuorumError {
     UnexpectedResponse,
     #[error("{address} does not respond to ping")]
     TiebreakerUnreachable { address: IpAddr },
+    #[error("cannot open a socket for pings: {0}")]
+    PingSocket(std::io::Error),
 }
 
 /// Queries the quorum about at most [`MAX_SETS_PER_QUERY`] replica sets.
@@ -68,11 +70,8 @@ fn query_quorum(quorum: &QuorumHandle, sets: &[Uuid], profile: &Profile) -> Poll
             }
         }
         QuorumHandle::Tiebreaker(address) => {
-            let responses = matches!(
-                crate::net::ping::ping(*address, profile.witness_poll_interval),
-                Ok(true)
-            );
-            if responses {
+            let result = crate::net::ping::ping(*address, profile.witness_poll_interval);
+            if result.map_err(QuorumError::PingSocket)? {
                 Ok(vec![QuorumResponse::Pong; sets.len()])
             } else {
                 Err(QuorumError::TiebreakerUnreachable { address: *address })

@@ -299,6 +299,9 @@ impl Mirror {
         if let Some(event) = self.configuration.compare(&self.ctx) {
             self.feed_event_to_controller(event);
         }
+        if let Some(input) = quorum::poll_probe(&self.ctx, &self.controller, &self.disk) {
+            self.feed_input_to_controller(input);
+        }
         if let Some(input) = quorum::poll(&self.ctx, &self.controller, &self.disk) {
             self.feed_input_to_controller(input);
         }

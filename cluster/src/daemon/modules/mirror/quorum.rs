@@ -29,6 +29,21 @@ pub(super) fn poll(
     Some(Input::Quorum(response.into(), age))
 }
 
+/// Includes the module's record in the probes, and returns their result if that is new.
+pub(super) fn poll_probe(
+    ctx: &ModuleContext,
+    controller: &Controller,
+    disk: &LocalReplica,
+) -> Option<Input> {
+    let mut writes = ctx.node.quorum.writes.lock();
+    writes
+        .sets
+        .insert(ctx.module.name.clone(), disk.replica_set_id()?);
+    let is_writable = writes.failure.is_none();
+    (is_writable != controller.failover_lease_state().is_quorum_writable())
+        .then_some(Input::QuorumWritable(is_writable))
+}
+
 pub(super) fn query_now(ctx: &ModuleContext, disk: &LocalReplica) {
     if let (Some(poller), Some(set)) = (ctx.node.quorum.poller.as_ref(), disk.replica_set_id()) {
         poller.query_now(set, &ctx.mailbox);
@@ -44,6 +59,7 @@ pub(super) fn send_to_witness(ctx: &ModuleContext, disk: &LocalReplica, request:
         ctx.mailbox.clone(),
         ctx.node.config.cluster.profile.witness_timeout,
     );
+    let writes = ctx.node.quorum.writes.clone();
     ctx.node.peers.outboxes.spawn_job(move || {
         if let Ok(reply) = witness.send_request(set, &request, timeout) {
             // The reply shows the witness's record as this request has just written it, so
@@ -52,6 +68,8 @@ pub(super) fn send_to_witness(ctx: &ModuleContext, disk: &LocalReplica, request:
                 QuorumResponse::Witness(reply),
                 Instant::now(),
             ));
+        } else {
+            writes.lock().failed.insert(set, request);
         }
     });
 }

@@ -6,7 +6,6 @@ use super::context::ModuleContext;
 use super::data::LocalReplica;
 use super::readiness::{add_dependencies_to_status, assess_failover_readiness};
 use crate::daemon::mailbox::ModuleSnapshot;
-use crate::daemon::peers::quorum_poller::QuorumPoller;
 use cluster_api::codes::FailoverReason;
 use cluster_api::health::{Condition, ConditionCode};
 use cluster_api::status::{CanFailOver, ModuleState, Service, WriteGuarantee};
@@ -47,23 +46,12 @@ impl Mirror {
         snapshot.engine_pid = self.engine.view().map(|view| view.pid);
         add_dependencies_to_status(ctx, controller, &mut snapshot);
         snapshot.default_routes = self.client_view.paths().format_default_routes();
-        if let Some(cause) = ctx
-            .node
-            .quorum
-            .poller
-            .as_ref()
-            .filter(|_| peer_is_serving)
-            .and_then(QuorumPoller::failure_reason)
-        {
-            let quorum_name = ctx.node.config.quorum().description();
-            snapshot.can_fail_over = CanFailOver::not_possible(
-                &format!("the secondary cannot query {quorum_name}: {cause}"),
-                FailoverReason::CannotQueryQuorum,
-            );
-        }
         snapshot.addressed =
             controller.should_hold_virtual_ips() && !controller.are_virtual_ips_withdrawn();
         snapshot.conditions = self.list_conditions(&snapshot);
+        if peer_is_serving || machine.phase() == Phase::Prim {
+            add_quorum_failure_to_status(ctx, peer_is_serving, &mut snapshot);
+        }
         self.evidence
             .add_to_status(ctx, controller, &self.disk, &mut snapshot);
         self.mount_problems.add_to_status(ctx, &mut snapshot);
@@ -99,6 +87,28 @@ impl Mirror {
         found.extend(self.engine.find_incomplete_upgrade(ctx));
         found
     }
+}
+
+/// Names the reason why this node of an in-sync pair cannot use the quorum, if there is one.
+fn add_quorum_failure_to_status(
+    ctx: &ModuleContext,
+    is_secondary: bool,
+    status: &mut ModuleSnapshot,
+) {
+    let Some(cause) = ctx.node.quorum.failure_reason() else {
+        return;
+    };
+    let (node, quorum) = (ctx.node.name(), ctx.node.config.quorum().description());
+    let reason = format!("{node} cannot use {quorum}: {cause}");
+    let verdict = &mut status.can_fail_over;
+    if is_secondary {
+        *verdict = CanFailOver::not_possible(&reason, FailoverReason::CannotQueryQuorum);
+    } else if verdict.reason_code == FailoverReason::QuorumUnreachable {
+        verdict.reason.clone_from(&reason);
+    }
+    // The module's state may describe another problem.
+    let condition = ctx.build_condition(ConditionCode::QuorumUnreachable, format!("{reason}."));
+    status.conditions.push(condition);
 }
 
 fn find_data_left_behind(ctx: &ModuleContext) -> Option<Condition> {

@@ -242,8 +242,13 @@ fn check_quorum(node: &Node, cluster: &Cluster) -> Result<(), Failure> {
         .map_err(|err| build_unusable_config_failure(node, err.to_string(), ""))?;
     let is_unchanged = cluster.quorum == *running
         && client.key_fingerprint() == node.quorum.client.key_fingerprint();
+    let (handle, timeout) = (QuorumHandle::new(&client), cluster.profile.witness_timeout);
+    let probe_write = || {
+        let result = handle.witness()?.probe(node.config.local_id, &[], timeout);
+        result.err().map(|err| err.to_string())
+    };
     if !is_unchanged
-        && let Some(cause) = probe_quorum(&QuorumHandle::new(&client), &cluster.profile)
+        && let Some(cause) = probe_quorum(&handle, &cluster.profile).or_else(probe_write)
     {
         let reason = format!("cannot query {}: {cause}", quorum.description());
         let hint = "check its address, the files in [quorum], and any firewall in between";

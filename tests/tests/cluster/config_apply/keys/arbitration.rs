@@ -138,6 +138,21 @@ pub(super) const QUORUM: Suite = Suite {
             },
         },
         Case {
+            keys: "fence.monitor",
+            class: Live,
+            change: |rig| {
+                rig.write_script(
+                    "monitor",
+                    "echo $UNDERSTUDY_NODE > $LAB/saw-$UNDERSTUDY_NODE",
+                );
+                rig.set_cluster("fence.monitor = ['$LAB/monitor']");
+            },
+            observe: |rig| {
+                rig.wait_for_file("saw-a", "a\n");
+                rig.wait_for_file("saw-b", "b\n");
+            },
+        },
+        Case {
             keys: "fence.delay",
             class: Live,
             change: |rig| rig.set_cluster("fence.delay = '1s'"),
