@@ -381,8 +381,7 @@ conditions! {
         "See `understudy log {module}`.";
     CheckUnconfirmed: Warning, Delayed,
         "a health check is not confirmed to pass",
-        "A check of a mirror or a farm has not passed yet, has failed fewer than `fall` times, or \
-         is hanging.",
+        "A check has not passed yet, has failed fewer than `fall` times, or is hanging.",
         "If this lasts, see `understudy log {module}`.";
     ApplicationUnreachable: Warning, Prompt,
         "clients may be unable to reach it",

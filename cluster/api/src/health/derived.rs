@@ -112,9 +112,7 @@ fn list_check_problems(module: &ModuleStatus) -> Vec<Condition> {
                 Code::CheckFailed,
                 format!("is failing: {}", output.unwrap_or("no output")),
             ),
-            _ if !check.unconfirmed || module.kind == cluster_config::ModuleKind::Service => {
-                continue;
-            }
+            _ if !check.unconfirmed => continue,
             (Some(true), _) => (
                 Code::CheckUnconfirmed,
                 "has failed its last run or is hanging".into(),

@@ -25,6 +25,7 @@ use super::{CallContext, Environment};
 use cluster_config::{Check, FailurePolicy};
 use crossbeam::channel::{Sender, unbounded};
 use parking_lot::Mutex;
+use scheduler::Scheduler;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -135,14 +136,17 @@ impl CheckStatus {
 }
 
 enum SchedulerMessage {
-    ApplicationRunning(bool),
-    Enabled(bool),
+    Rescheduled,
     ProbeFinished(u64, probe::ProbeResult),
     Shutdown,
 }
 
 /// The running checks of one module. Dropping this stops them.
+///
+/// A reset is visible in [`Checks::status`] as soon as its method returns, so the status of a newly
+/// started application always shows its checks as unconfirmed.
 pub struct Checks {
+    scheduler: Arc<Mutex<Scheduler>>,
     sender: Sender<SchedulerMessage>,
     status: Arc<Mutex<Vec<CheckStatus>>>,
 }
@@ -170,32 +174,34 @@ impl Checks {
         let status = Arc::new(Mutex::new(
             checks.iter().map(initial_status).collect::<Vec<_>>(),
         ));
-        if !checks.is_empty() {
-            let scheduler = scheduler::Scheduler::new(
-                checks,
-                check_context,
-                report,
-                sender.clone(),
-                receiver,
-                status.clone(),
-            );
+        let has_checks = !checks.is_empty();
+        let scheduler = Scheduler::new(checks, check_context, sender.clone(), status.clone());
+        let scheduler = Arc::new(Mutex::new(scheduler));
+        if has_checks {
+            let shared = scheduler.clone();
             thread::Builder::new()
                 .name("checks".to_owned())
-                .spawn(move || scheduler.run())?;
+                .spawn(move || Scheduler::run(&shared, &receiver, &report))?;
         }
-        Ok(Checks { sender, status })
+        Ok(Checks {
+            scheduler,
+            sender,
+            status,
+        })
     }
 
     /// Records that the application has started or stopped. This resets the counters and starts the
     /// grace period.
     pub fn set_application_running(&self, up: bool) {
-        self.send(SchedulerMessage::ApplicationRunning(up));
+        self.scheduler.lock().set_application_running(up);
+        self.send(SchedulerMessage::Rescheduled);
     }
 
     /// Enables or disables the checks (`understudy checks on|off`). Disabling them clears all
     /// failures.
     pub fn set_enabled(&self, enabled: bool) {
-        self.send(SchedulerMessage::Enabled(enabled));
+        self.scheduler.lock().set_enabled(enabled);
+        self.send(SchedulerMessage::Rescheduled);
     }
 
     /// Returns the status of each check, in configuration order.
@@ -204,7 +210,7 @@ impl Checks {
     }
 
     fn send(&self, message: SchedulerMessage) {
-        // Without checks, there is no scheduler to receive the message.
+        // Without checks, there is no thread to receive the message.
         let _ = self.sender.send(message);
     }
 }

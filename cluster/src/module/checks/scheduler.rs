@@ -29,9 +29,9 @@ struct ScheduledCheck {
 pub(super) struct Scheduler {
     entries: Vec<ScheduledCheck>,
     context: Arc<CheckContext>,
-    report: CheckSink,
+    /// The events that have yet to be reported.
+    events: Vec<CheckEvent>,
     sender: Sender<SchedulerMessage>,
-    receiver: Receiver<SchedulerMessage>,
     status: Arc<Mutex<Vec<CheckStatus>>>,
     started_at: Instant,
     enabled: bool,
@@ -48,9 +48,7 @@ impl Scheduler {
     pub(super) fn new(
         checks: Vec<Check>,
         context: CheckContext,
-        report: CheckSink,
         sender: Sender<SchedulerMessage>,
-        receiver: Receiver<SchedulerMessage>,
         status: Arc<Mutex<Vec<CheckStatus>>>,
     ) -> Scheduler {
         let entry = |check| ScheduledCheck {
@@ -66,9 +64,8 @@ impl Scheduler {
         let mut scheduler = Scheduler {
             entries,
             context,
-            report,
+            events: Vec::new(),
             sender,
-            receiver,
             status,
             started_at,
             enabled: true,
@@ -81,29 +78,33 @@ impl Scheduler {
         scheduler
     }
 
-    pub(super) fn run(mut self) {
+    pub(super) fn run(
+        shared: &Mutex<Scheduler>,
+        receiver: &Receiver<SchedulerMessage>,
+        report: &CheckSink,
+    ) {
         loop {
-            let message = match self.time_until_next_wakeup() {
-                Some(wait) => self.receiver.recv_timeout(wait),
-                None => self
-                    .receiver
-                    .recv()
-                    .map_err(|_| RecvTimeoutError::Disconnected),
+            let wait = shared.lock().time_until_next_wakeup();
+            let message = match wait {
+                Some(wait) => receiver.recv_timeout(wait),
+                None => receiver.recv().map_err(|_| RecvTimeoutError::Disconnected),
             };
+            let mut scheduler = shared.lock();
             match message {
                 Ok(SchedulerMessage::Shutdown) | Err(RecvTimeoutError::Disconnected) => return,
-                Ok(SchedulerMessage::ApplicationRunning(application_running)) => {
-                    self.application_running = application_running;
-                    self.reset_checks(|check| check.on_failure != FailurePolicy::Wait);
-                }
-                Ok(SchedulerMessage::Enabled(enabled)) => self.set_enabled(enabled),
                 Ok(SchedulerMessage::ProbeFinished(probe_id, outcome)) => {
-                    self.handle_probe_result(probe_id, outcome)
+                    scheduler.handle_probe_result(probe_id, outcome)
                 }
-                Err(RecvTimeoutError::Timeout) => {}
+                Ok(SchedulerMessage::Rescheduled) | Err(RecvTimeoutError::Timeout) => {}
             }
-            self.fail_hung_probes();
-            self.start_due_probes();
+            scheduler.fail_hung_probes();
+            scheduler.start_due_probes();
+            let events = std::mem::take(&mut scheduler.events);
+            // `report` may wait for the module's thread, which also takes the lock.
+            drop(scheduler);
+            for event in events {
+                report(event);
+            }
         }
     }
 
@@ -149,7 +150,12 @@ impl Scheduler {
         }
     }
 
-    fn set_enabled(&mut self, enabled: bool) {
+    pub(super) fn set_application_running(&mut self, is_running: bool) {
+        self.application_running = is_running;
+        self.reset_checks(|check| check.on_failure != FailurePolicy::Wait);
+    }
+
+    pub(super) fn set_enabled(&mut self, enabled: bool) {
         if enabled == self.enabled {
             return;
         }
@@ -247,12 +253,12 @@ impl Scheduler {
         self.publish_status(index, Some(&reason));
         match change {
             Some(CheckChange::Passed) => {
-                (self.report)(CheckEvent::Passed { name });
+                self.events.push(CheckEvent::Passed { name });
                 self.report_if_wait_policy_checks_pass_again();
             }
             Some(CheckChange::Failed) => {
                 self.wait_reported |= on_failure == FailurePolicy::Wait;
-                (self.report)(CheckEvent::Failed {
+                self.events.push(CheckEvent::Failed {
                     name,
                     on_failure,
                     reason,
@@ -269,7 +275,7 @@ impl Scheduler {
         };
         if self.wait_reported && !self.entries.iter().any(fails) {
             self.wait_reported = false;
-            (self.report)(CheckEvent::WaitCleared);
+            self.events.push(CheckEvent::WaitCleared);
         }
     }
 

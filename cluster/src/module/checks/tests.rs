@@ -292,3 +292,18 @@ fn module_without_checks_reports_no_events() {
     checks.set_enabled(false);
     assert!(checks.status().is_empty() && events.is_empty());
 }
+
+/// Regression test: the status was read before the scheduler's thread had learned of the start.
+#[test]
+fn check_is_unconfirmed_as_soon_as_it_is_started_or_enabled() {
+    let mut fixture = Fixture::new();
+    fixture.add_file_check("sql", FailurePolicy::Restart).grace = LONG * 60;
+    fixture.set_passing("sql", false);
+    let (checks, _events) = fixture.start_checks();
+    for set in [Checks::set_application_running, Checks::set_enabled] {
+        for is_on in [false, true].repeat(20) {
+            set(&checks, is_on);
+            assert_eq!(checks.status()[0].is_unconfirmed(Instant::now()), is_on);
+        }
+    }
+}
