@@ -45,3 +45,14 @@ fn switchover_without_io_uring_loses_nothing() {
         },
     );
 }
+
+/// Regression test: the former primary waited for `degrade`, which here outlasts the test.
+#[test]
+fn former_primary_rejoins_without_waiting_for_a_timeout() {
+    let setup = Setup {
+        profile: "virtual",
+        times: "degrade = '100s'\npromote = '110s'",
+        ..Setup::default()
+    };
+    assert_switchover_under_load("c-swap-virtual", setup);
+}

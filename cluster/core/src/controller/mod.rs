@@ -693,6 +693,7 @@ impl Controller {
             | Action::RecordFailure
             | Action::RecordFailover
             | Action::Backoff
+            | Action::DeferPromotion
             | Action::StartTimer(_) => return,
         };
         self.effects.push(effect);

@@ -349,6 +349,8 @@ pub enum Action {
     RecordFailover,
     /// Wait briefly, so that an operation that fails immediately is not retried in a tight loop.
     Backoff,
+    /// Give the peer time to become primary. This node may become its secondary at once.
+    DeferPromotion,
     /// Start the timer of the phase.
     StartTimer(Timer),
 }
@@ -380,6 +382,7 @@ impl Action {
             Action::RecordFailure
                 | Action::RecordFailover
                 | Action::Backoff
+                | Action::DeferPromotion
                 | Action::StartTimer(_)
         )
     }
@@ -414,6 +417,7 @@ impl Action {
             Action::RecordFailure => "count the failure",
             Action::RecordFailover => "count the failover",
             Action::Backoff => "pause before retrying",
+            Action::DeferPromotion => "pause before requesting promotion",
             Action::StartTimer(Timer::Start) => "wait for the start",
             Action::StartTimer(Timer::Stop) => "wait for the stop",
             Action::StartTimer(Timer::Quiesce) => "wait for I/O to finish",

@@ -574,7 +574,12 @@ impl Machine {
                     let settle = self.view.policy.profile.settle;
                     self.view.local_failovers.record(now, settle, 0);
                 }
-                Action::Backoff => self.view.backoff_until = now + self.view.policy.retry_backoff(),
+                Action::Backoff | Action::DeferPromotion => {
+                    self.view.backoff_until = now + self.view.policy.retry_backoff();
+                    if *action == Action::Backoff {
+                        self.view.rejoin_at = now + self.view.policy.rejoin_backoff();
+                    }
+                }
                 // The primary may continue alone without a record of it on this node.
                 Action::AbandonEngine => self.view.was_in_sync = false,
                 Action::OverrideQuorum => {

@@ -369,6 +369,12 @@ impl Policy {
     pub fn retry_backoff(&self) -> Duration {
         self.profile.degrade
     }
+
+    /// Returns the delay before replicating again after a failure. The data has only one copy
+    /// meanwhile, so slower profiles do not extend it.
+    pub fn rejoin_backoff(&self) -> Duration {
+        self.retry_backoff().min(Profile::LAN.degrade)
+    }
 }
 
 /// The maximum number of recorded failures. It exceeds what any configuration allows.

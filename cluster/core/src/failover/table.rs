@@ -12,10 +12,10 @@ use super::Phase::{
 use super::ReasonCode;
 use super::event::Action::{
     self, AbandonEngine, AddAddresses, Backoff, CancelPromotionRequest, CloseSession, CreateSet,
-    FailRequests, FencePeer, KillApplication, Offer, OverrideQuorum, ProbeSecondary, PromoteEngine,
-    Quiesce, RecordFailover, RecordFailure, RecordOutdated, Refuse, RemoveAddresses,
-    RequestPromotion, Resign, StartApplication, StartSecondary, StartSecondaryWithConflictCopy,
-    StartTimer, StopAcknowledging, StopApplication, StopEngine,
+    DeferPromotion, FailRequests, FencePeer, KillApplication, Offer, OverrideQuorum,
+    ProbeSecondary, PromoteEngine, Quiesce, RecordFailover, RecordFailure, RecordOutdated, Refuse,
+    RemoveAddresses, RequestPromotion, Resign, StartApplication, StartSecondary,
+    StartSecondaryWithConflictCopy, StartTimer, StopAcknowledging, StopApplication, StopEngine,
 };
 use super::event::{Timer, Trigger};
 use super::view::Guard;
@@ -519,7 +519,7 @@ const HANDOVER_ROWS: &[Row] = rows_of![
     &[SwitchoverOffer], Consented, STOP_REQUESTED => Some(Stopped),
         [StopEngine], "stopped; {peer} is taking over", Stopped;
     &[SwitchoverOffer], Consented, ALWAYS => Some(Waiting),
-        [StopEngine, Backoff], "handed over to {peer}", HandedOver;
+        [StopEngine, DeferPromotion], "handed over to {peer}", HandedOver;
     &[SwitchoverOffer], Evaluate, SUPERSEDED => Some(Waiting),
         [StopEngine], "handed over to {peer}", HandedOver;
     &[SwitchoverOffer], Timeout, STOP_REQUESTED => Some(Stopped),
@@ -676,10 +676,11 @@ const WAIT_ROWS: &[Row] = rows_of![
     &[AwaitingGrant], Granted, ALWAYS => Some(Promoting),
         [FencePeer, PromoteEngine], "promotion granted; becoming primary", Promoting;
     &[AwaitingGrant], Refused, ALWAYS => Some(Waiting),
-        [CancelPromotionRequest, RecordOutdated, Backoff], "promotion refused: {why}", Refused;
+        [CancelPromotionRequest, RecordOutdated, DeferPromotion],
+        "promotion refused: {why}", Refused;
     // A timeout does not mean that the peer has won, so the data is not recorded as outdated.
     &[AwaitingGrant], SuspendTimeout, ALWAYS => Some(Waiting),
-        [CancelPromotionRequest, Backoff],
+        [CancelPromotionRequest, DeferPromotion],
         "{quorum} is unreachable; retrying shortly", QuorumQueryFailed;
     &[AwaitingGrant], FenceFailed, ALWAYS => None,
         [], "the promotion is waiting because fencing {peer} failed: {why}", FenceFailed;
@@ -699,7 +700,8 @@ const WAIT_ROWS: &[Row] = rows_of![
     // Back off after yielding, because the peer is about to become primary and must not see a
     // competing request.
     &[AwaitingGrant], Consented, ALWAYS => Some(Waiting),
-        [CancelPromotionRequest, Backoff], "yielded to {peer}, which continues as primary", Yielded;
+        [CancelPromotionRequest, DeferPromotion],
+        "yielded to {peer}, which continues as primary", Yielded;
     &[AwaitingGrant], Evaluate, CHECK_FAILS => Some(Waiting),
         [CancelPromotionRequest],
         "the check `{check}` is failing; the service is suspended", CheckWaits;

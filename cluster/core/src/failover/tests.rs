@@ -1099,3 +1099,26 @@ fn check_that_fails_during_promotion_suspends_the_service() {
         (Phase::Fencing, ReasonCode::CheckWaits)
     );
 }
+
+/// Regression test: the data had one copy for `degrade`, which is 11 s with this profile.
+#[test]
+fn node_rejoins_a_primary_before_it_may_request_promotion_again() {
+    for (phase, event, delay) in [
+        (Phase::SwitchoverOffer, Event::Consented, 0),
+        (Phase::AwaitingGrant, Event::Consented, 0),
+        (Phase::AwaitingGrant, Event::SuspendTimeout, 0),
+        (Phase::Second, Event::EngineDied("killed".into()), 1_000),
+    ] {
+        let mut machine = make_secondary_machine(QuorumKind::Witness);
+        let peer = |state| make_advertised_state(1, &make_in_sync_replicas().0, state);
+        let view = machine.decision_inputs_mut();
+        view.policy.profile = Profile::VIRTUAL;
+        (view.phase, view.peer) = (phase, Some(peer(State::Wait)));
+        let steps = machine.handle_event(moment_at_ms(100), event);
+        assert_eq!(steps.last().unwrap().reason_code, ReasonCode::Backoff);
+        machine.handle_event(moment_at_ms(100), Event::Peer(peer(State::Alone)));
+        assert_eq!(machine.phase() == Phase::Waiting, delay > 0, "{phase:?}");
+        machine.handle_event(moment_at_ms(100 + delay), Event::Peer(peer(State::Alone)));
+        assert_eq!(machine.phase(), Phase::Joining, "{phase:?}");
+    }
+}

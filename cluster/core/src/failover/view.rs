@@ -121,9 +121,10 @@ pub struct View {
     pub health: NodeHealth,
     /// Set while a disk of this node is damaged.
     pub damage: Option<Damage>,
-    /// The end of the current retry backoff. The node attempts neither promotion nor replication
-    /// before then.
+    /// The end of the current retry backoff. A waiting node requests no promotion before then.
     pub backoff_until: Moment,
+    /// The time from which a primary peer ends that backoff early.
+    pub rejoin_at: Moment,
     /// The witness's record, as read during the current wait after a power cut.
     pub witness_record: Option<Record>,
 }
@@ -168,6 +169,7 @@ impl View {
             health: NodeHealth::default(),
             damage: None,
             backoff_until: Moment::ZERO,
+            rejoin_at: Moment::ZERO,
             witness_record: None,
         }
     }
@@ -660,7 +662,9 @@ guards! {
             && !view.is_in_maintenance
             && may_hand_over_to_healthier_peer(view)
     };
-    BACKING_OFF "backing off" |view| view.now < view.backoff_until;
+    BACKING_OFF "backing off" |view| {
+        view.now < view.rejoin_at || view.now < view.backoff_until && view.serving_peer().is_none()
+    };
     MAINTENANCE "the module is in maintenance" |view| view.is_in_maintenance;
     MAINTENANCE_IN_SYNC "the module is in maintenance; in sync" |view| {
         view.is_in_maintenance && view.in_sync
