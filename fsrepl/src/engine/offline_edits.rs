@@ -11,6 +11,7 @@ use super::options::DirectoryOptions;
 use super::out_of_band::ctime_scan::{ctime, period_from_unix_epoch_to_now};
 use super::out_of_band::markers::{Marker, Span};
 use super::records::registry::Registry;
+use super::volume::has_user_files;
 use crate::id::Timestamp;
 use crate::identity::{self, META_DIR, create_meta_dir, open_meta_dir};
 use crate::objects::trees::{list_names, remove_tree, walk_tree};
@@ -200,9 +201,6 @@ impl EditRecord {
         deadline: Instant,
     ) -> io::Result<Edits> {
         let root = open_configured_dir(&directory.path)?;
-        let found = |below: &Path| Edits::Found {
-            path: directory.path.join(below).display().to_string(),
-        };
         if read_identity_text(&root).is_none()
             && (is_empty(&root)? || fstatvfs(&root)?.f_fsid != directory.filesystem)
         {
@@ -212,14 +210,54 @@ impl EditRecord {
             );
             return Ok(Edits::Unknown { reason });
         }
-        let mut edits = Edits::None;
+        let changed = self
+            .find_changed_path(&root, deadline)?
+            .or_else(|| (!self.is_metadata_intact(directory, &root)).then(PathBuf::new));
+        Ok(changed.map_or(Edits::None, |below| Edits::Found {
+            path: directory.path.join(below).display().to_string(),
+        }))
+    }
+
+    /// Describes an edit that the mount of a volume would hide, as a clause. A mount point that has
+    /// been emptied has none.
+    pub fn find_hidden_edit(
+        &self,
+        directories: &[DirectoryOptions],
+        deadline: Instant,
+    ) -> Option<String> {
+        directories.iter().find_map(|directory| {
+            let mount = directory.volume_mount_point()?;
+            // A volume without a record has yet to be filled, possibly from its mount point.
+            let is_recorded = self
+                .directories
+                .iter()
+                .any(|known| known.path == directory.path);
+            if !is_recorded || !has_user_files(mount) {
+                return None;
+            }
+            let changed =
+                open_configured_dir(mount).and_then(|root| self.find_changed_path(&root, deadline));
+            let cause = match changed {
+                Ok(below) => format!("{} was edited", mount.join(below?).display()),
+                Err(err) => format!("the search for edits failed: {err}"),
+            };
+            let (name, mount) = (&directory.name, mount.display());
+            Some(format!(
+                "volume {name} would hide the files in {mount}, and {cause}"
+            ))
+        })
+    }
+
+    /// Returns the relative path of an object that has changed, apart from the metadata.
+    fn find_changed_path(&self, root: &File, deadline: Instant) -> io::Result<Option<PathBuf>> {
+        let mut changed = None;
         let walked = walk_tree(root.as_fd(), |dir, name, below| {
             if below == Path::new(META_DIR) {
                 return Ok(false);
             }
             let stat = statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
             if ctime(&stat) > self.since() {
-                edits = found(below);
+                changed = Some(below.to_owned());
                 return Err(Errno::CANCELED);
             }
             if Instant::now() > deadline {
@@ -227,17 +265,11 @@ impl EditRecord {
             }
             Ok(stat.st_mode & libc::S_IFMT == libc::S_IFDIR)
         });
-        if edits != Edits::None {
-            return Ok(edits);
+        if changed.is_some() {
+            return Ok(changed);
         }
         walked?;
-        let is_edited =
-            ctime(&fstat(&root)?) > self.since() || !self.is_metadata_intact(directory, &root);
-        Ok(if is_edited {
-            found("".as_ref())
-        } else {
-            Edits::None
-        })
+        Ok((ctime(&fstat(root)?) > self.since()).then(PathBuf::new))
     }
 
     /// Returns true if only the daemon has written to the metadata,

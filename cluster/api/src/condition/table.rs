@@ -450,7 +450,7 @@ conditions! {
     OfflineEdits: Warning, Delayed,
         "the directories are writable without replication",
         "The directories of a stopped module are writable after `unguard`.",
-        "`understudy start {module}` replicates any edits.";
+        "`understudy start {module}` replicates any edits, except at the mount point of a volume.";
     BackupFailed: Warning, Prompt,
         "there is no current backup",
         "The last scheduled backup has failed, or has not started in time, usually for lack of a \

@@ -345,3 +345,41 @@ fn new_volume_is_rolled_back_only_until_its_image_exists() {
         site.stop_module_on_both_nodes();
     });
 }
+
+/// Regression test: the start mounted the volume over the edits, and the status was OK.
+#[test]
+fn start_refuses_to_hide_edits_at_the_mount_point() {
+    run_scenario("v-hidden-edits", SCENARIO_TIMEOUT, |lab| {
+        let (site, _) = start_site(lab, 1);
+        let [a, b] = &site.nodes;
+        let dir = a.data[0].display();
+        run_shell(a, &format!("mkdir {dir}/sub; echo old > {dir}/sub/file"));
+        stop_and_create_volume(a);
+        run(a, "config apply");
+        // The superseded files alone do not prevent the second start.
+        for _ in 0..2 {
+            run(a, "start ledger");
+            site.wait_in_sync_with_primary(0);
+            run(a, "stop ledger");
+            run(a, "unguard ledger");
+        }
+        for (node, file) in [(a, "sub/file"), (b, "sub/file"), (b, "new")] {
+            run_shell(node, &format!("echo edit > {dir}/{file}"));
+            let text = format!("on {}, volume disk would hide", node.name);
+            assert_fails(a, "start ledger", 3, &text);
+            assert_fails(b, "start ledger --source a", 3, file);
+            run_shell(node, &format!("grep edit {dir}/{file}; rm -r {dir}/*"));
+        }
+
+        let image = image_path(b, "disk");
+        run_shell(b, &format!("mount -o loop {} {dir}", image.display()));
+        run_shell(b, &format!("echo edit >> {dir}/sub/file"));
+        assert_fails(a, "start ledger", 3, "unmount it");
+        run_shell(b, &format!("umount {dir}"));
+        run(a, "start ledger");
+        site.wait_in_sync_with_primary(1);
+        swap(&site, 0);
+        assert_eq!(run_shell(a, &format!("cat {dir}/sub/file")), "old\nedit\n");
+        site.stop_module_on_both_nodes();
+    });
+}

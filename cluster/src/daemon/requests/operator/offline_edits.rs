@@ -35,6 +35,8 @@ struct NodeEdits {
     is_unguarded: bool,
     is_stopped: bool,
     edits: Edits,
+    /// The description of an edit at the mount point of a volume.
+    hidden_edit: Option<String>,
     replica: Replica,
 }
 
@@ -113,7 +115,9 @@ fn inspect(node: &Node, module: &Module) -> std::io::Result<NodeEdits> {
         )?
     {
         report.is_unguarded = true;
-        report.edits = record.find_edits(Instant::now() + SEARCH_TIMEOUT);
+        let deadline = Instant::now() + SEARCH_TIMEOUT;
+        report.hidden_edit = record.find_hidden_edit(&module.directory_options(), deadline);
+        report.edits = record.find_edits(deadline);
         if let Some(identity) = record.find_lost_identity() {
             report.replica =
                 Replica::from_identity(&identity, &node.config.boot, module.ack == Ack::Disk);
@@ -183,6 +187,16 @@ fn choose_source(
     members: &[Member<'_>; 2],
     chosen: Option<NodeId>,
 ) -> Result<Option<NodeId>, (String, String)> {
+    for Member { name, report, .. } in members {
+        if let Some(edit) = report
+            .as_ref()
+            .and_then(|report| report.hidden_edit.as_ref())
+        {
+            let hint = "if you have mounted the image there, unmount it; otherwise move all files \
+                        out of that directory, start the module, and repeat the edits";
+            return Err((format!("on {name}, {edit}"), hint.into()));
+        }
+    }
     let [first, second] = members;
     let choose = || {
         format!(
