@@ -192,6 +192,9 @@ pub struct NodePreview {
     pub removed_storage: Vec<RemovedStorage>,
     /// The directories and volumes that the node's replicas lack so far.
     pub added_storage: Vec<AddedStorage>,
+    /// The files of modules, other than `module.toml`, that were edited or removed since the last
+    /// applied configuration.
+    pub changed_scripts: Vec<String>,
 }
 
 /// A directory or volume that a configuration adds to a module that has data on the node.

@@ -469,14 +469,14 @@ impl Cluster {
             }
         };
         let differs = self.is_change_in_effect(index) != is_new;
+        let is_storage = self.change == Change::Storage;
         let change = PreviewedChange {
             module: (activation != Activation::DaemonRestart).then(|| MODULE.into()),
-            key: "key".into(),
+            key: if is_storage { "replicate" } else { "key" }.into(),
             change: ChangeKind::Changed.into(),
             activation: activation.into(),
             coordination: coordination.into(),
         };
-        let is_storage = self.change == Change::Storage;
         let added = AddedStorage {
             module: MODULE.into(),
             is_loaded: node.has_new_module,

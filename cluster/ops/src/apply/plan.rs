@@ -225,9 +225,10 @@ pub enum PlanError {
         free: u64,
     },
     #[error(
-        "the new directory or volume of {module} cannot be added together with the other changes"
+        "the new directory or volume of {module} cannot be added together with {other}, because \
+         a failure could not be rolled back"
     )]
-    StorageNotAlone { module: String },
+    StorageNotAlone { module: String, other: String },
 }
 
 impl PlanError {
@@ -262,7 +263,9 @@ impl PlanError {
                     .into()
             }
             PlanError::NoSpace { .. } => "free some space, or use another disk".into(),
-            PlanError::StorageNotAlone { .. } => "apply the changes one at a time".into(),
+            PlanError::StorageNotAlone { .. } => {
+                "undo one of the edits, and apply the changes one at a time".into()
+            }
             PlanError::NoCurrentCopy { module } => {
                 format!("start {module}, and wait until that node is in sync")
             }

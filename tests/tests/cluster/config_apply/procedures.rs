@@ -154,8 +154,25 @@ fn added_directory_stays_after_a_failed_change() {
         let mut bench = Bench::attach(site, "c-apply-dir-kept");
         let [a, b] = &bench.site.nodes;
         let check = render_check("broken", "log").replace("30s", "1s") + "timeout = \"1s\"\n";
-        write_script(a, "broken", "exit 1");
+        let assert_refused = |other: &str| {
+            let (code, output) = a.try_run_cli(["config", "apply", "--yes"]);
+            assert!(code == Some(3) && output.contains(other), "{output}");
+            a.edit_module(|text| text.replace(&table, ""));
+            a.run_cli(["config", "apply"]);
+            a.edit_module(|text| text + &table);
+        };
+        // Regression test: these combinations were accepted, but could not be rolled back.
+        write_script(a, "broken", "exit 0");
         a.edit_module(|text| text + &table + &check);
+        assert_refused("check.broken");
+        write_script(
+            a,
+            "broken",
+            &format!("! grep ' {second} fuse' /proc/mounts"),
+        );
+        assert_refused("ledger/broken");
+
+        // The directory itself makes the check fail.
         let (code, output) = a.try_run_cli(["config", "apply", "--yes"]);
         assert!(
             code == Some(1) && output.contains("not rolled back"),

@@ -316,13 +316,15 @@ fn new_volume_is_rolled_back_only_until_its_image_exists() {
         fs::remove_file(source.join("large")).unwrap();
         site.wait_for_primary();
 
-        // The application flushes a write to the volume before a new check fails.
+        // The application flushes a write to the volume before the volume makes a check fail.
         let wrapper = format!(
-            "run = ['/bin/sh', '-c', 'echo new > {dir}/file; sync {dir}/file; exec \"$@\"', 'sh', "
+            "run = ['/bin/sh', '-c', 'mountpoint {dir} && echo new > {dir}/file && \
+             sync {dir}/file && touch {dir}/../a.sick {dir}/../b.sick; exec \"$@\"', 'sh', "
         );
         let check = "[[check]]\nname = 'well'\nkind = 'script'\nscript = 'well'\n\
                      interval = '1s'\ntimeout = '1s'\non_failure = 'log'\n";
-        (0..2).for_each(|index| site.set_check_failing(index, true));
+        a.edit_module(|_| original.replace("run = [", &wrapper) + check);
+        run(a, "config apply --yes");
         a.edit_module(|_| with_volume.replace("run = [", &wrapper) + check);
         let (code, output) = a.try_run_cli(["config", "apply", "--yes"]);
         let read_file = || {

@@ -1,8 +1,9 @@
 //! The part of a plan that concerns added and removed directories and volumes (ADR 128).
 
 use super::{PlanError, Planner, Step, Survey};
-use cluster_api::apply::{AddedStorage, Purpose, RemovedStorage};
+use cluster_api::apply::{AddedStorage, PreviewedChange, Purpose, RemovedStorage};
 use cluster_api::step::ModuleReport;
+use cluster_config::changes::ChangeKind;
 use cluster_core::replica::{DataState, Role};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -63,6 +64,27 @@ impl Survey {
         };
         all().filter(|(_, added)| is_change(added)).collect()
     }
+
+    /// Returns a changed key or script that is not part of adding the storage in `added`.
+    fn find_other_change(&self, added: &[(&String, &AddedStorage)]) -> Option<&String> {
+        let is_part = |change: &PreviewedChange| match change.key.split_once('.') {
+            // A volume may take the place of a directory.
+            Some(("replicate" | "volume", _)) => {
+                change.change != ChangeKind::Changed
+                    && added
+                        .iter()
+                        .any(|(_, storage)| change.module.as_ref() == Some(&storage.module))
+            }
+            // An engine reports its storage as one key. Of other files, only the scripts matter.
+            _ => matches!(&*change.key, "replicate" | "files"),
+        };
+        self.previews.iter().find_map(|(_, preview)| {
+            let other = preview.changes.iter().find(|change| !is_part(change));
+            other
+                .map(|change| &change.key)
+                .or(preview.changed_scripts.first())
+        })
+    }
 }
 
 fn is_same_storage(left: &AddedStorage, right: &AddedStorage) -> bool {
@@ -70,8 +92,8 @@ fn is_same_storage(left: &AddedStorage, right: &AddedStorage) -> bool {
 }
 
 impl Planner<'_> {
-    /// Refuses new storage that the secondary could not receive, and notes removed storage that may
-    /// have the newest data.
+    /// Refuses new storage that the secondary could not receive or that would prevent the rollback
+    /// of another change, and notes removed storage that may have the newest data.
     pub(super) fn check_storage(&mut self) -> Result<(), PlanError> {
         let survey = self.survey;
         if *self.purpose == Purpose::Rollback {
@@ -79,6 +101,18 @@ impl Planner<'_> {
         }
         let (added, mut reserved) = (survey.list_added_storage(), BTreeMap::<_, u64>::new());
         for &(node, storage) in &added {
+            // Once the source has used the storage, it is no longer listed there. The run that
+            // completes a failed change may thus include a correction.
+            if self.is_new_change()
+                && survey.is_running_anywhere(&storage.module)
+                && survey.find_source(&storage.module) == Some(node)
+                && let Some(other) = survey.find_other_change(&added)
+            {
+                return Err(PlanError::StorageNotAlone {
+                    module: storage.module.clone(),
+                    other: format!("the change of {other}"),
+                });
+            }
             let copies = added
                 .iter()
                 .filter(|(_, other)| is_same_storage(storage, other));
@@ -169,6 +203,7 @@ impl Planner<'_> {
         {
             return Err(PlanError::StorageNotAlone {
                 module: (*module).into(),
+                other: "the other changes".into(),
             });
         }
         if pairs.is_empty() {

@@ -331,6 +331,8 @@ fn engine_that_stops_responding_is_not_confirmed() {
 fn survey_added_directory() -> Survey {
     let mut survey = survey_module_change(ModuleRestart);
     for ((_, preview), size) in survey.previews.iter_mut().zip([0, 100]) {
+        preview.changes[0].key = "replicate.new".into();
+        preview.changes[0].change = ChangeKind::Added.into();
         preview.added_storage.push(AddedStorage {
             module: "db".into(),
             description: "/new".into(),
@@ -446,5 +448,36 @@ fn only_a_secondary_gives_up_used_storage_without_confirmation() {
             plan.describe_need_for_confirmation().is_some(),
             needs_confirmation
         );
+    }
+}
+
+/// Regression test: a wrong check was not rolled back, and restarted the application forever.
+#[test]
+fn new_storage_of_a_running_module_excludes_other_changes() {
+    for (module, key, kind, is_allowed) in [
+        (Some("db"), "check.sql", ChangeKind::Added, false),
+        (
+            Some("db"),
+            "replicate.old.require",
+            ChangeKind::Changed,
+            false,
+        ),
+        (Some("web"), "volume.old", ChangeKind::Removed, false),
+        (None, "notify", ChangeKind::Changed, false),
+        (Some("db"), "replicate.old", ChangeKind::Removed, true),
+    ] {
+        let mut survey = survey_added_directory();
+        survey.previews[0].1.changes.push(PreviewedChange {
+            module: module.map(str::to_owned),
+            key: key.into(),
+            change: kind.into(),
+            activation: DaemonRestart.into(),
+            coordination: Coordination::Independent.into(),
+        });
+        let result = build_plan(&survey, &Purpose::Change);
+        assert_eq!(result.is_ok(), is_allowed, "{key}: {result:?}");
+        // The primary has committed the storage.
+        survey.previews[1].1.added_storage.clear();
+        assert!(build_plan(&survey, &Purpose::Change).is_ok(), "{key}");
     }
 }

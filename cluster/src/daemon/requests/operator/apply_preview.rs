@@ -57,6 +57,7 @@ pub fn preview_config(
         let names = module.nodes.iter().map(|&id| cluster.node_name(id).into());
         (module.name.clone(), names.collect())
     };
+    let applied = node.changes.applied.files();
     let mut preview = NodePreview {
         revision,
         is_installed,
@@ -71,12 +72,13 @@ pub fn preview_config(
             .map(|member| member.name.clone())
             .collect(),
         modules: staged_modules.iter().map(name_nodes).collect(),
-        applied_mirrors: list_mirror_nodes(&node.changes.applied.files()),
+        applied_mirrors: list_mirror_nodes(&applied),
         changes: Vec::new(),
         unconfirmed_engines: Vec::new(),
         warnings,
         removed_storage: Vec::new(),
         added_storage: Vec::new(),
+        changed_scripts: list_changed_scripts(&applied, files),
     };
     for mut module in staged_modules {
         module.resolve_volume_directories(&node.config.paths.state);
@@ -108,6 +110,20 @@ pub fn preview_config(
         .unconfirmed_engines
         .retain(|name| query_engine(node, name).is_none());
     Ok(preview)
+}
+
+fn list_changed_scripts(applied: &[FileImage], files: &[FileImage]) -> Vec<String> {
+    let is_kept = |old: &FileImage| {
+        files
+            .iter()
+            .any(|new| new.path == old.path && new.bytes == old.bytes)
+    };
+    applied
+        .iter()
+        .filter(|old| old.module_name().is_some() && !old.path.ends_with("/module.toml"))
+        .filter(|old| !is_kept(old))
+        .map(|old| old.path.clone())
+        .collect()
 }
 
 /// Checks the requirements of `cluster.toml` and of the modules, as far as they have changed. An
