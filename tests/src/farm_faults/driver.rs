@@ -90,7 +90,11 @@ pub struct Driver {
 impl Driver {
     /// Starts the farm and the clients, and waits until all are served.
     pub fn start(lab: &Arc<Lab>, seed: u64) -> Driver {
-        let rig = Rig::start(lab);
+        Driver::attach(Rig::start(lab, MEMBERS.len(), 2), seed)
+    }
+
+    /// Starts the clients of `rig`, and waits until all are served.
+    pub fn attach(rig: Rig, seed: u64) -> Driver {
         // Otherwise all long-lived connections would go to the first member that is ready.
         let is_ok = poll_until_some(REACTION_TIMEOUT, || {
             std::thread::sleep(POLL_INTERVAL);
@@ -379,7 +383,7 @@ impl Driver {
 
 /// Returns the health summary of the first member on which it is not OK.
 fn describe_unhealthy_member(rig: &Rig) -> Option<String> {
-    (0..MEMBERS.len()).find_map(|member| {
+    (0..rig.nodes.len()).find_map(|member| {
         let health = rig.query_health(member);
         (health["level"] != "ok").then(|| format!("status on {}: {health}", MEMBERS[member]))
     })

@@ -1,5 +1,5 @@
 //! The hosts of the farm. A hub has the clients' addresses and a bridge for each of two networks.
-//! Both networks carry heartbeats, and the first also carries the clients' traffic.
+//! Both networks can carry heartbeats, and the first also carries the clients' traffic.
 
 use super::check::Mac;
 use super::{MEMBERS, PORT};
@@ -46,12 +46,14 @@ pub struct Rig {
     observer: Namespace,
     /// The hub's end of each member's link to each network.
     ports: [[u8; 2]; 3],
+    names: &'static [&'static str],
     lab: Arc<Lab>,
 }
 
 impl Rig {
-    /// Creates the hosts and starts the farm with equal weights.
-    pub fn start(lab: &Arc<Lab>) -> Rig {
+    /// Creates the hosts and starts the farm with equal weights. It has the first `members` of
+    /// [`MEMBERS`], and sends heartbeats on the first `networks`.
+    pub fn start(lab: &Arc<Lab>, members: usize, networks: usize) -> Rig {
         let hub = lab.start_host("hub");
         let network = Namespace::open(&format!("/proc/{}/ns/net", hub.init_pid()))
             .expect("open the hub's network namespace");
@@ -73,10 +75,12 @@ impl Rig {
             network,
             hub,
             ports: [[0; 2]; 3],
+            names: &MEMBERS[..members],
             lab: lab.clone(),
         };
-        let cluster = render_cluster_toml(create_key(&lab.dir.join("cluster"), 1));
-        for member in 0..MEMBERS.len() {
+        let cluster =
+            render_cluster_toml(create_key(&lab.dir.join("cluster"), 1), rig.names, networks);
+        for member in 0..members {
             let node = rig.boot(member, 1);
             fs::write(node.host.dir.join("config/cluster.toml"), &cluster).expect("write a file");
             rig.nodes.push(node);
@@ -119,7 +123,11 @@ impl Rig {
     pub fn write_module_toml(&self, member: usize, weights: [u64; 3]) {
         let dir = self.module_dir(member);
         fs::create_dir_all(&dir).expect("create the module's directory");
-        fs::write(dir.join("module.toml"), render_module_toml(weights)).expect("write a file");
+        fs::write(
+            dir.join("module.toml"),
+            render_module_toml(self.names, weights),
+        )
+        .expect("write a file");
     }
 
     /// Removes a member's links and processes together.
@@ -142,6 +150,13 @@ impl Rig {
     pub fn set_client_port(&self, member: usize, settings: &str) {
         let port = interface_name(self.ports[member][0]);
         run_ip(&self.network, &format!("link set {port} {settings}"));
+    }
+
+    /// Points the clients' ARP entry to a member, as its announcement would.
+    pub fn direct_clients_to(&self, member: usize) {
+        let mac = format_mac(self.macs[member]);
+        let command = format!("neighbour replace {VIRTUAL_IP} lladdr {mac} dev br0 nud stale");
+        run_ip(&self.network, &command);
     }
 
     /// Gives a member another MAC address on the clients' network, until its next boot.
@@ -269,16 +284,17 @@ fn format_mac(mac: Mac) -> String {
     mac.map(|byte| format!("{byte:02x}")).join(":")
 }
 
-fn render_cluster_toml(key: PathBuf) -> String {
+fn render_cluster_toml(key: PathBuf, names: &[&str], networks: usize) -> String {
     let mut text = format!(
         "schema = 1\nname = \"lab\"\nkey_file = \"{}\"\nprofile = \"lan\"\n",
         key.display()
     );
-    for (index, name) in MEMBERS.iter().enumerate() {
-        let number = index + 1;
+    for (index, name) in names.iter().enumerate() {
+        let addresses =
+            Vec::from_iter((0..networks).map(|net| format!("10.77.{net}.{}", index + 1)));
         text += &format!(
             "\n[[node]]\nname = \"{name}\"\n\
-             addresses = [\"10.77.0.{number}\", \"10.77.1.{number}\"]\n"
+             addresses = {addresses:?}\n"
         );
     }
     text
@@ -286,16 +302,19 @@ fn render_cluster_toml(key: PathBuf) -> String {
 
 /// `lost_after` and `fall` exceed their defaults, so that a busy machine causes no faults of its
 /// own.
-fn render_module_toml([a, b, c]: [u64; 3]) -> String {
+fn render_module_toml(names: &[&str], weights: [u64; 3]) -> String {
+    let pairs = names.iter().zip(weights);
+    let weights =
+        Vec::from_iter(pairs.map(|(name, weight)| format!("{name} = {weight}"))).join(", ");
     let program = helper_binary().display().to_string();
     format!(
         r#"schema = 1
 kind = "farm"
-nodes = ["a", "b", "c"]
+nodes = {names:?}
 boot = "on"
 
 [farm]
-weights = {{ a = {a}, b = {b}, c = {c} }}
+weights = {{ {weights} }}
 lost_after = "2s"
 
 [[virtual_ip]]

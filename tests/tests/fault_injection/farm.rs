@@ -11,7 +11,7 @@ use tests::farm_faults::check::{
     check_truthful_status,
 };
 use tests::farm_faults::driver::Driver;
-use tests::farm_faults::rig::{MODULE, VIRTUAL_IP, client_address};
+use tests::farm_faults::rig::{MODULE, Rig, VIRTUAL_IP, client_address};
 use tests::farm_faults::schedule::{Class, Fault, Round, generate_round};
 use tests::lab::run_scenario;
 use tests::rng::choose_and_print_seed;
@@ -87,6 +87,95 @@ fn farm_survives_random_faults() {
         number += 1;
     }
     assert_rounds_pass("farm-random", seed, rounds);
+}
+
+/// The settings of a switch port that begin and end a cut.
+type Cut = [&'static str; 2];
+const NO_CARRIER: Cut = ["down", "up"];
+const SILENT: Cut = ["nomaster arp off", "master br0 arp on"];
+/// The members that are cut off still reach each other.
+const UPLINK: Cut = ["master island", "master br0"];
+/// The member's processes are stopped too, as in a paused virtual machine.
+const PAUSE: Cut = ["nomaster arp off up", "master br0 arp on"];
+
+/// Cuts members off from the only network, for a number of milliseconds. In each case, member 0 is
+/// the current ARP owner. `lost_after` is 2 s.
+fn assert_return_is_harmless(name: &str, size: usize, cases: Vec<(Cut, Vec<usize>, u64)>) {
+    run_scenario(name, SCENARIO_TIMEOUT, move |lab| {
+        let mut driver = Driver::attach(Rig::start(lab, size, 1), 0);
+        let island = "link add island type bridge\nlink set island arp off up";
+        driver
+            .rig
+            .network
+            .run_ip_commands(island)
+            .expect("add a bridge");
+        let mut failures = Vec::new();
+        for (cut, offsets, duration) in cases {
+            let (rig, since) = (&driver.rig, driver.clients.now());
+            let responders = rig.query_arp_responders();
+            let owner = rig.macs.iter().position(|mac| responders.contains(mac));
+            let owner = owner.expect("a member answers ARP");
+            let members = Vec::from_iter(offsets.iter().map(|offset| (owner + offset) % size));
+            eprintln!("{since:.1?}: {cut:?} of {members:?} for {duration} ms; owner {owner}");
+            let (class, mut faults) = (Class::CableNoCarrier, Vec::new());
+            for &member in &members {
+                if cut == PAUSE {
+                    rig.nodes[member].freeze();
+                }
+                rig.set_client_port(member, cut[0]);
+                faults.push((since, Fault { class, member }));
+            }
+            std::thread::sleep(Duration::from_millis(duration));
+            // A paused member does not announce itself before it has listened.
+            if cut != PAUSE {
+                rig.direct_clients_to(members[0]);
+            }
+            for &member in &members {
+                rig.set_client_port(member, cut[1]);
+                if cut == PAUSE {
+                    rig.nodes[member].thaw();
+                }
+            }
+            failures.extend(driver.finish_round(&faults));
+        }
+        assert!(failures.is_empty(), "{failures:?}");
+    });
+}
+
+/// Regression test: the member had formed a farm of its own, and reset all unknown connections.
+#[test]
+fn returning_member_keeps_the_connections_of_the_others() {
+    assert_return_is_harmless("farm-return", 3, vec![(NO_CARRIER, vec![1], 3_500)]);
+}
+
+#[test]
+fn returning_members_are_harmless_after_any_cut() {
+    if !SUITE.should_run() {
+        return;
+    }
+    let cases = vec![
+        (UPLINK, vec![1, 2], 3_500),
+        (NO_CARRIER, vec![0], 2_300),
+        (NO_CARRIER, vec![2], 8_000),
+        (NO_CARRIER, vec![0, 1], 3_500),
+        (SILENT, vec![0], 3_500),
+        (SILENT, vec![1], 8_000),
+        (PAUSE, vec![0], 4_000),
+    ];
+    assert_return_is_harmless("farm-return-any", 3, cases);
+}
+
+#[test]
+fn returning_member_is_harmless_in_a_farm_of_two() {
+    if !SUITE.should_run() {
+        return;
+    }
+    let cases = vec![
+        (SILENT, vec![1], 3_500),
+        (NO_CARRIER, vec![1], 3_500),
+        (NO_CARRIER, vec![0], 5_000),
+    ];
+    assert_return_is_harmless("farm-return-two", 2, cases);
 }
 
 /// The controls of two checkers, and a regression test: the status was OK with a foreign holder.

@@ -53,6 +53,9 @@ pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 pub const LOST_AFTER: Duration = Duration::from_millis(700);
 /// The range of values that may be configured instead of [`LOST_AFTER`].
 pub const LOST_AFTER_RANGE: [Duration; 2] = [Duration::from_millis(300), Duration::from_secs(60)];
+/// The interval at which Linux repeats an ARP request. Heartbeats may take this long to resume
+/// after a link has returned.
+pub const ARP_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The default time for which a drained server keeps its established flows.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(300);
 

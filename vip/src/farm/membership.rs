@@ -816,6 +816,8 @@ impl Membership {
             || !self.map.as_ref().is_some_and(|map| self.is_in_map(map))
             || self.is_coordinator(now)
             || self.network == NetworkState::Down
+            // No corrected map will come, because a suspect server is not readmitted.
+            || self.network > self.network_state_of(map.stamp.by.0)
         {
             return false;
         }

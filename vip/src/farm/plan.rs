@@ -44,6 +44,8 @@ pub struct Plan {
     pub joined: BTreeMap<Member, u64>,
     /// True if this server responds to ARP requests for the virtual addresses.
     pub answers_arp: bool,
+    /// True if the map lacks a configured server, which may still be serving in another partition.
+    pub has_absent_server: bool,
     /// All client hash buckets that have a current or previous owning server, in ascending order.
     pub ranges: Vec<BucketRange>,
     /// The inclusive bucket ranges in which this server accepts new connections: its own buckets,
@@ -113,6 +115,7 @@ impl Plan {
             local_member,
             others,
             answers_arp: peers.is_in_map && map.arp == Some(local_member),
+            has_absent_server: !shares.members().difference(map.live_members()).is_empty(),
             ranges,
             accepting,
             flows: FlowPolicy::new(map),

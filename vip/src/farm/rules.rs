@@ -7,6 +7,7 @@
 //! - Tracked connections survive a reload. There is one set for each server, address family and
 //!   protocol, and it outlives every change of the rules.
 //! - An unknown packet gets RST only in buckets where no other server can have its connection.
+//!   While a server is absent, that is assumed only after a grace period (see `grace`).
 //!
 //! Pitfalls of nft that the generated text avoids:
 //! - Dynamic maps with an IPv6 key make it abort (sets work).
@@ -16,6 +17,7 @@
 //! - Without an explicit hash seed, it chooses a random one.
 
 mod fragments;
+mod grace;
 mod guard;
 #[cfg(test)]
 mod tests;
@@ -232,6 +234,7 @@ impl<'a> RulesetBuilder<'a> {
                 self.body,
                 "  set {ARP_LEASE_SET} {{ type ether_type; flags timeout; }}"
             );
+            self.add_grace_sets();
             self.add_flow_tracking_sets();
             self.add_flow_tracking_chains();
         }
@@ -257,6 +260,7 @@ impl<'a> RulesetBuilder<'a> {
             .iter()
             .flat_map(|member| self.flow_set_names(member))
             .chain(self.list_unpinned_udp_sets())
+            .chain(self.find_grace_set_to_flush())
         {
             let _ = writeln!(text, "flush set netdev {table} {set}");
         }
@@ -577,7 +581,7 @@ impl RulesetBuilder<'_> {
     fn add_chains_for_virtual_ip(&mut self, address_index: usize) {
         let local = self.locals[address_index].clone();
         let family = Family::from_ip(local.ip);
-        let mut lines = Vec::new();
+        let mut lines = Vec::from_iter(self.build_grace_start_rule());
         if let Some(plan) = self.plan {
             self.add_forwarding_chains(address_index, &local, plan);
             for (rule_index, rule) in self.settings.rules.iter().enumerate() {
@@ -735,13 +739,11 @@ impl RulesetBuilder<'_> {
         self.add_local_delivery_chains(&name, family, rule, plan, &hash);
         let me = plan.local_member;
         for member in plan.others.keys() {
-            let lines = [
-                format!(
-                    "jump {}",
-                    tracking_chain_name(family, rule.protocol, *member)
-                ),
-                format!("goto a{address_index}_to{member}"),
-            ];
+            let forward = format!("goto a{address_index}_to{member}");
+            let track = tracking_chain_name(family, rule.protocol, *member);
+            // A pin to the wrong server would outlast the merge.
+            let mut lines = Vec::from_iter(self.build_grace_rule(rule.protocol, &forward));
+            lines.extend([format!("jump {track}"), forward]);
             self.add_chain(&format!("{name}_to{member}"), &lines);
         }
         let verdict_for = |member: Member| {
@@ -841,6 +843,7 @@ impl RulesetBuilder<'_> {
                     "{} {COPY_HOP_LIMIT} drop",
                     family.hop_limit_field()
                 ));
+                lines.extend(self.build_grace_rule(protocol, "drop"));
                 // Pass a packet of an untracked connection to the kernel only in buckets where no
                 // other server can have its connection; a reset is correct there. This must be an
                 // allow list: with a deny list, a lookup that finds nothing during a rule change

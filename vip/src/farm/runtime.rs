@@ -509,8 +509,13 @@ impl Farm {
         let state = self.measured_network.max(interface_state);
         let previous = self.membership.network_state();
         if state < previous {
-            // Announcements during the fault were lost, and the switch may have restarted.
-            self.restart_announcements(now);
+            // Announcements during the fault were lost, and the switch may have restarted. An
+            // absent server may have taken over meanwhile, so its heartbeats are awaited first.
+            let delay = match self.membership.loaded_plan() {
+                Some(plan) if plan.has_absent_server => self.settings.merge_time(),
+                _ => Duration::ZERO,
+            };
+            self.restart_announcements(now + delay);
         }
         self.membership.set_network_state(state, now);
         if state != previous {

@@ -325,6 +325,12 @@ impl Settings {
         ) | 1
     }
 
+    /// Returns the time that the parts of a partitioned farm may need to merge once they are
+    /// connected again.
+    pub(super) fn merge_time(&self) -> Duration {
+        limits::ARP_RETRY_INTERVAL + self.lost_after / 2
+    }
+
     /// Returns the hash bucket of a client under `rule`.
     pub fn compute_client_bucket(&self, rule: &Rule, client: IpAddr, port: u16) -> u32 {
         share::compute_client_bucket(
