@@ -280,8 +280,14 @@ impl Goal {
 /// Returns the logged reason why a switchover has ended on `node`, the old primary.
 fn find_switchover_failure(events: &[Entry], node: &str) -> Option<String> {
     // The other node failed to start the application and handed the primary role back.
-    let is_start_failure =
-        |event: &&Entry| event.node != node && event.reason_code == ReasonCode::StartFailed;
+    let is_start_failure = |event: &&Entry| {
+        let code = event.reason_code.known();
+        event.node != node
+            && matches!(
+                code,
+                Some(ReasonCode::StartFailed | ReasonCode::ApplicationFailed)
+            )
+    };
     if let Some(event) = events.iter().rfind(is_start_failure) {
         return Some(format!(
             "the module failed to start on {} (state {}): {}; it is running on the \
@@ -570,6 +576,10 @@ mod tests {
             swap.evaluate_once(&back, &aborted, NOW),
             Progress::Failed("given up: the other node is not ready".into())
         );
+        for code in ["start_failed", "application_failed"] {
+            let progress = swap.evaluate_once(&back, &[build_log_entry("b", code)], NOW);
+            assert!(matches!(progress, Progress::Failed(text) if text.contains("start on b")));
+        }
         // Regression test: the command waited until its timeout after the engine had failed.
         let interrupted = [
             ReasonCode::Swap,

@@ -34,6 +34,15 @@ fn failed_switchover_returns_to_original_node() {
         clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
         let [a, b] = &site.nodes;
         let port = occupy_port(b.host.init_pid());
+        // The application must fail before `a` is in sync.
+        let hold = a.path_of_file_that_blocks_flushes("engine-start");
+        std::fs::write(&hold, "").expect("hold the next engine");
+        let script = format!(
+            "until understudy log ledger | grep 'take the application back'; do sleep 0.1; done
+             rm {}",
+            hold.display()
+        );
+        let release = crate::backup::spawn(b, &script);
         let (code, output) = a.try_run_cli(["swap", tests::cluster::MODULE]);
         assert_eq!(code, Some(1), "{output}");
         assert!(
@@ -41,6 +50,7 @@ fn failed_switchover_returns_to_original_node() {
                 && output.contains("running on the original node again"),
             "{output}"
         );
+        crate::backup::assert_succeeds(release);
         a.wait_phase("Prim", WORK_TIMEOUT);
         b.wait_phase("Second", WORK_TIMEOUT);
         clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);

@@ -237,7 +237,13 @@ fn switchover_is_reverted_when_the_application_fails() {
     let mut transcript = Transcript::with_app_restarts_disabled(QuorumKind::Witness);
     transcript
         .run_command(0, Command::Swap)
-        .advance_time(75)
+        .advance_time(70)
+        // This delays the resync.
+        .inject_fault(Fault::Kill {
+            node: 0,
+            process: Proc::Engine,
+        })
+        .advance_time(130)
         .inject_fault(Fault::AppFails { node: 1 })
         .advance_time(5_000);
     // The module is handed back only once. If it fails again after that, it is retried in place.

@@ -318,7 +318,11 @@ impl<'a> Invocation<'a> {
     ) -> Result<ModuleStatus, Failure> {
         let mut status = goal.before.clone();
         let timeout = self.wait_options.timeout.saturating_sub(started.elapsed());
-        let result = Wait::new("", timeout).poll(|| {
+        let mut wait = Wait::new("", timeout);
+        if goal.kind == CommandKind::Swap {
+            wait.stable_time = cluster_ops::STABLE_TIME;
+        }
+        let result = wait.poll(|| {
             // The daemon may be restarting. The command continues regardless, so a failed poll is
             // ignored.
             if let Ok(module) = node::fetch_module_status(global, self.module) {
