@@ -44,6 +44,11 @@ pub(super) fn summarize_module(
         now,
     };
     let mut summary = renderer.render(case);
+    if matches!(case, Case::Moving | Case::StartingFirstTime)
+        && let Some(obstacle) = renderer.describe_overdue_transition()
+    {
+        summary.next_step = obstacle;
+    }
     let is_unmanaged = module
         .primary_node()
         .is_some_and(|primary| primary.maintenance);
@@ -446,6 +451,36 @@ impl MessageRenderer<'_> {
         }
     }
 
+    /// Returns the text that replaces the advice to wait once [`TRANSITION_DEADLINE`] has passed.
+    fn describe_overdue_transition(&self) -> Option<String> {
+        let (module, node) = (self.module, self.node?);
+        let is_overdue = |since: &str| {
+            humantime::parse_rfc3339(since).is_ok_and(|at| at + TRANSITION_DEADLINE <= self.now)
+        };
+        // Each attempt after a failure changes the state, but continues the same outage.
+        let is_retrying =
+            node.last_failure.is_some() || self.peer.is_some_and(|peer| !peer.reachable);
+        let is_long_outage = module
+            .served_until
+            .as_deref()
+            .map_or(node.last_failure.is_some(), is_overdue);
+        if !(node.since.as_deref().is_some_and(is_overdue) || is_retrying && is_long_outage) {
+            return None;
+        }
+        let detail = match (&node.last_failure, node.application_output.as_deref()) {
+            (Some(failure), output) => {
+                format!(" Last failure: {}.", describe_failure(failure, output))
+            }
+            (None, Some(output)) => format!(" Last output: {}.", quote_output(output)),
+            (None, None) => String::new(),
+        };
+        let (name, step, node) = (&module.name, &node.reason, &node.node);
+        Some(format!(
+            "This is taking longer than expected. {node} has not got past this step: \
+             {step}.{detail} See `understudy log {name} --node {node}`."
+        ))
+    }
+
     /// Returns the time of the last change of state on any node, or nothing if it is unknown.
     fn find_start_of_state(&self) -> String {
         let changes = self
@@ -767,6 +802,9 @@ pub fn describe_failure(failure: &LastFailure, output: Option<&str>) -> String {
         None => reason.to_owned(),
     }
 }
+
+/// The time for which the status advises waiting for a start, stop, switchover or failover.
+const TRANSITION_DEADLINE: Duration = Duration::from_secs(60);
 
 /// The time for which an application is assumed to have been starting, if the outage is unknown.
 const ASSUMED_START_DURATION: Duration = Duration::from_secs(60);

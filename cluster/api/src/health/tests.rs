@@ -98,6 +98,27 @@ fn override_node_status_fields(mut module: Value, index: usize, change: &Value) 
     module
 }
 
+/// Regression test: a start that hung or kept failing was shown as "Wait a moment" indefinitely.
+#[test]
+fn advice_to_wait_is_replaced_by_the_obstacle_after_a_deadline() {
+    let (old, recent) = ("2026-11-23T17:59:00Z", "2026-11-23T17:59:01Z");
+    let failure = json!({ "component": "application", "reason": "no licence" });
+    for (since, served_until, failure, expected) in [
+        (recent, old, &Value::Null, "Wait a moment"),
+        (recent, recent, &failure, "Wait a moment"),
+        (old, old, &Value::Null, "this step: starting"),
+        (recent, old, &failure, "Last failure: no licence"),
+    ] {
+        let change = json!({
+            "readiness": "transient", "reason": "starting", "since": since, "last_failure": failure,
+        });
+        let mut module = override_node_status_fields(make_healthy_status(), 0, &change);
+        module["served_until"] = json!(served_until);
+        let next_step = evaluate_status_json(&module).next_step;
+        assert!(next_step.contains(expected), "{next_step}");
+    }
+}
+
 /// Regression test: the status was briefly OK between the two warnings.
 #[test]
 fn unverified_copies_are_reported_as_soon_as_the_bypass_has_ended() {
