@@ -70,6 +70,14 @@ probe_port() {
     report_running "a process that listens on port $APP_PORT"
 }
 
+# Reports a missing program. The command is shell code, so only a literal path can be checked.
+probe_program() {
+    app_program=${APP_COMMAND%%[[:space:]]*}
+    case $app_program in "" | [!/]* | *[!A-Za-z0-9/._+-]*) return 0 ;; esac
+    if [ -f "$app_program" ] && [ -x "$app_program" ]; then return 0; fi
+    is_replicated "$app_program" || report_obstacle "$app_program is missing or not executable"
+}
+
 check_application() {
     find_application
     is_running || fail "the application is not running"

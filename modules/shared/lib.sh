@@ -675,15 +675,20 @@ report_units() { for report_unit; do print_line "unit $report_unit"; done; }
 # KiB, so the line is short.
 report_running() { [ -z "$1" ] || print_line "running $(printf '%s' "$1" | tr '\n' ' ' | cut -c 1-100)"; }
 
+# report_obstacle TEXT: reports why the application could not start here, unless TEXT is empty.
+report_obstacle() { [ -z "$1" ] || print_line "obstacle $(printf '%s' "$1" | tr '\n' ' ' | cut -c 1-300)"; }
+
 # probe_with FIND LIST: FIND locates the application and may set UNIT_USED; LIST prints its running
-# instances. If FIND fails, nothing is reported, because `start` fails in the same way with an
-# explanation.
+# instances. If FIND fails, so would `start`, which is reported as an obstacle.
 probe_with() {
     (
         "$1" > /dev/null 2>&1
         [ -z "${UNIT_USED:-}" ] || report_units "$UNIT_USED"
         report_running "$("$2")"
-    ) || :
+    ) && return
+    # Except in a forced stop, FIND may need the data, which a secondary cannot see in a volume.
+    is_forced_stop || [ -z "${UNDERSTUDY_VOLUMES:-}" ] || return 0
+    report_obstacle "$("$1" 2>&1 | sed -n 's/^ERROR: //p')"
 }
 
 # ---- directories ---------------------------------------------------------------------------------

@@ -3,7 +3,7 @@
 
 use super::ports::{PortUsage, Protocol, probe_port_usage};
 use super::system;
-pub use super::system::{find_executable_problem, is_own_address_in_network};
+pub use super::system::{find_executable_problem, find_launch_problem, is_own_address_in_network};
 use super::{Cluster, Launch, Module, NodeConfig, Quorum};
 use crate::module::{ReplicateConfig, default_volume_directory};
 use crate::writers::{UnsafeFile, WriterPolicy};
@@ -330,10 +330,6 @@ fn check_port_available(
 ) {
     let PortUsage::InUse(holder) = probe_port_usage(at.into(), protocol) else {
         return;
-    };
-    let protocol = match protocol {
-        Protocol::Tcp => "TCP",
-        Protocol::Udp => "UDP",
     };
     let holder = match holder {
         Some(holder) if holder.name == "understudy" => return,

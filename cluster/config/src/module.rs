@@ -243,6 +243,13 @@ impl ReplicateConfig {
         }
     }
 
+    /// Returns the first path of `require` that does not exist.
+    pub fn find_missing_required_path(&self) -> Option<&PathBuf> {
+        self.require
+            .iter()
+            .find(|path| !self.directory.join(path).exists())
+    }
+
     /// Returns the name of the table in `module.toml`.
     pub fn table_name(&self) -> &'static str {
         if self.volume.is_some() {

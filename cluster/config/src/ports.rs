@@ -3,12 +3,14 @@
 //! The reservation is a socket of root on the wildcard address, with `SO_REUSEPORT`. The kernel
 //! lets only root bind the port again, and prefers a socket with a specific address (ADR 132).
 
-use fsrepl::os::process::all_processes;
+use fsrepl::os::process::{ProcessStat, all_processes};
 use procfs::net::{TcpNetEntries, TcpState, UdpNetEntries};
 use procfs::{FromReadSI, current_system_info};
 use rustix::fd::AsFd;
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with, sockopt};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 use std::{fmt, fs, io};
@@ -17,8 +19,17 @@ use std::{fmt, fs, io};
 const BIND_ATTEMPTS: u32 = 5;
 /// The pause between attempts to bind a port that is in use.
 const BIND_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// The start of the range from which Linux assigns ports to clients by default.
+const FIRST_EPHEMERAL_PORT: u16 = 32768;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The protocol and the local address of a server's socket.
+pub type Port = (Protocol, SocketAddr);
+
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::Display,
+)]
+#[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "UPPERCASE")]
 pub enum Protocol {
     Tcp,
     Udp,
@@ -38,8 +49,10 @@ pub fn bind(socket: impl AsFd, address: SocketAddr) -> io::Result<()> {
         _ => Protocol::Tcp,
     };
     // A second daemon must fail instead of receiving a share of the traffic.
-    let others = list_sockets(address.port(), protocol);
-    if others.iter().any(|other| other.ip == address.ip()) {
+    if list_sockets(protocol)
+        .iter()
+        .any(|other| other.port == address.port() && other.ip == address.ip())
+    {
         return Ok(result?);
     }
     sockopt::set_socket_reuseport(&socket, true)?;
@@ -58,7 +71,7 @@ pub fn explain_bind_error(err: &io::Error, address: SocketAddr, protocol: Protoc
 
 /// A process that has a socket on a port.
 #[derive(Debug)]
-pub(crate) struct PortHolder {
+pub struct PortHolder {
     pub(crate) name: String,
     pid: u32,
     uid: u32,
@@ -110,13 +123,19 @@ pub(crate) fn probe_port_usage(address: SocketAddr, protocol: Protocol) -> PortU
     PortUsage::InUse(None)
 }
 
-fn find_holder(address: SocketAddr, protocol: Protocol) -> Option<PortHolder> {
-    let sockets = list_sockets(address.port(), protocol);
-    let exact = sockets.iter().find(|socket| socket.ip == address.ip());
-    let socket = exact.or_else(|| {
-        let overlaps = |ip: IpAddr| ip.is_unspecified() || address.ip().is_unspecified();
-        sockets.iter().find(|socket| overlaps(socket.ip))
-    })?;
+/// Returns a socket that keeps others from binding `address`. The port is not bound for this.
+pub fn find_socket(address: SocketAddr, protocol: Protocol) -> Option<BoundSocket> {
+    let overlaps =
+        |ip: IpAddr| ip == address.ip() || ip.is_unspecified() || address.ip().is_unspecified();
+    list_sockets(protocol)
+        .into_iter()
+        .filter(|socket| socket.port == address.port() && overlaps(socket.ip))
+        .min_by_key(|socket| socket.ip != address.ip())
+}
+
+/// Returns the process that has the socket of [`find_socket`], if it is visible.
+pub fn find_holder(address: SocketAddr, protocol: Protocol) -> Option<PortHolder> {
+    let socket = find_socket(address, protocol)?;
     let process = all_processes().find(|process| process.has_socket(socket.inode))?;
     Some(PortHolder {
         name: process.name,
@@ -125,14 +144,36 @@ fn find_holder(address: SocketAddr, protocol: Protocol) -> Option<PortHolder> {
     })
 }
 
-struct BoundSocket {
-    ip: IpAddr,
-    uid: u32,
-    inode: u64,
+/// Returns the ports on which `processes` serve, except those that they share with others.
+pub fn list_exclusive_ports(processes: &[ProcessStat]) -> BTreeSet<Port> {
+    let inodes: BTreeSet<u64> = processes
+        .iter()
+        .flat_map(|process| process.list_sockets())
+        .collect();
+    let mut ports = BTreeSet::new();
+    for protocol in [Protocol::Tcp, Protocol::Udp] {
+        let (own, others): (Vec<_>, Vec<_>) = list_sockets(protocol)
+            .into_iter()
+            .filter(|socket| protocol == Protocol::Tcp || socket.port < FIRST_EPHEMERAL_PORT)
+            .partition(|socket| inodes.contains(&socket.inode));
+        for socket in own {
+            if others.iter().all(|other| other.port != socket.port) {
+                ports.insert((protocol, SocketAddr::new(socket.ip, socket.port)));
+            }
+        }
+    }
+    ports
 }
 
-/// Returns the sockets on `port`; for TCP, only the listening ones.
-fn list_sockets(port: u16, protocol: Protocol) -> Vec<BoundSocket> {
+pub struct BoundSocket {
+    ip: IpAddr,
+    port: u16,
+    uid: u32,
+    pub inode: u64,
+}
+
+/// Returns the bound sockets; for TCP, only the listening ones.
+fn list_sockets(protocol: Protocol) -> Vec<BoundSocket> {
     let tables = match protocol {
         Protocol::Tcp => ["tcp", "tcp6"],
         Protocol::Udp => ["udp", "udp6"],
@@ -140,27 +181,33 @@ fn list_sockets(port: u16, protocol: Protocol) -> Vec<BoundSocket> {
     tables
         .iter()
         .filter_map(|table| fs::read_to_string(format!("/proc/thread-self/net/{table}")).ok())
-        .flat_map(|table| parse_sockets(&table, port, protocol))
+        .flat_map(|table| parse_sockets(&table, protocol))
         .collect()
 }
 
-fn parse_sockets(table: &str, port: u16, protocol: Protocol) -> Vec<BoundSocket> {
+fn parse_sockets(table: &str, protocol: Protocol) -> Vec<BoundSocket> {
     let (table, system) = (table.as_bytes(), current_system_info());
     let select = |address: SocketAddr, uid, inode| {
         let ip = address.ip().to_canonical();
-        (address.port() == port).then_some(BoundSocket { ip, uid, inode })
+        let port = address.port();
+        BoundSocket {
+            ip,
+            port,
+            uid,
+            inode,
+        }
     };
     match protocol {
         Protocol::Udp => UdpNetEntries::from_read(table, system)
             .into_iter()
             .flat_map(|entries| entries.0)
-            .filter_map(|socket| select(socket.local_address, socket.uid, socket.inode))
+            .map(|socket| select(socket.local_address, socket.uid, socket.inode))
             .collect(),
         Protocol::Tcp => TcpNetEntries::from_read(table, system)
             .into_iter()
             .flat_map(|entries| entries.0)
             .filter(|socket| socket.state == TcpState::Listen)
-            .filter_map(|socket| select(socket.local_address, socket.uid, socket.inode))
+            .map(|socket| select(socket.local_address, socket.uid, socket.inode))
             .collect(),
     }
 }
@@ -177,9 +224,15 @@ mod tests {
              00000000:00000000 00:00000000 00000000     0        0 4242 1 0000 100\n   1: \
              0100007F:1CE8 0100007F:D431 01 00000000:00000000 00:00000000 00000000     0        \
              0 4243 1 0000 20\n";
-        let sockets = parse_sockets(table, 7400, Protocol::Tcp);
-        assert!(matches!(sockets[..], [BoundSocket { inode: 4242, .. }]));
-        assert!(parse_sockets(table, 7401, Protocol::Tcp).is_empty());
+        let sockets = parse_sockets(table, Protocol::Tcp);
+        assert!(matches!(
+            sockets[..],
+            [BoundSocket {
+                port: 7400,
+                inode: 4242,
+                ..
+            }]
+        ));
     }
 
     #[test]

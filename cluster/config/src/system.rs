@@ -4,8 +4,9 @@
 use fsrepl::engine::mount::mountinfo;
 use rustix::process::{Gid, Uid};
 use std::fs;
+use std::io::Read;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use vip::host::{AssignedAddress, Snapshot, is_in_network};
@@ -89,6 +90,50 @@ pub fn find_executable_problem(path: &Path) -> Option<String> {
         Ok(_) => None,
         Err(error) => Some(format!("cannot be used ({error})")),
     }
+}
+
+/// Like [`find_executable_problem`], but also considers the mount and a script's interpreter, and
+/// searches `PATH` for a bare name.
+pub fn find_launch_problem(program: &Path) -> Option<String> {
+    let examine_file = |path: &Path| {
+        find_executable_problem(path).or_else(|| {
+            let err = rustix::fs::access(path, rustix::fs::Access::EXEC_OK).err()?;
+            Some(format!("is not executable, as on a noexec mount ({err})"))
+        })
+    };
+    let examine = |path: &Path| {
+        if path.is_absolute() {
+            return examine_file(path);
+        }
+        let directories = std::env::var_os("PATH")?;
+        let is_missing =
+            std::env::split_paths(&directories).all(|dir| examine_file(&dir.join(path)).is_some());
+        is_missing.then(|| "is not installed".to_owned())
+    };
+    examine(program).or_else(|| {
+        let mut words = read_interpreter_line(program)?;
+        let uses_env = matches!(&words[..], [env, _] if env.ends_with("/env"));
+        words.truncate(if uses_env { 2 } else { 1 });
+        words.iter().find_map(|word| {
+            let problem = examine(Path::new(word))?;
+            Some(format!("needs the interpreter {word}, which {problem}"))
+        })
+    })
+}
+
+/// Returns the words of the `#!` line of `script`.
+pub(super) fn read_interpreter_line(script: &Path) -> Option<Vec<String>> {
+    let mut options = fs::File::options();
+    let file = options.read(true).custom_flags(libc::O_NONBLOCK);
+    let mut head = Vec::new();
+    file.open(script)
+        .ok()?
+        .take(256)
+        .read_to_end(&mut head)
+        .ok()?;
+    let text = String::from_utf8_lossy(head.strip_prefix(b"#!")?);
+    let words = text.lines().next()?.split_whitespace();
+    Some(words.map(str::to_owned).collect())
 }
 
 /// Returns true if systemd allocates this UID or GID for `DynamicUser=`. Such an account exists

@@ -5,9 +5,8 @@ use crate::load::{CLUSTER_FILE, MODULE_FILE, list_module_files};
 use crate::{CheckKind, Cluster, Launch, Module, system};
 use rustix::process::{getegid, geteuid};
 use std::collections::BTreeMap;
-use std::fs::{self, File, Metadata};
-use std::io::Read;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::fs::{self, Metadata};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
 /// The kernel's limit of symbolic links in one path.
@@ -214,16 +213,7 @@ fn list_programs(command: &[String], working_dir: &Path) -> Vec<PathBuf> {
 
 /// Returns the absolute path in the `#!` line of `script`.
 fn read_interpreter(script: &Path) -> Option<PathBuf> {
-    let mut options = File::options();
-    let file = options.read(true).custom_flags(libc::O_NONBLOCK);
-    let mut head = Vec::new();
-    file.open(script)
-        .ok()?
-        .take(256)
-        .read_to_end(&mut head)
-        .ok()?;
-    let line = String::from_utf8_lossy(head.strip_prefix(b"#!")?);
-    let word = line.split_whitespace().next()?;
+    let word = system::read_interpreter_line(script)?.into_iter().next()?;
     word.starts_with('/').then(|| word.into())
 }
 

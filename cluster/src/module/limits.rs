@@ -87,9 +87,22 @@ pub const MAX_REDIRECTS: u32 = 5;
 /// The interval between the echo requests of one ping probe.
 pub const ECHO_INTERVAL: Duration = Duration::from_millis(500);
 
+/// The interval between two rounds of the probes of a takeover.
+pub const TAKEOVER_PROBE_INTERVAL: Duration = Duration::from_secs(15);
+/// The interval after a round that has found an obstacle.
+pub const TAKEOVER_PROBE_RETRY_INTERVAL: Duration = Duration::from_secs(3);
+/// The time after which the result of a round counts as unknown.
+pub const TAKEOVER_PROBE_LIFETIME: Duration = Duration::from_secs(45);
+/// The number of descriptors, and of processes and threads, that must be left for a takeover.
+pub const TAKEOVER_HEADROOM: u64 = 64;
+/// A primary observes the application's ports in this many first rounds, and then in every nth.
+pub const PORT_OBSERVATION_ROUNDS: (u64, u64) = (5, 16);
+/// The number of an application's observed ports that are probed on the secondary.
+pub const MAX_PROBED_PORTS: usize = 16;
+
 /// The interval between two runs of a module's audit script.
 pub const AUDIT_INTERVAL: Duration = Duration::from_secs(60);
-/// The interval after a run that has failed, or has found that a unit or program is missing.
+/// The interval after a run that has failed.
 pub const AUDIT_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 pub const AUDIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The timeout of the run before a switchover, which must be shorter than that of the request.

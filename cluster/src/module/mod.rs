@@ -19,6 +19,7 @@ pub mod initial_source;
 pub mod installation;
 pub mod limits;
 pub mod output;
+pub mod preconditions;
 pub mod presence;
 pub mod process;
 pub mod shipped_scripts;

@@ -10,9 +10,10 @@ use super::process::{CommandError, CommandSpec, summarize_output};
 use super::systemd::SystemdError;
 use super::units::{UnitStates, is_listening, list_required_ports};
 use super::{CallContext, limits};
+use cluster_config::ports::{Protocol, find_socket};
 use cluster_config::{Application, Check, CheckKind, FailurePolicy, Launch};
 use fsrepl::engine::mount::holders::{MountAccess, find_processes_by_access};
-use fsrepl::os::process::{ProcessIdentity, signal_process};
+use fsrepl::os::process::{ProcessIdentity, ProcessStat, list_ancestry, signal_process};
 use parking_lot::Mutex;
 use rustix::process::Signal;
 use std::fmt;
@@ -57,6 +58,8 @@ pub struct Findings {
     pub units: UnitStates,
     /// The instances that the probe script or an open port has revealed.
     instances: Vec<String>,
+    /// The reason why a start would fail, according to the probe script.
+    pub obstacle: Option<String>,
 }
 
 /// The reason why the application's units and instances could not be listed.
@@ -118,10 +121,14 @@ impl Inspector {
     /// # Errors
     /// The probe script or `systemctl` failed or timed out.
     pub fn find_application_units_and_processes(&self) -> Result<Findings, InspectionError> {
-        let (mut names, mut instances) = match &self.application.probe {
-            Some(script) => parse_probe_output(&self.run_probe_script(script)?),
-            None => (Vec::new(), Vec::new()),
+        let output = match &self.application.probe {
+            Some(script) => self.run_probe_script(script)?,
+            None => String::new(),
         };
+        let (mut names, mut instances) = parse_probe_output(&output);
+        let obstacle = output
+            .lines()
+            .find_map(|line| line.strip_prefix("obstacle "));
         names.extend_from_slice(self.application.launch.units());
         let units = match &self.context.systemd {
             Some(systemd) => {
@@ -136,7 +143,11 @@ impl Inspector {
                 .filter(is_listening);
             instances.extend(open.map(|address| format!("a process that listens on {address}")));
         }
-        Ok(Findings { units, instances })
+        Ok(Findings {
+            units,
+            instances,
+            obstacle: obstacle.map(str::to_owned),
+        })
     }
 
     /// Kills every running instance, and passes a description of it to `report`. An instance that
@@ -204,13 +215,31 @@ impl Inspector {
 
     /// Kills the processes that use the directories through a read-only mount. This reaches an
     /// instance that the stop script does not know, such as a daemon that was started by hand.
+    ///
+    /// A listener on the application's port identifies the instance, so the other readers are then
+    /// spared. If the listener does not use the directories, it is not the module's to kill.
     fn kill_readers_of_covers(&self) {
         let environment = &self.context.environment;
         let readers = environment
             .directories
             .iter()
             .flat_map(|directory| find_processes_by_access(directory, MountAccess::ReadOnly, None));
-        for reader in readers.filter(|reader| reader.pid != 1) {
+        let mut readers = Vec::from_iter(readers.filter(|reader| reader.pid != 1));
+        let ports = list_required_ports(&self.checks).into_iter();
+        let sockets = Vec::from_iter(ports.filter_map(|port| find_socket(port, Protocol::Tcp)));
+        if !sockets.is_empty() || self.application.probe.is_none() {
+            let is_listener = |pid: &u32| {
+                ProcessStat::read(*pid).is_some_and(|process| {
+                    sockets
+                        .iter()
+                        .any(|socket| process.has_socket(socket.inode))
+                })
+            };
+            let listeners =
+                Vec::from_iter(readers.iter().map(|reader| reader.pid).filter(is_listener));
+            readers.retain(|reader| list_ancestry(reader.pid).any(|pid| listeners.contains(&pid)));
+        }
+        for reader in readers {
             if let Some(process) = ProcessIdentity::from_pid(reader.pid) {
                 tracing::warn!(
                     module = environment.module,

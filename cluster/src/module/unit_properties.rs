@@ -52,6 +52,25 @@ impl Unit {
         commands.filter_map(|command| Some(Path::new(command.split_once(" ; ")?.0)))
     }
 
+    /// Returns the programs whose failure fails the start.
+    pub fn list_required_programs(&self) -> impl Iterator<Item = &Path> {
+        ["ExecStartPre", "ExecStart", "ExecStartPost"]
+            .into_iter()
+            .flat_map(|property| self.get_property(property).split("{ path="))
+            .filter(|command| command.contains(" ; ignore_errors=no"))
+            .filter_map(|command| Some(Path::new(command.split_once(" ; ")?.0)))
+    }
+
+    /// Returns the environment files and the working directory, unless they are optional.
+    pub fn list_required_paths(&self) -> impl Iterator<Item = &Path> {
+        self.get_property("EnvironmentFiles")
+            .split_inclusive(')')
+            .filter_map(|file| file.trim().strip_suffix(" (ignore_errors=no)"))
+            .chain([self.get_property("WorkingDirectory")])
+            .filter(|path| path.starts_with('/') && !path.contains(['*', '?', '[']))
+            .map(Path::new)
+    }
+
     /// Parses a monotonic timestamp, which is the time since the boot.
     /// Returns `None` if it is unset.
     pub fn parse_timestamp(&self, property: &str) -> Option<Duration> {
@@ -164,4 +183,21 @@ pub(crate) fn matches_any_pattern(name: &str, patterns: &str) -> bool {
             Some(prefix) => name.starts_with(prefix),
             None => name == pattern,
         })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn optional_files_and_programs_are_not_required() {
+        let unit = Unit::parse(
+            "EnvironmentFiles=/a (ignore_errors=yes)\nEnvironmentFiles=/b c (ignore_errors=no)\n\
+             WorkingDirectory=!/d\n\
+             ExecStartPre={ path=/e ; argv[]=/e ; ignore_errors=yes ; pid=0 }\n\
+             ExecStartPre={ path=/f ; argv[]=/f ; ignore_errors=no ; pid=0 }",
+        );
+        assert!(unit.list_required_paths().eq([Path::new("/b c")]));
+        assert!(unit.list_required_programs().eq([Path::new("/f")]));
+    }
 }

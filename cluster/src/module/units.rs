@@ -153,6 +153,12 @@ impl UnitStates {
             .map(|entry| &entry.state)
     }
 
+    /// Returns the names of the units without which a start fails.
+    pub fn list_required_names(&self) -> Vec<&str> {
+        let required = self.list_required(usize::MAX);
+        required.map(|entry| entry.state.name.as_str()).collect()
+    }
+
     /// Returns the units on which the application depends once the listed units up to `last`
     /// have started.
     fn list_required(&self, last: usize) -> impl Iterator<Item = &Entry> {

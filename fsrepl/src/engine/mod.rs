@@ -50,6 +50,7 @@ pub mod offline;
 pub mod offline_edits;
 pub mod options;
 pub mod out_of_band;
+pub mod preconditions;
 pub mod primary;
 pub mod privilege;
 pub mod records;

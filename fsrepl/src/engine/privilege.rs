@@ -4,6 +4,7 @@
 //! main thread before any other thread starts, and then [`drop_cap_sys_resource`] on the threads
 //! that apply the application's writes.
 
+use crate::os::access::check_misc_device;
 use fsrepl_types::report::{Failure, FailureKind};
 use rustix::mm::{MlockAllFlags, mlockall};
 use rustix::process::{Resource, Rlimit, configure_io_flusher_behavior, getrlimit, setrlimit};
@@ -13,6 +14,8 @@ use std::io::{self, Write};
 
 /// A missing prerequisite and the hint for fixing it.
 type MissingPrerequisite = (&'static str, &'static str);
+
+const FUSE_MINOR: u32 = 229;
 
 const CAPABILITIES: [(CapabilitySet, MissingPrerequisite); 2] = [
     (
@@ -37,11 +40,7 @@ pub fn check_prerequisites(needs_fuse: bool) -> Result<(), Failure> {
     let effective = capabilities(None).map_or(CapabilitySet::empty(), |sets| sets.effective);
     let root = rustix::process::geteuid().is_root();
     let device = if needs_fuse {
-        File::options()
-            .read(true)
-            .write(true)
-            .open("/dev/fuse")
-            .map(drop)
+        check_misc_device("/dev/fuse", FUSE_MINOR)
     } else {
         Ok(())
     };

@@ -1,6 +1,7 @@
 //! Access to the operating system: system calls, durable files, free space, devices and processes.
 //! Nothing here depends on replication.
 
+pub mod access;
 pub(crate) mod block_device;
 pub mod durable;
 pub mod free_space;

@@ -91,10 +91,17 @@ impl ProcessStat {
 
     /// Returns true if the process has a descriptor of the socket `inode`.
     pub fn has_socket(&self, inode: u64) -> bool {
-        let target = PathBuf::from(format!("socket:[{inode}]"));
+        self.list_sockets().any(|socket| socket == inode)
+    }
+
+    /// Returns the inodes of the process's sockets.
+    pub fn list_sockets(&self) -> impl Iterator<Item = u64> {
         let entries = fs::read_dir(format!("/proc/{}/fd", self.pid));
-        let mut descriptors = entries.into_iter().flatten().flatten();
-        descriptors.any(|fd| fs::read_link(fd.path()).is_ok_and(|link| link == target))
+        entries.into_iter().flatten().flatten().filter_map(|fd| {
+            let link: PathBuf = fs::read_link(fd.path()).ok()?;
+            let inode = link.to_str()?.strip_prefix("socket:[")?;
+            inode.strip_suffix(']')?.parse().ok()
+        })
     }
 
     /// Returns true if the process has exited and has not been reaped yet.

@@ -167,6 +167,11 @@ fn unstoppable_manually_started_app_prevents_promotion() {
             server(Path::new("/run/old"))
         );
         secondary.host.run(["sh", "-c", &by_hand]);
+        let reader = format!(
+            "cd {}; setsid -f sleep 987 > /dev/null 2>&1",
+            data.display()
+        );
+        secondary.host.run(["sh", "-c", &reader]);
 
         primary.run_cli(["swap", MODULE, "--no-wait"]);
         let cause = format!("a process that listens on port {PORT}) and could not be stopped");
@@ -174,6 +179,8 @@ fn unstoppable_manually_started_app_prevents_promotion() {
         assert!(poll_until_some(WORK_TIMEOUT, || is_logged().then_some(())).is_some());
         let codes = secondary.logged_reason_codes();
         assert!(!codes.contains(&"starting_application".to_owned()));
+        // Regression test: all readers of the replica were killed, although none held the port.
+        secondary.host.run(["pgrep", "-fx", "sleep 987"]);
     });
 }
 

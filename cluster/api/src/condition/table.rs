@@ -161,6 +161,12 @@ conditions! {
         "Neither a quorum nor fencing is configured.",
         "Add a witness on a third machine with `understudy invite --witness`. To run without a \
          quorum and hide this message, set `kind = \"none\"` in `[quorum]` of cluster.toml.";
+    TakeoverUntested: Info, Never,
+        "the application has not run on the secondary for a long time",
+        "The application has [not run on the secondary](takeover-checks.md#testing-a-takeover) \
+         for 90 days.",
+        "Only a switchover proves that it starts there. At a convenient time, run `understudy \
+         swap {module}`.";
     PowerCutCopies: Info, Never,
         "conflict copies from a power cut exist",
         "All conflict copies were made [after a power cut](conflict-copies.md#after-a-power-cut).",
@@ -294,10 +300,10 @@ conditions! {
          eligible again 30 s after the failure.";
     TakeoverObstacle: Warning, Prompt,
         "the application may be unable to run on one of the nodes",
-        "A node lacks a unit or program, has other IDs for the owners of the data, or has failed \
-         to start the application the last time. \
+        "A [precondition](takeover-checks.md) of a takeover or of continuing alone is not met, or \
+         a node has failed to start the application the last time. \
          A failover is [still attempted](applications.md#obstacles-to-a-takeover).",
-        "Correct the installation on {node}.";
+        "Correct that on {node}.";
     NodeSuspect: Warning, Prompt,
         "a serving node may have a fault",
         "A disk, the engine or the client network of the primary is [not \

@@ -30,6 +30,8 @@ pub enum Monitor {
     Space,
     /// The module's `audit` script.
     Audit,
+    /// The probes of what a takeover needs.
+    Takeover,
 }
 
 impl Monitor {
@@ -53,6 +55,9 @@ impl Monitor {
             )),
             Monitor::Space => unknown(format!(
                 "The free space of {module} on {node} has not been measured recently."
+            )),
+            Monitor::Takeover => unknown(format!(
+                "The probes of what {module} needs for a failover have not completed on {node}."
             )),
             Monitor::Audit => unknown(format!(
                 "The audit of {module} has no current result on {node}."

@@ -4,8 +4,13 @@
 
 use super::{Condition, ConditionCode};
 use cluster_config::accounts::describe_ids;
+use cluster_config::ports::Port;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::SystemTime;
+
+/// The number of days without a run on the secondary after which the status suggests a switchover.
+const UNTESTED_AFTER_DAYS: u64 = 90;
 
 /// The facts about one node that affect its ability to run an application.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,6 +22,9 @@ pub struct Installation {
     pub missing: Vec<String>,
     /// The node's last start of the application, if that has failed.
     pub failed_start: Option<FailedStart>,
+    /// On a primary, the ports of the application. The peer needs the same ones.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub ports: BTreeSet<Port>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,9 +49,25 @@ pub struct TakeoverRecord {
     pub local: Installation,
     /// The peer's latest report.
     pub peer: Installation,
+    /// The time at which this node was first a secondary without having run the application.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub untested_since: Option<String>,
 }
 
 impl TakeoverRecord {
+    /// Returns a note if the application has not run on `node`, the secondary, for a long time.
+    pub fn find_untested(&self, module: &str, node: &str, now: SystemTime) -> Option<Condition> {
+        let since = self.last_ran_at.as_ref().or(self.untested_since.as_ref())?;
+        let age = now
+            .duration_since(humantime::parse_rfc3339(since).ok()?)
+            .ok()?;
+        (age.as_secs() / 86_400 >= UNTESTED_AFTER_DAYS).then(|| {
+            let text =
+                format!("{module} has not run on {node} in the last {UNTESTED_AFTER_DAYS} days.");
+            Condition::new(ConditionCode::TakeoverUntested, module, node, text)
+        })
+    }
+
     pub fn is_empty(&self) -> bool {
         *self == TakeoverRecord::default()
     }
@@ -109,6 +133,25 @@ pub fn list_obstacles(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn secondary_is_untested_90_days_after_its_last_run_or_its_first_sync() {
+        let now = humantime::parse_rfc3339("2027-04-01T00:00:00Z").unwrap();
+        let (old, recent) = (Some("2027-01-01T00:00:00Z"), Some("2027-01-01T00:00:01Z"));
+        for (ran, synced, expected) in [
+            (old, None, true),
+            (None, old, true),
+            (recent, old, false),
+            (None, recent, false),
+        ] {
+            let record = TakeoverRecord {
+                last_ran_at: ran.map(String::from),
+                untested_since: synced.map(String::from),
+                ..TakeoverRecord::default()
+            };
+            assert_eq!(record.find_untested("db", "y", now).is_some(), expected);
+        }
+    }
 
     #[test]
     fn obstacles_follow_from_the_installations_of_both_nodes() {

@@ -8,3 +8,4 @@ pub(super) mod next_attempt;
 pub(super) mod parts;
 pub(super) mod registry;
 pub(super) mod standalone;
+pub(super) mod takeover_probe;

@@ -1,5 +1,4 @@
-//! Audits a mirror periodically: runs its `audit` script, samples the open files of its units, and
-//! examines whether the node has what the application needs.
+//! Audits a mirror periodically: runs its `audit` script, and samples the open files of its units.
 //!
 //! The application itself is examined only on the serving node. From the start of the application
 //! until the first such run, the result counts as unknown.
@@ -10,12 +9,11 @@ use crate::daemon::node::{LocalConfig, Node};
 use crate::module::audit::{self, AuditResult, DriftValues};
 use crate::module::process::CommandSpec;
 use crate::module::systemd::{Systemd, SystemdError};
-use crate::module::{CallContext, installation, limits};
+use crate::module::{CallContext, limits};
 use crate::protect::inspect::sample_unreplicated_directories;
 use cluster_api::health::store::Monitor;
-use cluster_api::health::takeover::Installation;
 use cluster_api::health::{Condition, ConditionCode};
-use cluster_config::{Launch, Module};
+use cluster_config::Module;
 use cluster_core::failover::ReasonCode;
 use crossbeam::channel::{RecvTimeoutError, Sender, bounded};
 use std::io;
@@ -31,8 +29,6 @@ const OPEN_FILES_ITEM: &str = "audit-open-files";
 /// The thread that repeats the audit of one module. Dropping this stops it.
 pub(crate) struct ModuleAudit {
     trigger: Sender<()>,
-    /// False if only the installation is examined, which has no effect on a serving node's status.
-    examines_application: bool,
     is_serving: bool,
 }
 
@@ -41,27 +37,20 @@ fn examines_application(module: &Module) -> bool {
 }
 
 impl ModuleAudit {
-    /// Starts the thread, which sends the drift values and the installation to `mailbox` whenever
-    /// they change. Returns `None` if the module has nothing to audit.
+    /// Starts the thread, which sends the drift values to `mailbox` whenever they change.
+    /// Returns `None` if the module has nothing to audit.
     pub fn start(
         node: &Arc<Node>,
         module: &Arc<Module>,
         mailbox: Sender<ModuleMessage>,
     ) -> io::Result<Option<ModuleAudit>> {
-        let examines_application = examines_application(module);
-        let has_program = module
-            .application
-            .as_ref()
-            .is_some_and(|application| matches!(application.launch, Launch::Run(_)));
-        if !examines_application && !has_program && module.owners.is_empty() {
-            // The record may be that of an earlier configuration.
-            let _ = mailbox.send(ModuleMessage::Installed(Installation::default()));
+        if !examines_application(module) {
             return Ok(None);
         }
         let (trigger, triggers) = bounded(1);
         let (node, module) = (Arc::downgrade(node), module.clone());
         let work = move || {
-            let (mut reported, mut installed, mut has_failed) = (DriftValues::new(), None, false);
+            let (mut reported, mut has_failed) = (DriftValues::new(), false);
             while let Some(node) = node.upgrade() {
                 let result = run_and_publish(&node, &module, Occasion::Periodic);
                 if let (Some(err), false) = (&result.error, has_failed) {
@@ -77,16 +66,7 @@ impl ModuleAudit {
                     let _ = mailbox.send(ModuleMessage::Drift(result.drift_values));
                 }
                 drop(node);
-                if let Some(found) =
-                    examine_installation(&module).filter(|found| installed.as_ref() != Some(found))
-                {
-                    let _ = mailbox.send(ModuleMessage::Installed(installed.insert(found).clone()));
-                }
-                let delay = match has_failed
-                    || installed
-                        .as_ref()
-                        .is_some_and(|installation| !installation.missing.is_empty())
-                {
+                let delay = match has_failed {
                     true => limits::AUDIT_RETRY_INTERVAL,
                     false => limits::AUDIT_INTERVAL,
                 };
@@ -100,7 +80,6 @@ impl ModuleAudit {
             .spawn(work)?;
         Ok(Some(ModuleAudit {
             trigger,
-            examines_application,
             is_serving: false,
         }))
     }
@@ -119,7 +98,7 @@ impl ModuleAudit {
         status: ModuleSnapshot,
         publish: impl FnOnce(ModuleSnapshot),
     ) {
-        let is_serving = status.runs_managed_application() && self.examines_application;
+        let is_serving = status.runs_managed_application();
         let was_serving = std::mem::replace(&mut self.is_serving, is_serving);
         // No status may show a running application without the result or the lack of one.
         if is_serving && !was_serving {
@@ -137,15 +116,6 @@ impl ModuleAudit {
             _ => {}
         }
     }
-}
-
-/// Returns `None` if systemd does not respond, in which case the previous result stays valid.
-fn examine_installation(module: &Module) -> Option<Installation> {
-    Some(Installation {
-        ids: installation::list_ids(module),
-        missing: installation::list_missing(module, module.units()).ok()?,
-        failed_start: None,
-    })
 }
 
 /// The reason for a run.

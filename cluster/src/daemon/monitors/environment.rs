@@ -11,7 +11,8 @@ use crate::daemon::node::Node;
 use cluster_api::health::store::Monitor;
 use cluster_api::health::{Condition, ConditionCode};
 use fsrepl::os::free_space::count_free_bytes;
-use rustix::fs::{StatVfsMountFlags, major, minor, statvfs};
+use rustix::fs::{Access, access, major, minor, statvfs};
+use rustix::io::Errno;
 use std::fs::{metadata, read_link, read_to_string};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -86,10 +87,12 @@ fn find_read_only_state(node: &str, state: &Path) -> Option<Condition> {
     })
 }
 
-/// Returns true if `dir` is known to be read-only. A trial write could block on a hung disk.
+/// Returns true if `dir` is read-only or immutable. A trial write could block on a hung disk.
 fn is_read_only(dir: &Path) -> bool {
-    statvfs(dir).is_ok_and(|found| found.f_flag.contains(StatVfsMountFlags::RDONLY))
-        || read_ext4_options(dir).is_some_and(|options| is_read_only_after_error(&options))
+    matches!(
+        access(dir, Access::WRITE_OK),
+        Err(Errno::ROFS | Errno::PERM)
+    ) || read_ext4_options(dir).is_some_and(|options| is_read_only_after_error(&options))
 }
 
 /// Returns the options of the file system of `dir`, one per line, or `None` if it is not ext4.

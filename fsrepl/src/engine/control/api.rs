@@ -118,6 +118,9 @@ pub enum Request {
     Grow(GrowRequest),
     /// Returns the [`FreeSpace`] on the disk of the selected directory.
     FreeSpace {},
+    /// Fails if the storage would keep a primary from continuing alone, or a secondary from being
+    /// promoted. Changes nothing, and returns [`Confirmed`].
+    CheckStorage {},
     /// Makes an in-sync secondary preserve its current state for a backup, and returns a
     /// [`FreezeResponse`]. The caller must hold the
     /// [`BackupLock`](crate::engine::backup_lock::BackupLock), and the view ends when that

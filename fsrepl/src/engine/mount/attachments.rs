@@ -17,7 +17,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 /// The directory with one record per device. No module name begins with a dot.
-const RECORDS: &str = "/dev/understudy/.attachments";
+pub(crate) const RECORDS: &str = "/dev/understudy/.attachments";
 
 /// The volume to which a device is attached.
 struct Record {

@@ -15,6 +15,7 @@ use crate::engine::control::responses::{
     clamp_watch_timeout, list_directory_states, list_status_by_directory, measure_free_space,
 };
 use crate::engine::options::{FenceEvent, select_directories};
+use crate::engine::preconditions::check_metadata;
 use crate::engine::volume::Volume;
 use crate::op::kind;
 use crate::parallel::map_in_parallel;
@@ -112,6 +113,12 @@ pub(crate) fn handle_primary_request(
         }
         Request::Sync {} => encode_response(flush_all_writes(shared)?),
         Request::Grow(request) => encode_response(select_volume(shared, &selected)?.grow(request)?),
+        Request::CheckStorage {} => {
+            for directory in directories() {
+                check_metadata(&directory.options.path, &directory.meta_dir)?;
+            }
+            encode_response(DONE)
+        }
         Request::FreeSpace {} => encode_response(measure_free_space(
             &shared.directories[selected[0]].meta_dir,
         )?),

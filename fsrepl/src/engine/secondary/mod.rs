@@ -308,6 +308,15 @@ fn handle_request(
                 )
             })?,
         }),
+        Request::CheckStorage {} => {
+            for &index in &selected {
+                super::preconditions::check_reopening(
+                    &options.directories[index],
+                    &options.dirs.state,
+                )?;
+            }
+            encode_response(DONE)
+        }
         Request::FreeSpace {} => encode_response(responses::measure_free_space(
             &secondary.directories[selected[0]].meta_dir,
         )?),

@@ -32,6 +32,15 @@ pub(super) fn find_missing_package(filesystem: Filesystem) -> Option<&'static st
         .then_some(package)
 }
 
+/// Checks that the tools which a mount of `filesystem` needs can be run.
+pub(super) fn check_mount_tools(filesystem: Filesystem) -> io::Result<()> {
+    let checker = (filesystem == Filesystem::Ext4).then_some("e2fsck");
+    checker.into_iter().chain(["mount"]).try_for_each(|name| {
+        run_command(build_command(name)?.arg("-V"))
+            .map_err(|err| io::Error::other(format!("cannot run {name}: {err}")))
+    })
+}
+
 fn find_tool(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&path)

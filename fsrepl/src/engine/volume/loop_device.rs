@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 pub(super) const CONTROL_DEVICE: &str = "/dev/loop-control";
+pub(super) const CONTROL_MINOR: u32 = 237;
 /// The indexes for volumes. They are far above those that `losetup` assigns, and valid with any
 /// `max_part` parameter of the driver.
 const INDEXES: Range<u32> = 1024..4096;

@@ -24,6 +24,7 @@ use super::mount::private::PrivateTree;
 use super::mount::volume_users::find_users;
 use super::mount::{read_metadata_of_volume_source, replication_failure};
 use super::options::{EngineResult, MountOptions};
+use super::preconditions::build_write_failure;
 use super::records::registry::Registry;
 use super::stop::{StopReason, StopSignal};
 use crate::io::activity::{LOCAL_FLUSHES, REQUESTS};
@@ -32,7 +33,9 @@ use crate::limits::{
     VOLUME_REQUEST_TIMEOUT, VOLUME_STALL_TIMEOUT, VOLUME_WAIT_INTERVAL,
 };
 use crate::objects::image::stat_image;
+use crate::os::access::{check_creatable, check_misc_device};
 use crate::os::block_device::{WriteProgress, count_completed_requests};
+use crate::os::resolved_dir::ResolvedDir;
 use client::HelperClient;
 use fsrepl_types::report::{EngineEvent, Failure, FailureKind, Reporter};
 use fsrepl_types::volume::{IMAGE_FILE, VolumeOptions, device_path};
@@ -54,6 +57,41 @@ pub fn find_missing_prerequisite(volume: &VolumeOptions) -> Option<String> {
     }
     let package = filesystem::find_missing_package(volume.filesystem?)?;
     Some(format!("the package {package}"))
+}
+
+/// Checks what this node needs to attach and mount the volume `name`. Changes nothing.
+pub fn check_activation(module: &str, name: &str, volume: &VolumeOptions) -> EngineResult {
+    let failure = |reason: String, hint: &str| {
+        Failure::new(
+            FailureKind::Failed,
+            format!("cannot use volume {name}"),
+            reason,
+            hint,
+        )
+    };
+    let control = loop_device::CONTROL_DEVICE;
+    check_misc_device(control, loop_device::CONTROL_MINOR)
+        .map_err(|err| failure(format!("{control}: {err}"), "run `modprobe loop`"))?;
+    let (node, records) = (
+        device_path(module, name),
+        super::mount::attachments::RECORDS,
+    );
+    for dir in node.parent().into_iter().chain([Path::new(records)]) {
+        check_creatable(dir).map_err(|err| build_write_failure(dir, &err))?;
+    }
+    let (Some(kind), Some(mount)) = (volume.filesystem, &volume.mount) else {
+        return Ok(());
+    };
+    filesystem::check_mount_tools(kind)
+        .map_err(|err| failure(err.to_string(), "install that program"))?;
+    let usable = match mount.is_dir() {
+        true => ResolvedDir::resolve(mount).map(drop),
+        false => check_creatable(mount),
+    };
+    usable.map_err(|err| {
+        let reason = format!("its mount point {} is unusable: {err}", mount.display());
+        failure(reason, "create a directory at that path")
+    })
 }
 
 /// One volume of a primary.

@@ -209,10 +209,7 @@ impl Mirror {
             self.arbitration.fence_peer(&self.ctx, &self.controller)?;
         }
         let missing = self.ctx.module.replicate.iter().find_map(|replicate| {
-            let missing = replicate
-                .require
-                .iter()
-                .find(|path| !replicate.directory.join(path).exists())?;
+            let missing = replicate.find_missing_required_path()?;
             Some(EngineStartError::RequiredPathMissing {
                 path: missing.clone(),
                 directory: replicate.directory.clone(),

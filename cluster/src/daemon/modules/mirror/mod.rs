@@ -173,7 +173,7 @@ impl Mirror {
             protection: WriteProtection::new(desired().guard),
             mount_problems: MountProblems::default(),
             verification: Verification::new(desired().verify_record),
-            takeover: Takeover::new(desired().takeover_record),
+            takeover: Takeover::start(&ctx, desired().takeover_record)?,
             ctx,
         })
     }

@@ -3,9 +3,12 @@
 
 use super::context::ModuleContext;
 use crate::daemon::mailbox::{ModuleSnapshot, format_rfc3339};
+use crate::daemon::modules::takeover_probe;
 use cluster_api::health::takeover::{FailedStart, Installation, TakeoverRecord, list_obstacles};
 use cluster_core::controller::Controller;
-use cluster_core::failover::{FailedComponent, Phase, ReasonCode, Step};
+use cluster_core::failover::{FailedComponent, Phase, ReasonCode, State, Step};
+use crossbeam::channel::Sender;
+use std::io;
 use std::time::{Duration, Instant, SystemTime};
 
 /// The interval at which a running application is recorded. It limits the error after a power cut.
@@ -15,14 +18,19 @@ pub(super) struct Takeover {
     record: TakeoverRecord,
     /// While the application is running, the time at which that was last recorded.
     recorded_at: Option<Instant>,
+    /// Begins a round of the probes.
+    probe_trigger: Sender<()>,
 }
 
 impl Takeover {
-    pub fn new(record: TakeoverRecord) -> Takeover {
-        Takeover {
+    /// Starts the probes, which run until the result is dropped.
+    pub fn start(ctx: &ModuleContext, record: TakeoverRecord) -> io::Result<Takeover> {
+        let mailbox = ctx.mailbox.clone();
+        Ok(Takeover {
             record,
             recorded_at: None,
-        }
+            probe_trigger: takeover_probe::spawn(&ctx.node, &ctx.module, ctx.peer, mailbox)?,
+        })
     }
 
     pub fn set_installation(&mut self, installation: Installation) {
@@ -66,9 +74,10 @@ impl Takeover {
         }
     }
 
-    /// Forgets a failed start, because an operator has removed its cause.
+    /// Forgets a failed start and repeats the probes, because an operator has made a repair.
     pub fn forget_failed_start(&mut self) {
         self.record.local.failed_start = None;
+        let _ = self.probe_trigger.try_send(());
     }
 
     pub fn add_to_status(&mut self, ctx: &ModuleContext, status: &mut ModuleSnapshot) {
@@ -80,6 +89,14 @@ impl Takeover {
         if is_due {
             self.record.last_ran_at = Some(format_rfc3339(SystemTime::now()));
             self.recorded_at = is_running.then(Instant::now);
+        }
+        if status.state == State::Second && module.application.is_some() {
+            let (record, now) = (&mut self.record, SystemTime::now());
+            if record.last_ran_at.is_none() && record.untested_since.is_none() {
+                record.untested_since = Some(format_rfc3339(now));
+            }
+            let note = record.find_untested(&module.name, ctx.node.name(), now);
+            status.conditions.extend(note);
         }
         if let Some(remote) = ctx.status_store.remote_status(ctx.peer)
             && let Some(reported) = remote

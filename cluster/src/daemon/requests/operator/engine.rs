@@ -49,6 +49,7 @@ pub fn forward_to_engine(
         | Request::Fence {}
         | Request::Retire {}
         | Request::Health { .. }
+        | Request::CheckStorage {}
         | Request::ProbeSecondary { .. }
         | Request::Quiesce {}
         | Request::ConnectNow {}

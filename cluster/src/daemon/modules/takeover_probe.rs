@@ -1,0 +1,350 @@
+//! Probes what a mirror's secondary needs to take over, and its primary to continue alone
+//! (ADR 142). The probes change nothing, and their results affect only the status.
+//!
+//! `docs/takeover-checks.md` lists every precondition. Extend it together with this file.
+
+use super::parts::build_check_context;
+use crate::daemon::mailbox::ModuleMessage;
+use crate::daemon::monitors::environment::runs_different_binary;
+use crate::daemon::node::Node;
+use crate::engine::load_key_ring;
+use crate::module::preconditions::{self, build_obstacle};
+use crate::module::process::CommandSpec;
+use crate::module::stale::Inspector;
+use crate::module::unit_guard::uses_default_system_directories;
+use crate::module::{installation, limits};
+use cluster_api::health::store::Monitor;
+use cluster_api::health::takeover::Installation;
+use cluster_api::health::{Condition, ConditionCode};
+use cluster_config::ports::Port;
+use cluster_config::{Module, Quorum};
+use cluster_core::NodeId;
+use cluster_core::failover::{Readiness, State};
+use crossbeam::channel::{RecvTimeoutError, Sender, bounded};
+use fsrepl::engine::control::api::{Confirmed, Request};
+use fsrepl::engine::control::call_engine;
+use fsrepl::engine::preconditions::build_write_failure;
+use fsrepl::engine::{privilege, volume};
+use fsrepl::os::access::check_entries_writable;
+use fsrepl_types::report::Failure;
+use procfs::process::{LimitValue, Process};
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use std::{fs, io};
+use vip::host::Snapshot;
+
+/// The start of the items of the probes' conditions.
+pub(crate) const ITEM_PREFIX: &str = "probe-";
+/// An abandoned request would occupy one of the engine's connections, so the report expires
+/// instead. The wait ends when the engine exits.
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(86_400);
+
+/// Starts the thread that probes `module`, and that sends the installation to `mailbox` whenever it
+/// changes. A message to the result begins a round, and dropping the result stops the thread.
+pub(super) fn spawn(
+    node: &Arc<Node>,
+    module: &Arc<Module>,
+    peer: NodeId,
+    mailbox: Sender<ModuleMessage>,
+) -> io::Result<Sender<()>> {
+    let lifetime = Some(limits::TAKEOVER_PROBE_LIFETIME);
+    // The first round may hang too.
+    node.publish_conditions(Monitor::Takeover, &module.name, Vec::new(), lifetime);
+    let (trigger, triggers) = bounded(1);
+    let (node, module) = (Arc::downgrade(node), module.clone());
+    let work = move || {
+        // A fault here must not affect failover (ADR 91).
+        fsrepl::panics::make_thread_panics_nonfatal();
+        let (mut installed, mut suspected) = (None::<Installation>, Vec::new());
+        let mut ports = ObservedPorts::default();
+        while let Some(node) = node.upgrade() {
+            let role = read_role(&node, &module);
+            ports.update(&node, &module, role);
+            if let Some(found) = examine_installation(&module, &ports.ports)
+                && installed.as_ref() != Some(&found)
+            {
+                let _ = mailbox.send(ModuleMessage::Installed(installed.insert(found).clone()));
+            }
+            let is_installed = installed
+                .as_ref()
+                .is_none_or(|found| found.missing.is_empty());
+            let mut found = role.map_or_else(Vec::new, |role| {
+                list_obstacles(&node, &module, peer, role, is_installed)
+            });
+            // A probe can race with a change of the role or of a file, so it must fail twice.
+            let identify = |condition: &Condition| (role, condition.id());
+            let earlier = std::mem::replace(&mut suspected, found.iter().map(identify).collect());
+            found.retain(|condition| earlier.contains(&identify(condition)));
+            node.publish_conditions(Monitor::Takeover, &module.name, found, lifetime);
+            drop(node);
+            let delay = match suspected.is_empty() && is_installed {
+                true => limits::TAKEOVER_PROBE_INTERVAL,
+                false => limits::TAKEOVER_PROBE_RETRY_INTERVAL,
+            };
+            if triggers.recv_timeout(delay) == Err(RecvTimeoutError::Disconnected) {
+                return;
+            }
+        }
+    };
+    let thread = std::thread::Builder::new().name("takeover-probe".into());
+    thread.spawn(work).map(|_| trigger)
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Role {
+    is_primary: bool,
+    engine_pid: u32,
+}
+
+/// Returns `None` unless the node is a healthy primary or in-sync secondary. In any other state,
+/// the status promises nothing, and already names the reason.
+fn read_role(node: &Node, module: &Module) -> Option<Role> {
+    let status = node.status_store.local_module_status(&module.name)?;
+    let is_secondary = status.state == State::Second && status.readiness == Readiness::Ready;
+    let role = Role {
+        is_primary: status.serves,
+        engine_pid: status.engine_pid?,
+    };
+    ((status.serves || is_secondary) && status.health.is_healthy()).then_some(role)
+}
+
+/// Returns `None` if systemd does not respond, which a secondary's other probes report.
+fn examine_installation(module: &Module, ports: &BTreeSet<Port>) -> Option<Installation> {
+    Some(Installation {
+        ids: installation::list_ids(module),
+        missing: installation::list_missing(module, module.units()).ok()?,
+        failed_start: None,
+        ports: ports.clone(),
+    })
+}
+
+/// The ports of the application while this node is the primary.
+#[derive(Default)]
+struct ObservedPorts {
+    ports: BTreeSet<Port>,
+    rounds: u64,
+}
+
+impl ObservedPorts {
+    /// Reading all sockets is expensive on a busy server, so it is rare after the first rounds.
+    fn update(&mut self, node: &Node, module: &Module, role: Option<Role>) {
+        if role.is_none_or(|role| !role.is_primary) || module.application.is_none() {
+            *self = ObservedPorts::default();
+            return;
+        }
+        let (first, every) = limits::PORT_OBSERVATION_ROUNDS;
+        if self.rounds < first || self.rounds.is_multiple_of(every) {
+            let name = format!("{}.app.json", module.name);
+            let record = node.config.paths.run.join(name);
+            self.ports = preconditions::list_application_ports(module, &record);
+        }
+        self.rounds += 1;
+    }
+}
+
+fn read_ports_of_peer(node: &Node, module: &Module, peer: NodeId) -> Option<BTreeSet<Port>> {
+    let remote = node.status_store.remote_status(peer)?;
+    let installation = remote
+        .modules
+        .get(&module.name)?
+        .snapshot
+        .installation
+        .as_ref()?;
+    Some(
+        installation
+            .ports
+            .iter()
+            .copied()
+            .take(limits::MAX_PROBED_PORTS)
+            .collect(),
+    )
+}
+
+/// Runs the probes of `role`. An application that is not installed has its own condition.
+fn list_obstacles(
+    node: &Arc<Node>,
+    module: &Arc<Module>,
+    peer: NodeId,
+    role: Role,
+    is_installed: bool,
+) -> Vec<Condition> {
+    let (name, paths) = (&module.name, &node.config.paths);
+    let limits = check_limits("the daemon", std::process::id())
+        .and_then(|()| check_limits("the engine", role.engine_pid));
+    let mut results = vec![
+        ("limits", limits),
+        ("records", check_records(node, name, role)),
+    ];
+    if !role.is_primary {
+        let context = build_check_context(node, module);
+        let ports = read_ports_of_peer(node, module, peer).unwrap_or_default();
+        let ports = preconditions::check_ports(module, ports);
+        // An instance may be the holder of the port, or belong to a primary on the same machine.
+        let reports_instances = ports.is_ok()
+            && uses_default_system_directories(&node.config.dir, &paths.state, &paths.run);
+        results.extend([
+            ("engine", check_engine_start(node)),
+            ("storage", check_storage(module)),
+            ("addresses", check_addresses(node, module)),
+            ("ports", ports),
+        ]);
+        if is_installed {
+            let shipped = context.environment.template_dir.as_deref();
+            results.push(("programs", preconditions::check_programs(module, shipped)));
+        }
+        if let Some(application) = module.application.clone().filter(|_| is_installed) {
+            let checks = module.checks.clone();
+            let inspector = Inspector {
+                application,
+                checks,
+                context,
+            };
+            let result = preconditions::check_application(module, &inspector, reports_instances);
+            results.push(("application", result));
+        }
+    }
+    let node = node.name();
+    let subject = match role.is_primary {
+        true => format!("{node} may be unable to continue {name} alone"),
+        false => format!("{node} may be unable to take over {name}"),
+    };
+    let describe = |(item, result): (&str, Result<(), Failure>)| {
+        let failure = result.err()?;
+        let text = format!("{subject}: {}.", failure.without_hint());
+        let condition = Condition::new(ConditionCode::TakeoverObstacle, name, node, text)
+            .with_item(format!("{ITEM_PREFIX}{item}"));
+        Some(match failure.hint.as_str() {
+            "" => condition,
+            hint => condition.with_next_step(format!("On {node}: {hint}.")),
+        })
+    };
+    results.into_iter().filter_map(describe).collect()
+}
+
+/// Checks that process `pid` can open more files, and start more threads and processes.
+fn check_limits(process_name: &str, pid: u32) -> Result<(), Failure> {
+    let failed = |err: procfs::ProcError| {
+        build_obstacle(format!("cannot read the limits of {process_name}"), err, "")
+    };
+    let check = |used: u64, limit: u64, what: &str, hint: &str| {
+        if used + limits::TAKEOVER_HEADROOM <= limit {
+            return Ok(());
+        }
+        let operation = format!("{process_name} has too few {what} left");
+        Err(build_obstacle(
+            operation,
+            format!("its limit is {limit}"),
+            hint,
+        ))
+    };
+    let process = Process::new(pid as i32).map_err(failed)?;
+    if let LimitValue::Value(limit) = process.limits().map_err(failed)?.max_open_files.soft_limit {
+        let used = process.fd_count().map_err(failed)? as u64;
+        let hint = "raise the limit on open files (LimitNOFILE=, or `prlimit --nofile`)";
+        check(used, limit, "file descriptors", hint)?;
+    }
+    for group in process.cgroups().map_err(failed)?.0 {
+        let root = Path::new("/sys/fs/cgroup").join(group.controllers.join(","));
+        for dir in root
+            .join(group.pathname.trim_start_matches('/'))
+            .ancestors()
+        {
+            // A group without a limit has no such file, or the value `max`.
+            let read = |file: &str| {
+                fs::read_to_string(dir.join(file))
+                    .ok()?
+                    .trim()
+                    .parse::<u64>()
+                    .ok()
+            };
+            if let Some((used, limit)) = read("pids.current").zip(read("pids.max")) {
+                let hint = format!("raise TasksMax=, or pids.max in {}", dir.display());
+                check(used, limit, "processes and threads", &hint)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Checks the run directory, and has the engine check the replica's metadata.
+fn check_records(node: &Node, module: &str, role: Role) -> Result<(), Failure> {
+    let run = &node.config.paths.run;
+    fs::File::open(run)
+        .and_then(|dir| check_entries_writable(dir, &format!("{module}.")))
+        .map_err(|err| build_write_failure(run, &err))?;
+    // Such an engine may not know the request, and is reported as an incomplete upgrade.
+    if runs_different_binary(role.engine_pid) {
+        return Ok(());
+    }
+    call_engine::<Confirmed>(run, module, &Request::CheckStorage {}, ENGINE_TIMEOUT).map(drop)
+}
+
+fn check_engine_start(node: &Node) -> Result<(), Failure> {
+    /// The last successful run of the program, which counts for all modules. This is a leaf lock.
+    static RAN_AT: parking_lot::Mutex<Option<Instant>> = parking_lot::Mutex::new(None);
+    privilege::check_prerequisites(true)?;
+    load_key_ring(&node.config.cluster.key_file)?;
+    if let Some(Quorum::Witness { key_file, .. }) = &node.config.cluster.quorum {
+        load_key_ring(key_file)?;
+    }
+    if RAN_AT
+        .lock()
+        .is_some_and(|at| at.elapsed() < limits::TAKEOVER_PROBE_RETRY_INTERVAL)
+    {
+        return Ok(());
+    }
+    let (program, timeout) = (&node.config.paths.program, limits::PROBE_SCRIPT_TIMEOUT);
+    let result = CommandSpec::new([program.as_os_str(), "--version".as_ref()])
+        .run(None, timeout)
+        .and_then(|run| run.require_success(&program.to_string_lossy(), timeout));
+    let reason = match result {
+        // An empty file runs as a shell script.
+        Ok(output) if output.is_empty() => format!("{} is damaged", program.display()),
+        Ok(_) => {
+            *RAN_AT.lock() = Some(Instant::now());
+            return Ok(());
+        }
+        Err(err) => err.to_string(),
+    };
+    let hint = "correct that, or install understudy again";
+    Err(build_obstacle("cannot start an engine", reason, hint))
+}
+
+fn check_storage(module: &Module) -> Result<(), Failure> {
+    for replicate in &module.replicate {
+        if let Some(path) = replicate.find_missing_required_path() {
+            return Err(build_obstacle(
+                format!("cannot use {}", replicate.directory.display()),
+                format!("the required path {} is missing", path.display()),
+                "check the directory, and `require` in module.toml",
+            ));
+        }
+        if let Some(options) = &replicate.volume {
+            volume::check_activation(&module.name, &replicate.name, options)?;
+        }
+    }
+    Ok(())
+}
+
+/// Selects the interface of each virtual IP, as the address manager would.
+fn check_addresses(node: &Node, module: &Module) -> Result<(), Failure> {
+    let modules = node.modules.list();
+    let all = modules.iter().flat_map(|handle| &handle.module.virtual_ips);
+    let ignored = Vec::from_iter(all.map(|ip| ip.address));
+    for ip in module.virtual_ips.iter().filter(|ip| ip.script.is_none()) {
+        let failed = |reason: String| {
+            let operation = format!("cannot add the virtual IP {}", ip.address);
+            build_obstacle(operation, reason, "correct the network configuration")
+        };
+        let snapshot = Snapshot::read().map_err(|err| failed(err.to_string()))?;
+        let interface = snapshot.select_interface(ip.address, ip.interface.as_deref(), &ignored);
+        let name = &interface.map_err(|err| failed(err.to_string()))?.name;
+        let setting = format!("/proc/sys/net/ipv6/conf/{name}/disable_ipv6");
+        if ip.address.is_ipv6() && !fs::read(setting).is_ok_and(|value| value == b"0\n") {
+            return Err(failed(format!("IPv6 is disabled on {name}")));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,248 @@
+//! Tests what the start of an application needs, without starting it (ADR 142).
+
+use super::application::StartRecord;
+use super::stale::{Findings, Inspector};
+use super::systemd::{Systemd, SystemdError};
+use super::unit_properties::Unit;
+use super::units::list_units_and_members;
+use super::{audit, limits};
+use cluster_api::quote::quote_output;
+use cluster_config::accounts::{Account, AccountKind};
+use cluster_config::check::find_launch_problem;
+use cluster_config::lookup::may_exist;
+use cluster_config::ports::{self, Port, Protocol};
+use cluster_config::{CheckKind, FailurePolicy, Launch, Module};
+use fsrepl::os::process::{ProcessStat, all_processes};
+use fsrepl_types::report::{Failure, FailureKind};
+use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::fs;
+use std::path::Path;
+
+const UNIT_PROPERTIES: &str = "Id,LoadState,User,Group,DynamicUser,WorkingDirectory,RootDirectory,\
+                               RootImage,StateDirectory,EnvironmentFiles,ExecStartPre,ExecStart,\
+                               ExecStartPost,Requires,BindsTo,BindPaths,BindReadOnlyPaths";
+/// The directories in which the start of a unit may create what the unit needs.
+const GENERATED_DIRECTORIES: [&str; 5] = ["/run", "/tmp", "/var/cache", "/var/log", "/var/run"];
+
+/// Describes a precondition that is not met.
+pub fn build_obstacle(operation: impl Into<String>, reason: impl Display, hint: &str) -> Failure {
+    Failure::new(FailureKind::Failed, operation, reason.to_string(), hint)
+}
+
+/// Returns true if `path` moves with the data, so that a secondary may be unable to see it.
+fn is_replicated(module: &Module, path: &Path) -> bool {
+    let directories = module.application_directories();
+    directories.iter().any(|dir| path.starts_with(dir))
+}
+
+fn check_program(module: &Module, program: &Path) -> Result<(), Failure> {
+    if is_replicated(module, program) {
+        return Ok(());
+    }
+    find_launch_problem(program).map_or(Ok(()), |problem| {
+        let operation = format!("cannot run {}", program.display());
+        let hint = "install or repair that program";
+        Err(build_obstacle(operation, format!("it {problem}"), hint))
+    })
+}
+
+/// Checks the programs and scripts that `module` names. Those of its template are in `shipped`.
+pub fn check_programs(module: &Module, shipped: Option<&Path>) -> Result<(), Failure> {
+    let check_exists = |path: &Path, hint: &str| {
+        fs::metadata(path)
+            .map(drop)
+            .map_err(|err| build_obstacle(format!("cannot use {}", path.display()), err, hint))
+    };
+    check_exists(&module.dir, "copy that directory from the other node")?;
+    let mut scripts = Vec::from_iter(module.checks.iter().filter_map(|check| match &check.kind {
+        CheckKind::Script { script } => Some(script),
+        _ => None,
+    }));
+    let address_scripts = module.virtual_ips.iter().flat_map(|ip| &ip.script);
+    scripts.extend(address_scripts.map(|script| &script.file));
+    if let Some(application) = &module.application {
+        match &application.launch {
+            Launch::Scripts { start, stop, .. } => scripts.extend([start, stop]),
+            Launch::Run(command) => {
+                if let Some(program) = command.first() {
+                    check_program(module, Path::new(program))?;
+                }
+            }
+            Launch::Units(_) => {}
+        }
+        if let Some(systemd) = Systemd::detect() {
+            check_program(module, &systemd.systemd_run)?;
+        }
+    }
+    scripts.into_iter().try_for_each(|script| {
+        let own = module.dir.join(script);
+        match shipped.zip(script.file_name()) {
+            Some((dir, name)) if !may_exist(&own) => check_exists(
+                &dir.join(name),
+                "restore the script; a restart of the daemon restores those of a template",
+            ),
+            _ => check_program(module, &own),
+        }
+    })
+}
+
+/// Makes the inspection that precedes each start, and checks the units that it finds. A running
+/// instance counts only with `reports_instances`.
+pub fn check_application(
+    module: &Module,
+    inspector: &Inspector,
+    reports_instances: bool,
+) -> Result<(), Failure> {
+    let operation = "cannot start the application";
+    let quote = |text: String| {
+        let reason = quote_output(&audit::sanitize(&text));
+        build_obstacle(operation, reason, "repair the application's installation")
+    };
+    let found = inspector
+        .find_application_units_and_processes()
+        .map_err(|err| quote(err.to_string()))?;
+    if let Some(obstacle) = found.obstacle {
+        return Err(quote(obstacle));
+    }
+    if reports_instances && found.is_running() {
+        let reason = format!("it is already running outside understudy ({found})");
+        return Err(build_obstacle(operation, reason, "stop it"));
+    }
+    let Some(systemd) = &inspector.context.systemd else {
+        return Ok(());
+    };
+    let (units, dependencies) =
+        query_required_units(systemd, &found).map_err(|err| quote(err.to_string()))?;
+    for unit in units.iter().chain(&dependencies) {
+        let state = unit.get_property("LoadState");
+        if state != "loaded" {
+            let reason = format!("it needs {}, whose state is {state}", unit.name());
+            let hint = "install, unmask or correct that unit";
+            return Err(build_obstacle(operation, reason, hint));
+        }
+    }
+    units.iter().try_for_each(|unit| check_unit(module, unit))
+}
+
+/// Returns the units that a start waits for, and those that they require.
+fn query_required_units(
+    systemd: &Systemd,
+    found: &Findings,
+) -> Result<(Vec<Unit>, Vec<Unit>), SystemdError> {
+    let units = systemd.query_properties(&found.units.list_required_names(), UNIT_PROPERTIES)?;
+    let mut names = BTreeSet::new();
+    for unit in &units {
+        names.extend(unit.list_related_units(&["Requires", "BindsTo"]));
+    }
+    let names = Vec::from_iter(names.iter().map(String::as_str));
+    Ok((units, systemd.query_properties(&names, "Id,LoadState")?))
+}
+
+fn check_unit(module: &Module, unit: &Unit) -> Result<(), Failure> {
+    // Such a unit sees other files than this process.
+    let views = [
+        "RootDirectory",
+        "RootImage",
+        "BindPaths",
+        "BindReadOnlyPaths",
+    ];
+    if views.iter().any(|view| !unit.get_property(view).is_empty()) {
+        return Ok(());
+    }
+    let report_missing = |what: String| {
+        let (operation, reason) = (
+            format!("cannot start {}", unit.name()),
+            what + " is missing",
+        );
+        Err(build_obstacle(
+            operation,
+            reason,
+            "create it as on the other node",
+        ))
+    };
+    for (kind, property) in [(AccountKind::User, "User"), (AccountKind::Group, "Group")] {
+        if let Some(account) = Account::new(kind, unit.get_property(property))
+            && unit.get_property("DynamicUser") != "yes"
+            && account.name.parse::<u32>().is_err()
+            && account.find_id().is_none()
+        {
+            return report_missing(account.to_string());
+        }
+    }
+    let mut generated = [unit.state_directories(), module.application_directories()].concat();
+    generated.extend(GENERATED_DIRECTORIES.map(std::path::PathBuf::from));
+    let must_exist =
+        |path: &&Path| path.is_absolute() && generated.iter().all(|dir| !path.starts_with(dir));
+    for path in unit.list_required_paths().filter(must_exist) {
+        if !path.exists() {
+            return report_missing(path.display().to_string());
+        }
+    }
+    unit.list_required_programs()
+        .filter(must_exist)
+        .try_for_each(|program| check_program(module, program))
+}
+
+/// Returns the ports of the running application. `record` is the path of its [`StartRecord`].
+pub fn list_application_ports(module: &Module, record: &Path) -> BTreeSet<Port> {
+    let leader = StartRecord::read(record)
+        .ok()
+        .flatten()
+        .and_then(|record| record.leader);
+    let units = Systemd::detect().map_or_else(Vec::new, |systemd| {
+        list_units_and_members(&systemd, module.units())
+    });
+    let is_in_unit = |pid: u32| {
+        fs::read_to_string(format!("/proc/{pid}/cgroup")).is_ok_and(|groups| {
+            let mut names = groups.split(['/', '\n']);
+            names.any(|name| units.iter().any(|unit| unit == name))
+        })
+    };
+    let is_member = |process: &ProcessStat| {
+        leader.is_some_and(|leader| leader.pid == process.session)
+            || !units.is_empty() && is_in_unit(process.pid)
+    };
+    let ports = ports::list_exclusive_ports(&Vec::from_iter(all_processes().filter(is_member)));
+    ports.into_iter().take(limits::MAX_PROBED_PORTS).collect()
+}
+
+/// Checks that no process holds the ports that the application has on the primary (`observed`), or
+/// those that the module's checks attribute to it.
+pub fn check_ports(module: &Module, mut observed: BTreeSet<Port>) -> Result<(), Failure> {
+    for check in module
+        .checks
+        .iter()
+        .filter(|_| module.application.is_some())
+    {
+        let CheckKind::Tcp { addresses } = &check.kind else {
+            continue;
+        };
+        // Any other check may observe a service that runs on both nodes.
+        let restarts = check.on_failure == FailurePolicy::Restart;
+        for &address in addresses {
+            let is_virtual = module
+                .virtual_ips
+                .iter()
+                .any(|ip| ip.address == address.ip());
+            if is_virtual && (restarts || module.template.is_some())
+                || restarts && address.ip().is_loopback()
+            {
+                observed.insert((Protocol::Tcp, address));
+            }
+        }
+    }
+    for (protocol, address) in observed {
+        if let Some(holder) = ports::find_holder(address, protocol) {
+            return Err(build_obstacle(
+                format!(
+                    "the application cannot use {protocol} port {}",
+                    address.port()
+                ),
+                format!("{holder} listens on it"),
+                "stop that process, or give it another port",
+            ));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,40 @@
+//! Faults that a running pair does not notice, but that would fail a takeover, are reported.
+
+use crate::SCENARIO_TIMEOUT;
+use crate::backup::{run, wait_until};
+use crate::conditions::wait_until_ok;
+use tests::cluster::{PORT, Setup, Site};
+use tests::lab::{helper_binary, run_scenario};
+
+#[test]
+fn obstacles_are_named_on_both_nodes_until_they_are_removed() {
+    run_scenario("c-obstacles", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, Setup::default());
+        wait_until_ok(&site);
+        let [primary, secondary] = &site.nodes;
+        let (hand, host) = (helper_binary(), secondary.host.dir.display());
+        let faults = format!(
+            "mount --bind /dev/null /dev/fuse
+            for record in {host}/state/replicas/*.json; do mount --bind /dev/null $record; done
+            mkdir other; {} till 0.0.0.0:{PORT} other > /dev/null 2>&1 &
+            echo $! > listener",
+            hand.display()
+        );
+        run(secondary, &faults);
+        // No check names the port, so the secondary has to learn it from the primary.
+        for cause in ["/dev/fuse", "replica record", &format!("TCP port {PORT}")] {
+            for node in &site.nodes {
+                let pattern = format!("b may be unable to take over.*{cause}");
+                wait_until(
+                    node,
+                    &format!("understudy status --json | grep '{pattern}'"),
+                );
+            }
+        }
+        let plan = run(primary, "understudy swap ledger --dry-run");
+        assert!(!plan.contains("may not work"), "{plan}");
+        let repair = format!("umount /dev/fuse {host}/state/replicas/*.json; kill $(cat listener)");
+        run(secondary, &repair);
+        wait_until_ok(&site);
+    });
+}
