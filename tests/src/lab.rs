@@ -172,7 +172,8 @@ fn scratch_root() -> PathBuf {
     }
     match rustix::process::geteuid().as_raw() {
         0 => "/var/tmp/understudy-tests".into(),
-        uid => format!("/var/tmp/understudy-tests-{uid}").into(),
+        // Some container images allow only root to write to /var/tmp.
+        uid => std::env::temp_dir().join(format!("understudy-tests-{uid}")),
     }
 }
 
