@@ -7,12 +7,11 @@
 mod inherited;
 mod running;
 
-pub(crate) use fsrepl::os::process::{ProcessIdentity, all_processes, signal_process};
 pub use inherited::reap_inherited_children;
 pub use running::{RUNNING_COMMANDS, RunningCommands};
 
 use super::limits;
-use fsrepl::os::process::{kill_process_tree, open_pidfd};
+use fsrepl::os::process::{ProcessIdentity, kill_process_tree, open_pidfd};
 use fsrepl::os::sys::{detach_child_and_reset_inherited_state, gate_child_before_exec};
 use running::Registration;
 use rustix::event::{PollFd, PollFlags, poll};
@@ -492,7 +491,7 @@ pub fn summarize_output(text: &str, max_bytes: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fsrepl::os::process::{ProcessStat, list_session_members};
+    use fsrepl::os::process::{ProcessStat, list_session_members, signal_process};
     use rustix::process::Signal;
 
     fn shell_command(script: &str) -> CommandSpec {

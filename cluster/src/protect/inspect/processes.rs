@@ -1,8 +1,8 @@
 //! Observes the processes of units: their open files, their writes and their ports.
 
-use crate::module::process::all_processes;
 use crate::module::unit_properties::Unit;
 use crate::protect::facts::{Port, Reach};
+use fsrepl::os::process::all_processes;
 use nix::sys::fanotify::{EventFFlags, Fanotify, InitFlags, MarkFlags, MaskFlags};
 use procfs::net::{TcpNetEntries, TcpState};
 use procfs::process::{FDPermissions, FDTarget, Process};

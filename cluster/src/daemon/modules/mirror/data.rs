@@ -12,7 +12,6 @@ use super::{
 use crate::daemon::node::LocalConfig;
 use crate::daemon::status_store::StatusStore;
 use crate::engine::{self, Engine};
-use crate::module::process::{ProcessIdentity, signal_process};
 use cluster_config::Module;
 use cluster_core::controller::{Input, Session, Stored};
 use cluster_core::failover::ReasonCode;
@@ -25,6 +24,7 @@ use fsrepl::engine::mount::holders::{Holder, find_processes_using_device};
 use fsrepl::engine::mount::mountinfo::{canonicalize_mount_point, fuse_device_mounted_on};
 use fsrepl::engine::offline::OfflineReplica;
 use fsrepl::engine::options::DirectoryOptions;
+use fsrepl::os::process::{ProcessIdentity, signal_process};
 use fsrepl::os::resolved_dir::ResolvedDir;
 use fsrepl::preserve::snapshot::RollbackReport;
 use fsrepl_types::identity::{Identity, IdentityChange, LeaseHolder, MemberState};

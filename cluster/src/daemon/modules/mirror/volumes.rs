@@ -1,12 +1,12 @@
 //! The daemon's part in block volumes: it creates their default directories and stops their users.
 //! The engine attaches and mounts them (ADR 81).
 
-use crate::module::process::{ProcessIdentity, signal_process};
 use cluster_config::{Module, ReplicateConfig};
 use fsrepl::engine::mount::holders::Holder;
 use fsrepl::engine::mount::volume_users::find_users;
 use fsrepl::engine::mount::{self, attachments, volume};
 use fsrepl::engine::options::DirectoryOptions;
+use fsrepl::os::process::{ProcessIdentity, signal_process};
 use fsrepl_types::volume::device_path;
 use rustix::process::Signal;
 use std::os::unix::fs::DirBuilderExt;
