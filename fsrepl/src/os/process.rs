@@ -17,6 +17,8 @@ use std::path::PathBuf;
 
 /// The number of ancestors of a process that are examined. Reused PIDs could produce a cycle.
 const MAX_ANCESTORS: usize = 4096;
+/// The flag of a thread that has begun to exit (field 9 of `/proc/PID/stat`).
+const PF_EXITING: u32 = 0x4;
 
 /// The identity of a process, unique within one boot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -96,7 +98,7 @@ impl ProcessStat {
 
     /// Returns the inodes of the process's sockets.
     pub fn list_sockets(&self) -> impl Iterator<Item = u64> {
-        let entries = fs::read_dir(format!("/proc/{}/fd", self.pid));
+        let entries = fs::read_dir(find_proc_dir(self.pid).join("fd"));
         entries.into_iter().flatten().flatten().filter_map(|fd| {
             let link: PathBuf = fs::read_link(fd.path()).ok()?;
             let inode = link.to_str()?.strip_prefix("socket:[")?;
@@ -104,9 +106,11 @@ impl ProcessStat {
         })
     }
 
-    /// Returns true if the process has exited and has not been reaped yet.
+    /// Returns true if the process has exited and has not been reaped yet. The state is that of the
+    /// main thread, which the others outlive after `pthread_exit`.
     pub fn has_exited(&self) -> bool {
         matches!(self.state, 'Z' | 'X' | 'x')
+            && (self.threads <= 1 || find_live_thread(self.pid).is_none())
     }
 
     /// Returns true if a signal has stopped the process. A stop for a tracer does not count,
@@ -116,19 +120,37 @@ impl ProcessStat {
     }
 }
 
-fn list_pids() -> impl Iterator<Item = u32> {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+/// Returns the directory in `/proc` that shows the files and namespaces of `pid`. It is that of
+/// another thread if the main thread has exited.
+pub(crate) fn find_proc_dir(pid: u32) -> PathBuf {
+    let to_dir = |id| PathBuf::from(format!("/proc/{id}"));
+    match fs::read_link(to_dir(pid).join("ns/mnt")) {
+        Ok(_) => to_dir(pid),
+        Err(_) => to_dir(find_live_thread(pid).unwrap_or(pid)),
+    }
+}
+
+/// Returns a thread of `pid` that is not ending. A killed one may stay blocked on a dead disk.
+fn find_live_thread(pid: u32) -> Option<u32> {
+    let is_live =
+        |stat: Stat| stat.flags & PF_EXITING == 0 && stat.signal & (1 << (libc::SIGKILL - 1)) == 0;
+    list_ids(format!("/proc/{pid}/task").into())
+        .find(|id| Stat::from_file(format!("/proc/{pid}/task/{id}/stat")).is_ok_and(is_live))
+}
+
+fn list_ids(dir: PathBuf) -> impl Iterator<Item = u32> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
 }
 
 /// Returns the IDs of all processes but this one.
 pub fn list_other_pids() -> impl Iterator<Item = u32> {
-    list_pids().filter(|pid| *pid != std::process::id())
+    list_ids("/proc".into()).filter(|pid| *pid != std::process::id())
 }
 
 /// Iterates over all existing processes.
 pub fn all_processes() -> impl Iterator<Item = ProcessStat> {
-    list_pids().filter_map(ProcessStat::read)
+    list_ids("/proc".into()).filter_map(ProcessStat::read)
 }
 
 /// Returns `pid`, followed by the IDs of its ancestors.

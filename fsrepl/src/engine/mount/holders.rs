@@ -7,7 +7,7 @@ use super::attachments::is_replica_mount;
 use super::mountinfo::{self, Mount, is_within};
 use crate::limits::{HOLDER_DESCRIPTORS, HOLDER_MAPPINGS, HOLDER_PATHS, MAX_LISTED_HOLDERS};
 use crate::os::block_device::format_device_of_file;
-use crate::os::process::{is_root_process, list_other_pids, read_real_uid};
+use crate::os::process::{find_proc_dir, is_root_process, list_other_pids, read_real_uid};
 use crate::os::resolved_dir::{canonicalize_or_original, is_movable_by_others};
 use crate::os::sys::fd_path;
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatVfsMountFlags, StatxFlags, fstatvfs, statx};
@@ -156,7 +156,7 @@ pub fn find_processes_by_access(
     let mut scan = Scan::new(dir);
     let program = scan.program.clone();
     let inspect = |pid: u32| {
-        let process = PathBuf::from(format!("/proc/{pid}"));
+        let process = find_proc_dir(pid);
         let prefixes = scan.path_prefixes_for_process(&process)?;
         let matching_target = |link: PathBuf| {
             let (path, found) = inspect_link(&link, prefixes)?;
@@ -226,7 +226,7 @@ pub fn find_processes_using_detached_mount(device: &str, id: Option<u64>) -> Vec
         return Vec::new();
     }
     let uses = |pid: u32| {
-        let process = PathBuf::from(format!("/proc/{pid}"));
+        let process = find_proc_dir(pid);
         let descriptors = fs::read_dir(process.join("fd"))
             .ok()?
             .flatten()
@@ -257,7 +257,7 @@ pub fn find_processes_using_detached_mount(device: &str, id: Option<u64>) -> Vec
 
 /// Returns the `/proc` directory of one process in each mount namespace, starting with this thread.
 pub(super) fn list_mount_namespaces() -> impl Iterator<Item = PathBuf> {
-    let others = list_other_pids().map(|pid| PathBuf::from(format!("/proc/{pid}")));
+    let others = list_other_pids().map(find_proc_dir);
     let mut visited = HashSet::new();
     std::iter::once("/proc/thread-self".into())
         .chain(others)
@@ -314,7 +314,7 @@ impl Scan {
     }
 
     fn inspect_process(&mut self, pid: u32) -> Option<Holder> {
-        let process = PathBuf::from(format!("/proc/{pid}"));
+        let process = find_proc_dir(pid);
         let (program, device) = (self.program.clone(), self.device.clone());
         let how = find_how_process_uses_dir(
             &process,
@@ -546,6 +546,38 @@ mod tests {
         let found = find_processes_using_dir(dir);
         assert_eq!(found.len(), 1, "{}", describe_processes(&found));
         found.into_iter().next().unwrap()
+    }
+
+    /// Regression test: such a process was taken for a zombie, and survived the stop of its module.
+    #[test]
+    fn process_whose_main_thread_has_exited_is_found_and_killed() {
+        use crate::os::process::{ProcessStat, signal_process};
+        use std::os::unix::process::ExitStatusExt;
+        const SOURCE: &str = r#"
+            #include <pthread.h>
+            #include <unistd.h>
+            void *run(void *first) {
+                pthread_join((pthread_t) first, 0);
+                write(1, "set\n", 4);
+                sleep(60);
+                return 0;
+            }
+            int main(void) {
+                pthread_t second;
+                pthread_create(&second, 0, run, (void *) pthread_self());
+                pthread_exit(0);
+            }"#;
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("a.c"), SOURCE).unwrap();
+        let script = "set -e; cc -pthread a.c; exec ./a.out";
+        let mut process = TestProcess::spawn_shell(script, dir.path());
+        let read_stat = || ProcessStat::read(process.0.id()).unwrap();
+        while read_stat().state != 'Z' {
+            std::thread::yield_now();
+        }
+        assert_eq!(expect_single_process_using(dir.path()).pid, process.0.id());
+        signal_process(read_stat().identity(), rustix::process::Signal::KILL);
+        assert_eq!(process.0.wait().unwrap().signal(), Some(libc::SIGKILL));
     }
 
     #[test]

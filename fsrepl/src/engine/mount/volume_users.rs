@@ -9,7 +9,7 @@ use super::holders::{self, Holder};
 use super::mountinfo::{self, Mount, OVERLAY_FS_TYPE};
 use crate::limits::MAX_LISTED_HOLDERS;
 use crate::os::block_device::{format_device_number, format_device_of_file};
-use crate::os::process::{is_root_process, list_other_pids};
+use crate::os::process::{find_proc_dir, is_root_process, list_other_pids};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statvfs, statx};
 use rustix::io::Errno;
 use std::collections::HashSet;
@@ -117,7 +117,7 @@ impl UserScan {
     }
 
     fn inspect_process(&self, pid: u32) -> Option<Holder> {
-        let process = PathBuf::from(format!("/proc/{pid}"));
+        let process = find_proc_dir(pid);
         let how = holders::find_first_use(
             &process,
             self.program.as_deref(),

@@ -2,12 +2,11 @@
 
 use super::{Sys, reopen_once, to_errno};
 use crate::limits::{EVICTION_INTERVAL, HOLDER_DESCRIPTORS, LEASE_HOLDER_SEARCHES};
-use crate::os::process::{kill_unless_root, list_other_pids};
+use crate::os::process::{find_proc_dir, kill_unless_root, list_other_pids};
 use rustix::fd::{AsFd, OwnedFd};
 use rustix::fs::{Stat, fstat, stat};
 use rustix::io::Errno;
 use std::fs;
-use std::path::PathBuf;
 
 /// Reopens `file`, on which another process holds a lease, and kills that process unless it yields.
 ///
@@ -47,7 +46,7 @@ pub(super) fn open_leased_file(file: OwnedFd, flags: libc::c_int) -> Sys<OwnedFd
 
 /// `/proc/locks` would name only the process that took the lease, and not those that inherited it.
 fn holds_lease(pid: u32, leased: &Stat) -> bool {
-    let process = PathBuf::from(format!("/proc/{pid}"));
+    let process = find_proc_dir(pid);
     let inode = format!(":{} ", leased.st_ino);
     let is_lease = |line: &str| line.contains(" BREAKING ") && line.contains(&inode);
     let descriptors = fs::read_dir(process.join("fdinfo"))
