@@ -56,7 +56,7 @@ function moduleForm(template, onProtect, initial = {}) {
     const units = services.filter(({ node }) => node === state.status?.node).map(({ unit }) => unit);
     if (units.length > 0 && template.proven) {
       const peer = values.nodes.split(",").map((node) => node.trim()).find((node) => node !== state.status?.node);
-      return confirmProtection({ units, name, peer, address: values.address, values }, onProtect);
+      return confirmProtection({ units, name, peer, address: values.address, values }, onProtect, findings.map(renderFinding));
     }
     confirmAction({ title: t("preview"), label: t("create") }, [findings.map(renderFinding), h("p", {}, t("creates", { name }))], async () => {
       await request("POST /modules", {}, { ...draft, values });

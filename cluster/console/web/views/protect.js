@@ -41,13 +41,14 @@ const renderPlan = ({ task, notes, warnings, doubts, problems, interruption }) =
  * Shows the plan for `choices`, and starts the operation if the user confirms it.
  * @param {Api.Operations["POST /protection/plan"]["input"]} choices
  * @param {(name: string) => void} onStart It receives the name of the module.
+ * @param {import("../dom.js").Content} [findings] The results of earlier checks, which the dialog would hide.
  */
-export async function confirmProtection(choices, onStart) {
+export async function confirmProtection(choices, onStart, findings) {
   const { id, plan } = await request("POST /protection/plan", {}, choices);
   const title = t("protect_title", { name: plan.task.module });
   if (!plan.changed) return openDialog(title, h("p", {}, t("already_protected")), dialogButtons());
   if (plan.problems.length > 0) return openDialog(title, renderPlan(plan), dialogButtons());
-  confirmAction({ title, label: t("protect") }, renderPlan(plan), async () => {
+  confirmAction({ title, label: t("protect") }, [renderPlan(plan), findings], async () => {
     const { module } = await request("POST /protection", {}, { confirm: id });
     onStart(module);
   });
