@@ -493,6 +493,14 @@ fn run_console_setup(lab: &Arc<Lab>, image: &Path) {
 
     // The form passes a running service to `protect`, which requires equal settings.
     second.run_shell_command(&format!("{listen} '*'"));
+    // The start script succeeds, and disables `postgresql.service`, before the check fails.
+    let undone = first.run_shell_command(
+        "! understudy protect postgresql@15-main --yes --set 'check_query=SELECT missing' 2>&1",
+    );
+    for text in ["enable postgresql.service on", "as before"] {
+        assert!(undone.contains(text), "{undone}");
+    }
+    first.run_shell_command("pg_isready && systemctl is-enabled postgresql");
     let choices = json!({
         "units": [checked["services"][0]["unit"]],
         "name": "pg",

@@ -29,6 +29,7 @@ use fsrepl::identity::META_DIR;
 use fsrepl_types::report::{DataState, Failure, FailureKind};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::slice::from_ref;
 use std::time::Duration;
@@ -43,6 +44,15 @@ const RETURN_PHASE: &str = "phase";
 /// The time for which the application must work. It exceeds the interval at which units
 /// are monitored.
 const PROOF_TIME: Duration = Duration::from_secs(3);
+
+/// The state of systemd before the takeover.
+#[derive(Serialize, Deserialize)]
+struct OriginalUnits {
+    local: units::States,
+    peer: units::States,
+    /// All enabled units of the local node.
+    enabled: BTreeSet<String>,
+}
 
 pub(crate) fn protect(
     operation: &Operation<'_>,
@@ -70,7 +80,11 @@ pub(crate) fn protect(
         let reason = "a module of this name has been created in the meantime";
         return Err(operation.fail(FailureKind::Refused, reason, "run the command again"));
     }
-    let states = [run.services(node).query()?, run.services(peer).query()?];
+    let states = OriginalUnits {
+        local: run.services(node).query()?,
+        peer: run.services(peer).query()?,
+        enabled: units::list_enabled_units()?,
+    };
     operation.remember(UNIT_STATES, &states)?;
     run.take_over(task)
         .and_then(|()| operation.remember(COMMITTED, &true))
@@ -345,7 +359,7 @@ impl<'a> Run<'a> {
     fn undo_takeover(
         &self,
         task: &ProtectTask,
-        states: &[units::States; 2],
+        states: &OriginalUnits,
         cause: &Failure,
     ) -> Failure {
         let (operation, reason) = (self.operation, self.describe_cause(cause));
@@ -369,7 +383,12 @@ impl<'a> Run<'a> {
                 self.remove_module(from_ref(self.node))?;
             }
             self.release_directories(&task.list_paths())?;
-            self.services(self.node).restore(&states[0])
+            let services = self.services(self.node);
+            let result = services.restore(&states.local);
+            if let Err(failure) = services.enable_again(&states.enabled) {
+                operation.warn(failure.without_hint());
+            }
+            result
         };
         if let Err(failure) = undo() {
             let reason = format!(
@@ -378,7 +397,7 @@ impl<'a> Run<'a> {
             );
             return self.describe_manual_return(&operation.fail(FailureKind::Failed, reason, ""));
         }
-        if let Err(failure) = self.services(self.peer).restore(&states[1]) {
+        if let Err(failure) = self.services(self.peer).restore(&states.peer) {
             operation.warn(format!(
                 "the units on {} were not restored: {}",
                 self.peer,

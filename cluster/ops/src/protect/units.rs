@@ -6,9 +6,34 @@ use cluster_api::protect::{UnitAction, UnitReport};
 use cluster_api::step::NodeStep;
 use fsrepl_types::report::Failure;
 use serde_json::Value;
+use std::collections::BTreeSet;
+use std::{fs, io};
+
+/// The directory in which `systemctl enable` creates its links.
+const UNIT_DIRECTORY: &str = "/etc/systemd/system";
 
 /// The state of each unit, in the order of the units.
 pub(super) type States = Vec<UnitReport>;
+
+/// Returns the enabled units of this machine. `systemctl list-unit-files` would omit instances.
+pub(super) fn list_enabled_units() -> Result<BTreeSet<String>, Failure> {
+    let list = || -> io::Result<_> {
+        let mut units = BTreeSet::new();
+        if !fs::exists(UNIT_DIRECTORY)? {
+            return Ok(units);
+        }
+        for entry in fs::read_dir(UNIT_DIRECTORY)? {
+            let path = entry?.path();
+            if path.extension().is_some_and(|kind| kind == "wants") {
+                for link in fs::read_dir(path)? {
+                    units.insert(link?.file_name().to_string_lossy().into_owned());
+                }
+            }
+        }
+        Ok(units)
+    };
+    list().map_err(|err| Failure::from_io(format!("cannot list {UNIT_DIRECTORY}"), &err, ""))
+}
 
 pub(super) struct Services<'a> {
     pub operation: &'a Operation<'a>,
@@ -78,6 +103,17 @@ impl Services<'_> {
         // The failure of one unit does not keep the others from starting.
         let results = Vec::from_iter(select(|state| state.is_running).map(|unit| self.start(unit)));
         results.into_iter().collect()
+    }
+
+    /// Enables those units of the local node that were enabled `before`. The scripts of a template
+    /// disable more than the application's units, such as the one that starts all its instances.
+    pub fn enable_again(&self, before: &BTreeSet<String>) -> Result<(), Failure> {
+        for unit in before.difference(&list_enabled_units()?) {
+            let text = format!("enable {unit} on {}", self.node);
+            self.operation.begin_step(text, Value::Null);
+            self.control(unit, UnitAction::Enable)?;
+        }
+        Ok(())
     }
 
     fn start(&self, unit: &str) -> Result<(), Failure> {
