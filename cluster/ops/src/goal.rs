@@ -5,7 +5,7 @@ use crate::wait::Progress;
 use cluster_api as api;
 use cluster_api::events::Entry;
 use cluster_api::status::{ModuleOnNode, ModuleStatus};
-use cluster_core::failover::{ReasonCode, State};
+use cluster_core::failover::{Obstacle, ReasonCode, State};
 use std::mem::discriminant;
 use std::time::Duration;
 
@@ -56,6 +56,8 @@ pub struct Goal {
     /// How long to wait for the second half of a handover: after a stop, for the other node to
     /// serve; after a switchover, for the old primary to be in sync.
     pub handover_timeout: Duration,
+    /// True if only an obstacle that needs an operator blocks a start.
+    is_patient: bool,
     /// True once the old primary was seen to give up its role in a switchover.
     has_handover_begun: bool,
 }
@@ -67,6 +69,7 @@ impl Goal {
             targets,
             before,
             handover_timeout: HANDOVER_TIMEOUT,
+            is_patient: false,
             has_handover_begun: false,
         }
     }
@@ -74,6 +77,15 @@ impl Goal {
     /// Creates the goal of an operation's step on `node`.
     pub(crate) fn for_step(kind: CommandKind, node: &str) -> Goal {
         Goal::new(kind, vec![node.to_owned()], ModuleStatus::default())
+    }
+
+    /// Creates the goal that `node` serves again after an operation has interrupted the module. It
+    /// outwaits retries, peers and dependencies, which the operation may have disturbed too.
+    pub(crate) fn for_resumption(node: &str) -> Goal {
+        Goal {
+            is_patient: true,
+            ..Goal::for_step(CommandKind::Promote, node)
+        }
     }
 
     /// Evaluates the progress of the command. `events` are the log entries of all nodes since the
@@ -169,17 +181,20 @@ impl Goal {
                 node_status.state, node_status.node, node_status.reason
             )
         };
-        let is_blocking = node_status
+        let obstacle = node_status
             .reason_code
             .known()
-            .and_then(ReasonCode::obstacle)
-            .is_some();
+            .and_then(ReasonCode::obstacle);
         let was_unknown = self
             .before
             .state_on_node(&node_status.node)
             .is_none_or(|before| !before.reachable);
         match node_status.state.known() {
             _ if self.has_failed_too_often(node_status, status) => Progress::Failed(reason()),
+            _ if self.is_patient => match obstacle {
+                Some(Obstacle::NeedsOperator) => Progress::Blocked(reason()),
+                _ => Progress::Working(reason()),
+            },
             // `last_failure` is set when the node keeps retrying and failing for the same reason.
             Some(State::Wait | State::Second) if node_status.last_failure.is_some() => {
                 Progress::Blocked(reason())
@@ -188,7 +203,7 @@ impl Goal {
             // The first status of a node whose state was unknown may predate the command.
             Some(State::Stop) if was_unknown => Progress::Blocked(reason()),
             Some(State::Stop) if self.has_changed_state(node_status) => Progress::Failed(reason()),
-            Some(State::Wait) if is_blocking => Progress::Blocked(reason()),
+            Some(State::Wait | State::Second) if obstacle.is_some() => Progress::Blocked(reason()),
             _ => Progress::Working(reason()),
         }
     }
@@ -396,6 +411,35 @@ mod tests {
         assert!(matches!(evaluate(&before), Progress::Failed(_)));
         before.nodes[0].reachable = false;
         assert!(matches!(evaluate(&before), Progress::Blocked(_)));
+    }
+
+    #[test]
+    fn resumption_is_blocked_only_if_it_needs_an_operator() {
+        for (state, code, peer_readiness, expected) in [
+            ("WAIT", ReasonCode::Split, "not_ready", [true, true]),
+            ("WAIT", ReasonCode::Split, "transient", [false, false]),
+            ("WAIT", ReasonCode::CheckWaits, "not_ready", [true, false]),
+            (
+                "SECOND",
+                ReasonCode::ResyncBlocked,
+                "not_ready",
+                [true, false],
+            ),
+            ("STOP", ReasonCode::Stopped, "not_ready", [true, false]),
+        ] {
+            let mut status = build_module_status(&[
+                ("a", state, "not_ready", "stopped", "1"),
+                ("b", "WAIT", peer_readiness, "starting", "1"),
+            ]);
+            status.nodes[0].last_reported.reason_code = code.into();
+            let goals = [
+                Goal::for_step(CommandKind::Promote, "a"),
+                Goal::for_resumption("a"),
+            ];
+            let is_blocked =
+                |goal: Goal| matches!(goal.evaluate_once(&status, &[], NOW), Progress::Blocked(_));
+            assert_eq!(goals.map(is_blocked), expected, "{code:?}");
+        }
     }
 
     /// Regression test: the commands waited until their timeout.

@@ -1,13 +1,14 @@
 //! Decides whether the modules work as well as they did before a change. It performs no I/O.
 
-use crate::steps::select;
+use crate::goal::Goal;
+use crate::steps::{assess_goal, select};
 use crate::wait::Progress;
 use cluster_api::apply::History;
 use cluster_api::health::describe_failure;
 use cluster_api::status::CheckOutcome;
 use cluster_api::step::{ModuleReport, NodeReport};
 use cluster_config::ModuleKind;
-use cluster_core::failover::{FailedComponent, Obstacle, ReasonCode, State};
+use cluster_core::failover::{FailedComponent, State};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
@@ -99,6 +100,10 @@ impl Expectation {
     }
 
     fn assess_module(&self, name: &str, nodes: &[String], now: &[NodeReport]) -> Vec<Progress> {
+        let is_blocked = |node: &&str| {
+            let progress = assess_goal(&mut Goal::for_resumption(node), now, name);
+            matches!(progress, Progress::Blocked(_))
+        };
         let (before, now) = (select(&self.before, name), select(now, name));
         let mut found = Vec::new();
         for (node, report) in &now {
@@ -126,7 +131,8 @@ impl Expectation {
         };
         if was(ModuleReport::is_serving) && is_down {
             let text = format!("{name} is not serving ({})", describe());
-            found.push(match is(needs_operator) && !is(ModuleReport::is_primary) {
+            let needs_operator = now.keys().any(is_blocked);
+            found.push(match needs_operator && !is(ModuleReport::is_primary) {
                 true => Progress::Blocked(text),
                 false => Progress::Working(text),
             });
@@ -187,10 +193,6 @@ impl Expectation {
         }
         found
     }
-}
-
-pub(super) fn needs_operator(report: &ModuleReport) -> bool {
-    report.reason_code.known().and_then(ReasonCode::obstacle) == Some(Obstacle::NeedsOperator)
 }
 
 /// Returns true if a failover is impossible for a reason that the configuration does not ask for.

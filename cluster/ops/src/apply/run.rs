@@ -1,8 +1,9 @@
 //! Performs the steps of a plan, and waits for their effects.
 
-use super::outcome::{Expectation, needs_operator};
+use super::outcome::Expectation;
 use super::plan::{Plan, Step, Survey};
-use crate::steps::{STABLE_TIME, Steps, Switchover, accept_resync, select};
+use crate::goal::Goal;
+use crate::steps::{STABLE_TIME, Steps, Switchover, accept_resync, assess_goal, select};
 use crate::wait::Progress;
 use cluster_api::apply::{NodePreview, Target};
 use cluster_api::step::{ModuleReport, NodeReport, NodeStep};
@@ -204,15 +205,13 @@ impl Steps<'_> {
             },
         )?;
         self.wait_for_nodes(Duration::ZERO, |reports| {
-            let Some(report) = select(reports, module).remove(node) else {
-                return Progress::Settling(format!("{node} does not report {module}"));
-            };
-            let text = format!("{module} has not started on {node}: {}", report.reason);
-            match expected.assess(reports) {
-                _ if generation(report).is_some_and(|now| Some(now) != before) => Progress::Done,
-                failure @ Progress::Failed(_) => failure,
-                _ if needs_operator(report) => Progress::Blocked(text),
-                _ => Progress::Working(text),
+            let now = select(reports, module).remove(node).and_then(generation);
+            let started = assess_goal(&mut Goal::for_resumption(node), reports, module);
+            match (expected.assess(reports), started) {
+                _ if now.is_some() && now != before => Progress::Done,
+                (failure @ Progress::Failed(_), _) => failure,
+                (_, Progress::Done) => Progress::Working(format!("{module} has no new generation")),
+                (_, started) => started,
             }
         })?;
         // The secondary then catches up even if this coordinator is lost.

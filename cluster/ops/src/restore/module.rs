@@ -1,5 +1,6 @@
 //! Stops and starts a module around a restore.
 
+use crate::goal::{CommandKind, Goal};
 use crate::operation::{Directories, Operation};
 use crate::steps::Steps;
 use crate::wait::Progress;
@@ -21,6 +22,7 @@ use serde_json::Value;
 use std::cell::Cell;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 /// The name of the note which states that data may have been repaired or deleted.
 pub const IRREVERSIBLE: &str = "irreversible";
@@ -432,16 +434,12 @@ impl<'a> ModuleControl<'a> {
 
     /// Takes the next step towards the primary role. It is done when the files are mounted.
     fn approach_primary_role(&self, status: &ModuleStatus) -> Result<Progress, Failure> {
-        let reason = format!("this node has not become primary: {}", status.local.reason);
-        let Some(local) = find_local(status) else {
-            return Ok(Progress::Settling(reason));
+        let mut goal = Goal::for_step(CommandKind::Promote, &status.node);
+        let progress = goal.evaluate_progress(status, &[], Duration::ZERO);
+        let Some(local) = find_local(status).filter(|local| !local.is_serving()) else {
+            return Ok(progress);
         };
         match find_reachable_peer(status) {
-            _ if local.is_serving() => return Ok(Progress::Done),
-            // Only the interruption of a step that ignores it leaves the module stopped.
-            _ if local.state == State::Stop && self.operation.is_interrupted() => {
-                return Ok(Progress::Blocked(reason));
-            }
             // The peer has newer data, which must be preserved too.
             Some(peer)
                 if local.reason_code == ReasonCode::PeerIneligible && !peer.node_maintenance =>
@@ -455,23 +453,9 @@ impl<'a> ModuleControl<'a> {
                 };
                 self.send_step(status, &peer.node, stop)?
             }
-            _ if local
-                .reason_code
-                .known()
-                .and_then(ReasonCode::obstacle)
-                .is_some() =>
-            {
-                return Ok(Progress::Blocked(reason));
-            }
-            _ => {}
+            _ => return Ok(progress),
         }
-        Ok(match &local.last_failure {
-            Some(failure) if local.state == State::Wait => Progress::Blocked(format!(
-                "this node cannot become primary: {}",
-                failure.reason
-            )),
-            _ => Progress::Working(reason),
-        })
+        Ok(Progress::Working(local.reason.clone()))
     }
 
     fn start_peer(&self, status: &ModuleStatus) -> EngineResult {
@@ -557,7 +541,8 @@ impl<'a> ModuleControl<'a> {
                 return Ok(Progress::Failed(failed.reason.clone()));
             }
             let Some(primary) = status.nodes.iter().find(|node| node.is_serving()) else {
-                return Ok(Progress::Working(status.local.reason.clone()));
+                let mut goal = Goal::for_resumption(&status.node);
+                return Ok(goal.evaluate_progress(status, &[], Duration::ZERO));
             };
             if primary.restore.is_in_progress() {
                 return Ok(Progress::Blocked(format!(
