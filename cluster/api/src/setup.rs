@@ -93,10 +93,6 @@ pub struct NewModule {
     /// Only checks the module, without creating it.
     #[serde(default)]
     pub dry_run: bool,
-    /// Always empty. The frozen format of the control socket has this key.
-    #[serde(default)]
-    #[schemars(skip)]
-    pub stop: [(); 0],
 }
 
 /// The result of checking a new module.

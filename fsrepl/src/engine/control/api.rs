@@ -235,8 +235,6 @@ impl VolumeStatus {
 pub struct VerifyRequest {
     /// Overwrites the differing objects on the secondary with the primary's version.
     pub repair: bool,
-    /// Has no effect, because every verify reads from the disks.
-    pub direct: bool,
     /// Maximum bytes that each node reads per second; 0 for no limit.
     pub max_rate: u64,
     pub preserve: Preserve,

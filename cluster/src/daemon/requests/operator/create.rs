@@ -71,10 +71,7 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
         }
         files => files.map_err(template_error_to_failure)?,
     };
-    let trial = Request::ModulePrepare(NewModule {
-        dry_run: true,
-        ..new.clone()
-    });
+    let trial = Request::ModulePrepare(new.clone());
     let (mut facts, mut drift_values) = (Vec::new(), Vec::new());
     for member in &node.config.cluster.nodes {
         let node_result: ModuleCheckResult = control::decode_response(
