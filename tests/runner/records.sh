@@ -19,11 +19,14 @@ identify_code() {
     {
         while IFS= read -r -d '' file; do
             case $file in *.md | docs/pictures/* | docs/book.toml | *.log | nohup.out) continue ;; esac
+            # Failing tests write these, and a new digest would take the failure off the record.
+            case $file in *.snap.new | *.pending-snap | *proptest-regressions* | *.profraw) continue ;; esac
             [ ! -f "$file" ] || files+=("$file")
             [ ! -x "$file" ] || echo "executable $file"
         done < <(list_source_files | LC_ALL=C sort -zu)
         sha256sum -- "${files[@]}" ${UNDERSTUDY_BIN:+"$UNDERSTUDY_BIN"}
-        env | sed -nE '/^UNDERSTUDY_(TIER|KEEP|TEST_DIR|TEST_TIMEOUT)=/d; /^UNDERSTUDY_/p' | LC_ALL=C sort
+        env | sed -nE '/^UNDERSTUDY_(TIER|KEEP|TEST_DIR|TEST_TIMEOUT)=/d
+            /^(UNDERSTUDY_|INSTA_|PROPTEST_|LOOM_|CARGO_PROFILE_|RUSTFLAGS=)/p' | LC_ALL=C sort
     } | sha256sum | cut -c -16
 }
 
@@ -44,8 +47,11 @@ report_records() {
         echo "No test has run; start with tests/run --full"
         return 1
     fi
-    : > "$RECORDS/missing.txt"
-    read_records | MISSING=$RECORDS/missing.txt awk -F '\t' -v max_listed=20 '
+    local missing=$RECORDS/missing.txt
+    # The records usually belong to root.
+    [ -w "$RECORDS" ] || missing=/dev/null
+    : > "$missing"
+    read_records | MISSING=$missing awk -F '\t' -v max_listed=20 '
         NR == FNR { names[++total] = $0; next }
         $1 == "passed" { has_passed[$2] = 1 }
         $1 == "skipped" { skip_reason[$2] = $4 }

@@ -243,8 +243,8 @@ fn exclusive_tests_run_after_all_others_and_only_in_the_full_tier() {
     let workspace = Workspace::new();
     workspace.write_executable(
         "src/lib.rs",
-        r#"#[test] fn alone() { assert!(std::fs::exists("done").unwrap()) }
-        #[test] fn other() { std::fs::write("done", "").unwrap() }"#,
+        r#"#[test] fn alone() { assert!(std::fs::exists("target/done").unwrap()) }
+        #[test] fn other() { std::fs::write("target/done", "").unwrap() }"#,
     );
     workspace.write_executable("tests/runner/long-tests", "alone sample/sample::alone\n");
     workspace
@@ -396,4 +396,80 @@ fn interrupted_test_is_missing_instead_of_failed() {
     workspace
         .run_test_runner(&["--status"], &[])
         .assert_result(1, "On record: 1 passed, 0 failed, 0 ignored, 14 missing");
+}
+
+#[test]
+fn files_that_a_failure_leaves_do_not_take_it_off_the_record() {
+    testbed::require_root();
+    let workspace = Workspace::new();
+    workspace.write_executable(
+        "tests/fuzz/run",
+        "#!/bin/sh\nmkdir proptest-regressions\n\
+         touch proptest-regressions/lib.txt src/a.snap.new\nexit 1\n",
+    );
+    workspace
+        .run_test_runner(&["--full", "fuzz"], &[])
+        .assert_result(1, "0 passed, 1 failed, 0 skipped");
+    workspace
+        .run_test_runner(&["--status"], &[])
+        .assert_result(1, "On record: 0 passed, 1 failed, 0 ignored, 14 missing");
+    workspace
+        .run_test_runner(&["--status"], &[("PROPTEST_CASES", "0")])
+        .assert_contains("No test has run");
+    workspace
+        .run_test_runner(&["--status", "--shard", "1/2"], &[])
+        .assert_status(2);
+}
+
+#[test]
+fn run_fails_if_the_code_changes_meanwhile() {
+    testbed::require_root();
+    let workspace = Workspace::new();
+    workspace.write_executable("tests/fuzz/run", "#!/bin/sh\necho >> src/lib.rs\n");
+    workspace
+        .run_test_runner(&["--full", "fuzz"], &[])
+        .assert_status(1)
+        .assert_contains("the code changed during the run");
+}
+
+#[test]
+fn second_run_does_not_erase_the_failures_of_the_first() {
+    testbed::require_root();
+    let workspace = Workspace::new();
+    workspace.write_executable(
+        "tests/fuzz/run",
+        "#!/bin/sh\ntests/run --full good_passes || :\n",
+    );
+    workspace
+        .run_test_runner(&["--full", "bad_fails", "fuzz"], &[])
+        .assert_result(1, "1 passed, 1 failed, 0 skipped");
+}
+
+#[test]
+fn cargo_test_does_not_pass_without_running_in_another_format() {
+    let workspace = Workspace::new();
+    for format in ["--format json", "--format=junit"] {
+        let command = format!("cargo test bad_fails -- -Zunstable-options {format}");
+        workspace
+            .run(
+                Path::new("sh"),
+                &["-c", &command],
+                &[("RUSTC_BOOTSTRAP", "1")],
+            )
+            .assert_status(101);
+    }
+}
+
+#[test]
+fn setup_refuses_the_full_tier_on_another_architecture() {
+    let workspace = Workspace::new();
+    let setup = include_str!("../setup").replace("/etc/os-release", "./os-release");
+    workspace.write_executable("tests/setup", &setup);
+    workspace.write_executable("os-release", "ID=debian VERSION_ID=13");
+    workspace.write_executable("bin/uname", "#!/bin/sh\necho aarch64\n");
+    let command = "PATH=$PWD/bin:$PATH tests/setup --full --dry-run 2>&1";
+    workspace
+        .run(Path::new("sh"), &["-c", command], &[])
+        .assert_status(1)
+        .assert_contains("need x86_64");
 }
