@@ -222,5 +222,7 @@ fn run_in_guest(
             "the scenario failed in the guest. {}",
             String::from_utf8_lossy(&qemu_output.stderr)
         );
+        // The guest has no runner, so libtest counts a skip as a pass.
+        assert!(!test_output.contains("SKIPPED "), "skipped in the guest");
     });
 }
