@@ -155,7 +155,6 @@ impl Node {
                 .as_mut()
                 .is_some_and(|child| child.try_wait().is_ok_and(|exited| exited.is_some()));
             if exited || Instant::now() > deadline {
-                let hint = format!("see {}", self.log_path().display());
                 let cause = if exited {
                     read_last_log_line(&self.log_path())
                 } else {
@@ -165,7 +164,7 @@ impl Node {
                     FailureKind::Failed,
                     format!("the daemon of {} failed to start", self.name()),
                     cause,
-                    hint,
+                    CHECK_LOGS_HINT,
                 ));
             }
             std::thread::sleep(POLL_INTERVAL);
