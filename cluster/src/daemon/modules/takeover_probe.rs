@@ -223,7 +223,7 @@ fn list_obstacles(
     results.into_iter().filter_map(describe).collect()
 }
 
-/// Checks that process `pid` can open more files, and start more threads and processes.
+/// Checks that process `pid` can open and grow files, and start more threads and processes.
 fn check_limits(process_name: &str, pid: u32) -> Result<(), Failure> {
     let failed = |err: procfs::ProcError| {
         build_obstacle(format!("cannot read the limits of {process_name}"), err, "")
@@ -240,7 +240,16 @@ fn check_limits(process_name: &str, pid: u32) -> Result<(), Failure> {
         ))
     };
     let process = Process::new(pid as i32).map_err(failed)?;
-    if let LimitValue::Value(limit) = process.limits().map_err(failed)?.max_open_files.soft_limit {
+    let resources = process.limits().map_err(failed)?;
+    // A new engine inherits the limit, and is killed by the first write beyond it.
+    if let LimitValue::Value(limit) = resources.max_file_size.soft_limit {
+        return Err(build_obstacle(
+            format!("{process_name} cannot write large files"),
+            format!("its file size limit is {limit} bytes"),
+            "remove the limit (LimitFSIZE=, or `prlimit --fsize`)",
+        ));
+    }
+    if let LimitValue::Value(limit) = resources.max_open_files.soft_limit {
         let used = process.fd_count().map_err(failed)? as u64;
         let hint = "raise the limit on open files (LimitNOFILE=, or `prlimit --nofile`)";
         check(used, limit, "file descriptors", hint)?;
