@@ -75,7 +75,7 @@ faults! {
     witness_key_missing {
         inject: "hide $WITNESS_KEY",
         repair: "uncover $WITNESS_KEY",
-        causes: &["key"],
+        causes: &["witness.1.key"],
     }
 
     // Obtaining it from etcd.
@@ -120,8 +120,15 @@ faults! {
         repair: "mv fence-agent opt",
         causes: &["fence-agent"],
     }
+    monitored_fence_password_expired {
+        arbiter: Arbiter::Fence,
+        prepare: "monitor_fence_device",
+        inject: "mv opt/password .",
+        repair: "mv password opt",
+        causes: &["opt/password"],
+    }
     fence_password_expired {
-        unchecked: Some("fence"),
+        unchecked: Some("fence device cuts the power"),
         arbiter: Arbiter::Fence,
         inject: "rm opt/password",
     }
@@ -142,7 +149,7 @@ faults! {
     cluster_key_missing {
         inject: "hide $CLUSTER_KEY",
         repair: "uncover $CLUSTER_KEY",
-        causes: &["key"],
+        causes: &["cluster.1.key"],
     }
     run_directory_read_only {
         inject: "restrict ro run",
@@ -156,7 +163,6 @@ faults! {
         causes: &["inodes", "no space"],
     }
     state_directory_read_only {
-        is_quick: true,
         inject: "restrict ro state",
         repair: "uncover state",
         causes: &["read-only"],
@@ -190,6 +196,7 @@ faults! {
         causes: &["/dev/fuse"],
     }
     directory_hidden {
+        is_quick: true,
         inject: "mount -t tmpfs -o ro,mode=755 tmpfs $LAB/srv",
         repair: "uncover $LAB/srv",
         causes: &["srv/data"],
@@ -223,7 +230,7 @@ faults! {
         has_volume: true,
         inject: "hide /bin/mount",
         repair: "uncover /bin/mount",
-        causes: &["mount"],
+        causes: &["mount is not installed"],
     }
     mount_point_missing {
         has_volume: true,
@@ -264,7 +271,7 @@ faults! {
         causes: &["/move", "`move`", "\"move\""],
     }
     address_password_expired {
-        unchecked: Some("script"),
+        unchecked: Some("address script"),
         prepare: "use_address_script",
         inject: "rm opt/password",
     }
@@ -308,7 +315,7 @@ faults! {
         inject: "block tcp dport $PORT",
     }
     application_licence_expired {
-        unchecked: Some("switchover"),
+        unchecked: Some("application starts"),
         inject: "rm opt/licence",
     }
 

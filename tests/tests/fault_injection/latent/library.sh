@@ -61,6 +61,10 @@ END
     configure '^address =' 'script = "move"'
 }
 
+monitor_fence_device() {
+    sed -i "/^command =/a monitor = ['/bin/cat', '$OPT/password']" config/cluster.toml
+}
+
 use_tmpfs() {
     mount -t tmpfs -o size=24m,nr_inodes=1000,mode=700 tmpfs "$1"
 }

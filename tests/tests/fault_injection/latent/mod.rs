@@ -73,6 +73,21 @@ fn healthy_pair_under_load_stays_ok() {
     });
 }
 
+#[test]
+fn exempt_faults_are_few_and_documented() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/takeover-checks.md");
+    let manual = std::fs::read_to_string(path).unwrap();
+    let manual = Vec::from_iter(manual.split_whitespace()).join(" ");
+    assert!(manual.contains(&format!("reported within {} s", DETECTION_TIME.as_secs())));
+    let mut sections = manual.split("## ");
+    let section = sections.find(|text| text.starts_with("What is not checked"));
+    let exempt = Vec::from_iter(FAULTS.iter().filter_map(|fault| fault.unchecked));
+    assert!(exempt.len() <= 5, "{exempt:?}");
+    for words in exempt {
+        assert!(section.unwrap().contains(words), "{words}");
+    }
+}
+
 fn assert_detects(fault: Fault, detection_seconds: u64, expected: Violation) {
     if SUITE.should_run() {
         run_scenario("latent", ROUND_TIMEOUT, move |lab| {
