@@ -65,6 +65,15 @@ impl World {
             && !arbiters().all(|arbiter| arbiter.has_continued_unreplaced)
     }
 
+    /// Returns true if the nodes have split under a tiebreaker that has been replaced since. With a
+    /// witness, only an operator resolves a split brain.
+    pub(super) fn has_inherited_split_brain(&self) -> bool {
+        let has_split =
+            |arbiter: ArbiterChoice| arbiter.in_daemon && arbiter.has_continued_unreplaced;
+        self.config.policy.kind == QuorumKind::Tiebreaker
+            && self.hosts.iter().all(|host| has_split(host.arbiter))
+    }
+
     /// Edits the files of `node`, and restarts its daemon after `ticks`.
     pub(super) fn change_arbiter(&mut self, node: usize, is_replaced: bool, ticks: u8) {
         let arbiter = &mut self.hosts[node].arbiter;

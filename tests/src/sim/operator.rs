@@ -165,7 +165,7 @@ impl World {
             if let Some(node) = self.node_needing_operator() {
                 stuck_polls += 1;
                 if stuck_polls > 20 {
-                    if !allow_operator {
+                    if !allow_operator && !self.has_inherited_split_brain() {
                         let state = self.describe_state();
                         self.record_failure(
                             Rule::NeedlessOperator,

@@ -707,7 +707,10 @@ const WAIT_ROWS: &[Row] = rows_of![
         "the check `{check}` is failing; the service is suspended", CheckWaits;
     &[AwaitingGrant], Evaluate, PEER_SERVES => Some(Waiting),
         [CancelPromotionRequest], "{peer} is primary", PeerServing;
-    &[AwaitingGrant], Evaluate, PEER_SERVES_SPLIT => Some(Waiting),
+    // A witness without a record never decides, and the request would hide the split brain.
+    &[AwaitingGrant], Evaluate, NO_LEADER_SPLIT => Some(Waiting),
+        [CancelPromotionRequest], "{peer} is back, and its data has diverged", Split;
+    &[AwaitingGrant], Evaluate, PEER_SERVES_OTHER => Some(Waiting),
         [CancelPromotionRequest], "{peer} is primary", PeerServing;
     &[AwaitingGrant], Evaluate, PEER_ELECTED_NOT_YIELDED => Some(Waiting),
         [CancelPromotionRequest], "{peer} is back and will become primary", PeerElected;
