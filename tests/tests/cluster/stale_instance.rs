@@ -179,6 +179,7 @@ fn unstoppable_manually_started_app_prevents_promotion() {
         assert!(poll_until_some(WORK_TIMEOUT, || is_logged().then_some(())).is_some());
         let codes = secondary.logged_reason_codes();
         assert!(!codes.contains(&"starting_application".to_owned()));
+        crate::backup::wait_until(secondary, "understudy log ledger | grep 'pausing briefly'");
         // Regression test: all readers of the replica were killed, although none held the port.
         secondary.host.run(["pgrep", "-fx", "sleep 987"]);
     });

@@ -10,7 +10,8 @@ use crate::module::process::ProcessExit;
 use crate::module::units::{UnitStates, Units};
 use crate::module::{CallContext, limits};
 use cluster_config::Launch;
-use fsrepl::engine::mount::holders::describe_processes;
+use fsrepl::engine::mount::has_protective_read_only_mount;
+use fsrepl::engine::mount::holders::{MountAccess, describe_processes, find_processes_by_access};
 use fsrepl::os::process::{ProcessIdentity, signal_process, signal_session};
 use rustix::process::Signal;
 use std::thread;
@@ -158,7 +159,6 @@ impl Actor {
             return;
         }
         let (was_down, was_forced) = (self.stage == ApplicationStage::Down, self.forced);
-        self.enter_stage(ApplicationStage::Killing);
         self.kill_scripts();
         self.forced = true;
         if was_down {
@@ -166,6 +166,7 @@ impl Actor {
             // that hold the directories.
             return self.start_killing_remaining_processes(true);
         }
+        self.enter_stage(ApplicationStage::Killing);
         self.verify_units_after_sweep = self.has_units();
         if was_forced || matches!(self.launch_method(), Some(Launch::Run(_)) | None) {
             return self.start_killing_remaining_processes(true);
@@ -177,6 +178,7 @@ impl Actor {
     /// Starts a thread that kills the remaining processes of the application's process sessions and
     /// systemd scope. With `kill_holders`, it also kills processes that hold the directories.
     pub(super) fn start_killing_remaining_processes(&mut self, kill_holders: bool) {
+        let was_down = self.stage == ApplicationStage::Down;
         self.enter_stage(ApplicationStage::Killing);
         (self.sweeping, self.wake_at) = (true, None);
         let mut leaders: Vec<ProcessIdentity> = self
@@ -186,8 +188,15 @@ impl Actor {
             .collect();
         leaders.extend(self.leader.filter(|leader| !leaders.contains(leader)));
         let verifies_units = std::mem::take(&mut self.verify_units_after_sweep);
-        let (spec, sender) = (self.spec.clone(), self.sender.clone());
+        let (mut spec, sender) = (self.spec.clone(), self.sender.clone());
         let work = move || {
+            // After a promotion that failed before the mount, readers of the replica harm nothing.
+            if was_down {
+                spec.environment.directories.retain(|dir| {
+                    !has_protective_read_only_mount(dir)
+                        || !find_processes_by_access(dir, MountAccess::Writable, None).is_empty()
+                });
+            }
             // The actor may have exited.
             let _ = sender.send(ActorMessage::SweepFinished(kill_remaining_processes(
                 &spec,
