@@ -54,6 +54,10 @@ pub(super) fn assess_failover_readiness(
              secondary cannot be promoted",
             FailoverReason::QuorumUnreachable,
         ),
+        // After an isolation, heartbeats arrive before the news that the peer has taken over.
+        State::Prim if !view.in_sync => {
+            no("the replication is interrupted", FailoverReason::PeerLost)
+        }
         State::Prim if !view.is_peer_ready_for_promotion() => CanFailOver::possible(
             "the secondary takes over together with the modules on which this one depends",
             FailoverReason::AfterDependency,
