@@ -75,7 +75,8 @@ impl Lab {
             NEXT.fetch_add(1, Ordering::Relaxed)
         );
         let dir = scratch_root().join(&id);
-        fs::create_dir_all(&dir).unwrap_or_else(|e| panic!("create {}: {e}", dir.display()));
+        fs::create_dir_all(&dir)
+            .unwrap_or_else(|e| panic!("create {}: {e}; set UNDERSTUDY_TEST_DIR", dir.display()));
         Arc::new(Lab {
             id,
             dir,

@@ -153,7 +153,7 @@ fn skipped_tests_are_grouped_by_reason_and_do_not_pass() {
             "Skipped: no tool\n    sample/controls::good_lacks_a_tool\n    \
              sample/controls::good_lacks_it_in_a_thread\n",
         )
-        .assert_contains("without --quick\n    sample/controls::good_needs_root\n")
+        .assert_contains("as root\n    sample/controls::good_needs_root\n")
         .assert_contains("--full\n    sample/controls::good_is_slow\n")
         .assert_contains("a measurement\n    sample/controls::good_is_ignored\n");
     assert!(!report.1.contains("setup with"));

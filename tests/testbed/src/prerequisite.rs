@@ -58,7 +58,7 @@ pub fn skip(reason: &str) {
 #[track_caller]
 pub fn require_root() {
     if selected_test_tier() == Tier::Quick {
-        record_skip("unwound", "needs root; run tests/run without --quick");
+        record_skip("unwound", "needs root; run `tests/run` as root");
         std::panic::resume_unwind(Box::new("skipped: needs root"));
     }
     assert!(
