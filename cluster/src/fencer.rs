@@ -270,7 +270,7 @@ pub fn find_fence_problem(
     timeout: Duration,
 ) -> Option<String> {
     let program = config.command.first()?;
-    if let Some(reason) = cluster_config::find_executable_problem(Path::new(program)) {
+    if let Some(reason) = cluster_config::check::find_launch_problem(Path::new(program)) {
         return Some(format!("the fence agent {program} {reason}"));
     }
     let result = run_command(config.monitor.as_ref()?, module, node, timeout);

@@ -49,7 +49,6 @@ pub use module::{
     Threshold, VirtualIp,
 };
 pub use parse::{is_valid_name, parse_duration, parse_size};
-pub use system::find_executable_problem;
 
 use serde::{Deserialize, Serialize};
 use std::fmt;

@@ -2,7 +2,7 @@
 
 use super::application::StartRecord;
 use super::stale::{Findings, Inspector};
-use super::systemd::{Systemd, SystemdError};
+use super::systemd::{SYSTEMD_RUNTIME_DIR, Systemd, SystemdError};
 use super::unit_properties::Unit;
 use super::units::list_units_and_members;
 use super::{audit, limits};
@@ -12,6 +12,8 @@ use cluster_config::check::find_launch_problem;
 use cluster_config::lookup::may_exist;
 use cluster_config::ports::{self, Port, Protocol};
 use cluster_config::{CheckKind, FailurePolicy, Launch, Module};
+use fsrepl::engine::preconditions::build_write_failure;
+use fsrepl::os::access::check_creatable;
 use fsrepl::os::process::{ProcessStat, all_processes};
 use fsrepl_types::report::{Failure, FailureKind};
 use std::collections::BTreeSet;
@@ -112,6 +114,11 @@ pub fn check_application(
     let Some(systemd) = &inspector.context.systemd else {
         return Ok(());
     };
+    if inspector.context.environment.hostname.is_some() {
+        // Each start writes the drop-ins for the host name again.
+        let dir = Path::new(SYSTEMD_RUNTIME_DIR);
+        check_creatable(dir).map_err(|err| build_write_failure(dir, &err))?;
+    }
     let (units, dependencies) =
         query_required_units(systemd, &found).map_err(|err| quote(err.to_string()))?;
     for unit in units.iter().chain(&dependencies) {

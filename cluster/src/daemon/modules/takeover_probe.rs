@@ -8,6 +8,7 @@ use crate::daemon::mailbox::ModuleMessage;
 use crate::daemon::monitors::environment::runs_different_binary;
 use crate::daemon::node::Node;
 use crate::engine::load_key_ring;
+use crate::invite::source_address_for;
 use crate::module::preconditions::{self, build_obstacle};
 use crate::module::process::CommandSpec;
 use crate::module::stale::Inspector;
@@ -29,6 +30,7 @@ use fsrepl::os::access::check_entries_writable;
 use fsrepl_types::report::Failure;
 use procfs::process::{LimitValue, Process};
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -162,6 +164,17 @@ fn read_ports_of_peer(node: &Node, module: &Module, peer: NodeId) -> Option<BTre
     )
 }
 
+/// Returns true if `peer` runs in this network namespace, where its application holds the ports.
+fn shares_network_with(node: &Node, peer: NodeId) -> bool {
+    let is_local = |ip: IpAddr| ip.is_loopback() || source_address_for(ip).ok() == Some(ip);
+    let peer = node.config.cluster.node_with_id(peer);
+    peer.is_some_and(|peer| {
+        peer.networks
+            .iter()
+            .all(|network| is_local(network.advertise))
+    })
+}
+
 /// Runs the probes of `role`. An application that is not installed has its own condition.
 fn list_obstacles(
     node: &Arc<Node>,
@@ -180,7 +193,10 @@ fn list_obstacles(
     if !role.is_primary {
         let context = build_check_context(node, module);
         let ports = read_ports_of_peer(node, module, peer).unwrap_or_default();
-        let ports = preconditions::check_ports(module, ports);
+        let ports = match shares_network_with(node, peer) {
+            true => Ok(()),
+            false => preconditions::check_ports(module, ports),
+        };
         // An instance may be the holder of the port, or belong to a primary on the same machine.
         let reports_instances = ports.is_ok()
             && uses_default_system_directories(&node.config.dir, &paths.state, &paths.run);

@@ -1,7 +1,7 @@
 //! Probes whether the witness, etcd and the fence agent would work if the peer failed now (ADR
 //! 141). A tiebreaker needs no probe, because the quorum poller sends the same pings as a failover.
 
-use crate::arbiter::{QuorumClient, QuorumHandle};
+use crate::arbiter::QuorumHandle;
 use crate::daemon::node::Node;
 use crate::fencer::find_fence_problem;
 use crate::net::CallError;
@@ -90,16 +90,7 @@ fn probe_witness_if_due(node: &Node, probe: &mut WriteProbe) {
     if let (None, Some(err)) = (previous, failure) {
         tracing::warn!(%err, "cannot write to the quorum");
     }
-    // Only a promoted engine reads the key file again, so its loss does not move the lease.
-    let loaded =
-        QuorumClient::from_config(&config.quorum(), &config.cluster.name, &config.paths.state);
-    let found = mirrors.keys().filter_map(|module| {
-        let (name, err) = (node.name(), loaded.as_ref().err()?);
-        let text = format!("{name} cannot load the witness key: {err}.");
-        let condition = Condition::new(ConditionCode::QuorumUnreachable, module, name, text);
-        Some(condition.with_item("key"))
-    });
-    node.publish_conditions(Monitor::Quorum, "", found.collect(), Some(REPORT_LIFETIME));
+    node.publish_conditions(Monitor::Quorum, "", Vec::new(), Some(REPORT_LIFETIME));
     if error.is_none()
         && let Err(err) = witness.advance_rollback_counter(timeout)
     {
