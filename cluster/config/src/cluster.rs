@@ -279,8 +279,9 @@ impl Cluster {
     pub fn describe_split_brain_risk(&self) -> Option<String> {
         let risk = match &self.quorum {
             Some(Quorum::Tiebreaker { address }) => format!(
-                "The tiebreaker {address} stops a node that loses its network. The nodes still \
-                 split if both reach it but not each other, and if it is hosted on a node, the \
+                "The tiebreaker {address} decides when the nodes lose contact: a node continues \
+                 only if it can ping that address. The nodes still split (both run the \
+                 application) if both reach it but not each other. If it is hosted on a node, the \
                  loss of that node stops the service."
             ),
             None | Some(Quorum::Disabled) if self.fence.is_none() => {

@@ -293,6 +293,7 @@ const TEMPLATE_OPTIONAL_TABLES: &str = "
 # so the first survives. A tiebreaker would arbitrate instead, so replace it with the kind \"none\".
 # [fence]
 # command = [\"/usr/local/sbin/power-off\"]
+# monitor = [\"/usr/local/sbin/power-status\"]   # tests the fence device every 30 s
 # timeout = \"30s\"
 # delay = \"5s\"
 

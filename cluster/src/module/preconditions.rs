@@ -108,8 +108,9 @@ pub fn check_application(
         return Err(quote(obstacle));
     }
     if reports_instances && found.is_running() {
-        let reason = format!("it is already running outside understudy ({found})");
-        return Err(build_obstacle(operation, reason, "stop it"));
+        let reason = format!("it seems to be running outside understudy ({found})");
+        let hint = "stop that process or unit; `ss -ltnp` shows which process listens on a port";
+        return Err(build_obstacle(operation, reason, hint));
     }
     let Some(systemd) = &inspector.context.systemd else {
         return Ok(());

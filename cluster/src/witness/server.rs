@@ -155,7 +155,7 @@ fn lock_state_dir(state: &Path) -> Result<File, Failure> {
         build_startup_failure(
             FailureKind::Failed,
             format!("{}: {err}", state.display()),
-            "specify a directory that this user can write to with --state",
+            "make that directory writable for this user, or specify another with --state",
         )
     };
     std::fs::DirBuilder::new()

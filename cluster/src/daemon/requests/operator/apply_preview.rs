@@ -179,7 +179,7 @@ fn check_node(
         .iter()
         .filter_map(|module| announce_failback(node, cluster, module));
     Ok(warnings
-        .map(|finding| format!("{}: {}", finding.subject, finding.text))
+        .map(|finding| format!("{}: {}; {}", finding.subject, finding.text, finding.hint))
         .chain(failbacks)
         .collect())
 }

@@ -60,7 +60,7 @@ impl Secondary {
                         reason: if after_power_cut {
                             "both nodes lost power, and their unflushed writes may differ"
                         } else {
-                            "this node had data that the primary lacks"
+                            "a resync replaced data that the primary lacked"
                         },
                     };
                     let objects = &session.directories()[directory.index].objects;
