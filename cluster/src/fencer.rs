@@ -228,7 +228,8 @@ impl Fencer {
 
     fn run_attempt(&self, started: Moment) -> Result<(), CommandError> {
         tracing::warn!(peer = self.peer_name, "fencing the peer");
-        let result = run_fence_agent(&self.config, &self.module, &self.peer_name);
+        let (command, timeout) = (&self.config.command, self.config.timeout);
+        let result = run_command(command, &self.module, &self.peer_name, timeout);
         self.record_attempt_result(started, result.as_ref().err().map(ToString::to_string));
         result
     }
@@ -255,11 +256,6 @@ pub fn record_manual_power_off_confirmation(run: &Path, peer: NodeId) -> io::Res
         state: AttemptState::Succeeded,
     };
     Record::new(attempt, None).write(&state_file_path(run, peer, CONFIRMED))
-}
-
-/// Runs the agent against `node` and waits for it. An error means that the node may still be on.
-pub fn run_fence_agent(config: &Fence, module: &str, node: &str) -> Result<(), CommandError> {
-    run_command(&config.command, module, node, config.timeout)
 }
 
 /// Returns the reason why fencing `node` would fail, if one is known. Never runs the agent.

@@ -28,9 +28,8 @@ pub fn run_fence_confirm_command(args: &FenceArgs, global: &Global) -> EngineRes
         let hint = "run `understudy config check`";
         fail(FailureKind::Usage, &Problem::summarize(&problems), hint)
     })?;
-    if cluster.fence_config_if_used_instead_of_quorum().is_none() {
-        let cause = "manual confirmation applies only to a cluster that has a [fence] section \
-            and no quorum";
+    if cluster.fence.is_none() {
+        let cause = "the cluster has no [fence] section";
         return Err(fail(
             FailureKind::Usage,
             cause,

@@ -363,3 +363,24 @@ fn cluster_with_witness_fences_only_before_promotion() {
         site.stop_and_assert_no_data_loss(1, clients, None);
     });
 }
+
+/// Regression test: with a quorum, no command could replace a fence device that had lost power.
+#[test]
+fn confirmation_replaces_a_failed_agent_beside_a_witness() {
+    run_fencing_scenario("c-fence-witness", |lab, switch| {
+        let setup = Setup {
+            witness: true,
+            ..FENCING
+        };
+        let mut site = Site::start_in_sync(lab, setup);
+        switch.create_flag_file("fence-fails");
+        let clients = site.start_clients("c-fence-witness");
+        clients.wait_for_acks_from("a", 10, WORK_TIMEOUT);
+        site.power_off(0);
+        let has_retried = || (switch.fenced_targets().len() >= 2).then_some(());
+        assert!(poll_until_some(REACTION_TIMEOUT, has_retried).is_some());
+        assert_eq!(run_fence_confirm(&site.nodes[1], "a"), Some(0));
+        clients.wait_for_acks_from("b", 10, WORK_TIMEOUT);
+        site.assert_acked_writes_present(1, &clients.stop());
+    });
+}

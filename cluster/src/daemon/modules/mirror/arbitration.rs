@@ -5,7 +5,7 @@ use super::data::LocalReplica;
 use super::engine::EngineSupervisor;
 use crate::arbiter::{ArbiterDecision, PeerLoss};
 use crate::daemon::mailbox::ModuleMessage;
-use crate::fencer::{FenceStatus, Fencer, run_fence_agent};
+use crate::fencer::{FenceStatus, Fencer};
 use crate::module::process::CommandError;
 use cluster_core::controller::{Controller, Input};
 use cluster_core::failover::{Event, ReasonCode};
@@ -19,15 +19,13 @@ use std::sync::atomic::Ordering::SeqCst;
 
 /// The reason why the peer could not be fenced before a promotion.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum FenceError {
-    #[error("{peer} could not be fenced: {source}")]
-    AgentFailed { peer: String, source: CommandError },
-    /// In a cluster without a quorum, the operator's confirmation can replace the agent.
-    #[error(
-        "{peer} could not be fenced: {source}; if {peer} is powered off, run `understudy fence \
-         confirm {peer}` and repeat the command"
-    )]
-    NeedsConfirmation { peer: String, source: CommandError },
+#[error(
+    "{peer} could not be fenced: {source}; if {peer} is powered off, run `understudy fence \
+     confirm {peer}`"
+)]
+pub(super) struct FenceError {
+    peer: String,
+    source: CommandError,
 }
 
 /// A promotion request in flight. Dropping it cancels the request.
@@ -49,7 +47,7 @@ impl Drop for PendingPromotion {
 pub(super) struct Arbitration {
     last_id: u64,
     pending_promotion: Option<PendingPromotion>,
-    /// Powers off the peer. `None` unless fencing takes the place of a quorum.
+    /// Powers off the peer. `None` without a fence agent.
     fencer: Option<Arc<Fencer>>,
     /// The time of the last contact with the peer. Set while a promotion, or a primary with
     /// suspended I/O, may be waiting for the peer to be fenced.
@@ -62,8 +60,7 @@ impl Arbitration {
     pub fn new(ctx: &ModuleContext) -> Arbitration {
         let (config, name) = (&ctx.node.config, &ctx.module.name);
         let peer = (ctx.peer, ctx.peer_name());
-        let fence = config.cluster.fence_config_if_used_instead_of_quorum();
-        let fencer = fence.map(|fence| {
+        let fencer = config.cluster.fence.as_ref().map(|fence| {
             Fencer::new(
                 fence.clone(),
                 &config.paths.run,
@@ -76,6 +73,12 @@ impl Arbitration {
             fencer,
             ..Arbitration::default()
         }
+    }
+
+    /// Returns the fencer if it takes the place of a quorum.
+    fn arbitrating_fencer(&self, controller: &Controller) -> Option<Arc<Fencer>> {
+        let arbitrates = controller.inputs().policy.arbitrates_by_fencing;
+        self.fencer.clone().filter(|_| arbitrates)
     }
 
     /// Starts a promotion request in a separate thread. The caller must first record the intent to
@@ -115,7 +118,7 @@ impl Arbitration {
         let (arbiter, mailbox) = (
             ctx.node
                 .build_promotion_arbiter(&ctx.module.name, ctx.peer)
-                .with_fencer(self.fencer.clone())
+                .with_fencer(self.arbitrating_fencer(controller))
                 .with_suspension(controller.inputs().is_arbiter_suspended),
             ctx.mailbox.clone(),
         );
@@ -199,18 +202,14 @@ impl Arbitration {
         ctx: &ModuleContext,
         controller: &Controller,
     ) -> Result<(), FenceError> {
-        let Some(config) = &ctx.node.config.cluster.fence else {
+        let (Some(config), Some(fencer)) = (&ctx.node.config.cluster.fence, &self.fencer) else {
             return Ok(());
         };
         let peer = ctx.peer_name().to_owned();
         crate::watchdog::declare_wait(config.timeout);
-        let result = match &self.fencer {
-            Some(fencer) => fencer
-                .fence_now(controller.time_since_peer_contact(ctx.node.time_since_daemon_start()))
-                .map_err(|source| FenceError::NeedsConfirmation { peer, source }),
-            None => run_fence_agent(config, &ctx.module.name, &peer)
-                .map_err(|source| FenceError::AgentFailed { peer, source }),
-        };
+        let result = fencer
+            .fence_now(controller.time_since_peer_contact(ctx.node.time_since_daemon_start()))
+            .map_err(|source| FenceError { peer, source });
         match &result {
             Ok(()) => self.log_peer_fenced(ctx),
             Err(err) => ctx.log_notice(&err.to_string(), ReasonCode::FenceFailed),
@@ -226,7 +225,7 @@ impl Arbitration {
         controller: &Controller,
         engine: &EngineSupervisor,
     ) -> Option<Event> {
-        let fencer = self.fencer.as_ref()?;
+        let fencer = self.arbitrating_fencer(controller)?;
         let is_suspended = engine.view().is_some_and(|view| view.suspension.is_some());
         let is_waiting = is_suspended || self.pending_promotion.is_some();
         let now = ctx.node.time_since_daemon_start();
