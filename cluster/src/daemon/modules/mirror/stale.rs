@@ -44,6 +44,8 @@ pub(super) struct StaleGuard {
     /// it was spawned.
     revision: Arc<Mutex<u64>>,
     evicted_at: Option<Instant>,
+    /// True if an instance has survived the last kill for which the module's thread waited.
+    has_survivor: bool,
     /// The start of the last background inspection.
     inspected_at: Instant,
     inspection: Arc<InspectionResult>,
@@ -88,6 +90,7 @@ impl StaleGuard {
             guards_units: None,
             revision: Arc::default(),
             evicted_at: None,
+            has_survivor: false,
             inspected_at: Instant::now(),
             inspection: Arc::default(),
             background_kill: None,
@@ -100,8 +103,12 @@ impl StaleGuard {
     ///
     /// If several nodes share the machine, an instance might be the primary's, so nothing is done.
     pub(super) fn kill_application_on_secondary(&mut self) {
-        if self.is_system_node {
+        if std::mem::take(&mut self.has_survivor) {
+            // Waiting again would only delay the replication, and leave the status outdated.
+            self.kill_application_in_background();
+        } else if self.is_system_node {
             let result = self.kill_instances_started_before_mount();
+            self.has_survivor = matches!(result, Err(StaleError::Survived { .. }));
             self.evicted_at = result.is_ok().then(Instant::now);
             result.unwrap_or_else(|err| self.log_failure(&err));
         }
