@@ -1,8 +1,9 @@
 //! Tests what the start of an application needs, without starting it (ADR 142).
 
 use super::application::StartRecord;
+use super::application::resume::has_variables;
 use super::stale::{Findings, Inspector};
-use super::systemd::{SYSTEMD_RUNTIME_DIR, Systemd, SystemdError};
+use super::systemd::{SYSTEMD_RUNTIME_DIR, Systemd, SystemdError, scope_name};
 use super::unit_properties::Unit;
 use super::units::list_units_and_members;
 use super::{audit, limits};
@@ -198,9 +199,14 @@ pub fn list_application_ports(module: &Module, record: &Path) -> BTreeSet<Port> 
         .ok()
         .flatten()
         .and_then(|record| record.leader);
-    let units = Systemd::detect().map_or_else(Vec::new, |systemd| {
+    let mut units = Systemd::detect().map_or_else(Vec::new, |systemd| {
         list_units_and_members(&systemd, module.units())
     });
+    // A script may start the application in another session, or as `launch` in `lib.sh` does.
+    let name = &module.name;
+    let variables = [format!("UNDERSTUDY_MODULE={name}")];
+    units.push(scope_name(name));
+    units.push(format!("understudy-app-{name}-application.service"));
     let is_in_unit = |pid: u32| {
         fs::read_to_string(format!("/proc/{pid}/cgroup")).is_ok_and(|groups| {
             let mut names = groups.split(['/', '\n']);
@@ -209,7 +215,8 @@ pub fn list_application_ports(module: &Module, record: &Path) -> BTreeSet<Port> 
     };
     let is_member = |process: &ProcessStat| {
         leader.is_some_and(|leader| leader.pid == process.session)
-            || !units.is_empty() && is_in_unit(process.pid)
+            || is_in_unit(process.pid)
+            || has_variables(process.pid, &variables)
     };
     let ports = ports::list_exclusive_ports(&Vec::from_iter(all_processes().filter(is_member)));
     ports.into_iter().take(limits::MAX_PROBED_PORTS).collect()

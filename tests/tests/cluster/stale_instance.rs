@@ -173,6 +173,10 @@ fn unstoppable_manually_started_app_prevents_promotion() {
         );
         secondary.host.run(["sh", "-c", &reader]);
 
+        // Regression test: the ports of a server that has its own session were not known.
+        let is_named = format!("understudy status ledger | grep 'TCP port {PORT}'");
+        crate::backup::wait_until(secondary, &is_named);
+
         primary.run_cli(["swap", MODULE, "--no-wait"]);
         let cause = format!("a process that listens on port {PORT}) and could not be stopped");
         let is_logged = || secondary.run_cli(["log", MODULE]).contains(&cause);

@@ -37,8 +37,6 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 use vip::host::Snapshot;
 
-/// The start of the items of the probes' conditions.
-pub(crate) const ITEM_PREFIX: &str = "probe-";
 /// An abandoned request would occupy one of the engine's connections, so the report expires
 /// instead. The wait ends when the engine exits.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(86_400);
@@ -230,7 +228,7 @@ fn list_obstacles(
         let failure = result.err()?;
         let text = format!("{subject}: {}.", failure.without_hint());
         let condition = Condition::new(ConditionCode::TakeoverObstacle, name, node, text)
-            .with_item(format!("{ITEM_PREFIX}{item}"));
+            .with_item(format!("probe-{item}"));
         Some(match failure.hint.as_str() {
             "" => condition,
             hint => condition.with_next_step(format!("On {node}: {hint}.")),

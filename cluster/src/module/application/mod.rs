@@ -12,7 +12,7 @@
 //! - No call waits for a process.
 
 mod actor;
-mod resume;
+pub(super) mod resume;
 #[cfg(test)]
 mod tests;
 

@@ -71,7 +71,7 @@ fn resume_stopped_processes(spec: &ApplicationSpec, leader: Option<ProcessIdenti
 }
 
 /// Returns true if the process was started with all of `variables`, each given as `NAME=value`.
-fn has_variables(pid: u32, variables: &[String]) -> bool {
+pub fn has_variables(pid: u32, variables: &[String]) -> bool {
     let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
     variables.iter().all(|variable| {
         environment

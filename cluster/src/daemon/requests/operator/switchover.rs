@@ -8,7 +8,6 @@ use super::{build_usage_failure, find_node};
 use crate::daemon::mailbox::Refusal;
 use crate::daemon::modules::mirror;
 use crate::daemon::modules::module_audit::{self, Occasion};
-use crate::daemon::modules::takeover_probe;
 use crate::daemon::node::{ModuleHandle, Node};
 use cluster_api::codes::FailureCode;
 use cluster_api::health::ConditionCode;
@@ -141,7 +140,6 @@ pub(super) fn check_risks(
     obstacles.retain(|condition| {
         condition.module == *module
             && condition.code == ConditionCode::TakeoverObstacle
-            && !condition.item.starts_with(takeover_probe::ITEM_PREFIX)
             && condition.node != node.name()
     });
     let risks = [
