@@ -3,6 +3,7 @@
 use crate::SCENARIO_TIMEOUT;
 use crate::backup::{run, wait_until};
 use crate::conditions::wait_until_ok;
+use std::time::{Duration, Instant};
 use tests::cluster::{PORT, Setup, Site};
 use tests::lab::{helper_binary, run_scenario};
 
@@ -36,5 +37,23 @@ fn obstacles_are_named_on_both_nodes_until_they_are_removed() {
         let repair = format!("umount /dev/fuse {host}/state/replicas/*.json; kill $(cat listener)");
         run(secondary, &repair);
         wait_until_ok(&site);
+    });
+}
+
+#[test]
+fn restarted_daemon_probes_without_waiting_for_the_interval() {
+    run_scenario("c-first-probe", SCENARIO_TIMEOUT, |lab| {
+        let mut site = Site::start_in_sync(lab, Setup::default());
+        let secondary = &mut site.nodes[1];
+        secondary.kill_daemon();
+        run(secondary, "mount --bind /dev/null /dev/fuse");
+        secondary.start_daemon();
+        let started_at = Instant::now();
+        wait_until(
+            secondary,
+            "understudy status --json | grep 'take over.*/dev/fuse'",
+        );
+        let elapsed = started_at.elapsed();
+        assert!(elapsed < Duration::from_secs(15), "{elapsed:?}");
     });
 }

@@ -59,8 +59,15 @@ pub(super) fn spawn(
         fsrepl::panics::make_thread_panics_nonfatal();
         let (mut installed, mut suspected) = (None::<Installation>, Vec::new());
         let mut ports = ObservedPorts::default();
+        let read_inputs = || {
+            let node = node.upgrade()?;
+            let role = read_role(&node, &module)?;
+            let ports = read_ports_of_peer(&node, &module, peer);
+            Some((role, ports.filter(|_| !role.is_primary)))
+        };
         while let Some(node) = node.upgrade() {
-            let role = read_role(&node, &module);
+            let inputs = read_inputs();
+            let role = inputs.as_ref().map(|(role, _)| *role);
             ports.update(&node, &module, role);
             if let Some(found) = examine_installation(&module, &ports.ports)
                 && installed.as_ref() != Some(&found)
@@ -83,8 +90,16 @@ pub(super) fn spawn(
                 true => limits::TAKEOVER_PROBE_INTERVAL,
                 false => limits::TAKEOVER_PROBE_RETRY_INTERVAL,
             };
-            if triggers.recv_timeout(delay) == Err(RecvTimeoutError::Disconnected) {
-                return;
+            // The result says nothing about a new role or port, so these end the wait.
+            for _ in 0..delay.as_secs() {
+                match triggers.recv_timeout(Duration::from_secs(1)) {
+                    Ok(()) => break,
+                    Err(RecvTimeoutError::Disconnected) => return,
+                    Err(RecvTimeoutError::Timeout) => {}
+                }
+                if read_inputs().is_some_and(|current| Some(current) != inputs) {
+                    break;
+                }
             }
         }
     };
