@@ -125,11 +125,9 @@ pub(crate) fn probe_port_usage(address: SocketAddr, protocol: Protocol) -> PortU
 
 /// Returns a socket that keeps others from binding `address`. The port is not bound for this.
 pub fn find_socket(address: SocketAddr, protocol: Protocol) -> Option<BoundSocket> {
-    let overlaps =
-        |ip: IpAddr| ip == address.ip() || ip.is_unspecified() || address.ip().is_unspecified();
     list_sockets(protocol)
         .into_iter()
-        .filter(|socket| socket.port == address.port() && overlaps(socket.ip))
+        .filter(|socket| socket.overlaps(address))
         .min_by_key(|socket| socket.ip != address.ip())
 }
 
@@ -157,8 +155,9 @@ pub fn list_exclusive_ports(processes: &[ProcessStat]) -> BTreeSet<Port> {
             .filter(|socket| protocol == Protocol::Tcp || socket.port < FIRST_EPHEMERAL_PORT)
             .partition(|socket| inodes.contains(&socket.inode));
         for socket in own {
-            if others.iter().all(|other| other.port != socket.port) {
-                ports.insert((protocol, SocketAddr::new(socket.ip, socket.port)));
+            let address = SocketAddr::new(socket.ip, socket.port);
+            if !others.iter().any(|other| other.overlaps(address)) {
+                ports.insert((protocol, address));
             }
         }
     }
@@ -170,6 +169,14 @@ pub struct BoundSocket {
     port: u16,
     uid: u32,
     pub inode: u64,
+}
+
+impl BoundSocket {
+    fn overlaps(&self, address: SocketAddr) -> bool {
+        let ip = address.ip();
+        self.port == address.port()
+            && (self.ip == ip || self.ip.is_unspecified() || ip.is_unspecified())
+    }
 }
 
 /// Returns the bound sockets; for TCP, only the listening ones.

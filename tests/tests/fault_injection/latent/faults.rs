@@ -310,6 +310,13 @@ faults! {
         repair: "kill $(cat occupant)",
         causes: &["7001"],
     }
+    port_with_neighbour_occupied {
+        prepare: "sed -i s/0.0.0.0:$PORT/$VIP:$PORT/ $MODULE/module.toml; \
+            [ $NODE = b ] || occupy_port 127.0.0.53",
+        inject: "occupy_port",
+        repair: "kill $(cat occupant)",
+        causes: &["7001"],
+    }
     port_blocked {
         unchecked: Some("firewall"),
         inject: "block tcp dport $PORT",

@@ -116,12 +116,12 @@ keep_devices() {
     mount --bind devices /dev
 }
 
-# Starts a process that listens on the application's port.
+# Starts a process that listens on the application's port, at the address $1 or at all.
 occupy_port() {
     # shellcheck disable=SC2016 # Perl's variables
     perl -MIO::Socket::INET -e '
-        $socket = IO::Socket::INET->new(LocalPort => $ENV{PORT}, Listen => 99) or die;
-        if ($child = fork) { print $child } else { sleep }' > occupant 2>&1
+        $socket = IO::Socket::INET->new(LocalAddr => "$ARGV[0]:$ENV{PORT}", Listen => 99) or die;
+        if ($child = fork) { print $child } else { sleep }' "${1:-0.0.0.0}" > occupant 2>&1
 }
 
 # Drops the incoming packets on eth0 that match an expression of nftables.
