@@ -1,7 +1,7 @@
 //! A check fails, or has not passed yet.
 
 use crate::SCENARIO_TIMEOUT;
-use crate::backup::run;
+use crate::backup::{run, wait_until};
 use crate::common::assert_fails_over;
 use serde_json::json;
 use std::fs;
@@ -21,6 +21,20 @@ fn failed_health_check_triggers_failover() {
             fs::write(lab.dir.join("a.sick"), "").expect("make the check fail on a");
         },
     );
+}
+
+#[test]
+fn primary_names_the_check_that_suspends_the_secondary() {
+    run_scenario("c-check-peer", SCENARIO_TIMEOUT, |lab| {
+        let setup = Setup {
+            check: Some("wait"),
+            ..Setup::default()
+        };
+        let site = Site::start_in_sync(lab, setup);
+        fs::write(lab.dir.join("b.sick"), "").expect("make the check fail on b");
+        let is_named = "understudy status --json | grep 'is failing on the secondary'";
+        wait_until(&site.nodes[0], is_named);
+    });
 }
 
 /// Waits until each node of `module` reports a check as unconfirmed, and fails at any OK before.

@@ -76,7 +76,7 @@ pub(super) fn assess_failover_readiness(
 }
 
 /// Reports a secondary as able to take over if it waits only for mirrors that would fail
-/// over with it.
+/// over with it. Otherwise names the check for which it waits.
 ///
 /// Those mirrors are never serving on an intact secondary, so `depends_on` and checks of kind
 /// `module` always fail there. This affects only the status: the node takes over as soon as they
@@ -99,13 +99,18 @@ pub(super) fn add_dependencies_to_status(
             && view.blocking_check.is_some()
             && view.is_willing_apart_from_checks();
     } else if let Some(remote) = ctx.status_store.remote_status(ctx.peer)
-        && remote
-            .modules
-            .get(&ctx.module.name)
-            .is_some_and(|peer| peer.snapshot.awaits_dependency)
+        && let Some(peer) = remote.modules.get(&ctx.module.name)
     {
-        let lease = controller.failover_lease_state();
-        status.can_fail_over = assess_failover_readiness(machine, lease, true);
+        let checks = &peer.snapshot.checks;
+        if peer.snapshot.awaits_dependency {
+            let lease = controller.failover_lease_state();
+            status.can_fail_over = assess_failover_readiness(machine, lease, true);
+        } else if status.can_fail_over.reason_code == FailoverReason::SecondaryNotReady
+            && let Some(check) = checks.iter().find(|check| check.ok == Some(false))
+        {
+            status.can_fail_over.reason =
+                format!("the check `{}` is failing on the secondary", check.name);
+        }
     }
 }
 
