@@ -27,7 +27,7 @@ use fsrepl::engine::control::call_engine;
 use fsrepl::engine::preconditions::build_write_failure;
 use fsrepl::engine::{privilege, volume};
 use fsrepl::os::access::check_entries_writable;
-use fsrepl_types::report::Failure;
+use fsrepl_types::report::{Failure, FailureKind};
 use procfs::process::{LimitValue, Process};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -316,7 +316,16 @@ fn check_records(node: &Node, module: &str, role: Role) -> Result<(), Failure> {
     if runs_different_binary(role.engine_pid) {
         return Ok(());
     }
-    call_engine::<Confirmed>(run, module, &Request::CheckStorage {}, ENGINE_TIMEOUT).map(drop)
+    match call_engine::<Confirmed>(run, module, &Request::CheckStorage {}, ENGINE_TIMEOUT) {
+        // The failure's own advice is for an engine without a cluster.
+        Err(failure) if failure.kind == FailureKind::Unreachable => {
+            let reason = format!("its control socket in {} is unusable", run.display());
+            let name = node.name();
+            let hint = format!("run `understudy stop {module} --node {name}`, and start it again");
+            Err(build_obstacle(failure.operation, reason, &hint))
+        }
+        result => result.map(drop),
+    }
 }
 
 fn check_engine_start(node: &Node) -> Result<(), Failure> {

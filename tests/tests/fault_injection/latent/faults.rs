@@ -156,6 +156,11 @@ faults! {
         repair: "uncover run",
         causes: &["read-only"],
     }
+    control_socket_missing {
+        inject: "mv run/ledger.sock .",
+        repair: "mv ledger.sock run",
+        causes: &["control socket"],
+    }
     run_directory_without_inodes {
         prepare: "use_tmpfs run",
         inject: "use_all_inodes run",
