@@ -1,4 +1,4 @@
-//! What an operator sees and does when an error cannot be repaired automatically.
+//! Tests the status and the manual recovery after errors that cannot be repaired automatically.
 
 use crate::LIMIT;
 use crate::checker::PAGE;

@@ -80,7 +80,7 @@ fn exempt_faults_are_few_and_documented() {
     let manual = Vec::from_iter(manual.split_whitespace()).join(" ");
     assert!(manual.contains(&format!("reported within {} s", DETECTION_TIME.as_secs())));
     let mut sections = manual.split("## ");
-    let section = sections.find(|text| text.starts_with("What is not checked"));
+    let section = sections.find(|text| text.starts_with("Unchecked preconditions"));
     let exempt = Vec::from_iter(FAULTS.iter().filter_map(|fault| fault.unchecked));
     assert!(exempt.len() <= 5, "{exempt:?}");
     for words in exempt {
