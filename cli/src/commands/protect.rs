@@ -62,7 +62,7 @@ pub fn run_protect(args: &ProtectArgs, global: &Global) -> EngineResult {
     if args.options.dry_run || !plan.changed {
         return Ok(());
     }
-    if args.options.yes && !plan.doubts.is_empty() {
+    if args.options.yes && !plan.questions.is_empty() {
         let reason = "--yes cannot answer the questions that are listed above";
         return Err(refuse(reason).with_code(FailureCode::ConfirmationRequired));
     }
@@ -176,7 +176,12 @@ fn render_plan(plan: &ProtectionPlan, shows_file: bool) -> Vec<String> {
         ("Notes", items(&plan.notes)),
         ("module.toml", file.collect()),
         ("Warnings", items(&plan.warnings)),
-        ("Questions", items(&plan.doubts)),
+        (
+            "Questions",
+            items(&Vec::from_iter(
+                plan.questions.iter().map(|question| question.text.clone()),
+            )),
+        ),
         ("Expected interruption", paragraph(&plan.interruption)),
         ("Problems", problems.collect()),
     ] {

@@ -44,13 +44,42 @@ pub struct ProtectionPlan {
     pub changed: bool,
     pub task: ProtectTask,
     pub template: Option<String>,
+    /// The paths that are not replicated, but must be equal on both nodes.
+    pub compared: Vec<PlannedPath>,
+    /// The paths that stay on each node.
+    pub local: Vec<PlannedPath>,
     pub notes: Vec<String>,
     pub warnings: Vec<String>,
-    /// The choices that an operator must see, because `--yes` cannot confirm them.
-    pub doubts: Vec<String>,
+    /// The choices that an operator must make before the plan can be performed.
+    pub questions: Vec<Question>,
     /// The reasons why the plan cannot be performed.
     pub problems: Vec<PlanProblem>,
     pub interruption: String,
+}
+
+/// A path of the application that is not replicated.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct PlannedPath {
+    pub path: PathBuf,
+    pub reason: String,
+}
+
+/// An open choice. The client adds one of the answers to its request, and plans again.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Question {
+    /// The facts that need a decision. It names no options.
+    pub text: String,
+    pub answers: Vec<Answer>,
+}
+
+/// An option of `understudy protect` that settles a question.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(tag = "option", content = "value", rename_all = "snake_case")]
+pub enum Answer {
+    Directory(PathBuf),
+    Local(PathBuf),
+    Hostname(String),
+    Replace(String),
 }
 
 /// A problem that must be corrected first.
