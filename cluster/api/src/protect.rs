@@ -101,6 +101,17 @@ pub struct ProposedDirectory {
     pub is_declared: bool,
 }
 
+/// The attributes that decide who can enter a directory.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct DirectoryAccess {
+    pub uid: u32,
+    pub gid: u32,
+    pub mode: u32,
+    pub has_acl: bool,
+}
+
+pub type DirectoryAccessMap = BTreeMap<PathBuf, DirectoryAccess>;
+
 /// The intent of `protect`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ProtectTask {
@@ -113,6 +124,9 @@ pub struct ProtectTask {
     /// The units that are stopped and disabled on both nodes.
     pub units: Vec<String>,
     pub directories: Vec<ProposedDirectory>,
+    /// Those of the directories and their parents that are created on the peer.
+    #[serde(default)]
+    pub missing: DirectoryAccessMap,
     pub skips_test: bool,
 }
 
@@ -155,6 +169,8 @@ pub struct TrialReport {
     /// The output of the module's audit.
     pub drift_values: BTreeMap<String, String>,
     pub data: DataSummary,
+    /// Those of the replicated directories and their parents that exist.
+    pub access: DirectoryAccessMap,
 }
 
 /// A change that an operation makes to a unit. Each can be repeated.

@@ -5,7 +5,7 @@ use crate::backup::RestoreState;
 use crate::keys::{KeyKind, KeyRequest, KeyUpdate, SecretKey};
 use crate::maintenance::NodeMaintenanceRequest;
 use crate::operation::{OperationStatus, Scope};
-use crate::protect::UnitAction;
+use crate::protect::{DirectoryAccessMap, UnitAction};
 use crate::status::{CanFailOver, CheckOutcome};
 use cluster_config::ModuleKind;
 use cluster_config::push::FileImage;
@@ -14,7 +14,6 @@ use cluster_core::replica::Replica;
 use fsrepl_types::report::OpenEnum;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 use uuid::Uuid;
 
 /// A step for one node.
@@ -89,8 +88,8 @@ pub enum NodeStep {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         replace: Option<String>,
     },
-    /// Creates those of the directories that are missing.
-    CreateDirectories { paths: Vec<PathBuf> },
+    /// Creates directories that must not exist yet.
+    CreateDirectories { missing: DirectoryAccessMap },
     /// Controls a systemd unit that no module runs, and returns its [`crate::protect::UnitReport`].
     ControlUnit { unit: String, change: UnitAction },
     /// Moves a mirror from this node to its peer.

@@ -9,6 +9,7 @@ use crate::module::{ReplicateConfig, default_volume_directory};
 use crate::writers::{UnsafeFile, WriterPolicy};
 use cluster_core::quorum::fence::longest_io_suspension;
 use fsrepl::engine::mount::{labels, scratch};
+use fsrepl::os::resolved_dir::ResolvedDir;
 use fsrepl_net::wire::keys::{KeyError, KeyRing};
 use fsrepl_types::report::{FailureKind, format_bytes};
 use schemars::JsonSchema;
@@ -498,7 +499,7 @@ fn check_directory(directory: &Path, findings: &mut ConfigFindings<'_>) {
     if kind.as_deref() == Some("fuse.understudy") || scratch::is_mounted(directory) {
         return;
     }
-    let metadata = match std::fs::metadata(directory) {
+    let metadata = match ResolvedDir::resolve(directory).and_then(|_| directory.metadata()) {
         Ok(metadata) if metadata.is_dir() => metadata,
         Ok(_) => {
             return findings
@@ -507,7 +508,7 @@ fn check_directory(directory: &Path, findings: &mut ConfigFindings<'_>) {
         Err(error) => {
             return findings.add_error(
                 format!("{shown} cannot be used ({error})"),
-                "create it, with the owner that the application needs",
+                "create it and its parents as real directories, with equal access on both nodes",
             );
         }
     };

@@ -6,4 +6,5 @@
 pub mod discovery;
 pub mod facts;
 pub mod inspect;
+pub mod parents;
 pub mod plan;

@@ -26,6 +26,7 @@ use fsrepl::engine::control::conflict_commands::has_conflict_copy;
 use fsrepl::engine::offline::ReleasableDirectory;
 use fsrepl::engine::records::registry::Registry;
 use fsrepl::identity::META_DIR;
+use fsrepl::os::resolved_dir::ResolvedDir;
 use fsrepl_types::report::{DataState, Failure, FailureKind};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -206,8 +207,8 @@ impl<'a> Run<'a> {
 
     fn take_over(&self, task: &ProtectTask) -> Result<(), Failure> {
         let (operation, module) = (self.operation, self.module.to_owned());
-        let paths = task.list_paths();
-        operation.send_step(self.peer, NodeStep::CreateDirectories { paths })?;
+        let missing = task.missing.clone();
+        operation.send_step(self.peer, NodeStep::CreateDirectories { missing })?;
         let edit = TopologyEdit::AddModule {
             module: module.clone(),
             text: task.text.clone(),
@@ -517,14 +518,15 @@ impl<'a> Run<'a> {
     fn release_directories(&self, paths: &[PathBuf]) -> Result<(), Failure> {
         let registry = Registry::new(self.state_dir);
         for listed in paths {
-            let path = listed.canonicalize().unwrap_or_else(|_| listed.clone());
-            let is_own = match registry.lookup(&path)? {
+            let real = ResolvedDir::resolve(listed);
+            let path = real.as_ref().map_or(&**listed, ResolvedDir::path);
+            let is_own = match registry.lookup(path)? {
                 Some(record) => record.name == self.module,
                 // An engine that ends during its first start leaves metadata without a record.
-                None => path == *listed && may_exist(&path.join(META_DIR)),
+                None => real.is_ok() && path == listed && may_exist(&path.join(META_DIR)),
             };
             if is_own {
-                ReleasableDirectory::open(&path, self.state_dir)?
+                ReleasableDirectory::open(path, self.state_dir)?
                     .convert_to_ordinary_directory(self.state_dir)?;
             }
         }

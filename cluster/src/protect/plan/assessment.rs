@@ -41,7 +41,7 @@ pub(super) fn describe_interruption(profile: &Profile, skips_test: bool) -> Stri
     )
 }
 
-fn add_problem(plan: &mut ProtectionPlan, text: String) {
+pub(super) fn add_problem(plan: &mut ProtectionPlan, text: String) {
     plan.problems.push(PlanProblem {
         text,
         commands: Vec::new(),

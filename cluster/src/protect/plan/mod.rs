@@ -2,6 +2,7 @@
 
 mod assessment;
 mod directories;
+mod parents;
 pub(super) mod paths;
 pub(super) mod profile;
 mod proposal;
@@ -128,6 +129,7 @@ pub fn build_plan(
             peer,
             units: facts.listed.clone(),
             directories: proposal.directories,
+            missing: Default::default(),
             skips_test: options.skips_test,
         },
         template: find_matching_template(&facts.units).map(|template| template.name.to_owned()),
@@ -139,6 +141,7 @@ pub fn build_plan(
     };
     assessment::assess_application(&mut plan, &profile);
     assessment::assess_nodes(&mut plan, trials);
+    parents::assess_parents(&mut plan, trials);
     assessment::assess_data(&mut plan, trials, options.replaces_peer);
     Ok(plan)
 }

@@ -12,13 +12,14 @@ use crate::module::units::UnitStates;
 use crate::protect::inspect::{
     InspectionError, inspect_application, resolve_units, scan_proposed_directories,
 };
+use crate::protect::parents::create_directory;
 use crate::protect::plan::{
     NO_HOSTNAME, Options, Refusal, build_plan, find_matching_template, propose_module,
 };
 use cluster_api::operation::{OperationKind, Scope};
 use cluster_api::protect::{
-    ProtectRequest, ProtectionPlan, TrialReport, TrialRequest, UnitAction, UnitReport,
-    UnprotectTask,
+    DirectoryAccessMap, ProtectRequest, ProtectionPlan, TrialReport, TrialRequest, UnitAction,
+    UnitReport, UnprotectTask,
 };
 use cluster_api::{Request, SCHEMA};
 use cluster_config::check::find_local_prefix_length;
@@ -26,10 +27,10 @@ use cluster_config::create::{detect_template_values, validate_module_name};
 use cluster_config::load::MODULES_DIR;
 use cluster_config::templates::find_template;
 use fsrepl::engine::control::decode_response;
+use fsrepl::os::resolved_dir::ResolvedDir;
 use fsrepl_types::report::{Failure, FailureKind};
 use std::fs;
 use std::net::IpAddr;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -245,33 +246,30 @@ fn build_options(
                 }),
             Err(_) => Ok(text.clone()),
         });
-    // A symbolic link cannot be replicated, and must not lead past the checks of the path.
-    let resolve = |path: &PathBuf| {
-        let real = fs::canonicalize(path)
-            .ok()
-            .filter(|real| path.is_absolute() && real.is_dir());
-        real.ok_or_else(|| {
-            refuse(
-                format!("{} is not a directory on {}", path.display(), node.name()),
-                "give its absolute path",
-            )
-        })
-    };
     Ok(Options {
         name,
         nodes: [node.name().to_owned(), peer.clone()],
         address: address.transpose()?,
-        directories: request
-            .directories
-            .iter()
-            .map(resolve)
-            .collect::<Result<_, _>>()?,
+        directories: resolve_directories(request, title)?,
         local_paths: request.local_paths.clone(),
         hostname: request.hostname.clone(),
         values: request.values.clone(),
         replaces_peer: request.replace.is_some(),
         skips_test: request.skips_test,
     })
+}
+
+/// Returns the real paths of the named directories. Only root's symbolic links are followed.
+fn resolve_directories(request: &ProtectRequest, title: &str) -> Result<Vec<PathBuf>, Failure> {
+    let resolve = |path: &PathBuf| {
+        let dir = ResolvedDir::resolve(&Path::new("/").join(path));
+        let real = dir.and_then(|dir| dir.open_for_mount().map(|_| dir.path().to_owned()));
+        real.map_err(|err| {
+            let reason = format!("{} cannot be replicated: {err}", path.display());
+            build_usage_failure(title, reason, "give the real, absolute path of a directory")
+        })
+    };
+    request.directories.iter().map(resolve).collect()
 }
 
 fn try_on_nodes(
@@ -380,24 +378,10 @@ fn list_services_of_module(module: &cluster_config::Module) -> Vec<String> {
         .collect()
 }
 
-/// Creates the missing directories. Their owners and modes come with the first copy.
-pub(super) fn create_directories(node: &Node, paths: &[PathBuf]) -> Result<(), Failure> {
-    let create = |path: &Path| {
-        // systemd refuses a `DynamicUser=` service if this directory is open to other users.
-        let is_private = path.starts_with("/var/lib/private");
-        fs::DirBuilder::new()
-            .recursive(true)
-            .mode(if is_private { 0o700 } else { 0o755 })
-            .create(path)
-    };
-    paths.iter().try_for_each(|path| {
-        create(path).map_err(|err| {
-            Failure::from_io(
-                format!("cannot create {} on {}", path.display(), node.name()),
-                &err,
-                "",
-            )
-        })
+pub(super) fn create_directories(node: &Node, missing: &DirectoryAccessMap) -> Result<(), Failure> {
+    missing.iter().try_for_each(|(path, access)| {
+        let operation = format!("cannot create {} on {}", path.display(), node.name());
+        create_directory(path, access).map_err(|err| Failure::from_io(operation, &err, ""))
     })
 }
 

@@ -130,7 +130,7 @@ pub fn perform_step(node: &Arc<Node>, request: &StepRequest) -> Result<Value, Fa
             is_everywhere,
         } => stop_module(node, id, module, *is_everywhere)?,
         NodeStep::Start { module } => start_module(node, id, module, Command::Start)?,
-        NodeStep::CreateDirectories { paths } => protect::create_directories(node, paths)?,
+        NodeStep::CreateDirectories { missing } => protect::create_directories(node, missing)?,
         NodeStep::ControlUnit { unit, change } => {
             return Ok(json!(protect::control_unit(node, unit, *change)?));
         }

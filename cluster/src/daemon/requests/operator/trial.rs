@@ -1,7 +1,7 @@
 //! Examines this node for a module that is not installed yet.
 
-use super::build_usage_failure;
 use super::first_start::summarize_directories;
+use super::{build_refusal_failure, build_usage_failure};
 use crate::daemon::modules::module_audit;
 use crate::daemon::node::LocalConfig;
 use crate::module::audit::DriftValues;
@@ -9,6 +9,7 @@ use crate::module::systemd::Systemd;
 use crate::module::units::query_units_and_members;
 use crate::module::{installation, shipped_scripts};
 use crate::protect::inspect::find_unit_of_process;
+use crate::protect::parents::read_access;
 use cluster_api::protect::{TrialReport, TrialRequest};
 use cluster_config::check::{ConfigFinding, Severity, check_module};
 use cluster_config::compare::{NodeFacts, collect_node_properties_for_comparison};
@@ -70,6 +71,11 @@ pub(super) fn try_module(
                 "",
             )
         })?;
+    let access = read_access(&module.application_directories()).map_err(|err| {
+        let operation = format!("cannot inspect the directories on {}", config.node_name());
+        let hint = "name the real paths, which must be the same on both nodes";
+        build_refusal_failure(operation, err.to_string(), hint)
+    })?;
     let directories = module.replicate.iter();
     let data = summarize_directories(directories.map(|table| {
         (
@@ -118,13 +124,6 @@ pub(super) fn try_module(
             let hint = "run `understudy release` for its former module there";
             add(Severity::Error, format!("{shown} is still a replica"), hint);
         }
-        if directory.canonicalize().is_ok_and(|real| real != directory) {
-            add(
-                Severity::Error,
-                format!("{shown} leads through a symbolic link"),
-                "name the real path, which must be the same on both nodes",
-            );
-        }
         let mut holders = find_processes_using_dir(&directory).into_iter();
         if let Some(holder) = holders.find(|holder| {
             find_unit_of_process(units.as_deref().unwrap_or_default(), holder.pid).is_none()
@@ -143,5 +142,6 @@ pub(super) fn try_module(
         facts,
         drift_values: drift_values.unwrap_or_default(),
         data,
+        access,
     })
 }
