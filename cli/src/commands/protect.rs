@@ -10,17 +10,21 @@ use cluster::module::hostname::Hostname;
 use cluster_api::Request;
 use cluster_api::codes::FailureCode;
 use cluster_api::operation::{Intent, Task};
-use cluster_api::protect::{ProtectRequest, ProtectTask, ProtectionPlan, UnprotectTask};
+use cluster_api::protect::{Answer, ProtectRequest, ProtectTask, ProtectionPlan, UnprotectTask};
+use cluster_config::templates::shell_quote;
 use cluster_config::{Problem, load_cluster, load_module};
 use fsrepl::engine::options::EngineResult;
 use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::json;
+use std::io::{IsTerminal, stdin};
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// The time for the inspection of both nodes.
 const PLAN_TIMEOUT: Duration = Duration::from_secs(180);
+/// The limit on repeated planning, because the application can keep causing new questions.
+const MAX_QUESTION_ROUNDS: u32 = 5;
 const WRAP_COLUMNS: usize = 100;
 
 pub fn run_protect(args: &ProtectArgs, global: &Global) -> EngineResult {
@@ -31,7 +35,7 @@ pub fn run_protect(args: &ProtectArgs, global: &Global) -> EngineResult {
             .map(|path| std::path::absolute(path).unwrap_or_else(|_| path.clone()));
         absolute.map(|path| path.components().collect()).collect()
     };
-    let request = ProtectRequest {
+    let mut request = ProtectRequest {
         units: args.units.clone(),
         name: args.name.clone(),
         peer: args.peer.clone(),
@@ -44,16 +48,22 @@ pub fn run_protect(args: &ProtectArgs, global: &Global) -> EngineResult {
         skips_test: args.no_test,
     };
     global.leave_working_directory();
-    let plan: ProtectionPlan =
-        node::call_daemon(global, &Request::PlanProtection(request), PLAN_TIMEOUT)?;
+    let may_ask =
+        stdin().is_terminal() && !(global.json || args.options.yes || args.options.dry_run);
+    let mut rounds = 0..MAX_QUESTION_ROUNDS;
+    let plan = loop {
+        let call = Request::PlanProtection(request.clone());
+        let plan: ProtectionPlan = node::call_daemon(global, &call, PLAN_TIMEOUT)?;
+        if !may_ask || rounds.next().is_none() || !ask_questions(&plan, &mut request)? {
+            break plan;
+        }
+    };
     if global.json {
         let mut object = json!(plan);
         object["event"] = "plan".into();
         output::print_json(&object);
     } else {
-        render_plan(&plan, args.options.dry_run)
-            .iter()
-            .for_each(|line| output::print_line(line));
+        output::print_line(&render_plan(&plan, args.options.dry_run));
     }
     let refuse = |reason| Failure::new(FailureKind::Refused, &title, reason, "nothing was changed");
     if !plan.problems.is_empty() {
@@ -62,8 +72,8 @@ pub fn run_protect(args: &ProtectArgs, global: &Global) -> EngineResult {
     if args.options.dry_run || !plan.changed {
         return Ok(());
     }
-    if args.options.yes && !plan.questions.is_empty() {
-        let reason = "--yes cannot answer the questions that are listed above";
+    if !plan.questions.is_empty() {
+        let reason = "the plan has open questions; add one of the listed options for each";
         return Err(refuse(reason).with_code(FailureCode::ConfirmationRequired));
     }
     confirm(
@@ -93,6 +103,29 @@ pub fn run_protect(args: &ProtectArgs, global: &Global) -> EngineResult {
     )
 }
 
+/// Adds the operator's answers to `request`, and returns true if there was one.
+fn ask_questions(plan: &ProtectionPlan, request: &mut ProtectRequest) -> Result<bool, Failure> {
+    let before = request.clone();
+    for question in &plan.questions {
+        let mut answers = (1..).zip(&question.answers);
+        let render = |(number, answer)| format!("{number}) {}", render_answer(answer));
+        output::print_line(&render_item(&question.text, answers.clone().map(render)));
+        output::print_text("Number of your answer: ");
+        let mut line = String::new();
+        let result = stdin().read_line(&mut line);
+        result.map_err(|err| Failure::from_io("cannot read the answer", &err, ""))?;
+        let chosen = answers.find(|(number, _)| line.trim().parse::<u32>() == Ok(*number));
+        match chosen.map(|(_, answer)| answer.clone()) {
+            Some(Answer::Directory(path)) => request.directories.push(path),
+            Some(Answer::Local(path)) => request.local_paths.push(path),
+            Some(Answer::Hostname(name)) => request.hostname = Some(name),
+            Some(Answer::Replace(node)) => request.replace = Some(node),
+            None => output::print_line("The question remains open."),
+        }
+    }
+    Ok(*request != before)
+}
+
 /// Performs `task`, and prints `result` if it succeeds.
 fn perform(
     task: Task,
@@ -118,79 +151,65 @@ fn perform(
     Ok(())
 }
 
-fn render_plan(plan: &ProtectionPlan, shows_file: bool) -> Vec<String> {
-    let ProtectTask {
-        module,
-        node,
-        peer,
-        units,
-        directories,
-        text,
-        ..
-    } = &plan.task;
+/// Returns the meaning of `answer`, followed by its option in the syntax of the shell.
+fn render_answer(answer: &Answer) -> String {
+    let (option, value) = match answer {
+        Answer::Directory(path) => ("replicate:         --directory", path.to_string_lossy()),
+        Answer::Local(path) => ("keep on each node: --local", path.to_string_lossy()),
+        Answer::Hostname(name) => ("virtual host name: --hostname", name.into()),
+        Answer::Replace(node) => ("replace its files: --replace", node.into()),
+    };
+    output::to_single_line(&format!("{option} {}", shell_quote(&value)))
+}
+
+/// Renders an item of a list. The `commands` below it are never wrapped, so they can be copied.
+fn render_item(text: &str, commands: impl IntoIterator<Item = String>) -> String {
+    // The text contains names that the application has chosen.
+    let lines = wrap(&output::to_single_line(text), WRAP_COLUMNS).join("\n  ");
+    let commands = commands.into_iter().map(|line| format!("\n      {line}"));
+    format!("  - {}{}", lines.trim_start(), String::from_iter(commands))
+}
+
+fn render_plan(plan: &ProtectionPlan, shows_file: bool) -> String {
+    let task = &plan.task;
+    let module = &task.module;
     if !plan.changed {
-        return vec![format!(
-            "module {module} already runs these units; nothing was changed"
-        )];
+        return format!("module {module} already runs these units; nothing was changed");
     }
-    // The texts contain names that the application has chosen.
-    let paragraph = |text: &String| wrap(&output::to_single_line(text), WRAP_COLUMNS);
-    let items =
-        |texts: &[String]| {
-            let lines = texts
-                .iter()
-                .flat_map(|text| paragraph(text).into_iter().enumerate());
-            Vec::from_iter(lines.map(|(index, line)| {
-                format!("  {}{}", if index == 0 { '-' } else { ' ' }, &line[1..])
-            }))
-        };
-    let template = plan
-        .template
-        .as_ref()
-        .map_or_else(String::new, |name| format!(", from the template {name}"));
-    let directories = Vec::from_iter(
-        directories
-            .iter()
-            .map(|directory| format!("{}: {}", directory.path.display(), directory.reason)),
-    );
-    let problems = plan.problems.iter().flat_map(|problem| {
-        let commands = problem
-            .commands
-            .iter()
-            .map(|command| format!("      {command}"));
-        items(std::slice::from_ref(&problem.text))
-            .into_iter()
-            .chain(commands)
-    });
-    let file = text
-        .lines()
-        .filter(|_| shows_file)
-        .map(|line| format!("  {line}").trim_end().to_owned());
-    let mut lines = vec![format!("Module {module} on {node} and {peer}{template}")];
+    let items = |texts: &[String]| Vec::from_iter(texts.iter().map(|text| render_item(text, [])));
+    let place = |path: &Path, why: &str| render_item(&format!("{}: {why}", path.display()), []);
+    let replicated = task.directories.iter();
+    let replicated = replicated.map(|dir| place(&dir.path, &dir.reason));
+    let [compared, local] = [&plan.compared, &plan.local]
+        .map(|paths| Vec::from_iter(paths.iter().map(|entry| place(&entry.path, &entry.reason))));
+    let (questions, problems) = (plan.questions.iter(), plan.problems.iter());
+    let questions = questions
+        .map(|question| render_item(&question.text, question.answers.iter().map(render_answer)));
+    let problems = problems.map(|problem| render_item(&problem.text, problem.commands.clone()));
+    let file = task.text.lines().filter(|_| shows_file);
+    let file = file.map(|line| format!("  {line}").trim_end().to_owned());
+    let (units, interruption) = (items(&task.units), wrap(&plan.interruption, WRAP_COLUMNS));
+    let mut text = format!("Module {module} on {} and {}", task.node, task.peer);
+    if let Some(name) = &plan.template {
+        text += &format!(", from the template {name}");
+    }
     for (title, section) in [
-        (
-            "Units, which are disabled on both nodes",
-            paragraph(&units.join(", ")),
-        ),
-        ("Replicated directories", items(&directories)),
+        ("Units, which are disabled on both nodes", units),
+        ("Replicated directories", replicated.collect()),
+        ("Compared between the nodes", compared),
+        ("Stays on each node", local),
         ("Notes", items(&plan.notes)),
         ("module.toml", file.collect()),
         ("Warnings", items(&plan.warnings)),
-        (
-            "Questions",
-            items(&Vec::from_iter(
-                plan.questions.iter().map(|question| question.text.clone()),
-            )),
-        ),
-        ("Expected interruption", paragraph(&plan.interruption)),
+        ("Expected interruption", interruption),
+        ("Questions", questions.collect()),
         ("Problems", problems.collect()),
     ] {
         if !section.is_empty() {
-            lines.push(format!("{title}:"));
-            lines.extend(section);
+            text += &format!("\n{title}:\n{}", section.join("\n"));
         }
     }
-    lines
+    text
 }
 
 pub fn run_unprotect(args: &UnprotectArgs, global: &Global) -> EngineResult {
@@ -262,4 +281,21 @@ pub fn run_exec(args: &ExecArgs, global: &Global) -> EngineResult {
         &err,
         "check the name of the program",
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn option_of_an_answer_is_one_line_that_the_shell_reads_as_the_path() {
+        let path = format!("/srv/it's `id` $(id);*\\{}", " long".repeat(30));
+        let item = render_item("Why?", [render_answer(&Answer::Local(path.clone().into()))]);
+        let (_, word) = item.lines().nth(1).unwrap().split_once("--local").unwrap();
+        let script = format!("printf %s {word}");
+        let output = std::process::Command::new("sh")
+            .args(["-c", &script])
+            .output();
+        assert_eq!(output.unwrap().stdout, path.as_bytes());
+    }
 }

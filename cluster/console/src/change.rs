@@ -123,7 +123,8 @@ pub(crate) fn plan_protection(
 ) -> Result<(String, ProtectionPlan), Failure> {
     let mut pending = exclude_other_changes(daemon)?;
     let (id, plan) = (Uuid::new_v4().to_string(), daemon.plan_protection(request)?);
-    *pending = (plan.changed && plan.problems.is_empty()).then(|| PendingProtection {
+    let is_ready = plan.changed && plan.problems.is_empty() && plan.questions.is_empty();
+    *pending = is_ready.then(|| PendingProtection {
         id: id.clone(),
         planned_at: Instant::now(),
         task: plan.task.clone(),
@@ -143,7 +144,7 @@ pub(crate) fn start_protection(
     let task = confirmed
         .ok_or_else(|| {
             refuse(
-                "the plan has problems, or is no longer valid",
+                "the plan has problems or open questions, or is no longer valid",
                 "nothing was changed; make a new plan",
             )
         })?

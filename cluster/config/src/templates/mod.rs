@@ -367,12 +367,12 @@ fn validate_values(template: &Template, values: &Values) -> Result<(), Error> {
     })
 }
 
-/// Quotes an example value for the shell if necessary.
-fn shell_quote(text: &str) -> String {
-    if text.contains([' ', '*', '$', '"', '(']) {
-        format!("'{text}'")
-    } else {
-        text.to_owned()
+/// Quotes a word for the shell if necessary.
+pub fn shell_quote(text: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "%+,-./:=@_".contains(c);
+    match !text.is_empty() && text.chars().all(is_plain) {
+        true => text.to_owned(),
+        false => format!("'{}'", text.replace('\'', r"'\''")),
     }
 }
 

@@ -5,7 +5,7 @@ import { h, region, withPolling } from "../dom.js";
 import { t, translateCode } from "../i18n.js";
 import { buildLink } from "../router.js";
 import { state } from "../state.js";
-import { badge, field, prose } from "./widgets.js";
+import { badge, field, prose, selectField } from "./widgets.js";
 
 const POLL_PAUSE_MS = 1000;
 
@@ -28,13 +28,20 @@ const renderSection = (title, items, tone) => items.length > 0 && h("section", {
   h("h3", {}, title),
   h("ul", { lang: "en" }, items.map((item) => h("li", {}, typeof item === "string" ? prose(item) : item))));
 
+const renderPath = (/** @type {Api.PlannedPath} */ { path, reason }) => [h("code", {}, path), `: ${reason}`];
+
+const renderQuestion = (/** @type {Api.Question} */ { text, answers }, /** @type {number} */ index) => selectField(text, { name: `${index}`, required: true },
+  [["", ""], ...answers.map(({ option, value }, choice) => [`${choice}`, t(`answer.${option}`, { value })])]);
+
 /** @param {Api.ProtectionPlan} plan */
-const renderPlan = ({ task, notes, warnings, doubts, problems, interruption }) => [
+const renderPlan = ({ task, compared, local, notes, warnings, problems, interruption }) => [
   renderSection(t("plan_problems"), problems.map(({ text, commands }) => [prose(text), commands.length > 0 && h("pre", {}, commands.join("\n"))]), "critical"),
   renderSection(t("plan_units"), task.units),
-  renderSection(t("plan_directories"), task.directories.map(({ path, reason }) => [h("code", {}, path), `: ${reason}`])),
+  renderSection(t("plan_directories"), task.directories.map(renderPath)),
+  renderSection(t("plan_compared"), compared.map(renderPath)),
+  renderSection(t("plan_local"), local.map(renderPath)),
   renderSection(t("plan_effects"), [...notes, interruption]),
-  renderSection(t("plan_warnings"), [...warnings, ...doubts], "warning"),
+  renderSection(t("plan_warnings"), warnings, "warning"),
 ];
 
 /**
@@ -47,6 +54,18 @@ export async function confirmProtection(choices, onStart, findings) {
   const { id, plan } = await request("POST /protection/plan", {}, choices);
   const title = t("protect_title", { name: plan.task.module });
   if (!plan.changed) return openDialog(title, h("p", {}, t("already_protected")), dialogButtons());
+  const planAgain = onSubmit((fields) => {
+    const next = { directories: [], local_paths: [], ...structuredClone(choices) };
+    for (const { option, value } of plan.questions.map(({ answers }, index) => answers[Number(fields[index])])) {
+      if (option === "hostname" || option === "replace") next[option] = value;
+      else next[option === "local" ? "local_paths" : "directories"].push(value);
+    }
+    return confirmProtection(next, onStart, findings);
+  });
+  if (plan.questions.length > 0) {
+    return openDialog(title, h("form", { class: "stack", onsubmit: planAgain },
+      plan.questions.map(renderQuestion), renderPlan(plan), dialogButtons(h("button", { class: "primary" }, t("plan_again")))));
+  }
   if (plan.problems.length > 0) return openDialog(title, renderPlan(plan), dialogButtons());
   confirmAction({ title, label: t("protect") }, [renderPlan(plan), findings], async () => {
     const { module } = await request("POST /protection", {}, { confirm: id });
