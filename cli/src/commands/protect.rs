@@ -94,13 +94,12 @@ pub fn run_protect(args: &ProtectArgs, global: &Global) -> EngineResult {
             format!("{module} is protected: it is running on {node}, and has worked on {peer}")
         }
     };
-    perform(
-        Task::Protect(plan.task.clone()),
-        args.options.timeout,
-        module,
-        &text,
-        global,
-    )
+    let task = Task::Protect(plan.task.clone());
+    perform(task, args.options.timeout, module, &text, global)?;
+    for effect in plan.effects.iter().filter(|_| !global.json) {
+        output::print_line(&render_item(effect, []));
+    }
+    Ok(())
 }
 
 /// Adds the operator's answers to `request`, and returns true if there was one.
@@ -198,6 +197,7 @@ fn render_plan(plan: &ProtectionPlan, shows_file: bool) -> String {
         ("Replicated directories", replicated.collect()),
         ("Compared between the nodes", compared),
         ("Stays on each node", local),
+        ("Effects", items(&plan.effects)),
         ("Notes", items(&plan.notes)),
         ("module.toml", file.collect()),
         ("Warnings", items(&plan.warnings)),

@@ -48,6 +48,8 @@ pub struct ProtectionPlan {
     pub compared: Vec<PlannedPath>,
     /// The paths that stay on each node.
     pub local: Vec<PlannedPath>,
+    /// The lasting changes, which the result repeats.
+    pub effects: Vec<String>,
     pub notes: Vec<String>,
     pub warnings: Vec<String>,
     /// The choices that an operator must make before the plan can be performed.

@@ -65,6 +65,21 @@ impl Template {
         scripts
     }
 
+    /// Returns true if each of the `values` appears in the `text` of a `module.toml`, in one of the
+    /// lines into which this template puts it.
+    pub fn matches_values(&self, text: &str, values: &Values) -> bool {
+        let is_present = |line: &str| {
+            let (_, line) = split_off_leading_template_conditions(line);
+            let wanted = substitute_placeholders(line, &self.keys, values);
+            let wanted = wanted.trim_end().split(" #").next();
+            text.lines().any(|line| line.split(" #").next() == wanted)
+        };
+        values.keys().all(|key| {
+            let has_key = |line: &&str| line.split(['{', '|', '}']).any(|word| word == key);
+            self.module.lines().filter(has_key).any(is_present)
+        })
+    }
+
     /// Returns true if the template has a program of this name. By convention, the name of a
     /// library has a dot.
     pub fn has_script(&self, name: &str) -> bool {
@@ -112,6 +127,8 @@ pub struct Key {
     /// directory that contains a matching file. `*` matches any name.
     #[serde(default)]
     pub marker_files: Vec<String>,
+    /// A sentence that names the files which the scripts edit if the key is set.
+    pub effect: Option<String>,
 }
 
 impl Key {

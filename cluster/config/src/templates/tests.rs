@@ -504,3 +504,24 @@ fn rendered_modules_load_without_errors() {
         }
     }
 }
+
+#[test]
+fn values_are_recognised_in_the_module_that_was_rendered_from_them() {
+    for template in all_templates()
+        .iter()
+        .filter(|template| !template.services.is_empty())
+    {
+        let examples = template
+            .keys
+            .iter()
+            .map(|key| (key.name.clone(), key.example.clone()));
+        let values = Values::from_iter(examples);
+        let text = substitute_placeholders(template.module, &template.keys, &values);
+        assert!(template.matches_values(&text, &values), "{}", template.name);
+        for key in values.keys() {
+            let mut changed = values.clone();
+            changed.insert(key.clone(), "other".into());
+            assert!(!template.matches_values(&text, &changed), "{key}");
+        }
+    }
+}

@@ -15,6 +15,9 @@ const KEY_PREFIX = "key ";
 /** The keys of a template that the operation sets itself. */
 const AUTOMATIC_KEYS = ["address", "node", "nodes"];
 
+/** @type {Map<string, string[]>} The effects of each plan that this page has confirmed. */
+const confirmedEffects = new Map();
+
 const splitWords = (/** @type {string} */ text) => text.split(/\s+/).filter(Boolean);
 
 const splitPaths = (/** @type {string} */ text) => text.split(",").map((path) => path.trim()).filter(Boolean);
@@ -34,13 +37,13 @@ const renderQuestion = (/** @type {Api.Question} */ { text, answers }, /** @type
   [["", ""], ...answers.map(({ option, value }, choice) => [`${choice}`, t(`answer.${option}`, { value })])]);
 
 /** @param {Api.ProtectionPlan} plan */
-const renderPlan = ({ task, compared, local, notes, warnings, problems, interruption }) => [
+const renderPlan = ({ task, compared, local, effects, notes, warnings, problems, interruption }) => [
   renderSection(t("plan_problems"), problems.map(({ text, commands }) => [prose(text), commands.length > 0 && h("pre", {}, commands.join("\n"))]), "critical"),
   renderSection(t("plan_units"), task.units),
   renderSection(t("plan_directories"), task.directories.map(renderPath)),
   renderSection(t("plan_compared"), compared.map(renderPath)),
   renderSection(t("plan_local"), local.map(renderPath)),
-  renderSection(t("plan_effects"), [...notes, interruption]),
+  renderSection(t("plan_effects"), [...effects, ...notes, interruption]),
   renderSection(t("plan_warnings"), warnings, "warning"),
 ];
 
@@ -69,6 +72,7 @@ export async function confirmProtection(choices, onStart, findings) {
   if (plan.problems.length > 0) return openDialog(title, renderPlan(plan), dialogButtons());
   confirmAction({ title, label: t("protect") }, [renderPlan(plan), findings], async () => {
     const { module } = await request("POST /protection", {}, { confirm: id });
+    confirmedEffects.set(module, plan.effects);
     onStart(module);
   });
 }
@@ -130,6 +134,7 @@ export function protectionProgress(name) {
       h("h2", {}, t("protect_title", { name }), " ", badge(tone, t(`task.${task.state}`))),
       h("ol", { class: "plan", lang: "en" }, task.descriptions.map((text) => h("li", {}, prose(text)))),
       [...task.notes, task.error].map((text) => text && h("p", { class: "lines", lang: "en" }, prose(text))),
+      task.state === "done" && renderSection(t("plan_effects"), confirmedEffects.get(name) ?? []),
       task.state === "done" && h("div", { class: "row" },
         h("a", { class: "button primary", href: buildLink("settings") }, t("create_user")),
         h("a", { class: "button", href: buildLink("module", name) }, t("open_module", { name }))));

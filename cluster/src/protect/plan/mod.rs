@@ -19,6 +19,7 @@ use cluster_config::templates::{self, Values};
 use profile::Profile;
 use proposal::build_proposal;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 /// The value of [`Options::hostname`] that declines a host name.
 pub const NO_HOSTNAME: &str = "none";
@@ -136,6 +137,7 @@ pub fn build_plan(
         notes: proposal.notes,
         warnings: proposal.warnings,
         doubts: proposal.doubts,
+        effects: Vec::new(),
         problems: Vec::new(),
         interruption: assessment::describe_interruption(&profile, options.skips_test),
     };
@@ -144,6 +146,29 @@ pub fn build_plan(
     parents::assess_parents(&mut plan, trials);
     assessment::assess_data(&mut plan, trials, options.replaces_peer);
     Ok(plan)
+}
+
+/// Describes the lasting changes. `round_trip` was measured between the nodes.
+pub fn list_effects(facts: &Facts, options: &Options, round_trip: Duration) -> Vec<String> {
+    let Options { name, values, .. } = options;
+    let mut effects = vec![
+        match options.address.as_ref().or(values.get("address")) {
+            Some(address) => format!("Clients must use the virtual IP {address}."),
+            None => "There is no virtual IP, so clients must find the primary themselves.".into(),
+        },
+        format!(
+            "Writes become slower: each passes through FUSE, and each fsync also waits for the \
+             secondary's disk and a round trip (measured: {round_trip:.1?})."
+        ),
+        format!(
+            "Both nodes get the file modules/{name}/module.toml and, for each service, the \
+             drop-in /etc/systemd/system/UNIT.d/understudy-guard-{name}.conf."
+        ),
+    ];
+    let keys = find_matching_template(&facts.units).map_or(&[][..], |template| &template.keys);
+    let set = keys.iter().filter(|key| values.contains_key(&key.name));
+    effects.extend(set.filter_map(|key| key.effect.clone()));
+    effects
 }
 
 fn join_paths(paths: impl IntoIterator<Item = impl AsRef<Path>>) -> String {

@@ -3,7 +3,7 @@
 
 use super::{
     build_refusal_failure, build_usage_failure, config, execute_request_on_node, find_module,
-    find_node, locks,
+    find_node, locks, status,
 };
 use crate::daemon::node::Node;
 use crate::module::hostname::read_hostname;
@@ -14,25 +14,29 @@ use crate::protect::inspect::{
 };
 use crate::protect::parents::create_directory;
 use crate::protect::plan::{
-    NO_HOSTNAME, Options, Refusal, build_plan, find_matching_template, propose_module,
+    NO_HOSTNAME, Options, Refusal, build_plan, find_matching_template, list_effects, propose_module,
 };
 use cluster_api::operation::{OperationKind, Scope};
 use cluster_api::protect::{
     DirectoryAccessMap, ProtectRequest, ProtectionPlan, TrialReport, TrialRequest, UnitAction,
     UnitReport, UnprotectTask,
 };
+use cluster_api::status::ModuleOnNode;
 use cluster_api::{Request, SCHEMA};
 use cluster_config::check::find_local_prefix_length;
 use cluster_config::create::{detect_template_values, validate_module_name};
-use cluster_config::load::MODULES_DIR;
+use cluster_config::load::{MODULE_FILE, MODULES_DIR};
 use cluster_config::templates::find_template;
+use cluster_core::failover::State;
 use fsrepl::engine::control::decode_response;
+use fsrepl::engine::options::EngineResult;
 use fsrepl::os::resolved_dir::ResolvedDir;
 use fsrepl_types::report::{Failure, FailureKind};
 use std::fs;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 /// Inspects an application on this node and its installation on the peer. Changes nothing.
 pub fn plan_protection(
@@ -44,7 +48,8 @@ pub fn plan_protection(
     let systemd = Systemd::detect().ok_or_else(|| fail(SystemdError::NotRunning.into()))?;
     let units = resolve_units(&systemd, &request.units).map_err(fail)?;
     if let Some(module) = find_protecting_module(node, &units, &title)? {
-        require_same_choices(&find_module(node, &module)?.module, request, &title)?;
+        require_completion(node, &module, request.skips_test, &title)?;
+        require_same_choices(node, &module, request, &title)?;
         let mut plan = ProtectionPlan {
             schema: SCHEMA,
             ..ProtectionPlan::default()
@@ -77,12 +82,25 @@ pub fn plan_protection(
     };
     let trials = try_on_nodes(node, &options.nodes, trial)?;
     let mut plan = build_plan(&facts, &trials, &options).map_err(refuse)?;
+    plan.effects = list_effects(&facts, &options, measure_round_trip(node, &plan.task.peer)?);
     let cluster = &node.config.cluster;
     match cluster.tiebreaker() {
         Some(_) => plan.notes.extend(cluster.describe_split_brain_risk()),
         None => plan.warnings.extend(cluster.describe_split_brain_risk()),
     }
     Ok(plan)
+}
+
+/// Returns the shortest of several round trips to the daemon of `peer`.
+fn measure_round_trip(node: &Node, peer: &str) -> Result<Duration, Failure> {
+    let client = &node.peers.clients[&find_node(&node.config, peer)?];
+    let fail = |reason| build_refusal_failure(format!("cannot reach {peer}"), reason, "try again");
+    (0..5).try_fold(Duration::MAX, |shortest, _| {
+        let sent_at = Instant::now();
+        let result = client.ping(super::REQUEST_TIMEOUT);
+        result.map_err(|err| fail(err.to_string()))?;
+        Ok(shortest.min(sent_at.elapsed()))
+    })
 }
 
 /// Returns the module that runs all `units`, or fails if one runs only some of them.
@@ -120,47 +138,70 @@ fn find_protecting_module(
     Ok(None)
 }
 
-/// Fails unless the existing `module` has the name, address, directories and host name that
-/// `request` asks for.
+/// Fails unless the existing module is in the state in which a successful `protect` leaves it.
+fn require_completion(node: &Arc<Node>, name: &str, skips_test: bool, title: &str) -> EngineResult {
+    let nodes = status::cached_module_status(node, name).map_or(Vec::new(), |status| status.nodes);
+    let is_new = |on: &ModuleOnNode| on.reachable && on.last_ran_at.is_none();
+    let (state, hint) = if !nodes.is_empty() && nodes.iter().all(is_new) {
+        let hint = format!("run `understudy unprotect {name}`, and then this command again");
+        ("has never run", hint)
+    } else if nodes.iter().all(|on| on.state != State::Prim) {
+        let hint = format!("run `understudy start {name}`, and see `understudy status {name}`");
+        ("is not running with a secondary in sync", hint)
+    } else if !skips_test && nodes.iter().any(is_new) {
+        let hint = format!("test it with `understudy swap {name}`, or add --no-test");
+        ("has never run on its secondary", hint)
+    } else {
+        return Ok(());
+    };
+    // The earlier command may still be in progress.
+    let scope = Scope::for_module(OperationKind::Protect, name);
+    locks::admit(node, uuid::Uuid::nil(), &scope, title)?;
+    let reason = format!("module {name} exists, but {state}");
+    Err(build_refusal_failure(title, reason, &hint))
+}
+
+/// Fails unless the existing module has everything that `request` asks for.
 fn require_same_choices(
-    module: &cluster_config::Module,
+    node: &Node,
+    name: &str,
     request: &ProtectRequest,
     title: &str,
 ) -> Result<(), Failure> {
+    let module = find_module(node, name)?.module;
+    let text = fs::read_to_string(module.dir.join(MODULE_FILE))
+        .map_err(|err| Failure::from_io(title, &err, "see `understudy config check`"))?;
+    let template = module.template.and_then(|name| find_template(name).ok());
+    let has_values = template.is_some_and(|found| found.matches_values(&text, &request.values));
     let has_address = |text: &String| {
-        let ip = text.split('/').next().and_then(|ip| ip.parse().ok());
-        module
-            .virtual_ips
-            .iter()
-            .any(|virtual_ip| Some(virtual_ip.address) == ip)
+        let (address, prefix) = text.split_once('/').unwrap_or((text, ""));
+        module.virtual_ips.iter().any(|ip| {
+            address.parse() == Ok(ip.address)
+                && (prefix.is_empty() || prefix.parse() == Ok(ip.prefix))
+        })
+    };
+    let covers = |outer: &[PathBuf], inner: &[PathBuf]| {
+        let is_covered = |path: &PathBuf| outer.iter().any(|top| path.starts_with(top));
+        inner.iter().all(is_covered)
     };
     let replicated = module.application_directories();
-    let is_replicated = |path: &PathBuf| {
-        let real = path.canonicalize().unwrap_or_else(|_| path.clone());
-        replicated
-            .iter()
-            .any(|directory| real.starts_with(directory))
-    };
-    let hostname = module.hostname.as_deref().unwrap_or(NO_HOSTNAME);
+    let directories = resolve_directories(request, title)?;
+    let is_hostname = |name: &String| name == module.hostname.as_deref().unwrap_or(NO_HOSTNAME);
+    let is_member =
+        |name: &String| find_node(&node.config, name).is_ok_and(|id| module.nodes.contains(&id));
     let options = [
-        (
-            "--name",
-            request.name.iter().all(|name| *name == module.name),
-        ),
+        ("--name", request.name.iter().all(|wanted| wanted == name)),
+        ("--peer", request.peer.iter().all(is_member)),
         ("--address", request.address.iter().all(has_address)),
-        ("--directory", request.directories.iter().all(is_replicated)),
-        (
-            "--hostname",
-            request.hostname.iter().all(|name| name == hostname),
-        ),
+        ("--directory", covers(&replicated, &directories)),
+        ("--local", covers(&module.local_paths, &request.local_paths)),
+        ("--hostname", request.hostname.iter().all(is_hostname)),
+        ("--set", request.values.is_empty() || has_values),
     ];
     match options.iter().find(|(_, is_met)| !is_met) {
         Some((option, _)) => Err(build_refusal_failure(
             title,
-            format!(
-                "module {} already runs these units, but does not match {option}",
-                module.name
-            ),
+            format!("module {name} already runs these units, but does not match {option}"),
             "edit its module.toml, and run `understudy config apply`",
         )),
         None => Ok(()),
