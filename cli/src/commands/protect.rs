@@ -10,7 +10,7 @@ use cluster::module::hostname::Hostname;
 use cluster_api::Request;
 use cluster_api::codes::FailureCode;
 use cluster_api::operation::{Intent, Task};
-use cluster_api::protect::{Answer, ProtectRequest, ProtectTask, ProtectionPlan, UnprotectTask};
+use cluster_api::protect::{Answer, ProtectRequest, ProtectionPlan, UnprotectTask};
 use cluster_config::templates::shell_quote;
 use cluster_config::{Problem, load_cluster, load_module};
 use fsrepl::engine::options::EngineResult;
@@ -76,15 +76,9 @@ pub fn run_protect(args: &ProtectArgs, global: &Global) -> EngineResult {
         let reason = "the plan has open questions; add one of the listed options for each";
         return Err(refuse(reason).with_code(FailureCode::ConfirmationRequired));
     }
-    confirm(
-        &title,
-        "it interrupts the application",
-        args.options.yes,
-        global,
-    )?;
-    let ProtectTask {
-        module, node, peer, ..
-    } = &plan.task;
+    let effect = "it interrupts the application";
+    confirm(&title, effect, args.options.yes, global)?;
+    let (module, node, peer) = (&plan.task.module, &plan.task.node, &plan.task.peer);
     let text = match args.no_test {
         true => format!(
             "{module} is running on {node}, and {peer} is in sync; test it with \
@@ -219,10 +213,7 @@ pub fn run_unprotect(args: &UnprotectArgs, global: &Global) -> EngineResult {
         module: module.clone(),
     };
     let task: UnprotectTask = node::call_daemon(global, &request, node::REQUEST_TIMEOUT)?;
-    let UnprotectTask {
-        node, peer, units, ..
-    } = &task;
-    let units = units.join(", ");
+    let (node, peer, units) = (&task.node, &task.peer, task.units.join(", "));
     if global.json {
         output::print_json(&json!({ "event": "plan", "changed": true, "task": task }));
     } else {
@@ -235,23 +226,14 @@ pub fn run_unprotect(args: &UnprotectArgs, global: &Global) -> EngineResult {
         return Ok(());
     }
     let title = format!("cannot give {module} back to systemd");
-    confirm(
-        &title,
-        "it ends the protection of the application",
-        args.options.yes,
-        global,
-    )?;
+    let effect = "it ends the protection of the application";
+    confirm(&title, effect, args.options.yes, global)?;
     let text = format!(
         "systemd runs {units} on {node}; the copy on {peer} is read-only until you run `understudy \
          release {module}` there"
     );
-    perform(
-        Task::Unprotect(task.clone()),
-        args.options.timeout,
-        module,
-        &text,
-        global,
-    )
+    let timeout = args.options.timeout;
+    perform(Task::Unprotect(task), timeout, module, &text, global)
 }
 
 /// Replaces this process with the command, so that its exit code and its terminal are the caller's.

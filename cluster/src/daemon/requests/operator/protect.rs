@@ -198,14 +198,12 @@ fn require_same_choices(
         ("--hostname", request.hostname.iter().all(is_hostname)),
         ("--set", request.values.is_empty() || has_values),
     ];
-    match options.iter().find(|(_, is_met)| !is_met) {
-        Some((option, _)) => Err(build_refusal_failure(
-            title,
-            format!("module {name} already runs these units, but does not match {option}"),
-            "edit its module.toml, and run `understudy config apply`",
-        )),
-        None => Ok(()),
-    }
+    let Some((option, _)) = options.iter().find(|(_, is_met)| !is_met) else {
+        return Ok(());
+    };
+    let reason = format!("module {name} already runs these units, but does not match {option}");
+    let hint = "edit its module.toml, and run `understudy config apply`";
+    Err(build_refusal_failure(title, reason, hint))
 }
 
 fn choose_name(
@@ -242,55 +240,35 @@ fn build_options(
     title: &str,
 ) -> Result<Options, Failure> {
     let refuse = |reason: String, hint: &str| build_usage_failure(title, reason, hint);
-    let others = Vec::from_iter(
-        node.config
-            .cluster
-            .nodes
-            .iter()
-            .map(|member| &member.name)
-            .filter(|name| *name != node.name()),
-    );
-    let peer = match (&request.peer, &others[..]) {
+    let names = node.config.cluster.nodes.iter().map(|member| &*member.name);
+    let others = Vec::from_iter(names.filter(|name| *name != node.name()));
+    let peer = match (request.peer.as_deref(), &others[..]) {
         (Some(name), _) if others.contains(&name) => name,
         (None, [only]) => *only,
         (_, []) => {
-            return Err(refuse(
-                "the cluster has only one node".into(),
-                "add another with `understudy invite`",
-            ));
+            let hint = "add another with `understudy invite`";
+            return Err(refuse("the cluster has only one node".into(), hint));
         }
         _ => {
-            let names = Vec::from_iter(others.iter().map(|name| name.as_str())).join(", ");
-            return Err(refuse(
-                "the other node is not clear".into(),
-                &format!("pass one of these to --peer: {names}"),
-            ));
+            let hint = format!("pass one of these to --peer: {}", others.join(", "));
+            return Err(refuse("the other node is not clear".into(), &hint));
         }
     };
     if request.replace.as_ref().is_some_and(|name| name != peer) {
-        return Err(refuse(
-            format!("the files that would be replaced are on {peer}"),
-            &format!("use `--replace {peer}`"),
-        ));
+        let reason = format!("the files that would be replaced are on {peer}");
+        return Err(refuse(reason, &format!("use `--replace {peer}`")));
     }
-    let address = request
-        .address
-        .as_ref()
-        .map(|text| match text.parse::<IpAddr>() {
-            Ok(ip) => find_local_prefix_length(ip)
-                .map(|length| format!("{ip}/{length}"))
-                .ok_or_else(|| {
-                    refuse(
-                        format!("{ip} is in no network of {}", node.name()),
-                        "choose an unused address in the clients' network",
-                    )
-                }),
-            Err(_) => Ok(text.clone()),
-        });
+    let mut address = request.address.clone();
+    if let Some(Ok(ip)) = address.as_deref().map(str::parse::<IpAddr>) {
+        let reason = format!("{ip} is in no network of {}", node.name());
+        let length = find_local_prefix_length(ip)
+            .ok_or_else(|| refuse(reason, "choose an unused address in the clients' network"))?;
+        address = Some(format!("{ip}/{length}"));
+    }
     Ok(Options {
         name,
-        nodes: [node.name().to_owned(), peer.clone()],
-        address: address.transpose()?,
+        nodes: [node.name().to_owned(), peer.to_owned()],
+        address,
         directories: resolve_directories(request, title)?,
         local_paths: request.local_paths.clone(),
         hostname: request.hostname.clone(),

@@ -65,11 +65,8 @@ pub(super) fn try_module(
     let mut module =
         load_module_from_text(&config.dir, &trial.module, &trial.text).map_err(|problems| {
             let messages = Vec::from_iter(problems.iter().map(Problem::message));
-            build_usage_failure(
-                format!("cannot protect {}", trial.module),
-                messages.join("; "),
-                "",
-            )
+            let operation = format!("cannot protect {}", trial.module);
+            build_usage_failure(operation, messages.join("; "), "")
         })?;
     let access = read_access(&module.application_directories()).map_err(|err| {
         let operation = format!("cannot inspect the directories on {}", config.node_name());
