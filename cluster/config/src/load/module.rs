@@ -1,6 +1,9 @@
 //! Parses `module.toml`, and checks for conflicts and invalid dependencies between modules.
 
-use super::{MODULE_FILE, ModuleContext, address, application, read_directory_path, volume};
+use super::{
+    MODULE_FILE, ModuleContext, address, application, is_normalized_absolute, read_directory_path,
+    volume,
+};
 use crate::Threshold;
 use crate::accounts::Account;
 use crate::read::{Section, Value};
@@ -340,11 +343,8 @@ fn read_mirror_settings(
     let expected = "a whole percentage or a number, such as \"10%\" or \"5000\"";
     let inode_warning = read_threshold("inode_warning", expected, |text| text.parse().ok());
     // Scripts receive the paths separated by colons.
-    let is_local_path = |text: &str| {
-        let path = Path::new(text);
-        path.is_absolute() && path.file_name().is_some() && !text.contains([':', '\n'])
-    };
-    let expected = "an absolute path below the root, without a colon";
+    let is_local_path = |text: &str| is_normalized_absolute(text) && !text.contains([':', '\n']);
+    let expected = "an absolute path below the root, without a colon, `.` or `..`";
     let local_paths = root
         .get("local_paths")
         .and_then(|value| value.read_text_list(expected, is_local_path));
