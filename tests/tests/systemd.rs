@@ -152,6 +152,22 @@ fn failed_protection_leaves_the_application_running() {
 }
 
 #[test]
+fn protect_asks_on_a_terminal_and_keeps_private_data_private() {
+    if SLOW.should_run() {
+        let scenario = protect::protect_private_data_on_a_terminal;
+        run_with_image("systemd-protect-private", "base", scenario);
+    }
+}
+
+#[test]
+fn protect_can_be_repeated_after_a_power_cut() {
+    if SLOW.should_run() {
+        let (name, timeout) = ("systemd-protect-cut", 2 * SCENARIO_TIMEOUT);
+        run_with_timeout(name, "base", timeout, protect::cut_power_at_each_step);
+    }
+}
+
+#[test]
 fn protect_and_unprotect_survive_the_death_of_their_worker() {
     if SLOW.should_run() {
         let (name, timeout) = ("systemd-protect-killed", 2 * SCENARIO_TIMEOUT);

@@ -39,9 +39,14 @@ pub fn run_scenario(lab: &Arc<Lab>, image: &Path) {
         json!({ "template": null, "values": {}, "unit": "shop.service", "can_be_protected": true });
     assert_eq!(applications[0], shop, "{applications}");
     assert_eq!(applications[1]["template"], "postgresql");
-    let request = json!({ "units": ["shop.service"], "address": "10.0.0.100" });
+    pair.nodes[0].run_shell_command("install -d -o shop /srv/other");
+    let mut request = json!({ "units": ["shop.service"], "address": "10.0.0.100" });
     let plan = || Some(call("protection/plan", Some(&request))).filter(|one| one["id"].is_string());
     let planned = poll_until_some(REACTION_TIMEOUT, plan).expect("both nodes respond");
+    let unanswered = call("protection", Some(&json!({ "confirm": planned["id"] })));
+    assert!(unanswered["reason"].is_string(), "{unanswered}");
+    request["local_paths"] = json!([planned["plan"]["questions"][0]["answers"][1]["value"]]);
+    let planned = call("protection/plan", Some(&request));
     assert_eq!(
         planned["plan"]["task"]["directories"][0]["path"], "/srv/shop",
         "{planned}"

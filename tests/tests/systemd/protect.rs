@@ -15,7 +15,7 @@ sed -i '/^User=/i ExecStartPre=+/bin/sh /opt/veto' /etc/systemd/system/shop.serv
 systemctl daemon-reload; systemctl enable --now shop";
 
 /// A Perl program that kills the worker of the next operation when it begins the step with the
-/// given number. It fails if the operation has fewer steps.
+/// given number. It fails if the operation has fewer steps. A third argument selects the signal.
 const KILL_WORKER: &str = r#"alarm 300;
 sub pause { select undef, undef, undef, 0.002 }
 pause until ($path) = grep { index($ARGV[1], $_) < 0 }
@@ -23,7 +23,8 @@ pause until ($path) = grep { index($ARGV[1], $_) < 0 }
 open $journal, "<", $path or die $!;
 until ($text =~ /"event":"finished"/) {
     pause unless sysread $journal, $text, 65536, length $text;
-    exit !kill 9, $text =~ /"pid":(\d+)/ if (() = $text =~ /"event":"step"/g) >= $ARGV[0];
+    next if (() = $text =~ /"event":"step"/g) < $ARGV[0];
+    exit !kill $ARGV[2] // "KILL", $text =~ /"pid":(\d+)/;
 }
 exit 1"#;
 
@@ -146,12 +147,17 @@ fn check_failed_test(pair: &Pair) {
     wait_for_status(one, "The last start of shop on node2 failed");
     one.run_shell_command("understudy wait shop --state PRIM");
     expect_failure(one, "understudy swap shop", "--yes");
-    one.run_shell_command(PROTECT);
-    expect_failure(
-        one,
-        &format!("{PROTECT} --directory /opt"),
-        "does not match --directory",
-    );
+    expect_failure(one, PROTECT, "has never run on its secondary");
+    one.run_shell_command(&format!("{PROTECT} --no-test"));
+    for (option, value) in [
+        ("--directory", "/opt"),
+        ("--local", "/opt"),
+        ("--peer", "node3"),
+        ("--set", "user=other"),
+    ] {
+        let command = format!("{PROTECT} --no-test {option} {value}");
+        expect_failure(one, &command, &format!("does not match {option}"));
+    }
 }
 
 fn check_remembered_obstacle(lab: &Arc<Lab>, pair: &mut Pair) {
@@ -233,4 +239,105 @@ pub fn kill_worker_at_each_step(lab: &Arc<Lab>, image: &Path) {
             return assert!(step > 6, "the worker was not killed at step {step}");
         }
     }
+}
+
+/// After a power cut, the repeated command must finish the work, or give advice that does.
+pub fn cut_power_at_each_step(lab: &Arc<Lab>, image: &Path) {
+    let mut pair = Pair::set_up_without_module(lab, image);
+    for node in &pair.nodes {
+        node.run_shell_command(&format!("{INSTALL}; systemctl enable --now shop"));
+    }
+    wait_for_response_then_submit_order(&pair, "10.0.0.1", "node1:", "tea");
+    let protect = format!("{PROTECT} --no-test --replace node2");
+    for step in 1.. {
+        let output = pair.nodes[0].run_shell_command(&format!(
+            "sync -f /srv; earlier=$(echo /run/understudy/node/operations/*)
+            {protect} > /run/output 2>&1 &
+            perl -e '{KILL_WORKER}' {step} \"$earlier\" STOP && tail -1 /run/output || echo ended"
+        ));
+        if output == "ended\n" {
+            return assert!(step > 6, "the worker was not stopped at step {step}");
+        }
+        pair.nodes[0].cut_power();
+        pair.restore_power(lab, 0);
+        let [one, two] = &pair.nodes;
+        let repeat = || {
+            let error = one.run_shell_command(&format!("{protect} 2>&1 > /dev/null || :"));
+            eprintln!("step {step}: {output}{error}");
+            let advice = error.split("run `").nth(1);
+            if let Some((advice, _)) = advice.and_then(|rest| rest.split_once('`')) {
+                let command = format!("echo y | script -qc '{advice}' /dev/null");
+                eprintln!("{}", one.run_shell_command(&command));
+            }
+            error.is_empty().then_some(())
+        };
+        poll_until_some(2 * REACTION_TIMEOUT, repeat).expect("the advice works");
+        one.run_shell_command("mountpoint /srv/shop || understudy swap shop");
+        pair.wait_in_sync(0);
+        wait_for_response_then_submit_order(&pair, "10.0.0.100", "node1: tea", "");
+        one.run_shell_command("understudy unprotect shop --yes");
+        two.run_shell_command("understudy release shop --accept conflicts");
+    }
+}
+
+/// Protects data in a private home that the secondary lacks, with answers on a terminal.
+pub fn protect_private_data_on_a_terminal(lab: &Arc<Lab>, image: &Path) {
+    let pair = Pair::set_up_without_module(lab, image);
+    let [one, two] = &pair.nodes;
+    for node in &pair.nodes {
+        node.run_shell_command(&format!("{INSTALL}; systemctl enable --now shop"));
+    }
+    wait_for_response_then_submit_order(&pair, "10.0.0.1", "node1:", "tea");
+    one.run_shell_command(
+        "set -e; install -d -o shop -g shop -m 710 /home/shop; mkdir -p /srv/foreign/data
+        cd /home/shop; runuser -u shop -- sh -c 'mkdir data; echo > data/key; ln -s /srv link'",
+    );
+    for (option, text) in [
+        ("--directory /home/shop/link", "that root does not own"),
+        (
+            "--directory /home/shop/link/foreign",
+            "that root does not own",
+        ),
+        ("--directory /home/shop/../../etc", "belongs to the node"),
+        ("--local /home/shop/../other", "`..`"),
+    ] {
+        expect_failure(one, &format!("{PROTECT} {option}"), text);
+    }
+    one.run_shell_command("rm /home/shop/link; install -d -o shop /srv/other");
+    let protect = "understudy protect shop --address 10.0.0.100 --directory /home/shop/data \
+                   --local /home/shop --replace node2";
+    two.run_shell_command("ln -s /srv /home/shop");
+    expect_failure(one, protect, "leads through a symbolic link");
+    two.run_shell_command("rm /home/shop; install -d -o shop -g shop /home/shop");
+    expect_failure(
+        one,
+        protect,
+        "/home/shop has mode 755 there and 710 on node1",
+    );
+    two.run_shell_command("rmdir /home/shop");
+    let type_in = |input: &str| format!("({input}) | script -qefc '{protect}' /run/screen");
+    expect_failure(one, &type_in("echo; echo y"), "the plan has open questions");
+    // The user replaces the directory between the plan and its confirmation.
+    let race = "echo 1; until grep -q Continue /run/screen; do sleep 0.1; done; cd /home/shop
+        mv data real; ln -s /srv/foreign/data data; echo y";
+    expect_failure(one, &type_in(race), "symbolic link");
+    one.run_shell_command("cd /home/shop && rm data && mv real data && rmdir /srv/foreign/data");
+    let screen = one.run_shell_command(&type_in("echo 1; echo y"));
+    eprintln!("{screen}");
+    for effect in [
+        "virtual IP 10.0.0.100/24",
+        "Writes become slower",
+        "guard-shop.conf",
+    ] {
+        assert_eq!(screen.matches(effect).count(), 2, "{effect}");
+    }
+    wait_for_response_then_submit_order(&pair, "10.0.0.100", "node1: tea", "");
+    assert_eq!(
+        two.run_shell_command("stat -c %U:%G:%a /home/shop"),
+        "shop:shop:710\n"
+    );
+    two.run_shell_command(
+        "key=/home/shop/data/key; runuser -u shop cat $key && ! runuser -u nobody cat $key",
+    );
+    one.run_shell_command(&format!("mountpoint /srv/other && {protect}"));
 }

@@ -511,12 +511,8 @@ fn values_are_recognised_in_the_module_that_was_rendered_from_them() {
         .iter()
         .filter(|template| !template.services.is_empty())
     {
-        let examples = template
-            .keys
-            .iter()
-            .map(|key| (key.name.clone(), key.example.clone()));
-        let values = Values::from_iter(examples);
-        let text = substitute_placeholders(template.module, &template.keys, &values);
+        let values = example_values(template, |_| true);
+        let text = super::substitute_placeholders(template.module, &template.keys, &values);
         assert!(template.matches_values(&text, &values), "{}", template.name);
         for key in values.keys() {
             let mut changed = values.clone();
