@@ -102,7 +102,7 @@
       register: protect
       changed_when: protect.rc == 0 and (protect.stdout_lines | last | from_json).changed
 
-    # `protect` also succeeds for an existing module that has a problem.
+    # `protect` also succeeds for an existing module that has a warning.
     - name: Wait until the status is OK
       ansible.builtin.command: understudy status --check
       register: status
