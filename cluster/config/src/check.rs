@@ -3,7 +3,9 @@
 
 use super::ports::{PortUsage, Protocol, probe_port_usage};
 use super::system;
-pub use super::system::{find_executable_problem, find_launch_problem, is_own_address_in_network};
+pub use super::system::{
+    find_executable_problem, find_launch_problem, is_local_address, is_own_address_in_network,
+};
 use super::{Cluster, Launch, Module, NodeConfig, Quorum};
 use crate::module::{ReplicateConfig, default_volume_directory};
 use crate::writers::{UnsafeFile, WriterPolicy};
@@ -100,7 +102,7 @@ pub fn find_local_nodes(cluster: &Cluster) -> Vec<&NodeConfig> {
         .filter(|node| {
             node.networks
                 .iter()
-                .any(|network| system::is_local_address(network.bind))
+                .any(|network| is_local_address(network.bind))
         })
         .collect()
 }
@@ -291,7 +293,7 @@ fn check_credential_files<'a>(
 
 fn check_node_addresses(cluster: &Cluster, node: &NodeConfig, findings: &mut ConfigFindings<'_>) {
     for network in &node.networks {
-        if !system::is_local_address(network.bind) {
+        if !is_local_address(network.bind) {
             findings.add_error(
                 format!("its address {} is not on this machine", network.bind),
                 "configure it on an interface, or correct it in cluster.toml",

@@ -12,11 +12,11 @@ use std::process::{Command, Stdio};
 use vip::host::{AssignedAddress, Snapshot, is_in_network};
 
 /// Returns true if this host has the address.
-pub(super) fn is_local_address(address: IpAddr) -> bool {
-    !matches!(
-        UdpSocket::bind((address, 0)),
-        Err(error) if error.kind() == std::io::ErrorKind::AddrNotAvailable
-    )
+pub fn is_local_address(address: IpAddr) -> bool {
+    // With `ip_nonlocal_bind`, any address can be bound.
+    let lacks = |host: Snapshot| host.addresses.iter().all(|own| own.ip != address);
+    UdpSocket::bind((address, 0)).is_ok()
+        && (address.is_loopback() || address.is_unspecified() || !Snapshot::read().is_ok_and(lacks))
 }
 
 /// Returns true if `address` is the one that this host itself uses in its network, as opposed to an

@@ -11,6 +11,7 @@ use super::{
 };
 use crate::net::secure::{MessageKind, SecureConnection};
 use crate::net::{ErrorCode, Message, NodeIdentity, Serials, Server, SharedKeys, limits};
+use cluster_config::check::is_local_address;
 use cluster_config::edit::EditError;
 use cluster_config::load::{CLUSTER_FILE, WITNESS_KEY_FILE};
 use cluster_config::push::{self, FileImage, PushError};
@@ -742,9 +743,7 @@ fn is_remote_address(address: IpAddr, host: &NodeConfig) -> bool {
     let is_not_unicast = address.is_unspecified()
         || address.is_multicast()
         || address == IpAddr::V4(Ipv4Addr::BROADCAST);
-    // The route to a local address has that address as its source.
-    let is_local = || super::source_address_for(address).is_ok_and(|source| source == address);
-    !is_not_unicast && (is_loopback_cluster || !address.is_loopback() && !is_local())
+    !is_not_unicast && (is_loopback_cluster || !address.is_loopback() && !is_local_address(address))
 }
 
 /// Returns the requested name, or else the host name with a numeric suffix if it is taken.

@@ -3,8 +3,9 @@
 
 use crate::net::{limits, ping};
 use cluster_config::Problem;
+use cluster_config::check::is_local_address;
 use std::io;
-use std::net::{IpAddr, UdpSocket};
+use std::net::IpAddr;
 use std::path::Path;
 use vip::host::route::look_up_default_gateway;
 
@@ -24,7 +25,8 @@ pub enum TiebreakerError {
 /// Returns the default gateway if it responds. `addresses` are those of all nodes; nothing is sent
 /// unless this machine has one of them.
 pub fn detect(addresses: &[IpAddr]) -> Result<IpAddr, TiebreakerError> {
-    for &source in addresses.iter().filter(|&&address| is_local(address)) {
+    let is_source = |ip: &&IpAddr| !ip.is_loopback() && is_local_address(**ip);
+    for &source in addresses.iter().filter(is_source) {
         match look_up_default_gateway(source)? {
             // The configuration cannot name the interface that such an address needs.
             Some(IpAddr::V6(gateway)) if gateway.is_unicast_link_local() => {}
@@ -41,17 +43,12 @@ pub fn find_problem(dir: &Path) -> Option<String> {
         Ok(cluster) => cluster.tiebreaker()?,
         Err(problems) => return Some(Problem::summarize(&problems)),
     };
-    let is_node = super::source_address_for(address).is_ok_and(|source| source == address);
-    let cause = probe(address, is_node).err()?;
+    let cause = probe(address, is_local_address(address)).err()?;
     Some(format!(
         "automatic failover cannot rely on the tiebreaker: {cause}; add a witness with \
          `understudy invite --witness`, or set `address` in [quorum] of cluster.toml to a router \
          that both nodes can ping, and run `understudy config apply`"
     ))
-}
-
-fn is_local(address: IpAddr) -> bool {
-    !address.is_loopback() && UdpSocket::bind((address, 0)).is_ok()
 }
 
 fn probe(address: IpAddr, is_node: bool) -> Result<(), TiebreakerError> {

@@ -8,7 +8,6 @@ use crate::daemon::mailbox::ModuleMessage;
 use crate::daemon::monitors::environment::runs_different_binary;
 use crate::daemon::node::Node;
 use crate::engine::load_key_ring;
-use crate::invite::source_address_for;
 use crate::module::preconditions::{self, build_obstacle};
 use crate::module::process::CommandSpec;
 use crate::module::stale::Inspector;
@@ -17,6 +16,7 @@ use crate::module::{installation, limits};
 use cluster_api::health::store::Monitor;
 use cluster_api::health::takeover::Installation;
 use cluster_api::health::{Condition, ConditionCode};
+use cluster_config::check::is_local_address;
 use cluster_config::ports::Port;
 use cluster_config::{Module, Quorum};
 use cluster_core::NodeId;
@@ -30,7 +30,6 @@ use fsrepl::os::access::check_entries_writable;
 use fsrepl_types::report::{Failure, FailureKind};
 use procfs::process::{LimitValue, Process};
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -179,12 +178,11 @@ fn read_ports_of_peer(node: &Node, module: &Module, peer: NodeId) -> Option<BTre
 
 /// Returns true if `peer` runs in this network namespace, where its application holds the ports.
 fn shares_network_with(node: &Node, peer: NodeId) -> bool {
-    let is_local = |ip: IpAddr| ip.is_loopback() || source_address_for(ip).ok() == Some(ip);
     let peer = node.config.cluster.node_with_id(peer);
     peer.is_some_and(|peer| {
         peer.networks
             .iter()
-            .all(|network| is_local(network.advertise))
+            .all(|network| is_local_address(network.advertise))
     })
 }
 
