@@ -1,11 +1,19 @@
-//! Examines whether this node has the accounts, units and programs that a module needs.
+//! Examines whether this node has the accounts, units, programs and files that a module needs.
 
 use super::systemd::{Systemd, SystemdError};
-use super::units::query_units_and_members;
-use cluster_config::check::find_executable_problem;
+use super::unit_properties::Unit;
+use super::units::UnitStates;
+use cluster_config::accounts::{Account, AccountKind};
+use cluster_config::check::find_launch_problem;
 use cluster_config::{Launch, Module};
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+
+const UNIT_PROPERTIES: &str = "Id,LoadState,User,Group,DynamicUser,WorkingDirectory,RootDirectory,\
+                               RootImage,StateDirectory,EnvironmentFiles,ExecStartPre,ExecStart,\
+                               ExecStartPost,Requires,BindsTo,BindPaths,BindReadOnlyPaths";
+/// The directories in which the start of a unit may create what the unit needs.
+const GENERATED_DIRECTORIES: [&str; 5] = ["/run", "/tmp", "/var/cache", "/var/log", "/var/run"];
 
 /// Returns the ID of each account in `owners`, if it exists.
 pub fn list_ids(module: &Module) -> BTreeMap<String, Option<u32>> {
@@ -16,50 +24,87 @@ pub fn list_ids(module: &Module) -> BTreeMap<String, Option<u32>> {
         .collect()
 }
 
-/// Returns the units and programs that are missing, such as `unit shop.service`.
+/// Returns what `units` and the `run` command need but lack, such as `unit shop.service`.
 ///
 /// # Errors
 /// systemd does not respond.
 pub fn list_missing(module: &Module, units: &[String]) -> Result<Vec<String>, SystemdError> {
-    let found = match Systemd::detect() {
-        _ if units.is_empty() => Vec::new(),
-        Some(systemd) => query_units_and_members(&systemd, units)?,
-        None => return Ok(vec!["systemd".into()]),
-    };
     let mut missing = BTreeSet::new();
-    let mut programs = Vec::new();
-    for unit in &found {
-        match unit.get_property("LoadState") {
-            "loaded"
-                if unit.get_property("RootDirectory").is_empty()
-                    && unit.get_property("RootImage").is_empty() =>
-            {
-                programs.extend(unit.list_programs())
-            }
-            "loaded" => {}
-            // A member may be optional, or masked on purpose.
-            _ if !units.iter().any(|name| name == unit.name()) => {}
-            "not-found" => drop(missing.insert(format!("unit {}", unit.name()))),
-            state => drop(missing.insert(format!("a usable unit {} ({state})", unit.name()))),
+    if let Some(application) = &module.application
+        && let Launch::Run(command) = &application.launch
+        && let Some(program) = command.first()
+    {
+        missing.extend(describe_unusable_program(module, Path::new(program)));
+    }
+    let Some(systemd) = Systemd::detect() else {
+        missing.extend(units.first().map(|_| "systemd".to_owned()));
+        return Ok(Vec::from_iter(missing));
+    };
+    let states = UnitStates::query(&systemd, units)?;
+    let names = Vec::from_iter(states.iter().map(|unit| &*unit.name));
+    let (required, mut dependencies) = (states.list_required_names(), BTreeSet::new());
+    for unit in systemd.query_properties(&names, UNIT_PROPERTIES)? {
+        // A member may be optional, or masked on purpose.
+        let is_required = required.contains(&unit.name());
+        if is_required {
+            missing.extend(describe_unusable_unit(&unit));
+            dependencies.extend(unit.list_related_units(&["Requires", "BindsTo"]));
+        }
+        missing.extend(list_missing_for_unit(module, &unit, is_required));
+    }
+    let names = Vec::from_iter(dependencies.iter().map(String::as_str));
+    let dependencies = systemd.query_properties(&names, "Id,LoadState")?;
+    missing.extend(dependencies.iter().filter_map(describe_unusable_unit));
+    Ok(Vec::from_iter(missing))
+}
+
+/// Returns `None` if `program` can run, or is replicated, so that a secondary may not see it.
+pub fn describe_unusable_program(module: &Module, program: &Path) -> Option<String> {
+    let directories = module.application_directories();
+    if directories.iter().any(|dir| program.starts_with(dir)) {
+        return None;
+    }
+    let problem = find_launch_problem(program)?;
+    Some(format!("program {} (it {problem})", program.display()))
+}
+
+fn describe_unusable_unit(unit: &Unit) -> Option<String> {
+    match unit.get_property("LoadState") {
+        "loaded" => None,
+        "not-found" => Some(format!("unit {}", unit.name())),
+        state => Some(format!("a usable unit {} ({state})", unit.name())),
+    }
+}
+
+/// Examines the programs of `unit` and, if it is required, its accounts and files.
+fn list_missing_for_unit(module: &Module, unit: &Unit, is_required: bool) -> Vec<String> {
+    let (get, mut missing) = (|property| unit.get_property(property), Vec::new());
+    // In its own root and in its bind mounts, a unit sees other files than this process.
+    if !get("RootDirectory").is_empty() || !get("RootImage").is_empty() {
+        return missing;
+    }
+    let mut exempt = [unit.state_directories(), module.application_directories()].concat();
+    exempt.extend(GENERATED_DIRECTORIES.map(PathBuf::from));
+    for mounts in [get("BindPaths"), get("BindReadOnlyPaths")] {
+        exempt.extend(mounts.split_terminator([' ', ':']).map(PathBuf::from));
+    }
+    let must_exist =
+        |path: &&Path| path.is_absolute() && exempt.iter().all(|dir| !path.starts_with(dir));
+    let programs = unit.list_programs().chain(unit.list_required_programs());
+    for program in programs.filter(must_exist) {
+        missing.extend(describe_unusable_program(module, program));
+    }
+    for path in unit.list_required_paths().filter(must_exist) {
+        missing.extend((is_required && !path.exists()).then(|| path.display().to_string()));
+    }
+    for (kind, property) in [(AccountKind::User, "User"), (AccountKind::Group, "Group")] {
+        if let Some(account) = Account::new(kind, get(property)).filter(|_| is_required)
+            && get("DynamicUser") != "yes"
+            && account.name.parse::<u32>().is_err()
+            && account.find_id().is_none()
+        {
+            missing.push(account.to_string());
         }
     }
-    if let Some(Launch::Run(command)) = module
-        .application
-        .as_ref()
-        .map(|application| &application.launch)
-    {
-        programs.extend(command.first().map(Path::new));
-    }
-    // A replicated program moves with the data.
-    let directories = module.application_directories();
-    programs.retain(|program| {
-        program.is_absolute() && directories.iter().all(|dir| !program.starts_with(dir))
-    });
-    programs.retain(|program| find_executable_problem(program).is_some());
-    missing.extend(
-        programs
-            .iter()
-            .map(|program| format!("program {}", program.display())),
-    );
-    Ok(missing.into_iter().collect())
+    missing
 }

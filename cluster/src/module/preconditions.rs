@@ -2,14 +2,12 @@
 
 use super::application::StartRecord;
 use super::application::resume::has_variables;
-use super::stale::{Findings, Inspector};
-use super::systemd::{SYSTEMD_RUNTIME_DIR, Systemd, SystemdError, scope_name};
-use super::unit_properties::Unit;
+use super::installation::{describe_unusable_program, list_missing};
+use super::stale::Inspector;
+use super::systemd::{SYSTEMD_RUNTIME_DIR, Systemd, scope_name};
 use super::units::list_units_and_members;
 use super::{audit, limits};
 use cluster_api::quote::quote_output;
-use cluster_config::accounts::{Account, AccountKind};
-use cluster_config::check::find_launch_problem;
 use cluster_config::lookup::may_exist;
 use cluster_config::ports::{self, Port, Protocol};
 use cluster_config::{CheckKind, FailurePolicy, Launch, Module};
@@ -22,36 +20,22 @@ use std::fmt::Display;
 use std::fs;
 use std::path::Path;
 
-const UNIT_PROPERTIES: &str = "Id,LoadState,User,Group,DynamicUser,WorkingDirectory,RootDirectory,\
-                               RootImage,StateDirectory,EnvironmentFiles,ExecStartPre,ExecStart,\
-                               ExecStartPost,Requires,BindsTo,BindPaths,BindReadOnlyPaths";
-/// The directories in which the start of a unit may create what the unit needs.
-const GENERATED_DIRECTORIES: [&str; 5] = ["/run", "/tmp", "/var/cache", "/var/log", "/var/run"];
-
 /// Describes a precondition that is not met.
 pub fn build_obstacle(operation: impl Into<String>, reason: impl Display, hint: &str) -> Failure {
     Failure::new(FailureKind::Failed, operation, reason.to_string(), hint)
 }
 
-/// Returns true if `path` moves with the data, so that a secondary may be unable to see it.
-fn is_replicated(module: &Module, path: &Path) -> bool {
-    let directories = module.application_directories();
-    directories.iter().any(|dir| path.starts_with(dir))
-}
-
 fn check_program(module: &Module, program: &Path) -> Result<(), Failure> {
-    if is_replicated(module, program) {
-        return Ok(());
-    }
-    find_launch_problem(program).map_or(Ok(()), |problem| {
-        let operation = format!("cannot run {}", program.display());
-        let hint = "install or repair that program";
-        Err(build_obstacle(operation, format!("it {problem}"), hint))
-    })
+    describe_unusable_program(module, program).map_or(Ok(()), report_missing)
 }
 
-/// Checks the programs and scripts that `module` names. Those of its template are in `shipped`.
-pub fn check_programs(module: &Module, shipped: Option<&Path>) -> Result<(), Failure> {
+fn report_missing(what: String) -> Result<(), Failure> {
+    let (reason, hint) = (format!("the node lacks {what}"), "install or repair that");
+    Err(build_obstacle("cannot start the module", reason, hint))
+}
+
+/// Checks the scripts that `module` names. Those of its template are in `shipped`.
+pub fn check_scripts(module: &Module, shipped: Option<&Path>) -> Result<(), Failure> {
     let check_exists = |path: &Path, hint: &str| {
         fs::metadata(path)
             .map(drop)
@@ -65,14 +49,8 @@ pub fn check_programs(module: &Module, shipped: Option<&Path>) -> Result<(), Fai
     let address_scripts = module.virtual_ips.iter().flat_map(|ip| &ip.script);
     scripts.extend(address_scripts.map(|script| &script.file));
     if let Some(application) = &module.application {
-        match &application.launch {
-            Launch::Scripts { start, stop, .. } => scripts.extend([start, stop]),
-            Launch::Run(command) => {
-                if let Some(program) = command.first() {
-                    check_program(module, Path::new(program))?;
-                }
-            }
-            Launch::Units(_) => {}
+        if let Launch::Scripts { start, stop, .. } = &application.launch {
+            scripts.extend([start, stop]);
         }
         if let Some(systemd) = Systemd::detect() {
             check_program(module, &systemd.systemd_run)?;
@@ -113,84 +91,19 @@ pub fn check_application(
         let hint = "stop that process or unit; `ss -ltnp` shows which process listens on a port";
         return Err(build_obstacle(operation, reason, hint));
     }
-    let Some(systemd) = &inspector.context.systemd else {
-        return Ok(());
-    };
-    if inspector.context.environment.hostname.is_some() {
+    if inspector.context.systemd.is_some() && inspector.context.environment.hostname.is_some() {
         // Each start writes the drop-ins for the host name again.
         let dir = Path::new(SYSTEMD_RUNTIME_DIR);
         check_creatable(dir).map_err(|err| build_write_failure(dir, &err))?;
     }
-    let (units, dependencies) =
-        query_required_units(systemd, &found).map_err(|err| quote(err.to_string()))?;
-    for unit in units.iter().chain(&dependencies) {
-        let state = unit.get_property("LoadState");
-        if state != "loaded" {
-            let reason = format!("it needs {}, whose state is {state}", unit.name());
-            let hint = "install, unmask or correct that unit";
-            return Err(build_obstacle(operation, reason, hint));
-        }
-    }
-    units.iter().try_for_each(|unit| check_unit(module, unit))
-}
-
-/// Returns the units that a start waits for, and those that they require.
-fn query_required_units(
-    systemd: &Systemd,
-    found: &Findings,
-) -> Result<(Vec<Unit>, Vec<Unit>), SystemdError> {
-    let units = systemd.query_properties(&found.units.list_required_names(), UNIT_PROPERTIES)?;
-    let mut names = BTreeSet::new();
-    for unit in &units {
-        names.extend(unit.list_related_units(&["Requires", "BindsTo"]));
-    }
-    let names = Vec::from_iter(names.iter().map(String::as_str));
-    Ok((units, systemd.query_properties(&names, "Id,LoadState")?))
-}
-
-fn check_unit(module: &Module, unit: &Unit) -> Result<(), Failure> {
-    // Such a unit sees other files than this process.
-    let views = [
-        "RootDirectory",
-        "RootImage",
-        "BindPaths",
-        "BindReadOnlyPaths",
-    ];
-    if views.iter().any(|view| !unit.get_property(view).is_empty()) {
+    // Only the probe script can name units that the examination of the installation does not know.
+    if inspector.application.probe.is_none() {
         return Ok(());
     }
-    let report_missing = |what: String| {
-        let (operation, reason) = (
-            format!("cannot start {}", unit.name()),
-            what + " is missing",
-        );
-        Err(build_obstacle(
-            operation,
-            reason,
-            "create it as on the other node",
-        ))
-    };
-    for (kind, property) in [(AccountKind::User, "User"), (AccountKind::Group, "Group")] {
-        if let Some(account) = Account::new(kind, unit.get_property(property))
-            && unit.get_property("DynamicUser") != "yes"
-            && account.name.parse::<u32>().is_err()
-            && account.find_id().is_none()
-        {
-            return report_missing(account.to_string());
-        }
-    }
-    let mut generated = [unit.state_directories(), module.application_directories()].concat();
-    generated.extend(GENERATED_DIRECTORIES.map(std::path::PathBuf::from));
-    let must_exist =
-        |path: &&Path| path.is_absolute() && generated.iter().all(|dir| !path.starts_with(dir));
-    for path in unit.list_required_paths().filter(must_exist) {
-        if !path.exists() {
-            return report_missing(path.display().to_string());
-        }
-    }
-    unit.list_required_programs()
-        .filter(must_exist)
-        .try_for_each(|program| check_program(module, program))
+    let units = found.units.list_required_names();
+    let units = Vec::from_iter(units.into_iter().map(str::to_owned));
+    let missing = list_missing(module, &units).map_err(|err| quote(err.to_string()))?;
+    missing.into_iter().try_for_each(report_missing)
 }
 
 /// Returns the ports of the running application. `record` is the path of its [`StartRecord`].

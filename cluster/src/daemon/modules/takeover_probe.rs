@@ -219,7 +219,7 @@ fn list_obstacles(
         ]);
         if is_installed {
             let shipped = context.environment.template_dir.as_deref();
-            results.push(("programs", preconditions::check_programs(module, shipped)));
+            results.push(("programs", preconditions::check_scripts(module, shipped)));
         }
         if let Some(application) = module.application.clone().filter(|_| is_installed) {
             let checks = module.checks.clone();
