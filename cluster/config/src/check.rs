@@ -3,9 +3,7 @@
 
 use super::ports::{PortUsage, Protocol, probe_port_usage};
 use super::system;
-pub use super::system::{
-    find_executable_problem, find_launch_problem, is_local_address, is_own_address_in_network,
-};
+pub use super::system::{find_launch_problem, is_local_address, is_own_address_in_network};
 use super::{Cluster, Launch, Module, NodeConfig, Quorum};
 use crate::module::{ReplicateConfig, default_volume_directory};
 use crate::writers::{UnsafeFile, WriterPolicy};

@@ -5,7 +5,7 @@
 
 use fsrepl::os::process::{ProcessStat, all_processes};
 use procfs::net::{TcpNetEntries, TcpState, UdpNetEntries};
-use procfs::{FromReadSI, current_system_info};
+use procfs::{FromReadSI, ProcResult, current_system_info};
 use rustix::fd::AsFd;
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with, sockopt};
@@ -49,10 +49,9 @@ pub fn bind(socket: impl AsFd, address: SocketAddr) -> io::Result<()> {
         _ => Protocol::Tcp,
     };
     // A second daemon must fail instead of receiving a share of the traffic.
-    if list_sockets(protocol)
-        .iter()
-        .any(|other| other.port == address.port() && other.ip == address.ip())
-    {
+    let is_same = |other: &BoundSocket| other.port == address.port() && other.ip == address.ip();
+    let is_free = list_sockets(protocol).is_ok_and(|all| !all.iter().any(is_same));
+    if !is_free {
         return Ok(result?);
     }
     sockopt::set_socket_reuseport(&socket, true)?;
@@ -124,16 +123,15 @@ pub(crate) fn probe_port_usage(address: SocketAddr, protocol: Protocol) -> PortU
 }
 
 /// Returns a socket that keeps others from binding `address`. The port is not bound for this.
-pub fn find_socket(address: SocketAddr, protocol: Protocol) -> Option<BoundSocket> {
-    list_sockets(protocol)
-        .into_iter()
-        .filter(|socket| socket.overlaps(address))
-        .min_by_key(|socket| socket.ip != address.ip())
+pub fn find_socket(address: SocketAddr, protocol: Protocol) -> io::Result<Option<BoundSocket>> {
+    let sockets = list_sockets(protocol)?.into_iter();
+    let overlapping = sockets.filter(|socket| socket.overlaps(address));
+    Ok(overlapping.min_by_key(|socket| socket.ip != address.ip()))
 }
 
-/// Returns the process that has the socket of [`find_socket`], if it is visible.
+/// Names the process that has the socket of [`find_socket`]. `None` does not mean a free port.
 pub fn find_holder(address: SocketAddr, protocol: Protocol) -> Option<PortHolder> {
-    let socket = find_socket(address, protocol)?;
+    let socket = find_socket(address, protocol).ok()??;
     let process = all_processes().find(|process| process.has_socket(socket.inode))?;
     Some(PortHolder {
         name: process.name,
@@ -143,14 +141,14 @@ pub fn find_holder(address: SocketAddr, protocol: Protocol) -> Option<PortHolder
 }
 
 /// Returns the ports on which `processes` serve, except those that they share with others.
-pub fn list_exclusive_ports(processes: &[ProcessStat]) -> BTreeSet<Port> {
+pub fn list_exclusive_ports(processes: &[ProcessStat]) -> io::Result<BTreeSet<Port>> {
     let inodes: BTreeSet<u64> = processes
         .iter()
         .flat_map(|process| process.list_sockets())
         .collect();
     let mut ports = BTreeSet::new();
     for protocol in [Protocol::Tcp, Protocol::Udp] {
-        let (own, others): (Vec<_>, Vec<_>) = list_sockets(protocol)
+        let (own, others): (Vec<_>, Vec<_>) = list_sockets(protocol)?
             .into_iter()
             .filter(|socket| protocol == Protocol::Tcp || socket.port < FIRST_EPHEMERAL_PORT)
             .partition(|socket| inodes.contains(&socket.inode));
@@ -161,7 +159,7 @@ pub fn list_exclusive_ports(processes: &[ProcessStat]) -> BTreeSet<Port> {
             }
         }
     }
-    ports
+    Ok(ports)
 }
 
 pub struct BoundSocket {
@@ -180,43 +178,42 @@ impl BoundSocket {
 }
 
 /// Returns the bound sockets; for TCP, only the listening ones.
-fn list_sockets(protocol: Protocol) -> Vec<BoundSocket> {
-    let tables = match protocol {
-        Protocol::Tcp => ["tcp", "tcp6"],
-        Protocol::Udp => ["udp", "udp6"],
-    };
-    tables
-        .iter()
-        .filter_map(|table| fs::read_to_string(format!("/proc/thread-self/net/{table}")).ok())
-        .flat_map(|table| parse_sockets(&table, protocol))
-        .collect()
+fn list_sockets(protocol: Protocol) -> io::Result<Vec<BoundSocket>> {
+    let mut sockets = Vec::new();
+    for suffix in ["", "6"] {
+        let path = format!("/proc/thread-self/net/{protocol}{suffix}").to_lowercase();
+        let failed = |err: &dyn fmt::Display| io::Error::other(format!("{path}: {err}"));
+        let table = match fs::read_to_string(&path) {
+            // The kernel has no IPv6.
+            Err(err) if suffix == "6" && err.kind() == io::ErrorKind::NotFound => continue,
+            result => result.map_err(|err| failed(&err))?,
+        };
+        sockets.extend(parse_sockets(&table, protocol).map_err(|err| failed(&err))?);
+    }
+    Ok(sockets)
 }
 
-fn parse_sockets(table: &str, protocol: Protocol) -> Vec<BoundSocket> {
+fn parse_sockets(table: &str, protocol: Protocol) -> ProcResult<Vec<BoundSocket>> {
     let (table, system) = (table.as_bytes(), current_system_info());
-    let select = |address: SocketAddr, uid, inode| {
-        let ip = address.ip().to_canonical();
-        let port = address.port();
-        BoundSocket {
-            ip,
-            port,
-            uid,
-            inode,
-        }
+    let select = |address: SocketAddr, uid, inode| BoundSocket {
+        ip: address.ip().to_canonical(),
+        port: address.port(),
+        uid,
+        inode,
     };
-    match protocol {
-        Protocol::Udp => UdpNetEntries::from_read(table, system)
+    Ok(match protocol {
+        Protocol::Udp => UdpNetEntries::from_read(table, system)?
+            .0
             .into_iter()
-            .flat_map(|entries| entries.0)
             .map(|socket| select(socket.local_address, socket.uid, socket.inode))
             .collect(),
-        Protocol::Tcp => TcpNetEntries::from_read(table, system)
+        Protocol::Tcp => TcpNetEntries::from_read(table, system)?
+            .0
             .into_iter()
-            .flat_map(|entries| entries.0)
             .filter(|socket| socket.state == TcpState::Listen)
             .map(|socket| select(socket.local_address, socket.uid, socket.inode))
             .collect(),
-    }
+    })
 }
 
 #[cfg(test)]
@@ -231,7 +228,8 @@ mod tests {
              00000000:00000000 00:00000000 00000000     0        0 4242 1 0000 100\n   1: \
              0100007F:1CE8 0100007F:D431 01 00000000:00000000 00:00000000 00000000     0        \
              0 4243 1 0000 20\n";
-        let sockets = parse_sockets(table, Protocol::Tcp);
+        assert!(parse_sockets(&format!("{table}damaged\n"), Protocol::Tcp).is_err());
+        let sockets = parse_sockets(table, Protocol::Tcp).unwrap();
         assert!(matches!(
             sockets[..],
             [BoundSocket {

@@ -4,7 +4,7 @@
 use fsrepl::engine::mount::mountinfo;
 use rustix::process::{Gid, Uid};
 use std::fs;
-use std::io::Read;
+use std::io::{self, Read};
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
@@ -83,7 +83,7 @@ pub(super) fn is_unsupported_file_system(kind: &str) -> bool {
 }
 
 /// Returns the reason why root cannot execute the file, or `None` if it can.
-pub fn find_executable_problem(path: &Path) -> Option<String> {
+pub(super) fn find_executable_problem(path: &Path) -> Option<String> {
     match fs::metadata(path) {
         Ok(metadata) if !metadata.is_file() => Some("is not a regular file".into()),
         Ok(metadata) if metadata.mode() & 0o111 == 0 => Some("is not executable".into()),
@@ -92,7 +92,7 @@ pub fn find_executable_problem(path: &Path) -> Option<String> {
     }
 }
 
-/// Like [`find_executable_problem`], but also considers the mount and a script's interpreter, and
+/// Like `find_executable_problem`, but also considers the mount and a script's interpreter, and
 /// searches `PATH` for a bare name.
 pub fn find_launch_problem(program: &Path) -> Option<String> {
     let examine_file = |path: &Path| {
@@ -101,39 +101,38 @@ pub fn find_launch_problem(program: &Path) -> Option<String> {
             Some(format!("is not executable, as on a noexec mount ({err})"))
         })
     };
-    let examine = |path: &Path| {
+    // The default is that of `execvp`.
+    let directories = std::env::var_os("PATH").unwrap_or_else(|| "/bin:/usr/bin".into());
+    let locate = |path: &Path| {
         if path.is_absolute() {
-            return examine_file(path);
+            return examine_file(path).map_or_else(|| Ok(path.to_owned()), Err);
         }
-        let directories = std::env::var_os("PATH")?;
-        let is_missing =
-            std::env::split_paths(&directories).all(|dir| examine_file(&dir.join(path)).is_some());
-        is_missing.then(|| "is not installed".to_owned())
+        let mut candidates = std::env::split_paths(&directories).map(|dir| dir.join(path));
+        let found = candidates.find(|path| examine_file(path).is_none());
+        found.ok_or_else(|| "is not installed".to_owned())
     };
-    examine(program).or_else(|| {
-        let mut words = read_interpreter_line(program)?;
-        let uses_env = matches!(&words[..], [env, _] if env.ends_with("/env"));
-        words.truncate(if uses_env { 2 } else { 1 });
-        words.iter().find_map(|word| {
-            let problem = examine(Path::new(word))?;
-            Some(format!("needs the interpreter {word}, which {problem}"))
-        })
+    let mut words = match locate(program).map(|path| read_interpreter_line(&path)) {
+        Ok(Ok(words)) => words,
+        Ok(Err(err)) => return Some(format!("cannot be read ({err})")),
+        Err(problem) => return Some(problem),
+    };
+    let uses_env = matches!(&words[..], [env, _] if env.ends_with("/env"));
+    words.truncate(if uses_env { 2 } else { 1 });
+    words.iter().find_map(|word| {
+        let problem = locate(Path::new(word)).err()?;
+        Some(format!("needs the interpreter {word}, which {problem}"))
     })
 }
 
-/// Returns the words of the `#!` line of `script`.
-pub(super) fn read_interpreter_line(script: &Path) -> Option<Vec<String>> {
+/// Returns the words of the `#!` line of `script`, or none if it has no such line.
+pub(super) fn read_interpreter_line(script: &Path) -> io::Result<Vec<String>> {
     let mut options = fs::File::options();
     let file = options.read(true).custom_flags(libc::O_NONBLOCK);
     let mut head = Vec::new();
-    file.open(script)
-        .ok()?
-        .take(256)
-        .read_to_end(&mut head)
-        .ok()?;
-    let text = String::from_utf8_lossy(head.strip_prefix(b"#!")?);
-    let words = text.lines().next()?.split_whitespace();
-    Some(words.map(str::to_owned).collect())
+    file.open(script)?.take(256).read_to_end(&mut head)?;
+    let text = String::from_utf8_lossy(head.strip_prefix(b"#!").unwrap_or_default());
+    let words = text.lines().take(1).flat_map(str::split_whitespace);
+    Ok(words.map(str::to_owned).collect())
 }
 
 /// Returns true if systemd allocates this UID or GID for `DynamicUser=`. Such an account exists

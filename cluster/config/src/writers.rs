@@ -213,7 +213,8 @@ fn list_programs(command: &[String], working_dir: &Path) -> Vec<PathBuf> {
 
 /// Returns the absolute path in the `#!` line of `script`.
 fn read_interpreter(script: &Path) -> Option<PathBuf> {
-    let word = system::read_interpreter_line(script)?.into_iter().next()?;
+    let words = system::read_interpreter_line(script).ok()?;
+    let word = words.first()?;
     word.starts_with('/').then(|| word.into())
 }
 

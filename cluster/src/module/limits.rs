@@ -93,6 +93,8 @@ pub const TAKEOVER_PROBE_INTERVAL: Duration = Duration::from_secs(15);
 pub const TAKEOVER_PROBE_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 /// The time after which the result of a round counts as unknown.
 pub const TAKEOVER_PROBE_LIFETIME: Duration = Duration::from_secs(45);
+/// The time after a start or a change of the role from which a missing result counts as unknown.
+pub const FIRST_PROBE_GRACE: Duration = Duration::from_secs(1);
 /// The number of descriptors, and of processes and threads, that must be left for a takeover.
 pub const TAKEOVER_HEADROOM: u64 = 64;
 /// A primary observes the application's ports in this many first rounds, and then in every nth.

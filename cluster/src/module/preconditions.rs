@@ -17,8 +17,8 @@ use fsrepl::os::process::{ProcessStat, all_processes};
 use fsrepl_types::report::{Failure, FailureKind};
 use std::collections::BTreeSet;
 use std::fmt::Display;
-use std::fs;
 use std::path::Path;
+use std::{fs, io};
 
 /// Describes a precondition that is not met.
 pub fn build_obstacle(operation: impl Into<String>, reason: impl Display, hint: &str) -> Failure {
@@ -107,10 +107,9 @@ pub fn check_application(
 }
 
 /// Returns the ports of the running application. `record` is the path of its [`StartRecord`].
-pub fn list_application_ports(module: &Module, record: &Path) -> BTreeSet<Port> {
+pub fn list_application_ports(module: &Module, record: &Path) -> io::Result<BTreeSet<Port>> {
     let leader = StartRecord::read(record)
-        .ok()
-        .flatten()
+        .map_err(|err| io::Error::other(format!("{}: {err}", record.display())))?
         .and_then(|record| record.leader);
     let mut units = Systemd::detect().map_or_else(Vec::new, |systemd| {
         list_units_and_members(&systemd, module.units())
@@ -131,11 +130,11 @@ pub fn list_application_ports(module: &Module, record: &Path) -> BTreeSet<Port> 
             || is_in_unit(process.pid)
             || has_variables(process.pid, &variables)
     };
-    let ports = ports::list_exclusive_ports(&Vec::from_iter(all_processes().filter(is_member)));
-    ports.into_iter().take(limits::MAX_PROBED_PORTS).collect()
+    let ports = ports::list_exclusive_ports(&Vec::from_iter(all_processes().filter(is_member)))?;
+    Ok(ports.into_iter().take(limits::MAX_PROBED_PORTS).collect())
 }
 
-/// Checks that no process holds the ports that the application has on the primary (`observed`), or
+/// Checks that no socket holds the ports that the application has on the primary (`observed`), or
 /// those that the module's checks attribute to it.
 pub fn check_ports(module: &Module, mut observed: BTreeSet<Port>) -> Result<(), Failure> {
     for check in module
@@ -161,15 +160,16 @@ pub fn check_ports(module: &Module, mut observed: BTreeSet<Port>) -> Result<(), 
         }
     }
     for (protocol, address) in observed {
-        if let Some(holder) = ports::find_holder(address, protocol) {
-            return Err(build_obstacle(
-                format!(
-                    "the application cannot use {protocol} port {}",
-                    address.port()
-                ),
-                format!("{holder} listens on it"),
-                "stop that process, or give it another port",
-            ));
+        let (socket, port) = (ports::find_socket(address, protocol), address.port());
+        let socket = socket.map_err(|err| build_obstacle("cannot list the sockets", err, ""))?;
+        if socket.is_some() {
+            let operation = format!("the application cannot use {protocol} port {port}");
+            let reason = match ports::find_holder(address, protocol) {
+                Some(holder) => format!("{holder} listens on it"),
+                None => "the kernel or a process in another PID namespace listens on it".into(),
+            };
+            let hint = "stop that service, or give it another port";
+            return Err(build_obstacle(operation, reason, hint));
         }
     }
     Ok(())

@@ -226,7 +226,11 @@ impl Inspector {
             .flat_map(|directory| find_processes_by_access(directory, MountAccess::ReadOnly, None));
         let mut readers = Vec::from_iter(readers.filter(|reader| reader.pid != 1));
         let ports = list_required_ports(&self.checks).into_iter();
-        let sockets = Vec::from_iter(ports.filter_map(|port| find_socket(port, Protocol::Tcp)));
+        let sockets = ports.filter_map(|port| find_socket(port, Protocol::Tcp).transpose());
+        let sockets: Vec<_> = match sockets.collect() {
+            Ok(sockets) => sockets,
+            Err(err) => return tracing::warn!(%err, "cannot identify a stale instance"),
+        };
         if !sockets.is_empty() || self.application.probe.is_none() {
             let is_listener = |pid: &u32| {
                 ProcessStat::read(*pid).is_some_and(|process| {

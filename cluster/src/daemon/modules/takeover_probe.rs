@@ -4,7 +4,7 @@
 //! `docs/takeover-checks.md` lists every precondition. Extend it together with this file.
 
 use super::parts::build_check_context;
-use crate::daemon::mailbox::ModuleMessage;
+use crate::daemon::mailbox::{ModuleMessage, ModuleSnapshot};
 use crate::daemon::monitors::environment::runs_different_binary;
 use crate::daemon::node::Node;
 use crate::engine::load_key_ring;
@@ -17,7 +17,7 @@ use cluster_api::health::store::Monitor;
 use cluster_api::health::takeover::Installation;
 use cluster_api::health::{Condition, ConditionCode};
 use cluster_config::check::is_local_address;
-use cluster_config::ports::Port;
+use cluster_config::lookup::none_if_missing;
 use cluster_config::{Module, Quorum};
 use cluster_core::NodeId;
 use cluster_core::failover::{Readiness, State};
@@ -28,8 +28,9 @@ use fsrepl::engine::preconditions::build_write_failure;
 use fsrepl::engine::{privilege, volume};
 use fsrepl::os::access::check_entries_writable;
 use fsrepl_types::report::{Failure, FailureKind};
+use parking_lot::Mutex;
 use procfs::process::{LimitValue, Process};
-use std::collections::BTreeSet;
+use std::mem::replace;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -40,70 +41,93 @@ use vip::host::Snapshot;
 /// instead. The wait ends when the engine exits.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(86_400);
 
-/// Starts the thread that probes `module`, and that sends the installation to `mailbox` whenever it
-/// changes. A message to the result begins a round, and dropping the result stops the thread.
-pub(super) fn spawn(
-    node: &Arc<Node>,
-    module: &Arc<Module>,
-    peer: NodeId,
-    mailbox: Sender<ModuleMessage>,
-) -> io::Result<Sender<()>> {
-    let lifetime = Some(limits::TAKEOVER_PROBE_LIFETIME);
-    // The first round may hang too.
-    node.publish_conditions(Monitor::Takeover, &module.name, Vec::new(), lifetime);
-    let (trigger, triggers) = bounded(1);
-    let (node, module) = (Arc::downgrade(node), module.clone());
-    let work = move || {
-        // A fault here must not affect failover (ADR 91).
-        fsrepl::panics::make_thread_panics_nonfatal();
-        let (mut installed, mut suspected) = (None::<Installation>, Vec::new());
-        let mut ports = ObservedPorts::default();
-        let read_inputs = || {
-            let node = node.upgrade()?;
-            let role = read_role(&node, &module)?;
-            let ports = read_ports_of_peer(&node, &module, peer);
-            Some((role, ports.filter(|_| !role.is_primary)))
+/// The result of each probe, with the name that identifies its condition.
+type Results = Vec<(&'static str, Result<(), Failure>)>;
+
+/// The thread that probes one module. Dropping this stops it.
+pub(super) struct TakeoverProbe {
+    /// Locked while a report is published, so that none outlives its role.
+    inputs: Arc<Mutex<Inputs>>,
+    trigger: Sender<()>,
+}
+
+#[derive(Clone, Default, PartialEq)]
+struct Inputs {
+    role: Option<Role>,
+    /// The peer's latest report. That of a primary states what the application needs.
+    peer: Installation,
+}
+
+impl TakeoverProbe {
+    /// Starts the thread, which sends the installation to `mailbox` in each round.
+    pub fn spawn(
+        node: &Arc<Node>,
+        module: &Arc<Module>,
+        peer: NodeId,
+        mailbox: Sender<ModuleMessage>,
+    ) -> io::Result<TakeoverProbe> {
+        let ((trigger, triggers), inputs) = (bounded(1), Arc::<Mutex<Inputs>>::default());
+        let (node, module, shared) = (Arc::downgrade(node), module.clone(), inputs.clone());
+        let work = move || {
+            // A fault here must not affect failover (ADR 91).
+            fsrepl::panics::make_thread_panics_nonfatal();
+            let (mut local, mut suspected, mut probed) = (Observer::default(), Vec::new(), None);
+            while let Some(node) = node.upgrade() {
+                let inputs = shared.lock().clone();
+                let mut results = local.update(&node, &module, inputs.role);
+                let _ = mailbox.send(ModuleMessage::Installed(local.installation.clone()));
+                let is_installed = local.installation.missing.is_empty();
+                let mut found = inputs.role.map_or_else(Vec::new, |role| {
+                    let peer = (peer, &inputs.peer);
+                    results.extend(run_probes(&node, &module, peer, role, is_installed));
+                    list_obstacles(node.name(), &module.name, role, results)
+                });
+                // A probe can race with a change of the role or of a file, so it must fail twice.
+                // Until then the result is unknown, unless an earlier round had the same inputs.
+                let identify = |condition: &Condition| (inputs.role, condition.id());
+                let earlier = replace(&mut suspected, found.iter().map(identify).collect());
+                found.retain(|condition| earlier.contains(&identify(condition)));
+                let is_first = probed.replace(inputs.clone()).as_ref() != Some(&inputs);
+                let lifetime = match is_first && found.len() < suspected.len() {
+                    true => Duration::ZERO,
+                    false => limits::TAKEOVER_PROBE_LIFETIME,
+                };
+                let current = shared.lock();
+                if current.role == inputs.role {
+                    node.publish_conditions(Monitor::Takeover, &module.name, found, Some(lifetime));
+                }
+                drop((current, node));
+                let delay = match suspected.is_empty() && is_installed {
+                    true => limits::TAKEOVER_PROBE_INTERVAL,
+                    false => limits::TAKEOVER_PROBE_RETRY_INTERVAL,
+                };
+                if triggers.recv_timeout(delay) == Err(RecvTimeoutError::Disconnected) {
+                    return;
+                }
+            }
         };
-        while let Some(node) = node.upgrade() {
-            let inputs = read_inputs();
-            let role = inputs.as_ref().map(|(role, _)| *role);
-            ports.update(&node, &module, role);
-            if let Some(found) = examine_installation(&module, &ports.ports)
-                && installed.as_ref() != Some(&found)
-            {
-                let _ = mailbox.send(ModuleMessage::Installed(installed.insert(found).clone()));
-            }
-            let is_installed = installed
-                .as_ref()
-                .is_none_or(|found| found.missing.is_empty());
-            let mut found = role.map_or_else(Vec::new, |role| {
-                list_obstacles(&node, &module, peer, role, is_installed)
-            });
-            // A probe can race with a change of the role or of a file, so it must fail twice.
-            let identify = |condition: &Condition| (role, condition.id());
-            let earlier = std::mem::replace(&mut suspected, found.iter().map(identify).collect());
-            found.retain(|condition| earlier.contains(&identify(condition)));
-            node.publish_conditions(Monitor::Takeover, &module.name, found, lifetime);
-            drop(node);
-            let delay = match suspected.is_empty() && is_installed {
-                true => limits::TAKEOVER_PROBE_INTERVAL,
-                false => limits::TAKEOVER_PROBE_RETRY_INTERVAL,
-            };
-            // The result says nothing about a new role or port, so these end the wait.
-            for _ in 0..delay.as_secs() {
-                match triggers.recv_timeout(Duration::from_secs(1)) {
-                    Ok(()) => break,
-                    Err(RecvTimeoutError::Disconnected) => return,
-                    Err(RecvTimeoutError::Timeout) => {}
-                }
-                if read_inputs().is_some_and(|current| Some(current) != inputs) {
-                    break;
-                }
-            }
+        let thread = std::thread::Builder::new().name("takeover-probe".into());
+        thread.spawn(work)?;
+        Ok(TakeoverProbe { inputs, trigger })
+    }
+
+    /// Begins a round if the role in `own` or the report of the primary has changed.
+    pub fn follow(&self, node: &Node, module: &Module, own: &ModuleSnapshot, peer: &Installation) {
+        let (role, mut inputs) = (read_role(own), self.inputs.lock());
+        if role != inputs.role {
+            let grace = role.map(|_| limits::FIRST_PROBE_GRACE);
+            node.publish_conditions(Monitor::Takeover, &module.name, Vec::new(), grace);
         }
-    };
-    let thread = std::thread::Builder::new().name("takeover-probe".into());
-    thread.spawn(work).map(|_| trigger)
+        if role != inputs.role || !own.serves && *peer != inputs.peer {
+            (inputs.role, inputs.peer) = (role, peer.clone());
+            self.repeat();
+        }
+    }
+
+    /// Begins a round, unless one is already requested.
+    pub fn repeat(&self) {
+        let _ = self.trigger.try_send(());
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -114,8 +138,7 @@ struct Role {
 
 /// Returns `None` unless the node is a healthy primary or in-sync secondary. In any other state,
 /// the status promises nothing, and already names the reason.
-fn read_role(node: &Node, module: &Module) -> Option<Role> {
-    let status = node.status_store.local_module_status(&module.name)?;
+fn read_role(status: &ModuleSnapshot) -> Option<Role> {
     let is_secondary = status.state == State::Second && status.readiness == Readiness::Ready;
     let role = Role {
         is_primary: status.serves,
@@ -124,56 +147,42 @@ fn read_role(node: &Node, module: &Module) -> Option<Role> {
     ((status.serves || is_secondary) && status.health.is_healthy()).then_some(role)
 }
 
-/// Returns `None` if systemd does not respond, which a secondary's other probes report.
-fn examine_installation(module: &Module, ports: &BTreeSet<Port>) -> Option<Installation> {
-    Some(Installation {
-        ids: installation::list_ids(module),
-        missing: installation::list_missing(module, module.units()).ok()?,
-        failed_start: None,
-        ports: ports.clone(),
-    })
-}
-
-/// The ports of the application while this node is the primary.
+/// Collects the facts that this node reports to its peer.
 #[derive(Default)]
-struct ObservedPorts {
-    ports: BTreeSet<Port>,
+struct Observer {
+    installation: Installation,
+    /// The number of rounds as the primary, without those that could not list the ports.
     rounds: u64,
 }
 
-impl ObservedPorts {
+impl Observer {
+    /// A fact that cannot be examined keeps its value, and has an error in the result.
+    fn update(&mut self, node: &Node, module: &Module, role: Option<Role>) -> Results {
+        self.installation.ids = installation::list_ids(module);
+        let units = installation::list_missing(module, module.units())
+            .map(|missing| self.installation.missing = missing)
+            .map_err(|err| build_obstacle("cannot examine the units", err, ""));
+        let ports = self.observe(node, module, role);
+        let ports = ports.map_err(|err| build_obstacle("cannot list its ports", err, ""));
+        vec![("units", units), ("observation", ports)]
+    }
+
     /// Reading all sockets is expensive on a busy server, so it is rare after the first rounds.
-    fn update(&mut self, node: &Node, module: &Module, role: Option<Role>) {
+    fn observe(&mut self, node: &Node, module: &Module, role: Option<Role>) -> io::Result<()> {
         if role.is_none_or(|role| !role.is_primary) || module.application.is_none() {
-            *self = ObservedPorts::default();
-            return;
+            self.installation.ports.clear();
+            self.rounds = 0;
+            return Ok(());
         }
         let (first, every) = limits::PORT_OBSERVATION_ROUNDS;
         if self.rounds < first || self.rounds.is_multiple_of(every) {
             let name = format!("{}.app.json", module.name);
             let record = node.config.paths.run.join(name);
-            self.ports = preconditions::list_application_ports(module, &record);
+            self.installation.ports = preconditions::list_application_ports(module, &record)?;
         }
         self.rounds += 1;
+        Ok(())
     }
-}
-
-fn read_ports_of_peer(node: &Node, module: &Module, peer: NodeId) -> Option<BTreeSet<Port>> {
-    let remote = node.status_store.remote_status(peer)?;
-    let installation = remote
-        .modules
-        .get(&module.name)?
-        .snapshot
-        .installation
-        .as_ref()?;
-    Some(
-        installation
-            .ports
-            .iter()
-            .copied()
-            .take(limits::MAX_PROBED_PORTS)
-            .collect(),
-    )
 }
 
 /// Returns true if `peer` runs in this network namespace, where its application holds the ports.
@@ -187,13 +196,13 @@ fn shares_network_with(node: &Node, peer: NodeId) -> bool {
 }
 
 /// Runs the probes of `role`. An application that is not installed has its own condition.
-fn list_obstacles(
+fn run_probes(
     node: &Arc<Node>,
     module: &Arc<Module>,
-    peer: NodeId,
+    (peer, needs): (NodeId, &Installation),
     role: Role,
     is_installed: bool,
-) -> Vec<Condition> {
+) -> Results {
     let (name, paths) = (&module.name, &node.config.paths);
     let limits = check_limits("the daemon", std::process::id())
         .and_then(|()| check_limits("the engine", role.engine_pid));
@@ -203,10 +212,10 @@ fn list_obstacles(
     ];
     if !role.is_primary {
         let context = build_check_context(node, module);
-        let ports = read_ports_of_peer(node, module, peer).unwrap_or_default();
+        let ports = needs.ports.iter().copied().take(limits::MAX_PROBED_PORTS);
         let ports = match shares_network_with(node, peer) {
             true => Ok(()),
-            false => preconditions::check_ports(module, ports),
+            false => preconditions::check_ports(module, ports.collect()),
         };
         // An instance may be the holder of the port, or belong to a primary on the same machine.
         let reports_instances = ports.is_ok()
@@ -232,13 +241,17 @@ fn list_obstacles(
             results.push(("application", result));
         }
     }
-    let node = node.name();
-    let subject = match role.is_primary {
-        true => format!("{node} may be unable to continue {name} alone"),
-        false => format!("{node} may be unable to take over {name}"),
-    };
+    results
+}
+
+fn list_obstacles(node: &str, name: &str, role: Role, results: Results) -> Vec<Condition> {
     let describe = |(item, result): (&str, Result<(), Failure>)| {
         let failure = result.err()?;
+        let subject = match item {
+            _ if !role.is_primary => format!("{node} may be unable to take over {name}"),
+            "units" | "observation" => format!("{node} cannot tell its peer what {name} needs"),
+            _ => format!("{node} may be unable to continue {name} alone"),
+        };
         let text = format!("{subject}: {}.", failure.without_hint());
         let condition = Condition::new(ConditionCode::TakeoverObstacle, name, node, text)
             .with_item(format!("probe-{item}"));
@@ -283,19 +296,14 @@ fn check_limits(process_name: &str, pid: u32) -> Result<(), Failure> {
     }
     for group in process.cgroups().map_err(failed)?.0 {
         let root = Path::new("/sys/fs/cgroup").join(group.controllers.join(","));
-        for dir in root
-            .join(group.pathname.trim_start_matches('/'))
-            .ancestors()
-        {
+        let own = root.join(group.pathname.trim_start_matches('/'));
+        for dir in own.ancestors() {
             // A group without a limit has no such file, or the value `max`.
-            let read = |file: &str| {
-                fs::read_to_string(dir.join(file))
-                    .ok()?
-                    .trim()
-                    .parse::<u64>()
-                    .ok()
+            let read = |file: &str| match none_if_missing(fs::read_to_string(dir.join(file))) {
+                Ok(text) => Ok(text.and_then(|text| text.trim().parse::<u64>().ok())),
+                Err(err) => Err(failed(err.into())),
             };
-            if let Some((used, limit)) = read("pids.current").zip(read("pids.max")) {
+            if let Some((used, limit)) = read("pids.current")?.zip(read("pids.max")?) {
                 let hint = format!("raise TasksMax=, or pids.max in {}", dir.display());
                 check(used, limit, "processes and threads", &hint)?;
             }
@@ -328,7 +336,7 @@ fn check_records(node: &Node, module: &str, role: Role) -> Result<(), Failure> {
 
 fn check_engine_start(node: &Node) -> Result<(), Failure> {
     /// The last successful run of the program, which counts for all modules. This is a leaf lock.
-    static RAN_AT: parking_lot::Mutex<Option<Instant>> = parking_lot::Mutex::new(None);
+    static RAN_AT: Mutex<Option<Instant>> = Mutex::new(None);
     privilege::check_prerequisites(true)?;
     load_key_ring(&node.config.cluster.key_file)?;
     if let Some(Quorum::Witness { key_file, .. }) = &node.config.cluster.quorum {

@@ -4,6 +4,7 @@
 use crate::arbiter::QuorumHandle;
 use crate::daemon::node::Node;
 use crate::fencer::find_fence_problem;
+use crate::module::limits::FIRST_PROBE_GRACE;
 use crate::net::CallError;
 use crate::witness::WitnessClient;
 use cluster_api::health::store::Monitor;
@@ -46,7 +47,7 @@ fn spawn_loop(
     monitor: Monitor,
     mut step: impl FnMut(&Node) -> Duration + Send + 'static,
 ) -> io::Result<()> {
-    node.publish_conditions(monitor, "", Vec::new(), Some(REPORT_LIFETIME));
+    node.publish_conditions(monitor, "", Vec::new(), Some(FIRST_PROBE_GRACE));
     let node = Arc::downgrade(node);
     let run = move || {
         while let Some(delay) = node.upgrade().map(|node| step(&node)) {

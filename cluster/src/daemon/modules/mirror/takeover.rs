@@ -3,11 +3,10 @@
 
 use super::context::ModuleContext;
 use crate::daemon::mailbox::{ModuleSnapshot, format_rfc3339};
-use crate::daemon::modules::takeover_probe;
+use crate::daemon::modules::takeover_probe::TakeoverProbe;
 use cluster_api::health::takeover::{FailedStart, Installation, TakeoverRecord, list_obstacles};
 use cluster_core::controller::Controller;
 use cluster_core::failover::{FailedComponent, Phase, ReasonCode, State, Step};
-use crossbeam::channel::Sender;
 use std::io;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -18,8 +17,7 @@ pub(super) struct Takeover {
     record: TakeoverRecord,
     /// While the application is running, the time at which that was last recorded.
     recorded_at: Option<Instant>,
-    /// Begins a round of the probes.
-    probe_trigger: Sender<()>,
+    probe: TakeoverProbe,
 }
 
 impl Takeover {
@@ -29,7 +27,7 @@ impl Takeover {
         Ok(Takeover {
             record,
             recorded_at: None,
-            probe_trigger: takeover_probe::spawn(&ctx.node, &ctx.module, ctx.peer, mailbox)?,
+            probe: TakeoverProbe::spawn(&ctx.node, &ctx.module, ctx.peer, mailbox)?,
         })
     }
 
@@ -77,7 +75,7 @@ impl Takeover {
     /// Forgets a failed start and repeats the probes, because an operator has made a repair.
     pub fn forget_failed_start(&mut self) {
         self.record.local.failed_start = None;
-        let _ = self.probe_trigger.try_send(());
+        self.probe.repeat();
     }
 
     pub fn add_to_status(&mut self, ctx: &ModuleContext, status: &mut ModuleSnapshot) {
@@ -107,6 +105,7 @@ impl Takeover {
             self.record.peer.clone_from(reported);
         }
         let (record, cluster) = (&self.record, &ctx.node.config.cluster);
+        self.probe.follow(&ctx.node, module, status, &record.peer);
         let mut nodes = [
             (ctx.node.name(), &record.local),
             (cluster.node_name(ctx.peer), &record.peer),
