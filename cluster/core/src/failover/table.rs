@@ -601,6 +601,9 @@ const WAIT_ROWS: &[Row] = rows_of![
         "split brain: {peer} is primary{conflict_copy}", SplitLost;
     &[Waiting], Evaluate, NO_LEADER_UNRELATED => None,
         [], "the data on this node and the data on {peer} have no common history", Unrelated;
+    // Either the peer's report is out of date, or the peer steps down when it sees this node's.
+    &[Waiting], Evaluate, PEER_SERVES_OLDER => None,
+        [], "{peer} was primary with older data; waiting for its next report", PeerServing;
     &[Waiting], Evaluate, PEER_SERVES_OTHER => None,
         [],
         "{peer} is primary with data that differs from this node's; an operator must choose \

@@ -1122,3 +1122,18 @@ fn node_rejoins_a_primary_before_it_may_request_promotion_again() {
         assert_eq!(machine.phase(), Phase::Joining, "{phase:?}");
     }
 }
+
+/// Regression test: a report from before the peer's promotion, which had waited in the mailbox
+/// while the engine joined the new generation, was taken for a split brain.
+#[test]
+fn primary_with_older_data_is_no_split_brain() {
+    let mut machine = make_secondary_machine(QuorumKind::Witness);
+    let mut newer = make_in_sync_replicas().1;
+    newer.begin_generation(Uuid::from_u128(2), &[]);
+    machine.decision_inputs_mut().phase = Phase::Waiting;
+    machine.handle_event(moment_at_ms(100), Event::Replica(newer.clone()));
+    assert_eq!(machine.reason_and_code().1, ReasonCode::PeerServing);
+    let report = make_advertised_state(1, &newer, State::Alone);
+    machine.handle_event(moment_at_ms(110), Event::Peer(report));
+    assert_eq!(machine.phase(), Phase::Joining);
+}

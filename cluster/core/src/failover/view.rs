@@ -686,6 +686,9 @@ guards! {
             Some(Relation::Diverged { .. })
         )
     };
+    PEER_SERVES_OLDER "peer is primary, its data is older" |view| {
+        view.serving_peer().is_some() && view.compare_data_with_peer() == Some(Relation::Ahead)
+    };
     PEER_SERVES_OTHER "peer is primary, its data is incompatible" |view| {
         view.serving_peer().is_some() && !can_replicate_from_peer(view)
     };
