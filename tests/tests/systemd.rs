@@ -28,6 +28,8 @@ mod protect;
 mod pulled_cable;
 #[path = "systemd/stale_redis.rs"]
 mod stale_redis;
+#[path = "systemd/takeover_probes.rs"]
+mod takeover_probes;
 #[path = "systemd/templates.rs"]
 mod templates;
 #[path = "systemd/units.rs"]
@@ -141,6 +143,13 @@ fn apparmor_keeps_confining_protected_applications() {
 fn local_user_cannot_take_the_ports_of_a_stopped_daemon() {
     if SLOW.should_run() {
         run_with_image("systemd-ports", "base", ports::run_scenario);
+    }
+}
+
+#[test]
+fn obstacles_to_the_start_of_a_unit_are_named() {
+    if SLOW.should_run() {
+        run_with_image("systemd-probes", "base", takeover_probes::run_scenario);
     }
 }
 

@@ -34,7 +34,7 @@ fn expect_failure(node: &Machine, command: &str, text: &str) {
     assert!(words.contains(text), "{output}");
 }
 
-fn wait_for_status(node: &Machine, text: &str) {
+pub fn wait_for_status(node: &Machine, text: &str) {
     let read = || node.run_shell_command("understudy status shop | tr -s '\\n ' ' '");
     let has_text = || read().contains(text).then_some(());
     assert!(

@@ -292,6 +292,11 @@ faults! {
         repair: "uncover $OPT",
         causes: &["opt/server"],
     }
+    application_unreadable {
+        inject: "make_unreadable $OPT/server",
+        repair: "uncover $OPT/server",
+        causes: &["opt/server"],
+    }
     interpreter_missing {
         inject: "mv opt/interpreter .",
         repair: "mv interpreter opt",
@@ -321,6 +326,16 @@ faults! {
         inject: "occupy_port",
         repair: "kill $(cat occupant)",
         causes: &["7001"],
+    }
+    port_occupied_without_visible_process {
+        inject: "occupy_port; mount -t tmpfs tmpfs /proc/$(cat occupant)",
+        repair: "uncover /proc/$(cat occupant); kill $(cat occupant)",
+        causes: &["7001"],
+    }
+    port_occupied_without_socket_table {
+        inject: "mount -t tmpfs tmpfs $(find_probe_thread)/net; occupy_port",
+        repair: "uncover $(find_probe_thread)/net; kill $(cat occupant)",
+        causes: &["net/tcp"],
     }
     port_blocked {
         unchecked: Some("firewall"),

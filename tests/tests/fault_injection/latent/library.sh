@@ -104,7 +104,26 @@ restrict() {
     mount --bind -o "$1" "$2" "$2"
 }
 
-# Reverts `hide`, `restrict` and `keep_devices`.
+# Covers the file $1 with a copy whose content lies beyond the end of its device.
+make_unreadable() {
+    mkdir original
+    cp "$1" original/file
+    mkfs.ext4 -q -d original short.img 4M
+    mount --mkdir -o loop,ro short.img short
+    # An open descriptor keeps the inode in memory.
+    exec 3< short/file
+    truncate -s 4K short.img
+    losetup --set-capacity "$(losetup --associated short.img --noheadings --output NAME)"
+    mount --bind short/file "$1"
+}
+
+# Prints the directory in /proc of the daemon's thread that probes the takeover.
+find_probe_thread() {
+    thread=$(grep -lx takeover-probe "/proc/$DAEMON"/task/*/comm || true)
+    dirname "${thread:?}"
+}
+
+# Reverts `hide`, `restrict`, `make_unreadable` and `keep_devices`.
 uncover() {
     umount --lazy "$1"
 }
