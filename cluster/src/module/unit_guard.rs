@@ -10,7 +10,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 /// A drop-in is named `PREFIX`, module name, `SUFFIX`. `packaging/after-removal` relies on this.
-const PREFIX: &str = "understudy-guard-";
+pub const PREFIX: &str = "understudy-guard-";
 const SUFFIX: &str = ".conf";
 
 /// Returns true if these are the default system directories, in which case the node is taken to be
@@ -111,6 +111,14 @@ impl DropIns {
     }
 }
 
+/// Returns the services that have the drop-in of `module`.
+pub fn list_guarded_units(module: &str) -> io::Result<Vec<String>> {
+    let drop_ins = list_drop_ins(Path::new(UNIT_DIRECTORY), PREFIX)?;
+    let own = drop_ins.iter().filter(|(owner, _)| owner == module);
+    let units = own.filter_map(|(_, path)| path.parent()?.file_stem()?.to_str());
+    Ok(units.map(str::to_owned).collect())
+}
+
 /// Returns the module name and path of every drop-in in `directory` whose name begins
 /// with `prefix`.
 pub(super) fn list_drop_ins(directory: &Path, prefix: &str) -> io::Result<Vec<(String, PathBuf)>> {
@@ -136,7 +144,8 @@ pub(super) fn list_drop_ins(directory: &Path, prefix: &str) -> io::Result<Vec<(S
 ///
 /// An `ExecCondition=` that merely fails either makes `systemctl start` report success (exit codes
 /// up to 254) or triggers `Restart=` (255), whose messages then hide why the start was refused. The
-/// condition therefore also cancels the start job, which avoids both.
+/// condition therefore also cancels the start job, which avoids both. It then exits cleanly, because
+/// an umbrella unit attempts the start at every boot, and must not leave a failed unit.
 fn render_drop_in(module: &str, path: &Path, directories: &[PathBuf]) -> String {
     let arguments: Vec<String> = std::iter::once(path)
         .chain(directories.iter().map(PathBuf::as_path))
@@ -156,7 +165,7 @@ ExecCondition=+/bin/sh -c 'PATH=/usr/sbin:/usr/bin:/sbin:/bin; \
         echo "understudy: start refused: this node is not the primary of module {module}."; \
         echo "On a secondary, the service would serve stale data from $$directory."; \
         echo "See: understudy status {module}. To restart it: understudy restart {module}"; \
-        trap "" TERM; systemctl --no-block stop -- "$$0"; exit 1; \
+        trap "exit 0" TERM; systemctl --no-block stop -- "$$0"; sleep 0.2; exit 1; \
     done' %n {arguments}
 "#
     )
