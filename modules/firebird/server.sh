@@ -26,7 +26,7 @@ find_server() {
     case $FB_UNIT in
         none) ;;
         auto)
-            for fb_unit in firebird3.0.service firebird.service firebird-superserver.service; do
+            for fb_unit in firebird3.0.service firebird4.0.service firebird.service firebird-superserver.service; do
                 if [ -z "$UNIT_USED" ] && unit_exists "$fb_unit"; then UNIT_USED=$fb_unit; fi
             done
             ;;
@@ -92,4 +92,21 @@ audit_application() {
     prepare_run_directory
     check_data_locations
     check_settings
+}
+
+# Debian has a unit and directories for each version.
+detect_instance() {
+    fb_version=$(print_line "${key_unit:-auto}" | sed 's/^auto$/*/; s/^firebird//; s/\.service$//')
+    # shellcheck disable=SC2086 # the version may be a pattern
+    set -- /etc/firebird/$fb_version/SYSDBA.password
+    [ $# = 1 ] || fail "found several versions in /etc/firebird: choose one with --set unit=firebirdVERSION.service"
+    [ -n "$fb_version" ] && [ -d "${1%/*}" ] || return 0
+    fb_etc=${1%/*} fb_version=$(basename "${1%/*}")
+    report_value unit "firebird$fb_version.service"
+    report_value data_directory "/var/lib/firebird/$fb_version/data"
+    report_value security_directory "/var/lib/firebird/$fb_version/system"
+    report_value security_database "security${fb_version%.*}.fdb"
+    report_value config_directory "$fb_etc"
+    report_value password_file "$1"
+    report_value port "$(sed -n 's/^ *RemoteServicePort *= *\([0-9]*\).*/\1/p' "$fb_etc/service-port.conf" "$fb_etc/firebird.conf" 2> /dev/null | tail -n 1)"
 }

@@ -17,7 +17,6 @@ find_server() {
     pg_real_data=$(real_path "$PG_DATA")
     # A forced stop needs only the processes, and the data directory may be inaccessible.
     if is_forced_stop && [ -z "$(read_line_as "$PG_USER" 1 "$PG_DATA/PG_VERSION")" ]; then
-        pg_is_debian=no
         find_unit
         return
     fi
@@ -30,11 +29,8 @@ find_server() {
     esac
     # On Debian, /var/lib/postgresql/VERSION/CLUSTER is configured in
     # /etc/postgresql/VERSION/CLUSTER and has its own instance unit.
-    pg_cluster=${PG_DATA##*/}
-    pg_etc=/etc/postgresql/$pg_version/$pg_cluster
-    pg_is_debian=no
-    if [ "$PG_DATA" = "/var/lib/postgresql/$pg_version/$pg_cluster" ] && [ -f "$pg_etc/postgresql.conf" ]; then
-        pg_is_debian=yes
+    pg_etc=/etc/postgresql/$pg_version/${PG_DATA##*/}
+    if [ "$PG_DATA" = "/var/lib${pg_etc#/etc}" ] && [ -f "$pg_etc/postgresql.conf" ]; then
         [ -n "$PG_CONFIG" ] || PG_CONFIG=$pg_etc/postgresql.conf
     fi
     find_programs
@@ -58,7 +54,7 @@ find_unit() {
         none) ;;
         auto)
             pg_version=${pg_version:-$(printf '%s' "$PG_DATA" | sed -n 's/.*\/\([0-9][0-9]*\)\/[^/]*$/\1/p')}
-            if [ "$pg_is_debian" = yes ] || [ "$PG_DATA" = "/var/lib/postgresql/$pg_version/${PG_DATA##*/}" ]; then
+            if [ "$PG_DATA" = "/var/lib/postgresql/$pg_version/${PG_DATA##*/}" ]; then
                 pg_candidates="postgresql@$pg_version-${PG_DATA##*/}.service"
             elif [ "$PG_DATA" = "/var/lib/pgsql/$pg_version/data" ]; then
                 pg_candidates="postgresql-$pg_version.service"
@@ -164,4 +160,32 @@ audit_application() {
     check_directory
     check_settings
     check_settings_of_users
+}
+
+# Debian's instance is the one that matches the unit, or else the data directory, or the only one.
+detect_instance() {
+    detect_running_server
+    PG_USER=${key_user:-postgres}
+    for pg_etc in /etc/postgresql/*/*; do
+        pg_unit=postgresql@$(print_line "${pg_etc#/etc/*/}" | tr / -)
+        pg_data=$(read_variable "$PG_USER" "$pg_etc/postgresql.conf" 'data_directory *' 2> /dev/null | cut -d "'" -f 2)
+        case ${key_unit:-auto} in
+            "$pg_unit" | "$pg_unit.service") ;;
+            auto) [ "${key_data_directory:-$pg_data}" = "${pg_data:-none}" ] || continue ;;
+            *) continue ;;
+        esac
+        [ $# = 0 ] || fail "found several instances, such as $1 and $pg_unit: choose one with --set unit=UNIT"
+        set -- "$pg_unit" "$pg_etc" "$pg_data"
+    done
+    if [ $# != 0 ]; then
+        report_value unit "$1.service"
+        report_value config_directory "$2"
+        [ "$3" != "/var/lib${2#/etc}" ] || report_value data_directory "$3"
+        [ -n "${key_data_directory:-}" ] || fail "$1 has its data in a custom place: name it with --set data_directory=DIR"
+    fi
+    PG_DATA=${key_data_directory:-} PG_CONFIG=${key_config_directory:+$key_config_directory/postgresql.conf} PG_OPTIONS=${key_options:-}
+    [ -f "$PG_DATA/PG_VERSION" ] && (find_server 2> /dev/null) || return 0
+    find_server
+    report_value version "$pg_version"
+    report_value port "$(setting port)"
 }

@@ -663,6 +663,26 @@ stop_unit() {
     fi
 }
 
+# report_value KEY VALUE: gives a key of a new module this value, unless $key_KEY already has one.
+report_value() { [ -z "$2" ] || eval "[ -n \"\${key_$1:-}\" ] || { key_$1=\$2; printf '$1=%s\\0' \"\$2\"; }"; }
+
+# list_listeners t|x: prints the TCP or Unix addresses on which $server_pid listens.
+list_listeners() { ss -Hlnp"$1" | sed -n "/,pid=$server_pid,/s/^.*LISTEN *[0-9]* *[0-9]* *\([^ ]*\).*/\1/p"; }
+
+# Reports the user, port and working directory of the server of $key_unit; fails if there is none.
+# That user can choose the directory, so it must be in a tree that root has given to the user.
+detect_running_server() {
+    server_pid=$(unit_pid "${key_unit:-auto}") && [ -n "$server_pid" ] || return 1
+    require_command ss "install iproute2"
+    server_user=$(stat -c %U "/proc/$server_pid") server_data=$(readlink "/proc/$server_pid/cwd")
+    server_tree=$(find_uncontrolled "$server_data")
+    [ -n "${key_data_directory:-}" ] || { [ "$(stat -c %U -- "$server_tree" "$server_data" 2>&1 | uniq)" = "$server_user" ] && only_root_can_write "${server_tree%/*}/"; } ||
+        fail "$key_unit runs in a directory that root has not assigned to $server_user: name its data with --set data_directory=DIR"
+    report_value user "$server_user"
+    report_value data_directory "$server_data"
+    report_value port "$(list_listeners t | sed 's/.*://' | sort -n | head -n 1)"
+}
+
 # ---- probe ---------------------------------------------------------------------------------------
 
 # A mirror's `probe` script must report every instance that its `start` script would accept as

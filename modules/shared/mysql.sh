@@ -262,7 +262,7 @@ start_server() {
     find_server
     check_clients
     # shellcheck disable=SC2086
-    disable_units $UNITS
+    if [ -n "$UNIT_USED" ] || [ "$MYSQL_DATA" = /var/lib/mysql ]; then disable_units ${UNIT_USED:-$UNITS}; fi
     # The server would inherit a socket unit's listener instead of creating the socket file that
     # clear_leftovers removes, and no local client could connect.
     [ -z "$UNIT_USED" ] || disable_sockets_of "$UNIT_USED"
@@ -349,4 +349,8 @@ audit_application() {
     find_server
     check_data_locations
     check_settings
+}
+
+detect_instance() {
+    ! detect_running_server || report_value socket "$(list_listeners x | grep ^/ | grep -v mysqlx | head -n 1)"
 }

@@ -60,7 +60,7 @@ progress() { print_line "no response from $CHECK_URL yet"; }
 start_server() {
     find_server
     # shellcheck disable=SC2086 # the setting is a space-separated list
-    disable_units $UNITS
+    case $UNIT_USED in *@*) disable_units "$UNIT_USED" ;; *) disable_units $UNITS ;; esac
     [ -z "$WEB_CONFIG" ] || require_root_controlled "$WEB_CONFIG"
     test_configuration || fail "$PRODUCT does not accept its configuration (see above) and was not started: correct the configuration"
     if [ -n "$(master)" ]; then

@@ -11,6 +11,7 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 fn usage_error(reason: &str, hint: &str) -> Failure {
     Failure::new(FailureKind::Usage, "cannot create the module", reason, hint)
@@ -35,7 +36,8 @@ pub fn detect_template_values(
     values: &mut Values,
     config: &Path,
 ) -> Result<Vec<String>, Failure> {
-    let mut found = Vec::new();
+    let mut found = detect_instance(template, values)?;
+    values.extend(found.iter().cloned());
     for key in template
         .keys
         .iter()
@@ -52,6 +54,30 @@ pub fn detect_template_values(
         .into_iter()
         .map(|(key, value)| format!("{key}={value}"))
         .collect())
+}
+
+/// Runs `detect_instance` in the template's shell libraries, and returns the values that are new.
+fn detect_instance(template: &Template, values: &Values) -> Result<Vec<(String, String)>, Failure> {
+    let mut scripts = template.list_scripts();
+    scripts.retain(|(name, _)| name.ends_with(".sh"));
+    scripts.sort_by_key(|(name, _)| name != "lib.sh");
+    let libraries = String::from_iter(scripts.iter().map(|(_, text)| *text));
+    if !libraries.contains("\ndetect_instance()") {
+        return Ok(Vec::new());
+    }
+    let output = Command::new("timeout")
+        .args(["--verbose", "--signal=KILL", "20", "sh", "-c"])
+        .arg(libraries + "! systemd_is_running || [ $(id -u) != 0 ] || detect_instance")
+        .envs(values.iter().map(|(key, v)| (format!("key_{key}"), v)))
+        .output()
+        .map_err(|err| Failure::from_io("cannot examine the application", &err, ""))?;
+    if !output.status.success() {
+        let reason = String::from_utf8_lossy(&output.stderr).replace("ERROR: ", "");
+        return Err(usage_error(reason.trim(), ""));
+    }
+    let text = String::from_utf8_lossy(&output.stdout);
+    let pairs = text.split('\0').filter_map(|pair| pair.split_once('='));
+    Ok(pairs.map(|(key, text)| (key.into(), text.into())).collect())
 }
 
 /// Returns the nodes on which a module of this kind runs by default, or `None` if `cluster.toml`

@@ -111,6 +111,13 @@ impl Systemd {
         if self.is_enabled(unit) == is_enabled {
             return Ok(());
         }
+        // An instance that its umbrella unit starts needs no link of its own.
+        if is_enabled && let Some((name, _)) = unit.split_once('@') {
+            let umbrella = self.query_unit_state(name, limits::SYSTEMD_TIMEOUT)?;
+            if umbrella.wanted.iter().any(|other| other == unit) && self.is_enabled(name) {
+                return Ok(());
+            }
+        }
         let link = Path::new(UNIT_DIRECTORY).join(unit);
         let linked_file = fs::read_link(&link).and_then(|_| link.canonicalize());
         let verb = if is_enabled { "enable" } else { "disable" };

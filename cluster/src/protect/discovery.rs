@@ -1,11 +1,14 @@
 //! Finds the applications on this machine that a module could protect. The result is only a
 //! proposal: the module is validated on all nodes before it is created.
 
+use crate::module::limits::SYSTEMD_TIMEOUT;
 use crate::module::systemd::Systemd;
+use crate::module::unit_guard::list_guarded_units;
 use crate::module::unit_properties::is_system_unit;
 use cluster_config::create::list_application_directories;
-use cluster_config::templates::{Values, all_templates};
+use cluster_config::templates::{Values, all_templates, find_template};
 use cluster_config::{Module, ModuleKind};
+use fsrepl_types::report::Failure;
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::path::PathBuf;
@@ -27,20 +30,12 @@ pub struct Application {
 
 /// Returns the running services that none of `modules` manages, followed by the data directories
 /// that templates recognise, and that belong neither to one of those services nor to a module.
-pub fn discover_applications(modules: &[Arc<Module>]) -> Vec<Application> {
+pub fn discover_applications(modules: &[Arc<Module>]) -> Result<Vec<Application>, Failure> {
     let mut found = parse_services(&list_running_services().unwrap_or_default());
-    let is_managed = |application: &Application| {
-        modules.iter().any(|module| {
-            let has_template =
-                module.template.is_some() && module.template == application.template.as_deref();
-            has_template
-                || application
-                    .unit
-                    .as_ref()
-                    .is_some_and(|unit| module.units().contains(unit))
-        })
-    };
-    found.retain(|application| !is_managed(application));
+    for module in modules {
+        let managed = list_services_of_module(module)?;
+        found.retain(|application| !application.unit.iter().any(|unit| managed.contains(unit)));
+    }
     let is_replicated = |directory: &PathBuf| {
         let mut replicated = modules.iter().flat_map(|module| &module.replicate);
         replicated.any(|table| directory.starts_with(&table.directory))
@@ -66,7 +61,29 @@ pub fn discover_applications(modules: &[Arc<Module>]) -> Vec<Application> {
             }
         }
     }
-    found
+    Ok(found)
+}
+
+/// Returns the module's `units`, preceded by the service of its template unless they include that.
+pub fn list_services_of_module(module: &Module) -> Result<Vec<String>, Failure> {
+    let template = module.template.and_then(|name| find_template(name).ok());
+    let unlisted =
+        template.filter(|template| !module.units().iter().any(|unit| template.has_service(unit)));
+    let Some((template, systemd)) = unlisted.zip(Systemd::detect()) else {
+        return Ok(module.units().to_vec());
+    };
+    let service = if template.uses_service() && template.kind == ModuleKind::Mirror {
+        // Only the scripts know the instance, and the unit that they report is guarded.
+        let guarded = list_guarded_units(&module.name)
+            .map_err(|err| Failure::from_io("cannot list the drop-ins of systemd", &err, ""))?;
+        guarded.into_iter().find(|unit| template.has_service(unit))
+    } else {
+        template.services.iter().find_map(|service| {
+            let state = systemd.query_unit_state(service, SYSTEMD_TIMEOUT).ok()?;
+            (state.load == "loaded").then_some(state.name)
+        })
+    };
+    Ok([service.as_slice(), module.units()].concat())
 }
 
 /// Returns the output of `systemctl list-units`, or `None` if systemd cannot be queried.

@@ -91,6 +91,7 @@ impl Template {
     pub fn has_service(&self, unit: &str) -> bool {
         let name = unit
             .strip_suffix(".service")
+            .filter(|name| self.uses_service() || !name.contains('@'))
             .and_then(|name| name.split('@').next());
         let is_version = |rest: &str| rest.bytes().all(|byte| b"-.0123456789".contains(&byte));
         let is_match = |service: &String| name?.strip_prefix(service).map(is_version);

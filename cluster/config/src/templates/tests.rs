@@ -323,6 +323,7 @@ fn services_are_recognised_with_a_version_or_an_instance() {
             .find(|template| template.has_service(unit))
     };
     for (unit, expected) in [
+        ("smbd@other.service", None),
         ("postgresql@15-main.service", Some("postgresql")),
         ("postgresql-16.service", Some("postgresql")),
         ("firebird3.0.service", Some("firebird")),

@@ -142,7 +142,7 @@ pub async fn list_applications(
     let discover = |daemon: &DaemonHandle| discover_applications(&daemon.modules());
     Ok(ApplicationList {
         schema: SCHEMA,
-        applications: console.run_blocking(Workload::Read, discover).await?,
+        applications: console.run_blocking(Workload::Read, discover).await??,
     })
 }
 

@@ -106,7 +106,7 @@ impl Services<'_> {
     }
 
     /// Enables those units of the local node that were enabled `before`. The scripts of a template
-    /// disable more than the application's units, such as the one that starts all its instances.
+    /// may disable more than the listed units, such as helper services.
     pub fn enable_again(&self, before: &BTreeSet<String>) -> Result<(), Failure> {
         for unit in before.difference(&list_enabled_units()?) {
             let text = format!("enable {unit} on {}", self.node);

@@ -16,6 +16,7 @@ use super::plan::scope::{self, UnitPaths};
 use super::plan::{Options, Refusal, paths, profile, propose_module};
 use crate::module::hostname::read_hostname;
 use crate::module::systemd::{Systemd, SystemdError};
+use crate::module::unit_guard::PREFIX as GUARD_PREFIX;
 use crate::module::unit_properties::{PROPERTIES, Unit, is_system_unit};
 use crate::module::units::query_units_and_members;
 use cluster_config::accounts::{Account, AccountKind};
@@ -46,6 +47,8 @@ pub enum InspectionError {
     SystemUnit(String),
     #[error("{0} has no units that are `PartOf=` it, so stopping it would stop nothing")]
     EmptyTarget(String),
+    #[error("{0} only groups instances, and the choice among them is not clear: {1}")]
+    Umbrella(String, String),
 }
 
 impl InspectionError {
@@ -56,6 +59,7 @@ impl InspectionError {
                 "run the command on the server where the application runs under systemd"
             }
             InspectionError::Template(_) => "add the name of a running instance after the @",
+            InspectionError::Umbrella(..) => "name the running instance to protect",
             InspectionError::InvalidName(_) | InspectionError::NotLoaded(..) => {
                 "see `systemctl list-units`"
             }
@@ -78,6 +82,7 @@ pub fn resolve_units(systemd: &Systemd, names: &[String]) -> Result<Vec<String>,
             return Err(InspectionError::Template(name.clone()));
         }
         let unit = systemd.query_properties(&[name], PROPERTIES)?.remove(0);
+        let unit = resolve_umbrella(systemd, unit)?;
         validate_unit(&unit)?;
         let triggers = Vec::from_iter(unit.list_related_units(&["TriggeredBy"]));
         let triggers = systemd.query_properties(
@@ -101,6 +106,26 @@ pub fn resolve_units(systemd: &Systemd, names: &[String]) -> Result<Vec<String>,
     let mut seen = BTreeSet::new();
     resolved.retain(|name| seen.insert(name.clone()));
     Ok(resolved)
+}
+
+/// Replaces a service that only groups its instances by the one that is in use (ADR 146).
+fn resolve_umbrella(systemd: &Systemd, unit: Unit) -> Result<Unit, InspectionError> {
+    let names = unit.list_related_units(&["ConsistsOf"]);
+    let names = Vec::from_iter(names.iter().map(String::as_str));
+    let prefix = unit.name().replace(".service", "@");
+    let has_work = unit.list_programs().any(|path| !path.ends_with("true"));
+    if has_work || !names.iter().any(|name| name.starts_with(&prefix)) {
+        return Ok(unit);
+    }
+    let mut parts = systemd.query_properties(&names, PROPERTIES)?;
+    // A protected instance may be running on the other node.
+    let is_guarded = |part: &Unit| part.get_property("DropInPaths").contains(GUARD_PREFIX);
+    parts.retain(|part| part.is_in_use() || is_guarded(part));
+    let name = unit.name().to_owned();
+    match parts.len() {
+        1 => Ok(parts.remove(0)),
+        _ => Err(InspectionError::Umbrella(name, names.join(", "))),
+    }
 }
 
 fn validate_unit(unit: &Unit) -> Result<(), InspectionError> {

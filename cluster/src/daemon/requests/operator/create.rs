@@ -5,7 +5,6 @@
 use super::{build_refusal_failure, build_usage_failure, config, trial};
 use crate::daemon::node::{LocalConfig, Node};
 use crate::daemon::requests::operator;
-use crate::module::systemd::Systemd;
 use cluster_api::apply::{ApplyTask, Purpose, Source};
 use cluster_api::health::describe_drift;
 use cluster_api::operation::{Intent, Task};
@@ -187,17 +186,6 @@ pub fn prepare_module_on_node(
     })
 }
 
-/// Returns the systemd unit that the distribution provides for the application if it is enabled,
-/// whether or not it is running.
-fn find_enabled_unit(template: &Template) -> Option<String> {
-    let systemd = Systemd::detect()?;
-    let mut units = template
-        .services
-        .iter()
-        .map(|name| format!("{name}.service"));
-    units.find(|unit| systemd.is_enabled(unit))
-}
-
 fn build_validation_finding_for_form_field(
     node: &str,
     severity: Severity,
@@ -253,16 +241,6 @@ fn validate_module_on_node(
             format!("{}; {}", finding.text, finding.hint),
         )
     });
-    if let Some(unit) = find_enabled_unit(template) {
-        add(
-            Severity::Warning,
-            format!(
-                "{unit} will be disabled when the module first starts here, so it will no longer \
-                 start any instance of the application at boot; if this node has other instances, \
-                 enable their units individually"
-            ),
-        );
-    }
     for directory in module
         .replicate
         .iter()

@@ -9,6 +9,7 @@ use crate::daemon::node::Node;
 use crate::module::hostname::read_hostname;
 use crate::module::systemd::{Systemd, SystemdError};
 use crate::module::units::UnitStates;
+use crate::protect::discovery::list_services_of_module;
 use crate::protect::inspect::{
     InspectionError, inspect_application, resolve_units, scan_proposed_directories,
 };
@@ -71,6 +72,15 @@ pub fn plan_protection(
         options
             .values
             .insert("nodes".into(), options.nodes.join(","));
+        let names = facts.units.iter().map(|unit| unit.name());
+        let instances = Vec::from_iter(names.filter(|name| template.has_service(name)));
+        let [unit] = instances[..] else {
+            let reason = format!("a module can run only one of {}", instances.join(", "));
+            return Err(build_usage_failure(&title, reason, "name one"));
+        };
+        if template.uses_service() {
+            options.values.insert("unit".into(), unit.into());
+        }
         detect_template_values(template, &mut options.values, &node.config.dir)?;
     }
     let refuse = |err: Refusal| build_usage_failure(&title, err.to_string(), &err.hint());
@@ -110,14 +120,8 @@ fn find_protecting_module(
     title: &str,
 ) -> Result<Option<String>, Failure> {
     for module in node.modules.list().iter().map(|handle| &handle.module) {
-        let template = module.template.and_then(|name| find_template(name).ok());
-        // The module does not tell which instance of the application its scripts run.
-        let template =
-            template.filter(|template| module.units().is_empty() || !template.uses_service());
-        let is_listed = |unit: &&String| {
-            module.units().contains(unit)
-                || template.is_some_and(|template| template.has_service(unit))
-        };
+        let services = list_services_of_module(module)?;
+        let is_listed = |unit: &&String| services.contains(unit);
         let (listed, others): (Vec<_>, Vec<_>) = units.iter().partition(is_listed);
         match (listed.first(), others.first(), &module.name) {
             (None, ..) => {}
@@ -216,7 +220,9 @@ fn choose_name(
         build_usage_failure(title, "no unit was named", "see `systemctl list-units`")
     })?;
     let name = request.name.clone().unwrap_or_else(|| {
-        let stem = first.rsplit_once('.').map_or(&**first, |(stem, _)| stem);
+        let has_instance = request.units[0].contains('@');
+        let umbrella = first.split_once('@').filter(|_| !has_instance);
+        let (stem, _) = umbrella.or(first.rsplit_once('.')).unwrap_or((first, ""));
         stem.replace(
             |c: char| !c.is_ascii_alphanumeric() && !matches!(c, '.' | '_'),
             "-",
@@ -323,7 +329,7 @@ pub fn plan_unprotection(node: &Arc<Node>, name: &str) -> Result<UnprotectTask, 
         &handle.module,
         "use `understudy module remove` and `understudy release`",
     );
-    let units = list_services_of_module(module);
+    let units = list_services_of_module(module)?;
     let (Some(peer), false) = (handle.peer_of(node.config.local_id), units.is_empty()) else {
         return refuse("it is not a mirror of systemd units".into(), by_hand);
     };
@@ -377,24 +383,6 @@ pub fn plan_unprotection(node: &Arc<Node>, name: &str) -> Result<UnprotectTask, 
         units,
         directories: module.application_directories(),
     })
-}
-
-/// Returns the module's `units`, preceded by the service of its template unless they include that.
-fn list_services_of_module(module: &cluster_config::Module) -> Vec<String> {
-    let template = module.template.and_then(|name| find_template(name).ok());
-    let unlisted =
-        template.filter(|template| !module.units().iter().any(|unit| template.has_service(unit)));
-    let find_installed = |service: &String| {
-        let state = Systemd::detect()?
-            .query_unit_state(service, crate::module::limits::SYSTEMD_TIMEOUT)
-            .ok()?;
-        (state.load == "loaded").then_some(state.name)
-    };
-    let service = unlisted.and_then(|template| template.services.iter().find_map(find_installed));
-    service
-        .into_iter()
-        .chain(module.units().iter().cloned())
-        .collect()
 }
 
 pub(super) fn create_directories(node: &Node, missing: &DirectoryAccessMap) -> Result<(), Failure> {
