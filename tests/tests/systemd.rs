@@ -20,6 +20,8 @@ mod coming_from;
 mod confined;
 #[path = "systemd/console_unit.rs"]
 mod console_unit;
+#[path = "systemd/instances.rs"]
+mod instances;
 #[path = "systemd/ports.rs"]
 mod ports;
 #[path = "systemd/protect.rs"]
@@ -111,6 +113,28 @@ fn catalogue_of_applications_is_protected_with_one_command_each() {
             "catalogue",
             timeout,
             catalogue::run_scenario,
+        );
+    }
+}
+
+#[test]
+fn postgresql_instances_are_independent() {
+    if SLOW.should_run() {
+        run_with_image(
+            "systemd-pg-instances",
+            "base",
+            instances::protect_postgresql,
+        );
+    }
+}
+
+#[test]
+fn mariadb_instances_are_independent() {
+    if SLOW.should_run() {
+        run_with_image(
+            "systemd-my-instances",
+            "catalogue",
+            instances::protect_mariadb,
         );
     }
 }
@@ -518,13 +542,11 @@ fn run_console_setup(lab: &Arc<Lab>, image: &Path) {
 
     // The form passes a running service to `protect`, which requires equal settings.
     second.run_shell_command(&format!("{listen} '*'"));
-    // The start script succeeds, and disables `postgresql.service`, before the check fails.
+    // The start script succeeds before the check fails.
     let undone = first.run_shell_command(
         "! understudy protect postgresql@15-main --yes --set 'check_query=SELECT missing' 2>&1",
     );
-    for text in ["enable postgresql.service on", "as before"] {
-        assert!(undone.contains(text), "{undone}");
-    }
+    assert!(undone.contains("as before"), "{undone}");
     first.run_shell_command("pg_isready && systemctl is-enabled postgresql");
     let choices = json!({
         "units": [checked["services"][0]["unit"]],
@@ -549,7 +571,7 @@ fn run_console_setup(lab: &Arc<Lab>, image: &Path) {
     };
     wait_for_task("done");
     for node in &pair.nodes {
-        node.run_shell_command("! systemctl is-enabled postgresql");
+        node.run_shell_command("systemctl is-enabled postgresql");
     }
     pair.wait_in_sync(0);
     second.run_shell_command(&format!("{listen} localhost"));
