@@ -331,7 +331,7 @@ impl ServiceMachine {
 
     /// Stops the application first, which removes anything that is left of it.
     fn start_missing_application(&mut self) -> ServiceStep {
-        let reason = "the application was stopped outside understudy; starting it";
+        let reason = "the application was stopped or upgraded externally; starting it";
         self.begin_stop(AfterStop::Start, reason, ReasonCode::StartingApplication)
     }
 

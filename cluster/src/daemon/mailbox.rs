@@ -8,8 +8,8 @@ use crate::engine::ProcessEvent;
 use crate::module::application::AppEvent;
 use crate::module::audit::DriftValues;
 use crate::module::checks::{self, CheckEvent, Checks};
-use crate::module::presence::ApplicationPresence;
 use crate::module::process::CommandError;
+use crate::module::upgrade::Observation;
 use cluster_api::codes::FailoverReason;
 use cluster_api::health::Condition;
 use cluster_api::health::takeover::Installation;
@@ -88,14 +88,6 @@ impl ClientPaths {
     }
 }
 
-/// The result of looking for an application that may have been stopped or started externally.
-pub struct ApplicationSearch {
-    pub id: u64,
-    pub presence: ApplicationPresence,
-    /// The channel of a caller that waits until it is dropped.
-    pub waiter: Option<Sender<()>>,
-}
-
 /// A message for a module's thread.
 pub enum ModuleMessage {
     /// An event from the module's engine. The ID tells which start of the engine it belongs to.
@@ -164,11 +156,10 @@ pub enum ModuleMessage {
     /// The run of `config apply` that has stopped the module has ended. The module starts again as
     /// soon as its stop is complete.
     Resume,
-    /// A package manager is about to run package scripts. The channel is dropped when they may run.
-    PackageRunStarted(Sender<()>),
-    /// A package manager has finished. The channel is dropped when its effects have been examined.
-    PackageRunFinished(Sender<()>),
-    ApplicationSearched(ApplicationSearch),
+    /// A package manager has begun or finished. The channel is dropped when it may continue.
+    PackageRun(Sender<()>),
+    /// The ID and the result of a search for the application.
+    ApplicationSearched(u64, Observation),
     /// A virtual address was lost and will not be restored.
     AddressLost(String),
     /// A virtual address of the module has appeared on an interface of this node.

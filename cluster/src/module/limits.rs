@@ -29,6 +29,8 @@ pub const PROCESS_POLL_MIN: Duration = Duration::from_millis(20);
 pub const PROCESS_POLL_MAX: Duration = Duration::from_millis(500);
 /// The interval for polling the state of a systemd unit.
 pub const UNIT_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The time for which a package manager may keep an application stopped.
+pub const MAX_UPGRADE_OUTAGE: Duration = Duration::from_secs(600);
 /// The interval at which a wait for the start of a unit checks whether it is cancelled.
 pub const UNIT_CANCELLATION_INTERVAL: Duration = Duration::from_millis(100);
 /// The interval at which the log names a port that started units have not opened yet.

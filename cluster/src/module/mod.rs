@@ -30,6 +30,7 @@ mod test_script;
 pub mod unit_guard;
 pub mod unit_properties;
 pub mod units;
+pub mod upgrade;
 use cluster_config::lookup::may_exist;
 use std::collections::BTreeMap;
 use std::ffi::OsString;

@@ -111,9 +111,15 @@ pub fn list_application_ports(module: &Module, record: &Path) -> io::Result<BTre
     let leader = StartRecord::read(record)
         .map_err(|err| io::Error::other(format!("{}: {err}", record.display())))?
         .and_then(|record| record.leader);
-    let mut units = Systemd::detect().map_or_else(Vec::new, |systemd| {
-        list_units_and_members(&systemd, module.units())
-    });
+    let session = leader.map(|leader| leader.pid);
+    let ports = ports::list_exclusive_ports(&list_processes(module, module.units(), session))?;
+    Ok(ports.into_iter().take(limits::MAX_PROBED_PORTS).collect())
+}
+
+/// Returns the processes of the running application, including those of `units` and `session`.
+pub fn list_processes(module: &Module, units: &[String], session: Option<u32>) -> Vec<ProcessStat> {
+    let mut units =
+        Systemd::detect().map_or_else(Vec::new, |systemd| list_units_and_members(&systemd, units));
     // A script may start the application in another session, or as `launch` in `lib.sh` does.
     let name = &module.name;
     let variables = [format!("UNDERSTUDY_MODULE={name}")];
@@ -126,12 +132,11 @@ pub fn list_application_ports(module: &Module, record: &Path) -> io::Result<BTre
         })
     };
     let is_member = |process: &ProcessStat| {
-        leader.is_some_and(|leader| leader.pid == process.session)
+        session == Some(process.session)
             || is_in_unit(process.pid)
             || has_variables(process.pid, &variables)
     };
-    let ports = ports::list_exclusive_ports(&Vec::from_iter(all_processes().filter(is_member)))?;
-    Ok(ports.into_iter().take(limits::MAX_PROBED_PORTS).collect())
+    all_processes().filter(is_member).collect()
 }
 
 /// Checks that no socket holds the ports that the application has on the primary (`observed`), or

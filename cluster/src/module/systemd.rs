@@ -30,7 +30,7 @@ const DBUS_MANAGER: &str =
 const UNIT_PROPERTIES: &str = "Id,LoadState,ActiveState,SubState,Result,InvocationID,Job,Type,\
                                RemainAfterExit,ConditionResult,ConditionTimestampMonotonic,\
                                ConsistsOf,Accept,Triggers,Wants,Requires,\
-                               BindsTo,Upholds";
+                               BindsTo,Upholds,ControlGroup,ExecMainStatus,NRestarts";
 
 /// The paths of the programs used to control and query systemd.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -308,6 +308,10 @@ pub struct UnitState {
     pub result: String,
     /// The unit's `InvocationID`, which changes with every start.
     pub invocation: String,
+    pub control_group: String,
+    /// True if the last run has failed. Status 143, with which Java reports SIGTERM, is no crash.
+    pub has_crashed: bool,
+    pub has_auto_restarted: bool,
     /// True if a start or stop is queued or in progress.
     pub has_job: bool,
     /// True for a service that becomes inactive when its commands have succeeded.
@@ -334,6 +338,9 @@ impl UnitState {
             sub: get("SubState").to_owned(),
             result: get("Result").to_owned(),
             invocation: get("InvocationID").to_owned(),
+            control_group: get("ControlGroup").to_owned(),
+            has_crashed: !matches!(get("Result"), "" | "success") && get("ExecMainStatus") != "143",
+            has_auto_restarted: !matches!(get("NRestarts"), "" | "0"),
             has_job: !matches!(get("Job"), "" | "0"),
             is_one_shot: get("Type") == "oneshot" && get("RemainAfterExit") != "yes",
             is_condition_unmet: get("ConditionResult") == "no"

@@ -476,6 +476,10 @@ conditions! {
         "the module is in maintenance",
         "The module is in [maintenance](maintenance.md), so its application is not managed.",
         "When the work is done, run `understudy maintenance off {module}`.";
+    PackageUpgrade: Warning, Prompt,
+        "an upgrade of the application is unfinished",
+        "An [upgrade](maintenance.md) has stopped the application, or replaced a running program.",
+        "If this outlasts the package manager, run `understudy restart {module}`.";
     NodeMaintenance: Warning, Prompt,
         "a node is in maintenance",
         "A node is in [maintenance](maintenance.md).",

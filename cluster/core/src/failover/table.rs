@@ -117,7 +117,7 @@ const MAINTENANCE_ROWS: &[Row] = rows_of![
         "the application is not restarted during maintenance", Maintenance;
     &[Alone, Prim], AppMissing, NO_MAINTENANCE => Some(Restarting),
         [StopApplication, StartTimer(Timer::Stop)],
-        "the application was stopped outside understudy; starting it", StartingApplication;
+        "the application was stopped or upgraded externally; starting it", StartingApplication;
 ];
 
 /// Rows that refuse the commands which would have to start the application of a module in

@@ -188,11 +188,7 @@ fn compare_daemon(node: &Node, files: &Files) -> Vec<KeyChange> {
 }
 
 fn compare_application(found: &mut KeyChanges, node: &Node, module: &Module) {
-    let path = node
-        .config
-        .paths
-        .run
-        .join(format!("{}.app.json", module.name));
+    let path = StartRecord::locate(&node.config.paths.run, &module.name);
     if let Ok(Some(record)) = StartRecord::read(&path)
         && let Some(started_with) = record.launch_digest
     {

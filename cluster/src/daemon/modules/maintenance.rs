@@ -1,14 +1,30 @@
-//! The parts of maintenance that the threads of all kinds of module share (ADR 98).
+//! The parts of maintenance that the threads of all kinds of module share (ADR 98, ADR 147).
 
 use super::parts;
-use crate::daemon::mailbox::{ApplicationSearch, ModuleMessage};
+use crate::daemon::mailbox::ModuleMessage;
 use crate::daemon::node::Node;
+use crate::module::application::{AppEvent, StartRecord};
 use crate::module::presence::{ApplicationPresence, find_application};
-use crate::module::stale::Inspector;
-use cluster_config::Module;
+use crate::module::upgrade::{Decision, Observation};
+use crate::module::{checks::CheckEvent, limits};
+use cluster_api::health::{Condition, ConditionCode};
+use cluster_config::{FailurePolicy, Module};
 use cluster_core::failover::{Command, ReasonCode};
 use crossbeam::channel::Sender;
 use std::sync::Arc;
+use std::time::Instant;
+
+/// The effects of package managers on the application since its start.
+#[derive(Default)]
+struct UpgradeState {
+    /// True from the start of a package manager until the decision that follows its exit.
+    is_active: bool,
+    latest: Observation,
+    observed_at: Option<Instant>,
+    interrupted_at: Option<Instant>,
+    /// The failures that count unless the units were stopped or restarted cleanly.
+    deferred: Vec<ModuleMessage>,
+}
 
 /// The maintenance state of a module's thread.
 pub struct Maintenance {
@@ -22,6 +38,9 @@ pub struct Maintenance {
     /// True if the module is stopped only temporarily, for the node's maintenance or by an
     /// operation that has ended.
     is_start_pending: bool,
+    upgrade: UpgradeState,
+    /// The hook of a package manager, which waits for the current search.
+    waiter: Option<Sender<()>>,
 }
 
 impl Maintenance {
@@ -37,6 +56,8 @@ impl Maintenance {
             search_id: 0,
             is_searching: false,
             is_start_pending: node.maintenance.is_on(),
+            upgrade: UpgradeState::default(),
+            waiter: None,
         }
     }
 
@@ -55,7 +76,7 @@ impl Maintenance {
             (false, true) if !needs_search => return Some(false),
             // An operation repeats its request until the maintenance has ended, so a slow search
             // would never finish if each request replaced it.
-            (false, true) if !self.is_searching => self.search_application(None),
+            (false, true) if !self.is_searching => self.search_application(true),
             (true, true) => self.is_searching = false,
             (false, _) => {}
         }
@@ -74,41 +95,100 @@ impl Maintenance {
             .log_notice(&self.module.name, text, ReasonCode::Maintenance);
     }
 
-    /// Returns true if `search` is the latest one, and was not cancelled.
-    pub fn finish_search(&mut self, search: &ApplicationSearch) -> bool {
-        search.id == self.search_id && std::mem::take(&mut self.is_searching)
+    /// Returns true if search `id` is the latest one, and was not cancelled.
+    pub fn finish_search(&mut self, id: u64) -> bool {
+        id == self.search_id && std::mem::take(&mut self.is_searching)
+    }
+
+    /// Returns `message`, unless it is a failure that a package script may have caused.
+    pub fn intercept(&mut self, message: ModuleMessage) -> Option<ModuleMessage> {
+        match &message {
+            ModuleMessage::PackageRun(waiter) => {
+                self.waiter = Some(waiter.clone());
+                self.discard_observation();
+                return Some(message);
+            }
+            _ if !self.upgrade.is_active => return Some(message),
+            ModuleMessage::App(AppEvent::Failed(_)) => {}
+            ModuleMessage::Check(CheckEvent::Failed { on_failure, .. })
+                if !matches!(on_failure, FailurePolicy::Wait | FailurePolicy::Log) => {}
+            _ => return Some(message),
+        }
+        self.upgrade.deferred.push(message);
+        self.discard_observation();
+        None
+    }
+
+    /// Makes an observation due, and cancels a running one. A search that ends maintenance stays.
+    fn discard_observation(&mut self) {
+        self.is_searching &= self.upgrade.observed_at.take().is_none();
+    }
+
+    /// Observes the units when that is due. Call it before the first message and after each.
+    /// `is_managed` is true if the application has started and is not in maintenance.
+    pub fn poll_upgrade(&mut self, is_managed: bool, are_checks_on: bool) {
+        if !is_managed {
+            self.discard_observation();
+            (self.upgrade, self.waiter) = Default::default();
+            return;
+        }
+        let (has_run, state) = (self.node.maintenance.has_package_run(), &mut self.upgrade);
+        state.is_active |= has_run && (are_checks_on || !self.module.units().is_empty());
+        let interval = match state.is_active {
+            true => limits::PROCESS_POLL_MAX,
+            false => limits::AUDIT_INTERVAL,
+        };
+        if !self.is_searching && state.observed_at.is_none_or(|at| at.elapsed() >= interval) {
+            state.observed_at = Some(Instant::now());
+            self.search_application(self.upgrade.is_active && !has_run);
+        }
+        self.waiter.take_if(|_| !self.is_searching);
+    }
+
+    /// Evaluates a search outside maintenance. Also returns the deferred failures.
+    pub fn decide_upgrade(&mut self, seen: Observation) -> (Decision, Vec<ModuleMessage>) {
+        let (state, is_final) = (&mut self.upgrade, seen.presence.is_some());
+        let previous = std::mem::replace(&mut state.latest, seen);
+        state.observed_at = Some(Instant::now());
+        if state.is_active && state.latest.is_interrupted(&previous) {
+            state.interrupted_at.get_or_insert_with(Instant::now);
+        }
+        let outage = state.interrupted_at.map(|at| at.elapsed());
+        let decision = state.latest.decide(outage);
+        if decision == Decision::Wait {
+            return (decision, Vec::new());
+        }
+        (state.is_active, state.interrupted_at) = (state.is_active && !is_final, None);
+        (decision, std::mem::take(&mut state.deferred))
+    }
+
+    pub fn is_down_for_upgrade(&self) -> bool {
+        self.upgrade.interrupted_at.is_some()
+    }
+
+    pub fn find_unfinished_upgrade(&self) -> Option<Condition> {
+        let (name, node) = (&self.module.name, self.node.name());
+        let text = match &self.upgrade.latest.replaced_program {
+            _ if self.is_down_for_upgrade() => format!("On {node}, {name} is down for an upgrade."),
+            path => format!("On {node}, {name} runs the replaced {}.", path.as_ref()?),
+        };
+        let code = ConditionCode::PackageUpgrade;
+        Some(Condition::new(code, name, node, text))
     }
 
     /// Looks for the application in the background, and sends
-    /// [`ModuleMessage::ApplicationSearched`]. `waiter` is dropped when that has been handled.
-    pub fn search_application(&mut self, waiter: Option<Sender<()>>) {
+    /// [`ModuleMessage::ApplicationSearched`]. `is_final` is true after maintenance or an upgrade.
+    fn search_application(&mut self, is_final: bool) {
         self.search_id += 1;
-        let inspector = self
-            .module
-            .application
-            .clone()
-            .map(|application| Inspector {
-                application,
-                checks: self.module.checks.clone(),
-                context: parts::build_check_context(&self.node, &self.module),
-            });
-        let record = self
-            .node
-            .config
-            .paths
-            .run
-            .join(format!("{}.app.json", self.module.name));
+        let inspector = parts::build_inspector(&self.node, &self.module);
+        let record = StartRecord::locate(&self.node.config.paths.run, &self.module.name);
         let (id, mailbox) = (self.search_id, self.mailbox.clone());
         let search = move || {
-            let presence = inspector.map_or(ApplicationPresence::Running, |inspector| {
-                find_application(&inspector, &record)
-            });
-            let result = ApplicationSearch {
-                id,
-                presence,
-                waiter,
-            };
-            let _ = mailbox.send(ModuleMessage::ApplicationSearched(result));
+            let inspector = inspector.as_ref();
+            let find = |inspector| find_application(inspector, &record);
+            let mut seen = inspector.and_then(Observation::take).unwrap_or_default();
+            seen.presence = is_final.then(|| inspector.map_or(ApplicationPresence::Running, find));
+            let _ = mailbox.send(ModuleMessage::ApplicationSearched(id, seen));
         };
         let spawned = std::thread::Builder::new()
             .name("app-search".into())

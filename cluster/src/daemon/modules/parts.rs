@@ -7,6 +7,7 @@ use crate::daemon::status_store::StatusStore;
 use crate::module::application::{self, AppEvent, ApplicationSpec};
 use crate::module::checks::{self, CheckContext, CheckEvent, ModuleUnavailable};
 use crate::module::hostname::Hostname;
+use crate::module::stale::Inspector;
 use crate::module::systemd::Systemd;
 use crate::module::units::list_required_ports;
 use crate::module::{CallContext, Environment, shipped_scripts};
@@ -140,6 +141,15 @@ pub fn build_check_context(node: &Arc<Node>, module: &Arc<Module>) -> CheckConte
             }
         }),
     }
+}
+
+/// Returns `None` if the module has no application.
+pub fn build_inspector(node: &Arc<Node>, module: &Arc<Module>) -> Option<Inspector> {
+    Some(Inspector {
+        application: module.application.clone()?,
+        checks: module.checks.clone(),
+        context: build_check_context(node, module),
+    })
 }
 
 /// Returns copies of the TCP checks of the module's virtual IPs, to be run from another node as a

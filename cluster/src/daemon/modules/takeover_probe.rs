@@ -3,14 +3,13 @@
 //!
 //! `docs/takeover-checks.md` lists every precondition. Extend it together with this file.
 
-use super::parts::build_check_context;
+use super::parts::{build_check_context, build_inspector};
 use crate::daemon::mailbox::{ModuleMessage, ModuleSnapshot};
 use crate::daemon::monitors::environment::runs_different_binary;
 use crate::daemon::node::Node;
 use crate::engine::load_key_ring;
 use crate::module::preconditions::{self, build_obstacle};
 use crate::module::process::CommandSpec;
-use crate::module::stale::Inspector;
 use crate::module::unit_guard::uses_default_system_directories;
 use crate::module::{installation, limits};
 use cluster_api::health::store::Monitor;
@@ -230,13 +229,7 @@ fn run_probes(
             let shipped = context.environment.template_dir.as_deref();
             results.push(("programs", preconditions::check_scripts(module, shipped)));
         }
-        if let Some(application) = module.application.clone().filter(|_| is_installed) {
-            let checks = module.checks.clone();
-            let inspector = Inspector {
-                application,
-                checks,
-                context,
-            };
+        if let Some(inspector) = build_inspector(node, module).filter(|_| is_installed) {
             let result = preconditions::check_application(module, &inspector, reports_instances);
             results.push(("application", result));
         }

@@ -71,8 +71,7 @@ impl MaintenanceState {
     }
 
     /// Records that the package manager `pid` begins or has finished running package scripts.
-    /// Returns true if any package manager is still running.
-    pub fn record_package_run(&self, pid: u32, is_finished: bool) -> bool {
+    pub fn record_package_run(&self, pid: u32, is_finished: bool) {
         let mut managers = self.package_managers.lock();
         managers.retain(|process| process.pid != pid && process.is_alive());
         managers.extend(ProcessIdentity::from_pid(pid).filter(|_| !is_finished));
@@ -83,13 +82,12 @@ impl MaintenanceState {
             }
             _ => fs::remove_file(&self.package_run_path),
         };
-        !managers.is_empty()
     }
 
-    /// Returns true while package scripts may run. A killed package manager counts as finished.
-    pub fn expects_package_scripts(&self) -> bool {
+    /// Returns true while a package manager runs. A killed one counts as finished.
+    pub fn has_package_run(&self) -> bool {
         let mut managers = self.package_managers.lock();
         managers.retain(|process| process.is_alive());
-        self.is_on() || !managers.is_empty()
+        !managers.is_empty()
     }
 }

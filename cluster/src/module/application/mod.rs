@@ -251,6 +251,10 @@ pub fn compute_launch_digest(
 const SCHEMA: u32 = 1;
 
 impl StartRecord {
+    pub fn locate(run: &Path, module: &str) -> PathBuf {
+        run.join(format!("{module}.app.json"))
+    }
+
     /// Creates a record for the current boot.
     pub fn new(launch: &str, leader: Option<ProcessIdentity>, started: bool) -> StartRecord {
         StartRecord {

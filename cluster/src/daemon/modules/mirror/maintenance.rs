@@ -2,16 +2,16 @@
 //! (ADR 98), and the operator's offline edits (ADR 101).
 
 use super::Mirror;
-use crate::daemon::mailbox::{ApplicationSearch, Refusal};
+use crate::daemon::mailbox::Refusal;
 use crate::module::presence::ApplicationPresence;
+use crate::module::upgrade::{Decision, Observation};
 use cluster_core::failover::{Command, Event, Phase, ReasonCode};
 use cluster_core::hold::Hold;
-use crossbeam::channel::Sender;
 use fsrepl::engine::offline_edits::{EditRecord, finish_edits};
 use fsrepl_types::report::{Failure, FailureKind};
 
 impl Mirror {
-    fn is_established_primary(&self) -> bool {
+    pub(super) fn is_established_primary(&self) -> bool {
         matches!(self.controller.inputs().phase, Phase::Alone | Phase::Prim)
     }
 
@@ -113,38 +113,30 @@ impl Mirror {
         }
     }
 
-    /// Removes the scratch layers, and checks whether a package script has stopped the application.
-    pub(super) fn on_package_run_finished(&mut self, waiter: Sender<()>) {
-        self.reconcile_scratch_layers();
-        if self.is_established_primary()
-            && self.application.are_checks_on()
-            && !self.controller.inputs().is_in_maintenance
-        {
-            self.maintenance.search_application(Some(waiter));
-        }
-    }
-
-    /// Adopts or starts the application, and ends the module's maintenance.
-    pub(super) fn on_application_searched(&mut self, search: ApplicationSearch) {
-        if !self.maintenance.finish_search(&search) {
+    /// Adopts or starts the application after an upgrade or the module's maintenance.
+    pub(super) fn on_application_searched(&mut self, id: u64, seen: Observation) {
+        if !self.maintenance.finish_search(id) {
             return;
         }
-        let mut is_missing = search.presence == ApplicationPresence::Stopped;
-        if self.controller.inputs().is_in_maintenance {
+        let (decision, failures) = if self.controller.inputs().is_in_maintenance {
             // A restart kills an instance that may predate the mount.
-            is_missing = search.presence != ApplicationPresence::Running
-                || !self.application.is_mount_verified();
+            let is_running = seen.presence == Some(ApplicationPresence::Running)
+                && self.application.is_mount_verified();
             self.set_module_maintenance(false);
-            if !is_missing && self.is_established_primary() {
-                self.application.adopt_from_operator();
+            match is_running {
+                true => (Decision::Adopt, Vec::new()),
+                false => (Decision::Restart, Vec::new()),
             }
+        } else {
+            self.maintenance.decide_upgrade(seen)
+        };
+        match decision {
+            _ if !self.is_established_primary() => {}
+            Decision::Adopt => self.application.adopt_from_operator(),
+            Decision::Restart => self.feed_event_to_controller(Event::AppMissing),
+            Decision::ReportFailures => failures.into_iter().for_each(|it| self.handle_message(it)),
+            Decision::Wait => {}
         }
-        if is_missing {
-            self.feed_event_to_controller(Event::AppMissing);
-        }
-        // The waiter reads the status next.
-        self.publish_status();
-        drop(search.waiter);
     }
 
     pub(super) fn reconcile_scratch_layers(&mut self) {

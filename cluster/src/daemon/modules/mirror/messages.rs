@@ -111,9 +111,8 @@ impl Mirror {
                 self.update_node_maintenance();
             }
             ModuleMessage::Resume => self.resume(),
-            ModuleMessage::PackageRunStarted(_waiter) => self.reconcile_scratch_layers(),
-            ModuleMessage::PackageRunFinished(waiter) => self.on_package_run_finished(waiter),
-            ModuleMessage::ApplicationSearched(search) => self.on_application_searched(search),
+            ModuleMessage::PackageRun(_waiter) => self.reconcile_scratch_layers(),
+            ModuleMessage::ApplicationSearched(id, seen) => self.on_application_searched(id, seen),
             ModuleMessage::AddressLost(cause) => {
                 self.feed_input_to_controller(Input::AddressLost(cause))
             }

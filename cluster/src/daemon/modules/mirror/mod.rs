@@ -192,6 +192,9 @@ impl Mirror {
         let mut due = Instant::now() + align_delay(self.tick_interval());
         loop {
             crate::watchdog::record_progress();
+            let (view, checks_on) = (self.controller.inputs(), self.application.are_checks_on());
+            let is_managed = self.is_established_primary() && !view.is_in_maintenance;
+            self.maintenance.poll_upgrade(is_managed, checks_on);
             match receive_without_spinning(mailbox, due) {
                 Ok(ModuleMessage::Shutdown) | Err(RecvTimeoutError::Disconnected) => return,
                 Ok(ModuleMessage::Superseded(module)) => {
@@ -201,7 +204,9 @@ impl Mirror {
                 }
                 Ok(message) => {
                     let is_duplicate = self.is_unchanged_peer_state(&message);
-                    self.handle_message(message);
+                    if let Some(message) = self.maintenance.intercept(message) {
+                        self.handle_message(message);
+                    }
                     // The peer resends the state of all its modules when one of them changes. Skip
                     // the periodic tasks if this module's state is unchanged.
                     if is_duplicate

@@ -40,7 +40,7 @@ impl ScratchLayers {
         engine: &EngineSupervisor,
         disk: &LocalReplica,
     ) {
-        if !ctx.node.maintenance.expects_package_scripts() {
+        if !ctx.node.maintenance.is_on() && !ctx.node.maintenance.has_package_run() {
             return self.discard(ctx);
         }
         let phase = controller.inputs().phase;

@@ -80,11 +80,7 @@ impl StaleGuard {
         StaleGuard {
             module: module.clone(),
             status_store: node.status_store.clone(),
-            inspector: module.application.clone().map(|application| Inspector {
-                application,
-                checks: module.checks.clone(),
-                context: parts::build_check_context(node, module),
-            }),
+            inspector: parts::build_inspector(node, module),
             drop_ins: DropIns::for_system_wide_installation(config, &paths.state, &paths.run),
             is_system_node: uses_default_system_directories(config, &paths.state, &paths.run),
             guards_units: None,

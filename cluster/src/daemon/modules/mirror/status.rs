@@ -84,6 +84,7 @@ impl Mirror {
             );
             found.push(ctx.build_condition(ConditionCode::FlushFailed, text));
         }
+        found.extend(self.maintenance.find_unfinished_upgrade());
         found.extend(self.engine.find_incomplete_upgrade(ctx));
         found
     }

@@ -2,11 +2,11 @@
 //! (ADR 98).
 
 use super::Standalone;
-use crate::daemon::mailbox::{ApplicationSearch, Refusal};
+use crate::daemon::mailbox::Refusal;
 use crate::module::presence::ApplicationPresence;
+use crate::module::upgrade::{Decision, Observation};
 use cluster_core::failover::{Command, ReasonCode};
 use cluster_core::service::ServiceEvent;
-use crossbeam::channel::Sender;
 
 impl Standalone {
     /// Runs the checks unless they are disabled or the module is in maintenance.
@@ -61,28 +61,26 @@ impl Standalone {
         }
     }
 
-    /// Checks whether a package script has stopped the application.
-    pub(super) fn on_package_run_finished(&mut self, waiter: Sender<()>) {
-        if self.machine.is_serving() && self.checks_on && !self.machine.is_in_maintenance() {
-            self.maintenance.search_application(Some(waiter));
-        }
-    }
-
-    /// Adopts or starts the application, and ends the module's maintenance.
-    pub(super) fn on_application_searched(&mut self, search: ApplicationSearch) {
-        if !self.maintenance.finish_search(&search) {
+    /// Adopts or starts the application after an upgrade or the module's maintenance.
+    pub(super) fn on_application_searched(&mut self, id: u64, seen: Observation) {
+        if !self.maintenance.finish_search(id) {
             return;
         }
         if self.machine.is_in_maintenance() {
             self.maintenance.record_change(false);
-            let is_running = search.presence == ApplicationPresence::Running;
+            let is_running = seen.presence == Some(ApplicationPresence::Running);
             self.handle_service_event(ServiceEvent::MaintenanceEnded { is_running });
-            self.update_check_enablement();
-        } else if search.presence == ApplicationPresence::Stopped {
-            self.handle_service_event(ServiceEvent::AppMissing);
+            return self.update_check_enablement();
         }
-        // The waiter reads the status next.
-        self.publish_status();
-        drop(search.waiter);
+        let (decision, failures) = self.maintenance.decide_upgrade(seen);
+        match decision {
+            Decision::Adopt => {
+                self.app.assume_running();
+                self.checks.set_application_running(true);
+            }
+            Decision::Restart => self.handle_service_event(ServiceEvent::AppMissing),
+            Decision::ReportFailures => failures.into_iter().for_each(|it| self.handle_input(it)),
+            Decision::Wait => {}
+        }
     }
 }

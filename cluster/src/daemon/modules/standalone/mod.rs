@@ -127,9 +127,15 @@ impl Standalone {
         loop {
             crate::watchdog::record_progress();
             fsrepl::faults::block_while_held("service-tick");
+            let is_managed = self.machine.is_serving() && !self.machine.is_in_maintenance();
+            self.maintenance.poll_upgrade(is_managed, self.checks_on);
             match inputs.recv_timeout(TICK) {
                 Ok(ModuleMessage::Shutdown) | Err(RecvTimeoutError::Disconnected) => break,
-                Ok(input) => self.handle_input(input),
+                Ok(input) => {
+                    if let Some(input) = self.maintenance.intercept(input) {
+                        self.handle_input(input);
+                    }
+                }
                 Err(RecvTimeoutError::Timeout) => {}
             }
             self.update_node_maintenance();
@@ -138,7 +144,7 @@ impl Standalone {
             if let Some(farm) = &self.farm {
                 // A module without an application is started again by each new daemon. Reporting
                 // it as down for that moment would move its UDP flows.
-                let is_up = self.machine.is_serving()
+                let is_up = (self.machine.is_serving() && !self.maintenance.is_down_for_upgrade())
                     || (self.module.application.is_none() && self.machine.is_starting());
                 farm.tick(self.machine.is_active() && self.replaced.is_none(), is_up);
                 self.farm_evidence.pass_to_farm(farm);
@@ -196,8 +202,7 @@ impl Standalone {
             ModuleMessage::Resume if self.machine.is_stopping_or_stopped() => {
                 self.maintenance.request_start()
             }
-            ModuleMessage::PackageRunFinished(waiter) => self.on_package_run_finished(waiter),
-            ModuleMessage::ApplicationSearched(search) => self.on_application_searched(search),
+            ModuleMessage::ApplicationSearched(id, seen) => self.on_application_searched(id, seen),
             ModuleMessage::MissingDependency(missing) => self.set_missing_dependency(missing),
             ModuleMessage::ConfigFilesChanged(module) => {
                 self.reset_farm_start_backoff();
@@ -416,6 +421,7 @@ impl Standalone {
         } else {
             collect_check_statuses(&self.checks)
         };
+        snapshot.conditions = Vec::from_iter(self.maintenance.find_unfinished_upgrade());
         snapshot.checks_on = self.checks_on;
         snapshot.maintenance = self.machine.is_in_maintenance();
         snapshot.node_maintenance = self.is_node_in_maintenance;

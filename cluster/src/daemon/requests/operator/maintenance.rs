@@ -232,9 +232,9 @@ fn assess_other_nodes(
 /// the package manager fail, so a timeout is not an error.
 pub(super) fn handle_package_run(node: &Node, pid: u32, is_finished: bool) {
     let deadline = Instant::now() + PACKAGE_HOOK_TIMEOUT;
-    let is_running = node.maintenance.record_package_run(pid, is_finished);
-    if is_finished && is_running {
-        // A package script has run dpkg itself, and the outer run continues.
+    node.maintenance.record_package_run(pid, is_finished);
+    if is_finished && node.maintenance.has_package_run() {
+        // apt or a package script has run dpkg, and the outer run continues.
         return;
     }
     let _ = require_known_state(node, &node.modules.names(), FIRST_REPORT_TIMEOUT);
@@ -246,10 +246,7 @@ pub(super) fn handle_package_run(node: &Node, pid: u32, is_finished: bool) {
     let serving: Vec<String> = node.modules.names().into_iter().filter(serves).collect();
     let (waiter, released) = bounded(0);
     for handle in node.modules.list() {
-        let message = match is_finished {
-            true => ModuleMessage::PackageRunFinished(waiter.clone()),
-            false => ModuleMessage::PackageRunStarted(waiter.clone()),
-        };
+        let message = ModuleMessage::PackageRun(waiter.clone());
         let _ = handle.inputs.send_deadline(message, deadline);
     }
     drop(waiter);
