@@ -336,6 +336,9 @@ pub struct NodeOutcome {
     /// For the dry run of a switchover, the data that would stay behind on this node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub loss: Option<String>,
+    /// For the dry run of a switchover, the other processes that use the replicated directories.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub directory_users: Vec<String>,
 }
 
 /// A node on which a command failed.

@@ -78,6 +78,8 @@ pub fn describe_steps_for_command_preview(
         Request::Swap(_) | Request::Stop(_) => {
             if let [(node, peer)] = with_code(&[ReasonCode::Swap])[..] {
                 steps = stop_steps(node);
+                let users = first_steps.iter().flat_map(|step| &step.directory_users);
+                steps.splice(1..1, users.map(|user| format!("{node} terminates {user}.")));
                 steps.extend(
                     [start_step(&peer.node), resync_step(node, &peer.node)]
                         .into_iter()

@@ -110,6 +110,14 @@ pub fn find_processes_using_dir(dir: &Path) -> Vec<Holder> {
     Scan::new(dir).find_processes()
 }
 
+/// Like [`find_processes_using_dir`], but the `known` processes do not use up the limit.
+pub fn find_other_users(dir: &Path, known: &[u32]) -> Vec<Holder> {
+    let mut scan = Scan::new(canonicalize_or_original(dir));
+    let others = list_other_pids().filter(|pid| !known.contains(pid));
+    let users = others.filter_map(|pid| scan.inspect_process(pid));
+    users.take(MAX_LISTED_HOLDERS).collect()
+}
+
 /// Like [`find_processes_using_dir`], for a caller that kills them. If another user could have
 /// moved an unrelated directory to `dir`, only the users of a replica or a volume on it
 /// are returned.

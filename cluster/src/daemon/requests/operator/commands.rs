@@ -398,6 +398,10 @@ pub fn run_local_command(
         Ok(Ok((text, code))) => Ok(NodeOutcome {
             reason_code: code.into(),
             loss,
+            directory_users: match code {
+                Some(ReasonCode::Swap) => switchover::list_directory_users(node, &handle.module),
+                _ => Vec::new(),
+            },
             ..effect(text)
         }),
         Ok(Err(refusal)) if refusal.is_redundant => Ok(NodeOutcome {

@@ -6,16 +6,17 @@
 
 use super::{build_usage_failure, find_node};
 use crate::daemon::mailbox::Refusal;
-use crate::daemon::modules::mirror;
 use crate::daemon::modules::module_audit::{self, Occasion};
+use crate::daemon::modules::{mirror, parts};
 use crate::daemon::node::{ModuleHandle, Node};
+use crate::module::{audit, preconditions};
 use cluster_api::codes::FailureCode;
 use cluster_api::health::ConditionCode;
 use cluster_api::{ModuleCommand, NodeOutcome, Request};
-use cluster_config::ModuleKind;
+use cluster_config::{Module, ModuleKind};
 use cluster_core::NodeId;
-use cluster_core::failover::Phase;
-use cluster_core::failover::State;
+use cluster_core::failover::{Phase, State};
+use fsrepl::engine::mount::holders::find_other_users;
 use fsrepl_types::report::Failure;
 use std::sync::Arc;
 
@@ -104,6 +105,21 @@ pub(super) fn explain_if_redundant(
         }
         _ => None,
     }
+}
+
+/// Describes the processes that use the directories, and are not known to be the application's.
+pub(super) fn list_directory_users(node: &Arc<Node>, module: &Arc<Module>) -> Vec<String> {
+    let found = parts::build_inspector(node, module)
+        .and_then(|inspector| inspector.find_application_units_and_processes().ok());
+    let units = found.iter().flat_map(|found| found.units.iter());
+    let units = Vec::from_iter(units.map(|unit| unit.name.clone()));
+    let own = preconditions::list_processes(module, &units, None);
+    let mut known = Vec::from_iter(own.iter().map(|process| process.pid));
+    let status = node.status_store.local_module_status(&module.name);
+    known.extend(status.and_then(|status| status.engine_pid));
+    let dirs = module.application_directories();
+    let users = dirs.iter().flat_map(|dir| find_other_users(dir, &known));
+    Vec::from_iter(users.map(|user| audit::sanitize(&user.to_string())))
 }
 
 /// Repeats the audit on the primary, and describes the risks of a switchover: data that it would
