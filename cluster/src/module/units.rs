@@ -399,6 +399,10 @@ impl Units {
                     );
                     Ok(None)
                 }
+                Some(unit) if !unit.has_crashed => {
+                    let hint = "; to stop it yourself, use `understudy maintenance on MODULE`";
+                    Err(self.report_failure(&unit.name, &(unit.describe() + hint)))
+                }
                 Some(unit) => Err(self.report_failure(&unit.name, &unit.describe())),
             }
         })
