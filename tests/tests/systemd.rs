@@ -8,6 +8,8 @@
 //! `UNDERSTUDY_REBOOTS=20` sets the number of reboots of the primary. The downtime of each is
 //! printed.
 
+#[path = "systemd/administrator.rs"]
+mod administrator;
 #[path = "systemd/ansible.rs"]
 mod ansible;
 #[path = "systemd/apt.rs"]
@@ -258,6 +260,50 @@ fn postgresql_is_upgraded_with_and_without_maintenance() {
             "systemd-upgrade-pg",
             "upgrades",
             upgrades::upgrade_postgresql,
+        );
+    }
+}
+
+#[test]
+fn new_program_runs_after_each_style_of_package_script() {
+    if SLOW.should_run() {
+        run_with_image(
+            "systemd-admin-styles",
+            "base",
+            administrator::upgrade_with_each_script_style,
+        );
+    }
+}
+
+#[test]
+fn new_program_runs_after_an_upgrade_of_postgresql() {
+    if SLOW.should_run() {
+        run_with_image(
+            "systemd-admin-pg",
+            "base",
+            administrator::upgrade_postgresql,
+        );
+    }
+}
+
+#[test]
+fn new_program_runs_after_an_upgrade_of_mariadb() {
+    if SLOW.should_run() {
+        run_with_image(
+            "systemd-admin-mariadb",
+            "catalogue",
+            administrator::upgrade_mariadb,
+        );
+    }
+}
+
+#[test]
+fn jobs_follow_the_primary_and_a_swap_names_other_processes() {
+    if SLOW.should_run() {
+        run_with_image(
+            "systemd-admin-jobs",
+            "catalogue",
+            administrator::run_jobs_and_switch_over,
         );
     }
 }
