@@ -107,19 +107,6 @@ fn console_converts_a_detected_service_to_a_module() {
 }
 
 #[test]
-fn catalogue_of_applications_is_protected_with_one_command_each() {
-    if SLOW.should_run() {
-        let timeout = 6 * SCENARIO_TIMEOUT;
-        run_with_timeout(
-            "systemd-catalogue",
-            "catalogue",
-            timeout,
-            catalogue::run_scenario,
-        );
-    }
-}
-
-#[test]
 fn postgresql_instances_are_independent() {
     if SLOW.should_run() {
         run_with_image(
@@ -133,11 +120,7 @@ fn postgresql_instances_are_independent() {
 #[test]
 fn mariadb_instances_are_independent() {
     if SLOW.should_run() {
-        run_with_image(
-            "systemd-my-instances",
-            "catalogue",
-            instances::protect_mariadb,
-        );
+        run_with_image("systemd-my-instances", "apps", instances::protect_mariadb);
     }
 }
 
@@ -291,7 +274,7 @@ fn new_program_runs_after_an_upgrade_of_mariadb() {
     if SLOW.should_run() {
         run_with_image(
             "systemd-admin-mariadb",
-            "catalogue",
+            "apps",
             administrator::upgrade_mariadb,
         );
     }
@@ -302,7 +285,7 @@ fn jobs_follow_the_primary_and_a_swap_names_other_processes() {
     if SLOW.should_run() {
         run_with_image(
             "systemd-admin-jobs",
-            "catalogue",
+            "apps",
             administrator::run_jobs_and_switch_over,
         );
     }
@@ -353,7 +336,12 @@ fn run_with_image(name: &str, variant: &str, body: fn(&Arc<Lab>, &Path)) {
     run_with_timeout(name, variant, timeout, body);
 }
 
-fn run_with_timeout(name: &str, variant: &str, timeout: Duration, body: fn(&Arc<Lab>, &Path)) {
+fn run_with_timeout(
+    name: &str,
+    variant: &str,
+    timeout: Duration,
+    body: impl FnOnce(&Arc<Lab>, &Path) + Send + 'static,
+) {
     testbed::require_root();
     // The tests share one package, and two machines are enough load for two cores.
     let _lock = testbed::acquire_serial_test_lock();

@@ -1,4 +1,4 @@
-# shellcheck shell=sh disable=SC2034,SC2154 # catalogue.rs reads $arguments, and sets $server
+# shellcheck shell=sh disable=SC2034,SC2154 # catalogue.rs reads the variables, and sets $server
 # Zones are added at run time and updated dynamically. BIND keeps both in its "cache" directory.
 arguments='named --local /etc/bind/rndc.key'
 set_up() {

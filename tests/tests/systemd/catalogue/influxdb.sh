@@ -1,4 +1,4 @@
-# shellcheck shell=sh disable=SC2034,SC2154 # catalogue.rs reads $arguments, and sets $server
+# shellcheck shell=sh disable=SC2034,SC2154 # catalogue.rs reads the variables, and sets $server
 arguments=influxdb
 set_up() { systemctl enable --now influxdb; }
 store() {

@@ -1,4 +1,4 @@
-# shellcheck shell=sh disable=SC2034,SC2154 # catalogue.rs reads $arguments, and sets $server
+# shellcheck shell=sh disable=SC2034,SC2154 # catalogue.rs reads the variables, and sets $server
 # Postfix has chrooted helpers, and delivers to the mailboxes that Dovecot serves.
 arguments='postfix dovecot --name mail --directory /var/mail'
 set_up() {

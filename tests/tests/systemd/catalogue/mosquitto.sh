@@ -1,12 +1,13 @@
-# shellcheck shell=sh disable=SC2034,SC2154 # catalogue.rs reads $arguments, and sets $server
+# shellcheck shell=sh disable=SC2034,SC2154 # catalogue.rs reads the variables, and sets $server
 # Mosquitto and OpenLDAP are installed in opposite order on the nodes, so that their IDs differ.
 arguments=mosquitto
+has_other_ids=true
 set_up() {
     case $(uname -n) in node1) order='mosquitto slapd' ;; *) order='slapd mosquitto' ;; esac
     printf 'slapd slapd/%s\n' 'domain string shop.test' 'password1 password secret' 'password2 password secret' |
         debconf-set-selections
     for package in $order; do
-        apt-get install -yq --no-install-recommends -o Dir::Cache::archives=/var/cache/catalogue "$package"
+        dpkg -i /var/cache/catalogue/"$package"/*.deb
     done
     printf '%s\n' 'listener 1883' 'allow_anonymous true' 'autosave_interval 1' 'autosave_on_changes true' \
         > /etc/mosquitto/conf.d/shop.conf

@@ -1,5 +1,6 @@
-# shellcheck shell=sh disable=SC2034,SC2154 # catalogue.rs reads $arguments, and sets $server
+# shellcheck shell=sh disable=SC2034,SC2154 # catalogue.rs reads the variables, and sets $server
 arguments=postgresql
+needed_file=/etc/ssl/private/ssl-cert-snakeoil.key
 set_up() {
     pg_conftool 15 main set listen_addresses '*'
     systemctl enable --now postgresql

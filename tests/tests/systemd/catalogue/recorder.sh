@@ -1,4 +1,4 @@
-# shellcheck shell=sh disable=SC2034,SC2154 # catalogue.rs reads $arguments, and sets $server
+# shellcheck shell=sh disable=SC2034,SC2154 # catalogue.rs reads the variables, and sets $server
 # ffmpeg records a camera, and exits whenever that is switched off. The unit has a dynamic user, and
 # requires a slow one-shot service.
 arguments=recorder

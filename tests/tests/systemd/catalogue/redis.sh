@@ -1,4 +1,4 @@
-# shellcheck shell=sh disable=SC2034,SC2154 # catalogue.rs reads $arguments, and sets $server
+# shellcheck shell=sh disable=SC2034,SC2154 # catalogue.rs reads the variables, and sets $server
 arguments=redis-server
 set_up() {
     printf '%s\n' 'bind 0.0.0.0' 'protected-mode no' 'appendonly yes' 'appendfsync always' >> /etc/redis/redis.conf

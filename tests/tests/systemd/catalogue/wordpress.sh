@@ -1,4 +1,4 @@
-# shellcheck shell=sh disable=SC2034,SC2154 # catalogue.rs reads $arguments, and sets $server
+# shellcheck shell=sh disable=SC2034,SC2154 # catalogue.rs reads the variables, and sets $server
 # A database, PHP, a web server and a timer. Each item is a file in the media library.
 arguments='mariadb php8.2-fpm nginx wordpress-cron.timer --name wordpress --directory /var/lib/wordpress'
 set_up() {
