@@ -8,7 +8,7 @@ use cluster_config::accounts::Account;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// Everything that was observed about an application.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -25,22 +25,24 @@ pub struct Facts {
     pub ports: BTreeSet<Port>,
     /// The ports that the kernel assigns when a program does not choose one.
     pub ephemeral_ports: Option<RangeInclusive<u16>>,
-    /// The ID for each value of `User=`.
-    pub user_ids: BTreeMap<String, u32>,
-    /// The names of these users and of those of the processes. Root and dynamic users have none.
-    pub user_names: BTreeMap<u32, String>,
+    /// The accounts of the units and their processes. Root and dynamic users have none.
+    pub users: BTreeMap<u32, User>,
     /// The files that were written during the inspection, or are open or mapped for writing.
     pub written_files: Vec<WrittenFile>,
     /// Files that have changed since the start.
     pub changed_files: Vec<WrittenFile>,
-    /// Every directory that was seen in the search for those of the application's users.
-    pub searched_directories: BTreeMap<PathBuf, Ownership>,
+    /// The outermost paths of these accounts, and those that are named after the application.
+    pub found: BTreeSet<PathBuf>,
+    /// The existing paths in its arguments, environment and settings, and the settings themselves.
+    pub mentioned: BTreeSet<PathBuf>,
     /// The paths that each package contains.
     pub packages: BTreeMap<String, Vec<PathBuf>>,
-    /// The directories among the paths that units and packages name, each with its real path.
-    pub named_directories: BTreeMap<PathBuf, PathBuf>,
-    /// The regular files among those paths.
-    pub named_files: BTreeSet<PathBuf>,
+    /// The real path of each path of a unit or package that leads through root's symbolic links.
+    pub links: BTreeMap<PathBuf, PathBuf>,
+    /// The real paths that were examined.
+    pub inodes: BTreeMap<PathBuf, Inode>,
+    /// The remote and FUSE mounts, and the directories of modules. They are not entered.
+    pub foreign_mounts: BTreeSet<PathBuf>,
     /// The scan of each directory that would be replicated.
     pub scans: BTreeMap<PathBuf, DirectoryScan>,
     /// The roots of the walks that have reached a limit, or skipped an unprintable name.
@@ -58,16 +60,31 @@ pub struct Process {
     /// The effective group ID.
     pub group: Option<u32>,
     pub working_directory: Option<PathBuf>,
-    pub working_directory_ownership: Option<Ownership>,
     pub is_in_container: bool,
 }
 
-/// The owners and the mode of a directory.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub struct Ownership {
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct User {
+    pub name: String,
+    /// The services outside the application that have processes of this user.
+    pub other_units: BTreeSet<String>,
+}
+
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Inode {
     pub user: u32,
     pub group: u32,
     pub mode: u32,
+    /// True for a directory that has at most the start-up files of a shell.
+    pub is_empty: bool,
+}
+
+impl Inode {
+    pub fn is_directory(self) -> bool {
+        self.mode & libc::S_IFMT == libc::S_IFDIR
+    }
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -111,6 +128,23 @@ pub enum Reach {
 }
 
 impl Facts {
+    /// Returns the units in [`Facts::listed`].
+    pub fn list_named_units(&self) -> impl Iterator<Item = &Unit> {
+        let units = self.units.iter();
+        units.filter(|unit| self.listed.iter().any(|name| name == unit.name()))
+    }
+
+    /// Returns the real path for one that a unit or package names, if it exists.
+    pub fn resolve(&self, path: &Path) -> Option<&PathBuf> {
+        let direct = self.inodes.get_key_value(path).map(|(path, _)| path);
+        self.links.get(path).or(direct)
+    }
+
+    pub fn find_foreign_mount<'a>(&self, path: &'a Path) -> Option<&'a Path> {
+        path.ancestors()
+            .find(|dir| self.foreign_mounts.contains(*dir))
+    }
+
     /// Returns the host name without its domain.
     pub fn short_hostname(&self) -> &str {
         self.hostname.split('.').next().unwrap_or_default()

@@ -8,3 +8,5 @@ pub mod facts;
 pub mod inspect;
 pub mod parents;
 pub mod plan;
+#[cfg(test)]
+mod tests;

@@ -277,7 +277,7 @@ fn fuzz_systemd_unit_import(input: &[u8]) -> bool {
         .iter()
         .map(|path| (path.clone(), unit.translate_to_host_path(path)));
     let facts = Facts {
-        named_directories: paths.collect(),
+        links: paths.collect(),
         listed: vec![unit.name().to_owned()],
         units: vec![unit],
         ..Facts::default()
@@ -291,7 +291,7 @@ fn fuzz_systemd_unit_import(input: &[u8]) -> bool {
     };
     assert_generated_module_is_valid(&[RenderedFile {
         path: "module.toml".into(),
-        bytes: proposal.text.into_bytes(),
+        bytes: proposal.task.text.into_bytes(),
         executable: false,
         access: None,
     }]);

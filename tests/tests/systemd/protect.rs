@@ -81,11 +81,7 @@ fn check_refusals(pair: &Pair) {
     );
     // The application writes to a directory that nothing assigns to it.
     one.run_shell_command("install -d -o shop /srv/other");
-    expect_failure(
-        one,
-        PROTECT,
-        "No unit, package or template declares /srv/other",
-    );
+    expect_failure(one, PROTECT, "/srv/other may hold data");
     one.run_shell_command("rmdir /srv/other");
     two.run_shell_command("mv /srv/shop /srv/real; ln -s real /srv/shop");
     expect_failure(one, PROTECT, "leads through a symbolic link");

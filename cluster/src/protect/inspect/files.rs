@@ -1,53 +1,72 @@
 //! Examines an application's directories. Every walk is bounded, and follows no symbolic link.
 
-use crate::protect::facts::{DirectoryScan, Facts, Ownership, WrittenFile};
-use crate::protect::plan::paths::{is_printable_path, is_transient, may_be_log, may_hold_data};
-use crate::protect::plan::scope::Credentials;
+use crate::protect::facts::{DirectoryScan, Facts, Inode, WrittenFile};
+use crate::protect::plan::paths::{
+    Zone, has_name, has_settings_name, is_printable_path, is_transient, locate, may_be_log,
+    may_hold_data,
+};
+use crate::protect::plan::scope::Identity;
 use cluster_config::accounts::{Account, AccountKind};
-use fsrepl::engine::mount::has_engine_mount;
-use rustix::fs::OFlags;
+use cluster_config::lookup::none_if_missing;
+use fsrepl::os::sys::is_media_error;
+use rustix::fs::{Mode, OFlags};
 use std::collections::{BTreeSet, VecDeque};
-use std::fs::{self, Metadata, OpenOptions};
-use std::io::Read;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::fs::{self, File, Metadata};
+use std::io::{self, Read};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
-/// The maximum number of entries that one walk visits, and its maximum duration.
-const WALK_LIMITS: (usize, Duration) = (100_000, Duration::from_secs(3));
+/// The maximum duration of one walk.
+const WALK_TIME: Duration = Duration::from_secs(4);
+/// The parts of the search. Each has its own time, so that a large one cannot hide the others.
+const SEARCH_ROOTS: &str = "/etc /var/lib /opt /home /usr/local / /usr";
+/// The number of components in `/home/USER/.local/share/NAME`, below which names mean nothing.
+const NAME_DEPTH: usize = 6;
+/// The depth to which settings and links are searched in an application's directory.
+const SETTINGS_DEPTH: usize = 3;
+/// The number of examined paths at which all walks end.
+const MAX_PATHS: usize = 10_000;
+/// The maximum number of symbolic links in a path.
+const MAX_LINKS: usize = 8;
+/// The number of bytes of one file that are searched for paths.
+const MAX_SETTINGS_BYTES: u64 = 256 * 1024;
 /// The maximum number of users, and of groups, that are recorded as the owners of a directory.
 const MAX_OWNERS: usize = 100;
 
 /// Visits the entries below `root` breadth first, each with its depth. A directory is entered if
-/// `visit` returns true. Adds `root` to `incomplete` at a limit or an unprintable name.
+/// `visit` returns true. At a limit, an error or an unprintable name, the walk is incomplete.
 fn walk(
     root: &Path,
-    incomplete: &mut BTreeSet<PathBuf>,
-    mut visit: impl FnMut(&Path, &Metadata, usize) -> bool,
+    facts: &mut Facts,
+    mut visit: impl FnMut(&mut Facts, &Path, &Metadata, usize) -> bool,
 ) {
-    let (mut remaining, deadline) = (WALK_LIMITS.0, Instant::now() + WALK_LIMITS.1);
+    let deadline = Instant::now() + WALK_TIME;
     let mut pending = VecDeque::from([(root.to_owned(), 1)]);
+    pending.retain(|_| facts.find_foreign_mount(root).is_none());
     while let Some((dir, depth)) = pending.pop_front() {
-        let (device, entries) = (
-            fs::symlink_metadata(&dir).map(|found| found.dev()),
-            fs::read_dir(&dir),
-        );
-        for entry in entries.into_iter().flatten().flatten() {
-            if remaining == 0 || Instant::now() > deadline {
-                incomplete.insert(root.to_owned());
-                return;
+        let mut list = || -> io::Result<bool> {
+            let mut is_complete = true;
+            for entry in fs::read_dir(&dir)? {
+                let (path, entry) = entry.map(|entry| (entry.path(), entry))?;
+                if Instant::now() > deadline || facts.inodes.len() > MAX_PATHS {
+                    pending.clear();
+                    return Ok(false);
+                }
+                if !is_printable_path(entry.file_name().as_ref()) {
+                    is_complete = false;
+                } else if !(entry.file_type()?.is_dir() && facts.foreign_mounts.contains(&path))
+                    && let Some(info) = none_if_missing(entry.metadata())?
+                    && visit(facts, &path, &info, depth)
+                    && info.is_dir()
+                {
+                    pending.push_back((path, depth + 1));
+                }
             }
-            remaining -= 1;
-            let (path, Ok(info)) = (entry.path(), entry.metadata()) else {
-                continue;
-            };
-            let is_foreign =
-                || device.as_ref().ok() != Some(&info.dev()) && has_engine_mount(&path);
-            if !is_printable_path(&path) {
-                incomplete.insert(root.to_owned());
-            } else if !is_foreign() && visit(&path, &info, depth) && info.is_dir() {
-                pending.push_back((path, depth + 1));
-            }
+            Ok(is_complete)
+        };
+        if !list().unwrap_or_else(|err| err.kind() == io::ErrorKind::NotFound) {
+            facts.incomplete_walks.insert(root.to_owned());
         }
     }
 }
@@ -62,42 +81,157 @@ pub(super) fn to_utf8(path: &Path) -> PathBuf {
     text.into()
 }
 
-/// Returns `None` unless `info` describes a directory.
-pub(super) fn read_ownership(info: &Metadata) -> Option<Ownership> {
-    info.is_dir().then(|| Ownership {
+fn to_inode(info: &Metadata) -> Inode {
+    Inode {
         user: info.uid(),
         group: info.gid(),
         mode: info.mode(),
-    })
+        is_empty: false,
+    }
 }
 
-/// Records the directories in the places where the application's users may own some.
-pub(super) fn search_directories(facts: &mut Facts) {
-    let credentials = Credentials::new(facts);
-    for root in credentials.list_search_roots() {
-        walk(root, &mut facts.incomplete_walks, |path, info, depth| {
-            let Some(ownership) = read_ownership(info) else {
-                return false;
+/// Returns the real path, and whether only root can have created the symbolic links on the way. A
+/// path in a foreign mount becomes the mount point, because that mount may block.
+fn resolve(path: &Path, facts: &Facts) -> Option<(PathBuf, bool)> {
+    let (mut real, mut rest) = (PathBuf::new(), path.to_owned());
+    let (mut links, mut is_trusted) = (0, true);
+    while let Some(name) = rest.iter().next() {
+        let next = match name == ".." {
+            true => real.parent()?.to_owned(),
+            false => real.join(name).components().collect(),
+        };
+        rest = rest.iter().skip(1).collect();
+        if facts.foreign_mounts.contains(&next) {
+            return Some((next, is_trusted));
+        } else if !next.is_symlink() {
+            real = next;
+            continue;
+        }
+        let parent = real.metadata().ok().filter(|_| links < MAX_LINKS)?;
+        is_trusted &= parent.uid() == 0 && parent.mode() & 0o022 == 0;
+        rest = fs::read_link(next).ok()?.join(rest);
+        links += 1;
+    }
+    (real.is_absolute() && is_printable_path(&real)).then_some((real, is_trusted))
+}
+
+/// Records the inode of `path` if it exists, and returns its real path.
+pub(super) fn examine_path(path: &Path, facts: &mut Facts) -> Option<PathBuf> {
+    let (real, is_trusted) = resolve(path, facts)?;
+    let mut inode = Inode {
+        mode: libc::S_IFDIR,
+        ..Inode::default()
+    };
+    if !facts.foreign_mounts.contains(&real) {
+        match real.symlink_metadata() {
+            Ok(info) if info.is_dir() || info.is_file() => inode = to_inode(&info),
+            // It may hold data, so the plan must not omit it.
+            Err(err) if is_media_error(&err) => {}
+            _ => return None,
+        }
+        let is_default = |entry: io::Result<fs::DirEntry>| {
+            entry.is_ok_and(|entry| has_name(&entry.path(), ".bash* .profile"))
+        };
+        inode.is_empty = fs::read_dir(&real).is_ok_and(|mut entries| entries.all(is_default));
+    }
+    if is_trusted && real != path {
+        facts.links.insert(path.to_owned(), real.clone());
+    }
+    facts.inodes.insert(real.clone(), inode);
+    Some(real)
+}
+
+/// Searches all local file systems for [`Facts::found`].
+pub(super) fn search_file_systems(facts: &mut Facts) {
+    let identity = Identity::new(facts);
+    let (mut owned, mut kinds) = (BTreeSet::<PathBuf>::new(), BTreeSet::new());
+    let skipped = format!("{SEARCH_ROOTS} /dev /proc /run /sys");
+    for root in SEARCH_ROOTS.split(' ') {
+        walk(root.as_ref(), facts, |facts, path, info, _| {
+            let is_owned = identity.find_tenancy(to_inode(info)).is_some();
+            let is_new = match is_owned && !path.ancestors().any(|dir| owned.contains(dir)) {
+                true if info.is_dir() => owned.insert(path.to_owned()),
+                // One file stands for those of the same kind in its directory.
+                true => kinds.insert(path.with_file_name(path.extension().unwrap_or_default())),
+                false => false,
             };
-            facts.searched_directories.insert(path.into(), ownership);
-            credentials.should_enter(path, ownership, depth)
+            if !info.is_symlink() && (is_new || root != "/usr" && identity.resembles(path)) {
+                let real = examine_path(path, facts);
+                facts.found.extend(real);
+            }
+            let may_have_names = || !is_owned || root == "/home" || locate(path).0 == Zone::Shared;
+            info.is_dir()
+                && !skipped.split(' ').any(|dir| path.as_os_str() == dir)
+                && (!is_owned && !facts.users.is_empty()
+                    || path.iter().count() < NAME_DEPTH && may_have_names())
         });
     }
 }
 
-/// Records the files below `root` that were modified after `since`. In each directory, the search
-/// ends at the first one with data, which is enough to show that the directory is written.
-pub(super) fn find_changed_files(root: &Path, since: SystemTime, facts: &mut Facts) {
-    let found = &mut facts.changed_files;
-    walk(root, &mut facts.incomplete_walks, |path, info, _| {
-        let is_modified = info.is_file() && info.modified().is_ok_and(|time| time > since);
+/// Records the settings below `root` with the paths in them, and the files that were modified after
+/// `since`. One file with data is enough to show that its directory is written.
+pub(super) fn explore(root: &Path, since: Option<SystemTime>, facts: &mut Facts) {
+    if !root.is_dir() {
+        return read_mentions(root, facts);
+    }
+    let identity = Identity::new(facts);
+    let is_settings = root.starts_with("/etc") || locate(root).0 == Zone::Settings;
+    walk(root, facts, |facts, path, info, depth| {
+        let is_near_top = depth <= SETTINGS_DEPTH && !is_settings;
+        if info.is_symlink() && (is_settings || is_near_top)
+            || is_near_top && has_settings_name(path) && (depth == 1 || has_name(path, "conf*"))
+        {
+            add_mention(path, facts);
+        } else if info.is_file() && (is_settings || has_settings_name(root)) {
+            read_mentions(path, facts);
+        }
+        let is_modified = since.is_some_and(|since| info.modified().is_ok_and(|time| time > since));
         let is_proof =
             |last: &WrittenFile| last.path.parent() == path.parent() && !is_transient(last);
-        if is_modified && !found.last().is_some_and(is_proof) {
-            found.push(examine_file(path));
+        // Administrators change settings too.
+        if is_modified
+            && !is_settings
+            && info.is_file()
+            && identity.may_write(to_inode(info))
+            && !facts.changed_files.last().is_some_and(is_proof)
+        {
+            facts.changed_files.push(examine_file(path));
         }
-        true
+        !path.to_string_lossy().ends_with("-available") && !has_name(path, "node_modules")
     });
+}
+
+fn add_mention(path: &Path, facts: &mut Facts) {
+    // Only the real path is known to exist, so the rest could be a secret.
+    let real = resolve(path, facts).and_then(|(real, _)| examine_path(&real, facts));
+    facts.mentioned.extend(real);
+}
+
+/// Records the existing paths in `text`, except in comments and in the variables of a login.
+pub(super) fn add_mentions(text: &str, facts: &mut Facts) {
+    let starts = "# ; // * % <!-- HOME= MAIL= OLDPWD= PATH= PWD=";
+    let is_ignored = |line: &str| starts.split(' ').any(|start| line.starts_with(start));
+    let is_quote = |c: char| "\"'=<>".contains(c);
+    let is_separator = |c: char| is_quote(c) || c.is_whitespace() || "$%(,:;?[]`{|".contains(c);
+    let lines = text.split(['\n', '\0']).map(str::trim);
+    let words = lines
+        .filter(|line| line.contains('/') && !is_ignored(line))
+        .flat_map(|line| line.split(is_separator).chain(line.split(is_quote)))
+        // A default value in a shell script follows a hyphen.
+        .map(|word| {
+            word.trim_start_matches([' ', '-'])
+                .trim_end_matches([')', '}'])
+        });
+    for word in BTreeSet::from_iter(words.filter(|word| word.starts_with('/'))) {
+        add_mention(word.as_ref(), facts);
+    }
+}
+
+/// Records the paths in a file of settings or a script.
+pub(super) fn read_mentions(path: &Path, facts: &mut Facts) {
+    if let Some(text) = read_text(path, MAX_SETTINGS_BYTES) {
+        add_mentions(&text, facts);
+    }
 }
 
 /// Records the owners of the files in `root`, and the names that contain the host name.
@@ -109,7 +243,7 @@ pub(super) fn scan_directory(root: &Path, facts: &mut Facts) {
     };
     fs::metadata(root).iter().for_each(&mut record);
     let (mut scan, hostname) = (DirectoryScan::default(), facts.short_hostname().to_owned());
-    walk(root, &mut facts.incomplete_walks, |path, info, _| {
+    walk(root, facts, |_, path, info, _| {
         record(info);
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         if name.contains(&hostname) {
@@ -118,48 +252,39 @@ pub(super) fn scan_directory(root: &Path, facts: &mut Facts) {
         true
     });
     for (kind, ids) in [(AccountKind::User, users), (AccountKind::Group, groups)] {
-        let accounts = ids
-            .into_iter()
-            .take(MAX_OWNERS)
-            .filter_map(|id| Account::find_by_id(kind, id));
-        scan.owners.extend(accounts);
+        for id in ids.into_iter().take(MAX_OWNERS) {
+            scan.owners.extend(Account::find_by_id(kind, id));
+        }
     }
     facts.scans.insert(root.to_owned(), scan);
 }
 
 pub(super) fn examine_file(path: &Path) -> WrittenFile {
     // The other paths are not accessed, because their mount may block.
-    if !may_hold_data(path) {
-        return WrittenFile {
-            path: to_utf8(path),
-            ..WrittenFile::default()
-        };
-    }
-    let is_regular = path.symlink_metadata().is_ok_and(|info| info.is_file());
-    let directory = path.parent().and_then(|dir| dir.metadata().ok());
+    let is_regular =
+        may_hold_data(path) && path.symlink_metadata().is_ok_and(|info| info.is_file());
+    let directory = path.parent().filter(|_| is_regular);
+    let directory = directory.and_then(|dir| dir.metadata().ok());
     WrittenFile {
         path: to_utf8(path),
         is_regular,
         directory_mode: directory.map_or(0, |info| info.mode()),
         // Opening a file can break a lease of the application, so it is done only where needed.
-        begins_with_text: (is_regular && may_be_log(path)).then(|| begins_with_text(path)),
+        begins_with_text: (is_regular && may_be_log(path)).then(|| read_text(path, 512).is_some()),
     }
 }
 
-fn begins_with_text(path: &Path) -> bool {
-    let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK;
-    let file = OpenOptions::new()
-        .read(true)
-        .custom_flags(flags.bits().cast_signed())
-        .open(path);
-    let file = file
-        .ok()
-        .filter(|file| file.metadata().is_ok_and(|info| info.is_file()));
+/// Returns the first `limit` bytes of a regular file, if they are readable text.
+fn read_text(path: &Path, limit: u64) -> Option<String> {
+    let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let file = File::from(rustix::fs::open(path, flags, Mode::empty()).ok()?);
+    file.metadata().ok().filter(Metadata::is_file)?;
     let mut head = Vec::new();
     let is_text =
         |byte: &u8| !byte.is_ascii_control() || byte.is_ascii_whitespace() || *byte == 0x1b;
-    file.is_some_and(|file| file.take(512).read_to_end(&mut head).is_ok())
-        && head.iter().all(is_text)
+    file.take(limit).read_to_end(&mut head).ok()?;
+    let text = String::from_utf8_lossy(&head).into_owned();
+    head.iter().all(is_text).then_some(text)
 }
 
 #[cfg(test)]
@@ -168,6 +293,44 @@ mod tests {
     use crate::protect::plan::paths::find_named_after_host;
     use std::ffi::OsStr;
     use std::os::unix::ffi::OsStrExt;
+    use std::os::unix::fs::{PermissionsExt, symlink};
+
+    #[test]
+    fn link_that_another_user_can_create_declares_nothing() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path().canonicalize().unwrap();
+        fs::set_permissions(&dir, fs::Permissions::from_mode(0o777)).unwrap();
+        symlink("/usr", dir.join("uploads")).unwrap();
+        symlink("loop", dir.join("loop")).unwrap();
+        let declare = |path: &Path| {
+            let mut facts = Facts::default();
+            examine_path(path, &mut facts);
+            facts.resolve(path).cloned()
+        };
+        assert_eq!(declare(&dir.join("uploads/bin")), None);
+        assert_eq!(declare(&dir.join("loop")), None);
+        assert_eq!(declare(&dir), Some(dir));
+        assert_eq!(declare("/bin".as_ref()), fs::canonicalize("/bin").ok());
+    }
+
+    #[test]
+    fn only_existing_paths_are_taken_from_settings() {
+        let dir = tempfile::tempdir_in("/tmp").unwrap();
+        let at = |name: &str| dir.path().join(name);
+        for name in ["a b", "db", "mail", "old", "remote"] {
+            fs::create_dir(at(name)).unwrap();
+        }
+        let text = "dir = '@/a b'\nurl=sqlite://@/db?key=hunter2\nfile = @/mail/$user\n\
+                    # dir = @/old\npassword=/hunter2\n--store=@/remote/hunter2";
+        let mut facts = Facts::default();
+        facts.foreign_mounts.insert(at("remote"));
+        add_mentions(&text.replace('@', dir.path().to_str().unwrap()), &mut facts);
+        assert_eq!(
+            facts.mentioned,
+            BTreeSet::from(["a b", "db", "mail", "remote"].map(at))
+        );
+        assert!(!format!("{facts:?}").contains("hunter2"));
+    }
 
     #[test]
     fn invalid_name_is_serialisable_but_unprintable() {
@@ -180,6 +343,7 @@ mod tests {
     /// the inspection.
     #[test]
     fn log_must_contain_text() {
+        let begins_with_text = |path: &Path| read_text(path, 512).is_some();
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join("log").join(name);
         fs::create_dir(at("")).unwrap();
@@ -212,7 +376,12 @@ mod tests {
     fn host_name_counts_in_directories_and_in_files_near_the_top() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir_all(dir.path().join("alice/new")).unwrap();
-        for name in ["alice/new/17.M1.db1,S=5", "db10.dat", "db1.pid"] {
+        for name in [
+            "alice/new/17.M1.db1,S=5",
+            "db10.dat",
+            "db1.pid",
+            "backup-db1.tar",
+        ] {
             fs::write(dir.path().join(name), "").unwrap();
         }
         let find = || {
@@ -221,7 +390,7 @@ mod tests {
                 ..Facts::default()
             };
             scan_directory(dir.path(), &mut facts);
-            find_named_after_host(dir.path(), &facts.scans[dir.path()], facts.short_hostname())
+            find_named_after_host(&facts).map(|(path, _)| path.to_owned())
         };
         assert_eq!(find(), None);
         let named = dir.path().join("alice/new/queue@db1");

@@ -12,25 +12,26 @@ mod processes;
 pub use processes::find_unit_of_process;
 
 use super::facts::{Facts, Process};
-use super::plan::scope::{self, UnitPaths};
+use super::plan::scope::{self, Purpose};
 use super::plan::{Options, Refusal, paths, profile, propose_module};
 use crate::module::hostname::read_hostname;
 use crate::module::systemd::{Systemd, SystemdError};
 use crate::module::unit_guard::PREFIX as GUARD_PREFIX;
-use crate::module::unit_properties::{PROPERTIES, Unit, is_system_unit};
+use crate::module::unit_properties::{PROPERTIES, Unit, is_system_unit, matches_any_pattern};
 use crate::module::units::query_units_and_members;
 use cluster_config::accounts::{Account, AccountKind};
-use files::{examine_file, read_ownership, to_utf8};
-use fsrepl::os::sys::is_media_error;
+use files::{examine_file, examine_path, to_utf8};
 use procfs::FromRead;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::path::PathBuf;
+use std::time::{Duration, Instant, SystemTime};
 
-/// The maximum number of symbolic links in a path.
-const MAX_LINKS: usize = 8;
+/// The time after which no further directory of the application is explored.
+const EXPLORATION_TIME: Duration = Duration::from_secs(30);
+/// The file systems that may block, or that are not this node's own.
+const FOREIGN_FILE_SYSTEMS: &str =
+    "9p afs autofs ceph cifs fuse* gfs2 lustre nfs* ocfs2 smb* virtiofs";
 
 /// The reason why units cannot be inspected.
 #[derive(Debug, thiserror::Error)]
@@ -49,6 +50,8 @@ pub enum InspectionError {
     EmptyTarget(String),
     #[error("{0} only groups instances, and the choice among them is not clear: {1}")]
     Umbrella(String, String),
+    #[error("the mount table cannot be read: {0}")]
+    Mounts(#[from] procfs::ProcError),
 }
 
 impl InspectionError {
@@ -58,6 +61,7 @@ impl InspectionError {
             InspectionError::Systemd(_) => {
                 "run the command on the server where the application runs under systemd"
             }
+            InspectionError::Mounts(_) => "check that /proc is mounted",
             InspectionError::Template(_) => "add the name of a running instance after the @",
             InspectionError::Umbrella(..) => "name the running instance to protect",
             InspectionError::InvalidName(_) | InspectionError::NotLoaded(..) => {
@@ -142,8 +146,12 @@ fn validate_unit(unit: &Unit) -> Result<(), InspectionError> {
 }
 
 /// Collects all observable facts about the `listed` units, which are the result of
-/// [`resolve_units`]. This takes a few seconds.
-pub fn inspect_application(systemd: &Systemd, listed: &[String]) -> Result<Facts, InspectionError> {
+/// [`resolve_units`]. This takes a few seconds. `replicated` are the directories of all modules.
+pub fn inspect_application(
+    systemd: &Systemd,
+    listed: &[String],
+    replicated: BTreeSet<PathBuf>,
+) -> Result<Facts, InspectionError> {
     let units = query_units_and_members(systemd, listed)?;
     if let Some(unit) = units.iter().find(|unit| is_system_unit(unit.name())) {
         return Err(InspectionError::SystemUnit(unit.name().to_owned()));
@@ -153,8 +161,15 @@ pub fn inspect_application(systemd: &Systemd, listed: &[String]) -> Result<Facts
         listed: listed.to_vec(),
         units,
         ephemeral_ports: Some(processes::read_ephemeral_ports()),
+        foreign_mounts: replicated,
         ..Facts::default()
     };
+    for mount in procfs::process::Process::myself()?.mountinfo()? {
+        let path = to_utf8(&mount.mount_point);
+        if matches_any_pattern(&mount.fs_type, FOREIGN_FILE_SYSTEMS) && path.parent().is_some() {
+            facts.foreign_mounts.insert(path);
+        }
+    }
     // Each step looks in the places that the earlier ones suggest.
     inspect_processes(&mut facts);
     match processes::trace_writes(&facts.units) {
@@ -164,21 +179,18 @@ pub fn inspect_application(systemd: &Systemd, listed: &[String]) -> Result<Facts
         Err(err) => tracing::warn!(%err, "failed to trace the writes of an application"),
     }
     inspect_users(&mut facts);
-    files::search_directories(&mut facts);
+    inspect_packages(&mut facts);
+    files::search_file_systems(&mut facts);
     inspect_packages(&mut facts);
     inspect_named_paths(&mut facts);
-    if let Some(since) = scope::find_start_time(&facts).and_then(convert_monotonic_time) {
-        for root in profile::list_change_roots(&facts) {
-            files::find_changed_files(&root, since, &mut facts);
-        }
-    }
+    explore_places(&mut facts);
     Ok(facts)
 }
 
 /// Adds [`Facts::scans`], which are the only facts that depend on the operator's choices.
 pub fn scan_proposed_directories(facts: &mut Facts, options: &Options) -> Result<(), Refusal> {
-    for directory in propose_module(facts, options)?.directories {
-        files::scan_directory(&directory.path, facts);
+    for root in propose_module(facts, options)?.task.list_paths() {
+        files::scan_directory(&root, facts);
     }
     Ok(())
 }
@@ -216,7 +228,10 @@ pub fn sample_unreplicated_directories(
 
 fn inspect_processes(facts: &mut Facts) {
     let (mut sockets, mut files) = (BTreeMap::<&str, BTreeSet<u64>>::new(), BTreeSet::new());
+    let mut texts = BTreeSet::new();
     for (process, unit) in processes::list_processes(&facts.units) {
+        let read = |name| processes::read_text_up_to_size_limit(&process.join(name));
+        texts.extend(["cmdline", "environ"].map(read));
         let read_link = |name: &str| fs::read_link(process.join(name)).ok();
         let status = procfs::process::Status::from_file(process.join("status")).ok();
         let directory = read_link("cwd").map(|dir| unit.translate_to_host_path(&dir));
@@ -226,8 +241,6 @@ fn inspect_processes(facts: &mut Facts) {
             user: status.as_ref().map(|status| status.euid),
             group: status.as_ref().map(|status| status.egid),
             working_directory: directory.as_deref().map(to_utf8),
-            working_directory_ownership: directory
-                .and_then(|dir| read_ownership(&dir.symlink_metadata().ok()?)),
             is_in_container: processes::runs_in_container(&process),
         });
         let open =
@@ -239,19 +252,25 @@ fn inspect_processes(facts: &mut Facts) {
         let ports = processes::find_listening_ports(unit, &sockets);
         facts.ports.extend(ports);
     }
+    files::add_mentions(&Vec::from_iter(texts).join("\n"), facts);
 }
 
 fn inspect_users(facts: &mut Facts) {
-    for name in facts.units.iter().map(|unit| unit.get_property("User")) {
+    let named = facts.units.iter().filter_map(|unit| {
+        let name = unit.get_property("User");
         let look_up = || Account::new(AccountKind::User, name)?.find_id();
-        if let Some(id) = name.parse().ok().or_else(look_up) {
-            facts.user_ids.insert(name.to_owned(), id);
+        name.parse().ok().or_else(look_up)
+    });
+    let running = facts.processes.iter().filter_map(|process| process.user);
+    for id in BTreeSet::from_iter(running.chain(named)) {
+        if let Some(user) = Account::find_by_id(AccountKind::User, id) {
+            facts.users.entry(id).or_default().name = user.name;
         }
     }
-    let running = facts.processes.iter().filter_map(|process| process.user);
-    for id in BTreeSet::from_iter(running.chain(facts.user_ids.values().copied())) {
-        if let Some(user) = Account::find_by_id(AccountKind::User, id) {
-            facts.user_names.insert(id, user.name);
+    for (id, service) in processes::list_service_users() {
+        let is_other = facts.units.iter().all(|unit| unit.name() != service);
+        if is_other && let Some(user) = facts.users.get_mut(&id) {
+            user.other_units.insert(service);
         }
     }
 }
@@ -266,65 +285,55 @@ fn inspect_packages(facts: &mut Facts) {
 }
 
 fn inspect_named_paths(facts: &mut Facts) {
-    let named = UnitPaths::new(facts);
-    let lists = [named.writable, named.used, named.settings];
-    for path in lists.iter().chain(facts.packages.values()).flatten() {
-        if path.is_file() {
-            facts.named_files.insert(path.clone());
-        } else if let Some(real) = resolve_directory(path) {
-            facts.named_directories.insert(path.clone(), to_utf8(&real));
+    for (path, purpose) in scope::list_unit_paths(facts) {
+        let Some(real) = examine_path(&path, facts) else {
+            continue;
+        };
+        // The target of another user's link is only mentioned, and not declared.
+        if purpose == Purpose::Argument || facts.resolve(&path).is_none() {
+            facts.mentioned.insert(real.clone());
         }
+        // A script often contains the paths of the data.
+        if purpose == Purpose::Program || paths::has_program_name(&real) {
+            files::read_mentions(&real, facts);
+        }
+    }
+    let mut others = Vec::from_iter(facts.packages.values().flatten().cloned());
+    others.retain(|path| {
+        path.starts_with("/etc") || !path.starts_with("/usr") && path.iter().count() <= 5
+    });
+    let processes = facts.processes.iter();
+    others.extend(processes.filter_map(|process| process.working_directory.clone()));
+    others.push("/home".into());
+    for path in others {
+        examine_path(&path, facts);
     }
 }
 
-/// Returns the real path of a directory that root has named, because a symbolic link cannot be
-/// replicated. A link that another user can have created is not followed.
-fn resolve_directory(path: &Path) -> Option<PathBuf> {
-    let mut path = path.to_owned();
-    for _ in 0..MAX_LINKS {
-        let ancestors = Vec::from_iter(path.ancestors());
-        let Some(link) = ancestors.into_iter().rev().find(|path| path.is_symlink()) else {
-            return match fs::canonicalize(&path) {
-                // It may hold data, so the plan must not omit it.
-                Err(err) if is_media_error(&err) => Some(path.clone()),
-                real => real.ok().filter(|path| path.is_dir()),
-            };
-        };
-        let is_roots = |dir: &Path| {
-            dir.metadata()
-                .is_ok_and(|info| info.uid() == 0 && info.mode() & 0o022 == 0)
-        };
-        let parent = link.parent().filter(|dir| is_roots(dir))?;
-        path = parent
-            .join(fs::read_link(link).ok()?)
-            .join(path.strip_prefix(link).ok()?)
-            .components()
-            .collect();
+/// Explores the application's places, and then those to which their settings refer.
+fn explore_places(facts: &mut Facts) {
+    let since = scope::find_start_time(facts).and_then(convert_monotonic_time);
+    let (deadline, mut seen) = (Instant::now() + EXPLORATION_TIME, BTreeSet::new());
+    loop {
+        let roots: BTreeSet<PathBuf> = &profile::Profile::new(facts).list_roots() - &seen;
+        if roots.is_empty() {
+            return;
+        }
+        for root in roots {
+            if Instant::now() > deadline {
+                facts.incomplete_walks.insert(root);
+                return;
+            }
+            examine_path(paths::locate(&root).1, facts);
+            if examine_path(&root, facts).as_ref() == Some(&root) {
+                files::explore(&root, since, facts);
+            }
+            seen.insert(root);
+        }
     }
-    None
 }
 
 fn convert_monotonic_time(time: Duration) -> Option<SystemTime> {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
     SystemTime::now().checked_sub(Duration::try_from(now).ok()?.checked_sub(time)?)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use std::os::unix::fs::{PermissionsExt, symlink};
-
-    #[test]
-    fn link_that_another_user_can_create_declares_nothing() {
-        let dir = tempfile::tempdir().unwrap();
-        let dir = dir.path().canonicalize().unwrap();
-        fs::set_permissions(&dir, fs::Permissions::from_mode(0o777)).unwrap();
-        symlink("/usr", dir.join("uploads")).unwrap();
-        assert_eq!(resolve_directory(&dir.join("uploads/bin")), None);
-        assert_eq!(resolve_directory(&dir), Some(dir));
-        assert_eq!(
-            resolve_directory("/bin".as_ref()),
-            fs::canonicalize("/bin").ok()
-        );
-    }
 }

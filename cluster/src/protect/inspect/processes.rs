@@ -1,6 +1,6 @@
 //! Observes the processes of units: their open files, their writes and their ports.
 
-use crate::module::unit_properties::Unit;
+use crate::module::unit_properties::{Unit, is_system_unit};
 use crate::protect::facts::{Port, Reach};
 use fsrepl::os::process::all_processes;
 use nix::sys::fanotify::{EventFFlags, Fanotify, InitFlags, MarkFlags, MaskFlags};
@@ -55,6 +55,19 @@ pub(super) fn list_processes(units: &[Unit]) -> Vec<(PathBuf, &Unit)> {
         .collect()
 }
 
+/// Returns the effective user and the service of each process of an application.
+pub(super) fn list_service_users() -> BTreeSet<(u32, String)> {
+    let read = |pid: u32| {
+        let process = Process::new(pid.cast_signed()).ok()?;
+        let groups = process.cgroups().ok()?.0;
+        let mut names = groups.iter().flat_map(|group| group.pathname.split('/'));
+        let service = names.find(|name| name.ends_with(".service"))?;
+        let user = process.status().ok()?.euid;
+        (!is_system_unit(service)).then(|| (user, service.to_owned()))
+    };
+    all_processes().filter_map(|stat| read(stat.pid)).collect()
+}
+
 /// Returns true if the paths of the process mean nothing on this host. The paths of a process that
 /// has only called `chroot` do, because the kernel reports them relative to the root of
 /// this process.
@@ -76,7 +89,7 @@ fn has_different_root_dir(process: &Path) -> bool {
     theirs.is_some() && theirs != id(Path::new("/"))
 }
 
-fn read_text_up_to_size_limit(path: &Path) -> String {
+pub(super) fn read_text_up_to_size_limit(path: &Path) -> String {
     let mut text = Vec::new();
     // If the process exits during the read, use the part that was read.
     let _ = File::open(path).map(|file| file.take(MAX_TABLE_BYTES).read_to_end(&mut text));

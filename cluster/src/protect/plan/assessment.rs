@@ -1,18 +1,22 @@
 //! Judges whether the application and both nodes are ready for the proposed module.
 
+use super::paths::find_nameable_ancestor;
 use super::profile::Profile;
+use super::{Refusal, join_paths};
 use crate::module::initial_source::{
     check_initial_sync_source_for_likely_mistake, describe_source_problem, is_clearly_older,
     lacks_space_for_copy,
 };
+use crate::protect::facts::Facts;
 use cluster_api::codes::SourceProblem;
-use cluster_api::protect::{PlanProblem, ProtectionPlan, TrialReport};
+use cluster_api::protect::{Answer, PlanProblem, ProtectionPlan, Question, TrialReport};
 use cluster_config::check::Severity;
 use fsrepl_types::report::format_bytes;
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::time::Duration;
 
-/// The number of differing files that a plan names.
+/// The number of differing files up to which each has its own question.
 const MAX_NAMED_FILES: usize = 10;
 
 /// Returns the names of the settings that differ between the nodes.
@@ -24,8 +28,8 @@ fn list_differences([local, peer]: &[TrialReport; 2]) -> impl Iterator<Item = &s
     differing.map(String::as_str)
 }
 
-pub(super) fn describe_interruption(profile: &Profile, skips_test: bool) -> String {
-    let durations = profile.all_units().filter_map(|unit| {
+pub(super) fn describe_interruption(facts: &Facts, skips_test: bool) -> String {
+    let durations = facts.units.iter().filter_map(|unit| {
         let started = unit.parse_timestamp("InactiveExitTimestampMonotonic")?;
         unit.parse_timestamp("ActiveEnterTimestampMonotonic")?
             .checked_sub(started)
@@ -48,18 +52,42 @@ pub(super) fn add_problem(plan: &mut ProtectionPlan, text: String) {
     });
 }
 
-pub(super) fn assess_application(plan: &mut ProtectionPlan, profile: &Profile) {
+pub(super) fn assess_application(plan: &mut ProtectionPlan, facts: &Facts) {
     let node = &plan.task.node;
-    if !profile.units.iter().any(|unit| unit.is_in_use()) {
+    if !facts.list_named_units().any(|unit| unit.is_in_use()) {
         let text = format!(
             "The application is not running on {node}, so it cannot be inspected. Start it, \
              or run the command on the node where it runs."
         );
         add_problem(plan, text);
+    } else if plan.task.directories.is_empty() {
+        let hint = Refusal::NoData.hint();
+        add_problem(
+            plan,
+            format!("No directory to replicate was found; {hint}."),
+        );
+    }
+    if !facts.incomplete_walks.is_empty() {
+        plan.warnings.push(format!(
+            "The search in {} was cut short, so the plan may be incomplete.",
+            join_paths(&facts.incomplete_walks)
+        ));
+    }
+    let users = facts.users.values();
+    for user in users.filter(|user| !user.other_units.is_empty()) {
+        plan.notes.push(format!(
+            "The account {} is also used by {}. Name every unit that needs the same data.",
+            user.name,
+            join_paths(&user.other_units)
+        ));
     }
 }
 
-pub(super) fn assess_nodes(plan: &mut ProtectionPlan, reports: &[TrialReport; 2]) {
+pub(super) fn assess_nodes(
+    plan: &mut ProtectionPlan,
+    reports: &[TrialReport; 2],
+    profile: &Profile<'_>,
+) {
     let names = [plan.task.node.clone(), plan.task.peer.clone()];
     for (name, report) in names.iter().zip(reports) {
         for finding in &report.findings {
@@ -72,7 +100,8 @@ pub(super) fn assess_nodes(plan: &mut ProtectionPlan, reports: &[TrialReport; 2]
         }
     }
     // The other differences would only be consequences of a missing installation.
-    if !plan.problems.is_empty() {
+    let mut findings = reports.iter().flat_map(|report| &report.findings);
+    if findings.any(|finding| matches!(finding.severity, Severity::Error)) {
         return;
     }
     if let Some(found) = reports[0]
@@ -87,7 +116,7 @@ pub(super) fn assess_nodes(plan: &mut ProtectionPlan, reports: &[TrialReport; 2]
             commands: found.commands,
         });
     }
-    let (mut files, others): (Vec<_>, Vec<_>) =
+    let (files, others): (Vec<_>, Vec<_>) =
         list_differences(reports).partition(|name| name.starts_with('/'));
     if !others.is_empty() {
         plan.warnings.push(format!(
@@ -95,20 +124,24 @@ pub(super) fn assess_nodes(plan: &mut ProtectionPlan, reports: &[TrialReport; 2]
             others.join(", ")
         ));
     }
-    if !files.is_empty() {
-        let more = match files.split_off(MAX_NAMED_FILES.min(files.len())).len() {
-            0 => String::new(),
-            count => format!(" and {count} more"),
-        };
+    for file in files.iter().map(Path::new).map(find_nameable_ancestor) {
+        let mut compared = plan.compared.iter().map(|entry| entry.path.as_path());
+        let place = compared.find(|dir| file.starts_with(dir)).unwrap_or(file);
+        let is_summary = files.len() > MAX_NAMED_FILES;
+        let path = if is_summary { place } else { file };
         let text = format!(
-            "The application would behave differently on {}, because the nodes differ in {}{more}. \
-             Make each equal, replicate its directory with --directory, \
-             or accept the difference with --local.",
-            names[1],
-            files.join(", ")
+            "The nodes differ in {}, so the application may behave differently on {}. Copy it \
+             there, unless each node needs its own. A key that protects the data must be equal.",
+            path.display(),
+            names[1]
         );
-        add_problem(plan, text);
+        // The scripts of a template read its settings on both nodes.
+        let can_move = plan.template.is_none() && profile.can_replicate(place);
+        let mut answers = Vec::from_iter(can_move.then(|| Answer::Directory(place.into())));
+        answers.push(Answer::Local(path.into()));
+        plan.questions.push(Question { text, answers });
     }
+    plan.questions.dedup();
 }
 
 pub(super) fn assess_data(
@@ -123,22 +156,11 @@ pub(super) fn assess_data(
             format!("{} does not exist on {node}.", path.display()),
         );
     }
-    let describe = |report: &TrialReport| {
-        let bound = if report.data.complete {
-            ""
-        } else {
-            "more than "
-        };
-        let noun = if report.data.files == 1 {
-            "file"
-        } else {
-            "files"
-        };
-        format!(
-            "{bound}{} {noun} ({})",
-            report.data.files,
-            format_bytes(report.data.bytes)
-        )
+    let describe = |TrialReport { data, .. }: &TrialReport| {
+        let bound = if data.complete { "" } else { "more than " };
+        let noun = if data.files == 1 { "file" } else { "files" };
+        let size = format_bytes(data.bytes);
+        format!("{bound}{} {noun} ({size})", data.files)
     };
     plan.notes.push(format!(
         "{node} has {} in these directories, which are copied to {peer}.",
@@ -158,10 +180,13 @@ pub(super) fn assess_data(
     let problem = check_initial_sync_source_for_likely_mistake(&local.data, &other.data);
     match problem.filter(|problem| *problem != SourceProblem::NoSpace) {
         _ if replaces_peer => {}
-        Some(problem) => plan.doubts.push(format!(
-            "The source may be the wrong node, because {}. Confirm it with `--replace {peer}`.",
-            describe_source_problem(problem, &node, &peer)
-        )),
+        Some(problem) => plan.questions.push(Question {
+            text: format!(
+                "The source may be the wrong node, because {}.",
+                describe_source_problem(problem, &node, &peer)
+            ),
+            answers: vec![Answer::Replace(peer)],
+        }),
         None if is_clearly_older(&local.data, &other.data) => plan.warnings.push(format!(
             "{peer} has less data than {node}, but has changed it more recently. That is normal \
              after an installation. If clients use {peer}, run the command there instead."

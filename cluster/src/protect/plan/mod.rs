@@ -1,23 +1,22 @@
 //! Turns the facts about an application into a plan ([`build_plan`]). Nothing here performs I/O.
 
 mod assessment;
-mod directories;
 mod parents;
-pub(super) mod paths;
+pub(crate) mod paths;
+mod places;
 pub(super) mod profile;
 mod proposal;
 pub(super) mod scope;
 #[cfg(test)]
 mod tests;
 
+pub use proposal::propose_module;
 pub use scope::find_matching_template;
 
 use super::facts::Facts;
-use cluster_api::SCHEMA;
-use cluster_api::protect::{ProposedDirectory, ProtectTask, ProtectionPlan, TrialReport};
+use cluster_api::protect::{ProtectionPlan, TrialReport};
 use cluster_config::templates::{self, Values};
 use profile::Profile;
-use proposal::build_proposal;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -43,21 +42,6 @@ pub struct Options {
     pub replaces_peer: bool,
     /// Omits the switchover to the other node and back.
     pub skips_test: bool,
-}
-
-/// A proposed module, with explanations.
-#[derive(Debug, Default)]
-pub struct Proposal {
-    /// The text of `module.toml`.
-    pub text: String,
-    pub directories: Vec<ProposedDirectory>,
-    /// Further decisions, as sentences.
-    pub notes: Vec<String>,
-    /// The points that the operator should check, as sentences.
-    pub warnings: Vec<String>,
-    /// The undeclared directories and the data that would stay behind, as sentences. The operator
-    /// must decide.
-    pub doubts: Vec<String>,
 }
 
 /// The reason why no module can be proposed.
@@ -91,7 +75,9 @@ impl Refusal {
             Refusal::NoData => "name it with --directory DIR; if the application has no data, see \
                  `understudy module templates farm`"
                 .into(),
-            Refusal::SystemDirectory(_) => "name only the application's own directories".into(),
+            Refusal::SystemDirectory(_) => {
+                "move the data to a directory of its own, for example in /var/lib".into()
+            }
             Refusal::UnprovenTemplate(name) => {
                 format!("run `understudy module create NAME --from {name}`, and read its README")
             }
@@ -106,45 +92,20 @@ impl Refusal {
     }
 }
 
-/// Returns the module of the plan, so that it can be tried on the nodes first.
-pub fn propose_module(facts: &Facts, options: &Options) -> Result<Proposal, Refusal> {
-    build_proposal(&Profile::new(facts), options)
-}
-
 /// Plans the protection. `trials` are the reports of [`Options::nodes`] on the proposed module.
 pub fn build_plan(
     facts: &Facts,
     trials: &[TrialReport; 2],
     options: &Options,
 ) -> Result<ProtectionPlan, Refusal> {
-    let profile = Profile::new(facts);
-    let proposal = build_proposal(&profile, options)?;
-    let [node, peer] = options.nodes.clone();
-    let mut plan = ProtectionPlan {
-        schema: SCHEMA,
-        changed: true,
-        task: ProtectTask {
-            module: options.name.clone(),
-            text: proposal.text,
-            node,
-            peer,
-            units: facts.listed.clone(),
-            directories: proposal.directories,
-            missing: Default::default(),
-            skips_test: options.skips_test,
-        },
-        template: find_matching_template(&facts.units).map(|template| template.name.to_owned()),
-        notes: proposal.notes,
-        warnings: proposal.warnings,
-        doubts: proposal.doubts,
-        effects: Vec::new(),
-        problems: Vec::new(),
-        interruption: assessment::describe_interruption(&profile, options.skips_test),
-    };
-    assessment::assess_application(&mut plan, &profile);
-    assessment::assess_nodes(&mut plan, trials);
-    parents::assess_parents(&mut plan, trials);
-    assessment::assess_data(&mut plan, trials, options.replaces_peer);
+    let mut plan = propose_module(facts, options)?;
+    plan.interruption = assessment::describe_interruption(facts, options.skips_test);
+    assessment::assess_application(&mut plan, facts);
+    assessment::assess_nodes(&mut plan, trials, &Profile::new(facts));
+    if !plan.task.directories.is_empty() {
+        parents::assess_parents(&mut plan, trials);
+        assessment::assess_data(&mut plan, trials, options.replaces_peer);
+    }
     Ok(plan)
 }
 
@@ -172,10 +133,6 @@ pub fn list_effects(facts: &Facts, options: &Options, round_trip: Duration) -> V
 }
 
 fn join_paths(paths: impl IntoIterator<Item = impl AsRef<Path>>) -> String {
-    Vec::from_iter(
-        paths
-            .into_iter()
-            .map(|path| path.as_ref().display().to_string()),
-    )
-    .join(", ")
+    let paths = paths.into_iter();
+    Vec::from_iter(paths.map(|path| path.as_ref().display().to_string())).join(", ")
 }

@@ -1,104 +1,126 @@
-//! Decides which paths can belong to one application.
+//! Judges paths by their names. A name selects a default or forbids replication, but hides nothing.
 
 use crate::module::unit_properties::matches_any_pattern;
-use crate::protect::facts::{DirectoryScan, WrittenFile};
-use std::path::{Path, PathBuf};
+use crate::protect::facts::{Facts, WrittenFile};
+use std::ffi::OsStr;
+use std::path::Path;
 
-/// The classification of a path to which an application writes.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PathClass {
-    /// It is in this directory, which holds the data of one application.
-    Data(PathBuf),
-    /// It is in this directory or file of `/etc`, which configures one application.
-    Settings(PathBuf),
-    /// Logs, caches and temporary files.
-    Local,
-    /// A directory that applications share, or one with the node's own programs, state or keys.
+/// The conventional use of a part of the file system.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Zone {
+    /// The data or the installation of one application.
+    Data,
+    /// The settings of one application.
+    Settings,
+    /// Files that other programs or people often use too.
+    Shared,
+    /// The programs of the distribution.
+    Programs,
+    /// Logs and caches.
+    Cache,
+    /// Files that the system deletes at a boot, or when they are old.
+    Temporary,
+    /// Devices, and files in memory.
+    Runtime,
+    /// The node's own settings, state and keys, and the parents of the other zones.
     System,
 }
 
-/// The directories in which each application has a subdirectory.
-const SHARED: &str = "/export /home /media /mnt /opt /srv /usr/local /var /var/lib \
-                      /var/lib/private /var/local /var/opt /var/spool /var/www";
-const LOCAL: &str =
-    "/dev /proc /run /sys /tmp /var/cache /var/crash /var/lock /var/log /var/run /var/tmp";
-const SYSTEM: &str = "/bin /boot /lib /lib64 /root /sbin /usr/local/bin /usr/local/etc \
-                      /usr/local/lib /usr/local/sbin /usr/local/share /var/backups /var/mail \
-                      /var/spool/cron /var/spool/mail";
-/// The names in `/etc` and `/var/lib` that hold the settings, the state or the identity
-/// of the node.
-const SYSTEM_NAMES: &str = "NetworkManager alternatives apparmor* apt bash* ca-certificates* \
-                            chrony cloud containerd containers cron.* crontab dbus* default dhc* \
-                            dnf docker dpkg firewalld group group- gshadow* host.conf hostname \
-                            hosts* init initramfs* ipsec* iscsi krb5* letsencrypt logcheck \
-                            logrotate* machine-id misc modprobe* network* nftables* pam pam.* \
-                            passwd* pki polkit* ppp resolv* rpm security selinux shadow* ssh ssl \
-                            sss* sudo* sv sysconfig sysctl* systemd ucf udev ufw understudy* \
-                            wireguard yum*";
+/// The directories in which root gives each application a subdirectory.
+const DATA_PARENTS: &str = "/export /media /mnt /opt /srv /usr/local /usr/local/lib \
+                            /usr/local/share /usr/local/var /usr/local/var/lib /var /var/db \
+                            /var/lib /var/lib/private /var/local /var/opt /var/spool /var/www";
+const SETTINGS_PARENTS: &str = "/etc /etc/default /etc/opt /etc/sysconfig /usr/local/etc";
+const SYSTEM_NAMES: &str = "NetworkManager alternatives apparmor* apt bash* ca-certificates* cloud \
+                            containerd containers cron.* crontab dbus* default dnf docker dpkg \
+                            firewalld fstab group group- gshadow* host.conf hostname hosts* init \
+                            init.d initramfs* insserv* iscsi krb5.keytab ld.so* logcheck \
+                            logrotate* machine-id mailname modprobe* network* nftables* opt pam \
+                            pam.* passwd* pki polkit* ppp private profile* resolv* rpm rsyslog* \
+                            security selinux shadow* ssh ssl sss* sudo* sv sysconfig sysctl* \
+                            systemd ucf udev ufw understudy* yum*";
+const SHARED_NAMES: &str = "chrony dhc* ipsec* letsencrypt misc wireguard";
+/// Each row assigns a zone to the given names in the given directories. `~` is any home directory.
+/// The deepest match applies, and among those the first.
+const ZONES: [(Zone, &str, &str); 22] = [
+    (Zone::Runtime, "/", "dev proc run sys"),
+    (Zone::Runtime, "/var", "lock run"),
+    (Zone::Programs, "/", "bin lib lib64 sbin usr"),
+    (Zone::Programs, "/usr/local", "bin etc lib sbin share var"),
+    (Zone::System, "/", "boot etc media mnt opt root tmp var"),
+    (Zone::System, "/var", "cache db lib local log opt spool tmp"),
+    (Zone::System, "/var/spool", "cron"),
+    (Zone::System, "/etc /var/lib", SYSTEM_NAMES),
+    (Zone::System, "/root", ".gnupg .ssh"),
+    (Zone::Shared, "/", "export home srv"),
+    (Zone::Shared, "/var /var/spool", "backups mail www"),
+    (Zone::Shared, "/etc /var/lib", SHARED_NAMES),
+    (Zone::Shared, "/home", "*"),
+    (Zone::Shared, "~", ".gnupg .ssh"),
+    (Zone::Temporary, "/tmp /var/tmp", "*"),
+    (Zone::Cache, "/var/cache /var/crash /var/log", "*"),
+    (Zone::Cache, "/var/cache/private /var/log/private", "*"),
+    (Zone::Cache, "~", ".cache"),
+    (Zone::Settings, SETTINGS_PARENTS, "*"),
+    (Zone::Data, DATA_PARENTS, "*"),
+    (Zone::Data, "~ ~/.config", "*"),
+    (Zone::Data, "~/.local/share ~/.local/state", "*"),
+];
+const CACHE_NAMES: &str = ".cache __pycache__ cache hsperfdata_* systemd-private-* temp tmp";
+const LABELLED_EXTENSIONS: &str = "bak bz2 err gz log pid sql tar tgz xz zip zst";
 /// The depth down to which the name of a file may show a dependence on the host name. Deeper files,
 /// such as those of a maildir, often only have it to be unique.
 const HOSTNAME_DEPTH: usize = 2;
 
-pub fn classify_path(path: &Path) -> PathClass {
-    let is_within = |list: &str| list.split(' ').any(|top| path.starts_with(top));
-    let find_child = |parent: &Path| {
-        let name = path.strip_prefix(parent).ok()?.iter().next()?;
-        Some(parent.join(name))
-    };
-    let is_system_child = |parent: &str| {
-        let child = find_child(Path::new(parent));
-        let name = child.as_deref().and_then(Path::file_name);
-        name.is_some_and(|name| {
-            let name = name.to_string_lossy();
-            // Many packages add a file to a directory such as `profile.d`.
-            matches_any_pattern(&name, SYSTEM_NAMES) || name.ends_with(".d")
-        })
-    };
-    if is_within(LOCAL) {
-        return PathClass::Local;
+fn matches(name: Option<&OsStr>, patterns: &str) -> bool {
+    name.is_some_and(|name| matches_any_pattern(&name.to_string_lossy(), patterns))
+}
+
+pub fn has_name(path: &Path, patterns: &str) -> bool {
+    matches(path.file_name(), patterns)
+}
+
+pub fn is_home(path: &Path) -> bool {
+    path == Path::new("/root") || path.parent() == Some(Path::new("/home"))
+}
+
+fn has_parent(path: &Path, parents: &str) -> bool {
+    matches(path.parent().map(Path::as_os_str), parents)
+}
+
+/// Returns the zone of `path`, and the ancestor at which that begins, such as `/var/lib/shop`.
+pub fn locate(path: &Path) -> (Zone, &Path) {
+    let home = path.ancestors().find(|path| is_home(path));
+    for top in path.ancestors() {
+        // Many packages add a file to a directory such as `profile.d`.
+        let is_collection = has_parent(top, "/etc") && matches(top.extension(), "d");
+        let alias = home.and_then(|home| Some(Path::new("~").join(top.strip_prefix(home).ok()?)));
+        let is_in = |parents| {
+            has_parent(top, parents) || alias.iter().any(|alias| has_parent(alias, parents))
+        };
+        let mut rows = ZONES.into_iter();
+        match rows.find(|(_, parents, names)| is_in(*parents) && has_name(top, names)) {
+            Some((Zone::Settings, ..)) if is_collection => return (Zone::Shared, top),
+            Some((zone, ..)) => return (zone, top),
+            None => {}
+        }
     }
-    if is_within(SYSTEM) || is_system_child("/etc") || is_system_child("/var/lib") {
-        return PathClass::System;
-    }
-    if path.starts_with("/etc") {
-        return find_child(Path::new("/etc")).map_or(PathClass::System, PathClass::Settings);
-    }
-    let shared = SHARED.split(' ').filter(|shared| path.starts_with(shared));
-    match shared.max_by_key(|shared| shared.len()) {
-        Some(shared) => find_child(Path::new(shared)).map_or(PathClass::System, PathClass::Data),
-        None if path.starts_with("/usr") || path.parent().is_none() => PathClass::System,
-        // A top-level directory often holds several applications, as /data/shop and /data/wiki.
-        None => PathClass::Data(path.components().take(3).collect()),
+    // A top-level directory often holds several applications, as /data/shop and /data/wiki.
+    match path.ancestors().find(|top| top.iter().count() <= 3) {
+        Some(top) if top.is_absolute() && top.parent().is_some() => (Zone::Data, top),
+        _ => (Zone::System, path),
     }
 }
 
-/// Returns true if an operator may have `path` replicated, although it would not be proposed. That
-/// is the case for `/var/mail`, but not for a directory that the node needs for itself.
+/// Returns false if the node needs the directory for itself, or deletes its files.
 pub fn may_be_replicated(path: &Path) -> bool {
-    match classify_path(path) {
-        PathClass::Data(_) | PathClass::Settings(_) => true,
-        PathClass::Local => ["/var/cache", "/var/log"]
-            .iter()
-            .any(|top| path.starts_with(top) && path != Path::new(top)),
-        PathClass::System => {
-            let is_allowed = |top: &&str| path.starts_with(top);
-            let allowed = [
-                "/export",
-                "/home",
-                "/srv",
-                "/var/mail",
-                "/var/spool/mail",
-                "/var/www",
-            ];
-            let is_in_root_home = path.starts_with("/root")
-                && path
-                    .iter()
-                    .nth(2)
-                    .is_some_and(|name| name != ".ssh" && name != ".gnupg");
-            allowed.iter().any(is_allowed)
-                || is_in_root_home
-                || path.components().count() > 3 && path.starts_with("/usr")
+    match locate(path) {
+        (Zone::Data | Zone::Settings | Zone::Shared | Zone::Cache, _) => true,
+        (Zone::Programs, top) => {
+            let is_system = |dir: &Path| has_name(dir, "modules systemd udev understudy*");
+            path.iter().count() > top.iter().count() + 1 && !path.ancestors().any(is_system)
         }
+        (Zone::Temporary | Zone::Runtime | Zone::System, _) => false,
     }
 }
 
@@ -109,63 +131,99 @@ pub fn is_printable_path(path: &Path) -> bool {
         .is_some_and(|text| !text.chars().any(char::is_control))
 }
 
-/// Returns the directory of one application's data that contains `path`.
-pub fn find_data_directory(path: &Path) -> Option<PathBuf> {
-    match classify_path(path) {
-        PathClass::Data(top) => Some(top),
-        _ => None,
+/// Returns the nearest ancestor that can be shown, and listed in `local_paths`.
+pub fn find_nameable_ancestor(path: &Path) -> &Path {
+    let is_valid = |path: &&Path| is_printable_path(path) && !path.to_string_lossy().contains(':');
+    path.ancestors().find(is_valid).unwrap_or(path)
+}
+
+/// Returns the directory of `file`, or the file itself if the directory is the node's.
+pub fn find_own_directory(file: &Path) -> &Path {
+    let is_own = |dir: &&Path| may_be_replicated(dir) || locate(dir).0 == Zone::Temporary;
+    file.parent().filter(is_own).unwrap_or(file)
+}
+
+/// Returns the path that an operator should replicate or ignore to account for a written `file`.
+pub fn find_directory_to_name(file: &Path) -> &Path {
+    let directory = find_nameable_ancestor(find_own_directory(file));
+    match locate(directory) {
+        (Zone::Settings | Zone::Programs | Zone::System, _) => directory,
+        (_, top) => top,
     }
 }
 
-/// Returns true if `path` is the whole of one application's data or settings.
+/// Returns true if `path` is the whole of one application's data or settings, in a directory where
+/// only root can have created it.
 pub fn is_top_directory(path: &Path) -> bool {
-    matches!(classify_path(path), PathClass::Data(top) | PathClass::Settings(top) if top == path)
+    (has_parent(path, DATA_PARENTS) || has_parent(path, SETTINGS_PARENTS))
+        && matches!(locate(path).0, Zone::Data | Zone::Settings)
 }
 
 /// Returns false if the location of `file` shows that it holds no data.
 pub fn may_hold_data(file: &Path) -> bool {
-    file.is_absolute() && classify_path(file) != PathClass::Local
+    file.is_absolute() && !matches!(locate(file).0, Zone::Cache | Zone::Runtime)
 }
 
-fn has_extension(file: &Path, list: &[&str]) -> bool {
-    file.extension()
-        .is_some_and(|found| list.iter().any(|entry| found == *entry))
-}
-
-fn is_below(file: &Path, list: &[&str]) -> bool {
+/// Returns true if `directory` or one of its parents has one of the `names`.
+fn is_within(directory: &Path, names: &str) -> bool {
     // The first components are those of the application's directory, such as /srv/cache.
-    let mut names = file.parent().into_iter().flatten().skip(3);
-    names.any(|name| list.iter().any(|entry| name == *entry))
+    let skipped = if directory.starts_with("/tmp") { 2 } else { 3 };
+    let mut components = directory.iter().skip(skipped);
+    components.any(|name| matches(Some(name), names))
 }
 
 /// Returns true if only the content of `file` can tell whether it is a log or data.
 pub fn may_be_log(file: &Path) -> bool {
-    may_hold_data(file)
-        && (has_extension(file, &["log", "err", "out"]) || is_below(file, &["log", "logs"]))
+    may_hold_data(file) && (matches(file.extension(), "err log out") || is_within(file, "log logs"))
+}
+
+/// Returns true if the name of a file or directory suggests that a restart does not need it.
+pub fn has_transient_name(path: &Path) -> bool {
+    matches(path.extension(), "lock pid") || is_within(path, CACHE_NAMES)
 }
 
 /// Returns true if `file` looks like a log, a cache or another file that a restart does not need.
 /// Databases also call their journals logs, so a log must contain text.
 pub fn is_transient(file: &WrittenFile) -> bool {
     let is_in_sticky_directory = file.directory_mode & 0o1002 == 0o1002;
-    is_in_sticky_directory
-        || has_extension(&file.path, &["pid", "lock"])
-        || is_below(&file.path, &["cache", ".cache", "tmp", "temp"])
+    !may_hold_data(&file.path)
+        || is_in_sticky_directory && locate(&file.path).0 != Zone::Shared
+        || has_transient_name(&file.path)
         || may_be_log(&file.path) && file.begins_with_text == Some(true)
 }
 
-/// Returns an entry of `root` which shows that the application depends on the short `hostname`.
-pub fn find_named_after_host(root: &Path, scan: &DirectoryScan, hostname: &str) -> Option<PathBuf> {
-    let found = scan.hostname_matches.iter().find(|(path, is_directory)| {
-        let name = path.file_name().unwrap_or_default().to_string_lossy();
-        let is_near_top = path.iter().count() <= root.iter().count() + HOSTNAME_DEPTH;
-        (*is_directory || is_near_top) && !name.ends_with(".pid") && contains_word(&name, hostname)
-    });
-    found.map(|(path, _)| path.clone())
+pub fn has_settings_name(path: &Path) -> bool {
+    let extensions = "cfg cnf conf env ini properties toml yaml yml";
+    matches(path.extension(), extensions)
+        || matches(
+            path.file_stem(),
+            ".env conf config configuration etc settings",
+        )
+}
+
+pub fn has_program_name(path: &Path) -> bool {
+    matches(path.extension(), "dll jar js php pl py rb sh so war") || has_name(path, "bin lib sbin")
+}
+
+/// Returns a path which suggests that the application depends on the host name, and whether that is
+/// certain. A directory such as `queue@host` names a cluster member, whereas archives have labels.
+pub fn find_named_after_host(facts: &Facts) -> Option<(&Path, bool)> {
+    let (hostname, mut found) = (facts.short_hostname(), Vec::new());
+    for (root, scan) in &facts.scans {
+        for (path, is_directory) in &scan.hostname_matches {
+            let name = path.file_name().unwrap_or_default().to_string_lossy();
+            let is_state = path.iter().count() <= root.iter().count() + HOSTNAME_DEPTH
+                && !(root.starts_with("/etc") || matches(path.extension(), LABELLED_EXTENSIONS));
+            if (*is_directory || is_state) && contains_word(&name, hostname) {
+                found.push((path.as_path(), *is_directory && name.contains('@')));
+            }
+        }
+    }
+    found.into_iter().min_by_key(|(_, is_certain)| !is_certain)
 }
 
 /// Returns true if `word` occurs in `text`, and is not part of a longer word.
-fn contains_word(text: &str, word: &str) -> bool {
+pub fn contains_word(text: &str, word: &str) -> bool {
     let is_part = |c: char| c.is_ascii_alphanumeric();
     let is_alone = |(at, _): (usize, &str)| {
         !text[..at].ends_with(is_part) && !text[at + word.len()..].starts_with(is_part)

@@ -1,248 +1,331 @@
-//! Weighs the facts: which of them are evidence of data, and which paths root has declared.
+//! Weighs the facts: which evidence each of them is, and which paths root has declared.
 
 use super::paths::{
-    PathClass, classify_path, find_data_directory, find_named_after_host, is_printable_path,
-    is_top_directory, is_transient, may_be_replicated, may_hold_data,
+    Zone, find_nameable_ancestor, find_own_directory, has_program_name, has_settings_name,
+    has_transient_name, is_home, is_top_directory, is_transient, locate, may_be_log,
+    may_be_replicated,
 };
 use super::scope::{
-    Credentials, UnitPaths, list_generic_processes, list_generic_units, list_owned_directories,
+    FIRST_LOGIN_ID, Identity, Purpose, Tenancy, list_generic_processes, list_stems, list_unit_paths,
 };
-use crate::module::unit_properties::Unit;
-use crate::protect::facts::{Facts, Port, WrittenFile};
-use cluster_config::accounts::Account;
+use crate::protect::facts::{Facts, Inode, WrittenFile};
+use Evidence::*;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-/// The evidence that a directory holds the application's data.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+/// The number of an application's directories in one parent from which they form one place.
+const MIN_SIBLINGS: usize = 5;
+
+/// The relation of a path to the application, strongest first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
 pub enum Evidence {
-    /// A process has written a file during the inspection, or has one open or mapped for writing.
+    #[strum(serialize = "it is on a remote file system, or belongs to another module")]
+    Foreign,
+    #[strum(serialize = "the application writes there")]
     Written,
-    /// A file has changed since the application was started.
+    #[strum(serialize = "files have changed since the start")]
     Changed,
-    /// Like `Written`, but the file looks like a log or a temporary file.
-    Logged,
-    /// It is the working directory of a process that may write to it.
-    WorkingDirectory,
-    /// A unit declares that it may write in the directory.
+    #[strum(serialize = "a unit declares it")]
     Declared,
-    /// A package of the application contains the directory.
+    #[strum(serialize = "the package contains it")]
     Packaged,
-    /// The directory belongs to a user of the application, or that user's group may write to it.
+    #[strum(serialize = "the settings refer to it")]
+    Mentioned,
+    #[strum(serialize = "it is the home of the application's account")]
+    Home,
+    #[strum(serialize = "it is the working directory")]
+    WorkingDirectory,
+    #[strum(serialize = "it belongs to the application's account")]
     Owned,
-}
-
-impl Evidence {
-    pub(super) fn is_write(self) -> bool {
-        matches!(self, Evidence::Written | Evidence::Changed)
-    }
-
-    pub(super) fn describe(self) -> &'static str {
-        match self {
-            Evidence::Written => "the application writes there",
-            Evidence::Changed => "files have changed since the start",
-            Evidence::Logged => "it has logs",
-            Evidence::WorkingDirectory => "it is the working directory",
-            Evidence::Declared => "a unit declares it",
-            Evidence::Packaged => "its package contains it",
-            Evidence::Owned => "its user may write there",
-        }
-    }
-}
-
-/// The findings of a walk through a directory.
-#[derive(Clone, Debug, Default)]
-pub struct Contents {
-    pub owners: BTreeSet<Account>,
-    /// A path whose name contains the node's host name.
-    pub named_after_host: Option<PathBuf>,
+    #[strum(serialize = "the application's account may write there")]
+    Writable,
+    #[strum(serialize = "it is named after the application")]
+    Named,
+    #[strum(serialize = "the users of this server can log in to the application")]
+    Login,
+    #[strum(serialize = "it holds settings")]
+    Settings,
+    #[strum(serialize = "it holds programs")]
+    Program,
+    #[strum(serialize = "it belongs to an account that other services use too")]
+    SharedOwner,
+    #[strum(serialize = "it seems to hold logs or temporary files")]
+    Logged,
+    #[strum(serialize = "the application seems only to read it")]
+    Read,
 }
 
 /// The conclusions from the [`Facts`] that do not depend on the choices of the operator.
-#[derive(Clone, Debug, Default)]
-pub struct Profile {
-    /// The units that the operator has named and those that activate them,
-    /// in the order of their start.
-    pub units: Vec<Unit>,
-    /// Their members.
-    pub members: Vec<Unit>,
-    /// Candidate data directories, each with its evidence. A file is represented by its directory.
+pub struct Profile<'a> {
+    facts: &'a Facts,
+    identity: Identity,
+    /// Every path that is related to the application. A data file is represented by its directory.
     pub evidence: BTreeSet<(PathBuf, Evidence)>,
     /// The directories that root has assigned to the application, through a unit, a package or an
     /// account. Unlike the evidence, the application cannot influence them.
-    pub declared: BTreeSet<PathBuf>,
-    /// The executables of the processes.
-    pub programs: BTreeSet<PathBuf>,
-    pub packages: BTreeSet<String>,
-    pub ports: BTreeSet<Port>,
-    /// True if a process runs in a container.
-    pub is_confined: bool,
-    /// The paths in `/etc` that the units name or the packages contain.
-    pub settings: BTreeSet<PathBuf>,
-    /// The files in `/etc` that the packages contain, and that an upgrade may therefore replace.
-    pub packaged_settings: BTreeSet<PathBuf>,
-    /// The findings in the directories that have been scanned.
-    pub contents: BTreeMap<PathBuf, Contents>,
-    /// The host name of this node.
-    pub hostname: String,
+    declared: BTreeSet<&'a Path>,
+    /// The directories that are treated as a whole.
+    anchors: BTreeSet<PathBuf>,
+    /// The paths that are known not to be directories.
+    files: BTreeSet<&'a Path>,
+    programs: BTreeSet<PathBuf>,
 }
 
-impl Profile {
-    pub fn new(facts: &Facts) -> Profile {
-        let is_listed = |unit: &Unit| facts.listed.iter().any(|name| name == unit.name());
-        let (units, members) = facts.units.iter().cloned().partition(is_listed);
+impl<'a> Profile<'a> {
+    pub fn new(facts: &'a Facts) -> Self {
+        let files = facts.inodes.iter().filter(|entry| !entry.1.is_directory());
         let mut profile = Profile {
-            units,
-            members,
-            packages: facts.packages.keys().cloned().collect(),
-            hostname: facts.hostname.clone(),
-            ..Profile::default()
+            facts,
+            identity: Identity::new(facts),
+            evidence: BTreeSet::new(),
+            declared: BTreeSet::new(),
+            anchors: BTreeSet::new(),
+            files: files.map(|(path, _)| path.as_path()).collect(),
+            programs: BTreeSet::new(),
         };
-        profile.add_processes(facts);
-        profile.add_files(&facts.written_files, Evidence::Written);
-        profile.add_files(&facts.changed_files, Evidence::Changed);
-        profile.add_unit_paths(facts);
-        profile.add_packaged_paths(facts);
-        profile.add_owned_directories(facts);
-        profile.add_contents(facts);
-        profile
-            .declared
-            .retain(|path| may_be_replicated(path) && classify_path(path) != PathClass::System);
-        profile.evidence.retain(|(path, _)| is_printable_path(path));
+        profile.add_files(&facts.written_files, Written);
+        profile.add_files(&facts.changed_files, Changed);
+        profile.add_units();
+        profile.add_packages();
+        profile.add_mentions();
+        profile.add_search_results();
+        profile.add_anchors();
         profile
     }
 
-    pub fn all_units(&self) -> impl Iterator<Item = &Unit> {
-        self.units.iter().chain(&self.members)
+    /// Returns the default for a path that was not examined.
+    pub fn get_inode(&self, path: &Path) -> Inode {
+        self.facts.inodes.get(path).copied().unwrap_or_default()
     }
 
-    fn add_processes(&mut self, facts: &Facts) {
-        for process in &facts.processes {
-            self.is_confined |= process.is_in_container;
-            self.programs.extend(process.program.clone());
+    pub fn may_write_in(&self, path: &Path) -> bool {
+        let inode = self.get_inode(path);
+        inode.is_directory() && self.identity.may_write(inode)
+    }
+
+    pub fn has_programs(&self, path: &Path) -> bool {
+        self.programs.iter().any(|file| file.starts_with(path))
+    }
+
+    pub fn has_packaged_files(&self, path: &Path) -> bool {
+        let mut packaged = self.facts.packages.values().flatten();
+        packaged.any(|file| file.starts_with(path) && self.files.contains(&**file))
+    }
+
+    /// Returns true if root has assigned `path` to the application for its data. A directory with
+    /// programs, or one that others share, declares nothing.
+    pub fn is_declared(&self, path: &Path) -> bool {
+        let mut outer = path.ancestors().filter(|dir| self.declared.contains(*dir));
+        outer.any(|dir| locate(dir).0 == locate(path).0 && !self.has_programs(dir))
+    }
+
+    pub fn can_replicate(&self, path: &Path) -> bool {
+        let mut mounts = self.facts.foreign_mounts.iter();
+        let has_mount = mounts.any(|dir| dir.starts_with(path));
+        may_be_replicated(path) && !self.files.contains(path) && !has_mount
+    }
+
+    /// Returns the place that represents a piece of evidence in the plan.
+    pub fn find_place<'p>(&self, path: &'p Path, kind: Evidence) -> &'p Path {
+        let anchors = path.ancestors().filter(|dir| self.anchors.contains(*dir));
+        match (locate(path), kind) {
+            ((Zone::Runtime | Zone::Temporary, top), _) => top,
+            ((Zone::Programs, top), Program) => top,
+            (_, Foreign | Settings) => path,
+            ((Zone::Settings | Zone::Programs | Zone::System, _), _) | (_, Logged) => {
+                anchors.last().unwrap_or(path)
+            }
+            ((_, top), _) => anchors.last().unwrap_or(top),
         }
-        self.ports.clone_from(&facts.ports);
-        if let Some(ephemeral) = &facts.ephemeral_ports {
-            self.ports.retain(|port| !ephemeral.contains(&port.number));
+    }
+
+    fn add(&mut self, path: &Path, kind: Evidence) {
+        let mount = self.facts.find_foreign_mount(path);
+        let kind = match kind {
+            _ if mount.is_some() => Foreign,
+            Mentioned | Owned | Writable if may_be_log(path) || has_transient_name(path) => Logged,
+            kind => kind,
+        };
+        if kind == Program {
+            self.programs.insert(path.to_owned());
         }
-        let credentials = Credentials::new(facts);
-        for process in list_generic_processes(facts) {
-            if let Some(path) = process.working_directory.clone()
-                && let Some(ownership) = process.working_directory_ownership
-                && credentials.may_write(ownership)
-            {
-                self.evidence.insert((path, Evidence::WorkingDirectory));
+        let path = match self.files.contains(path) && !matches!(kind, Settings | Read) {
+            true => find_own_directory(path),
+            false => path,
+        };
+        let path = find_nameable_ancestor(mount.unwrap_or(path));
+        self.evidence.insert((path.to_owned(), kind));
+    }
+
+    fn add_files(&mut self, files: &'a [WrittenFile], kind: Evidence) {
+        let is_linked = |file: &&WrittenFile| !file.path.to_string_lossy().ends_with(" (deleted)");
+        for file in files.iter().filter(is_linked) {
+            self.files.insert(&file.path);
+            // A missing file has usually replaced another one.
+            let was_renamed = locate(&file.path).0 == Zone::Data;
+            match (file.is_regular || was_renamed) && !is_transient(file) {
+                true => self.add(&file.path, kind),
+                false => self.add(&file.path, Logged),
             }
         }
     }
 
-    fn add_files(&mut self, files: &[WrittenFile], evidence: Evidence) {
-        for file in files.iter().filter(|file| file.is_regular) {
-            if let Some(dir) = file.path.parent().filter(|_| may_hold_data(&file.path)) {
-                let evidence = match is_transient(file) {
-                    true => Evidence::Logged,
-                    false => evidence,
-                };
-                self.evidence.insert((dir.to_owned(), evidence));
+    fn add_units(&mut self) {
+        let facts = self.facts;
+        for (path, purpose) in list_unit_paths(facts) {
+            let Some(path) = facts.resolve(&path) else {
+                continue;
+            };
+            match purpose {
+                Purpose::State => self.add(path, Declared),
+                Purpose::Program => self.add(path, Program),
+                Purpose::Argument if !path.starts_with("/etc") => {}
+                Purpose::Argument | Purpose::Settings => self.add_settings(path),
+            }
+            if matches!(purpose, Purpose::State | Purpose::Argument) {
+                self.declared.insert(path);
+            }
+        }
+        let processes = list_generic_processes(facts);
+        for path in processes.filter_map(|process| process.working_directory.as_ref()) {
+            match locate(path).0 {
+                Zone::System => {}
+                _ if self.may_write_in(path) => self.add(path, WorkingDirectory),
+                Zone::Data if !path.starts_with("/var") => self.add(path, Program),
+                _ => {}
             }
         }
     }
 
-    fn add_unit_paths(&mut self, facts: &Facts) {
-        let paths = UnitPaths::new(facts);
-        let resolve = |path: &PathBuf| facts.named_directories.get(path).cloned();
-        for path in paths.writable.iter().filter_map(resolve) {
-            self.evidence.insert((path.clone(), Evidence::Declared));
-            self.declared.insert(path);
-        }
-        self.declared.extend(paths.used.iter().filter_map(resolve));
-        for path in &paths.settings {
-            self.add_settings(path, facts);
-        }
-    }
-
-    fn add_packaged_paths(&mut self, facts: &Facts) {
-        let named_after_units =
-            Vec::from_iter(list_stems(facts).map(|stem| Path::new("/etc").join(stem)));
-        for path in facts.packages.values().flatten() {
-            if let Some(real) = facts.named_directories.get(path)
-                && (is_top_directory(path) || path.parent() == Some(Path::new("/var/cache")))
-            {
-                if path.starts_with("/var") {
-                    self.evidence.insert((real.clone(), Evidence::Packaged));
-                }
-                self.declared.insert(real.clone());
-            }
-            // A package also lists the directories of others. Its own may hold only
-            // generated files.
-            if path.starts_with("/etc") && facts.named_files.contains(path) {
-                self.add_settings(path, facts);
-                self.packaged_settings.insert(path.clone());
-            } else if named_after_units.contains(path) {
-                self.add_settings(path, facts);
-            }
-        }
-    }
-
-    fn add_settings(&mut self, path: &Path, facts: &Facts) {
-        let is_single_file = ["/etc/default", "/etc/sysconfig", "/etc/systemd/system"]
-            .iter()
-            .any(|dir| path.starts_with(dir));
-        match classify_path(path) {
-            _ if !is_printable_path(path) => {}
-            PathClass::Settings(top) => drop(self.settings.insert(top)),
+    /// Adds settings that root has named, together with the rest of their directory in `/etc`.
+    fn add_settings(&mut self, path: &Path) {
+        match locate(path) {
             // The guard's drop-in exists only while a module does.
-            _ if is_single_file
-                && facts.named_files.contains(path)
-                && !path.to_string_lossy().contains("understudy-") =>
-            {
-                self.settings.insert(path.to_owned());
-            }
+            _ if path.to_string_lossy().contains("understudy-") => {}
+            (Zone::Settings, top) => self.add(top, Settings),
+            (Zone::Data | Zone::Shared, _) => self.add(path, Settings),
+            _ if path.starts_with("/etc/systemd/system") => self.add(path, Settings),
+            // The version of the package stands for its hooks into the system.
             _ => {}
         }
     }
 
-    /// Adds the directories that the application's users own. One counts as declared if its name is
-    /// that of a user, unit or package, and only root can have created it: packages do that in
-    /// their scripts.
-    fn add_owned_directories(&mut self, facts: &Facts) {
-        let ids = Credentials::new(facts).users;
-        let users = ids.iter().filter_map(|id| facts.user_names.get(id));
-        let mut names = BTreeSet::from_iter(list_stems(facts));
-        names.extend(users.chain(facts.packages.keys()).map(String::as_str));
-        for path in list_owned_directories(facts) {
-            let name = path.file_name().and_then(|name| name.to_str());
-            if name.is_some_and(|name| names.contains(name)) && is_top_directory(path) {
-                self.declared.insert(path.to_owned());
-            }
-            self.evidence.insert((path.to_owned(), Evidence::Owned));
-        }
-    }
-
-    fn add_contents(&mut self, facts: &Facts) {
-        for (root, scan) in &facts.scans {
-            let contents = Contents {
-                owners: scan.owners.clone(),
-                named_after_host: find_named_after_host(root, scan, facts.short_hostname()),
+    fn add_packages(&mut self) {
+        let facts = self.facts;
+        for path in facts.packages.values().flatten() {
+            let Some(real) = facts.resolve(path) else {
+                continue;
             };
-            self.contents.insert(root.clone(), contents);
+            let (zone, top) = locate(path);
+            if path.starts_with("/etc/pam.d") && self.identity.is_root {
+                self.add("/home".as_ref(), Login);
+            }
+            if zone == Zone::Settings || path.starts_with("/etc") && self.files.contains(&**real) {
+                self.add_settings(path);
+            }
+            // Several services of one suite may have their directories in a common one.
+            let tenancy = self.identity.find_tenancy(self.get_inode(top));
+            let is_common = tenancy == Some(Tenancy::Shared) && !self.identity.has_name_of(top);
+            let is_own = path.ancestors().nth(is_common.into()) == Some(top);
+            if is_own && matches!(zone, Zone::Data | Zone::Cache | Zone::Settings) {
+                self.declared.insert(real);
+                if path.starts_with("/var") {
+                    self.add(real, Packaged);
+                }
+            }
         }
     }
-}
 
-/// Returns the names of the generic units without their instances and suffixes.
-fn list_stems(facts: &Facts) -> impl Iterator<Item = &str> {
-    list_generic_units(facts).filter_map(|unit| unit.name().split(['@', '.']).next())
-}
-
-/// Returns the directories in which a changed file is evidence of the application's data.
-pub fn list_change_roots(facts: &Facts) -> BTreeSet<PathBuf> {
-    let mut known = Profile::new(facts).declared;
-    for process in list_generic_processes(facts) {
-        known.extend(process.program.clone());
-        known.extend(process.working_directory.clone());
+    fn add_mentions(&mut self) {
+        // The programs in a directory must be known before it.
+        for path in self.facts.mentioned.iter().rev() {
+            let inode = self.get_inode(path);
+            let is_executable = !inode.is_directory() && inode.mode & 0o111 != 0;
+            let kind = match locate(path).0 {
+                // Every script refers to these, which does not make them the application's.
+                Zone::Runtime | Zone::Programs | Zone::System => continue,
+                Zone::Settings => Settings,
+                _ if has_settings_name(path) => Settings,
+                _ if has_program_name(path) || is_executable => Program,
+                _ if path.starts_with("/etc") => Read,
+                // A helper with other privileges may write in it.
+                _ if inode.is_directory() && !self.has_programs(path) => Mentioned,
+                _ if !inode.is_directory() && self.identity.may_write(inode) => Mentioned,
+                _ => Read,
+            };
+            self.add(path, kind);
+        }
     }
-    let programs = list_generic_units(facts).flat_map(Unit::list_programs);
-    let paths = programs.chain(known.iter().map(PathBuf::as_path));
-    paths.filter_map(find_data_directory).collect()
+
+    fn add_search_results(&mut self) {
+        for path in &self.facts.found {
+            let (inode, zone) = (self.get_inode(path), locate(path).0);
+            let is_settings = zone == Zone::Settings || path.starts_with("/etc");
+            let tenancy = self.identity.find_tenancy(inode);
+            match tenancy {
+                None => {}
+                Some(Tenancy::Shared) => self.add(path, SharedOwner),
+                Some(_) if is_home(path) => self.add(path, Home),
+                Some(Tenancy::Sole) => self.add(path, Writable),
+                Some(_) if inode.is_directory() || !is_settings => self.add(path, Owned),
+                Some(_) if zone == Zone::Settings => self.add(path, Settings),
+                Some(_) => self.add(path, Read),
+            }
+            // Packages create such directories in their scripts.
+            let is_conventional = self.identity.has_name_of(path) && is_top_directory(path);
+            if is_conventional && tenancy == Some(Tenancy::Dedicated) {
+                self.declared.insert(path);
+            }
+            match self.identity.resembles(path) {
+                true if is_settings => self.add_settings(path),
+                true if self.may_write_in(path) => self.add(path, Named),
+                _ => {}
+            }
+        }
+    }
+
+    fn add_anchors(&mut self) {
+        let mut anchors = BTreeSet::<&Path>::new();
+        for (path, kind) in &self.evidence {
+            let path = path.as_path();
+            anchors.extend(match (locate(path), kind) {
+                // The home of a person holds more than the application.
+                (_, Home) if self.get_inode(path).user < FIRST_LOGIN_ID => Some(path),
+                (_, Home) if list_stems(self.facts).any(|stem| path.ends_with(stem)) => Some(path),
+                ((Zone::Shared, top), _) if top == path => None,
+                ((Zone::Settings, _), Owned) if !self.has_packaged_files(path) => Some(path),
+                ((Zone::Settings, _), Written) => Some(path),
+                ((Zone::Settings | Zone::System, _), _) => None,
+                ((Zone::Data, top), SharedOwner) if top == path => None,
+                ((Zone::Data, top), Program) if self.may_write_in(top) => Some(top),
+                (_, Declared | Packaged | Mentioned | WorkingDirectory) => Some(path),
+                (_, Owned | Writable | Named) | ((Zone::Data, _), SharedOwner) => Some(path),
+                _ => None,
+            });
+        }
+        let mut counts = BTreeMap::<&Path, usize>::new();
+        for parent in anchors.iter().filter_map(|path| path.parent()) {
+            *counts.entry(parent).or_default() += 1;
+        }
+        counts.retain(|parent, count| *count >= MIN_SIBLINGS && locate(parent).0 == Zone::Data);
+        anchors.extend(counts.into_keys());
+        self.anchors = anchors.into_iter().map(Path::to_owned).collect();
+    }
+
+    /// Returns the paths in which to look for settings and for changed files.
+    pub fn list_roots(&self) -> BTreeSet<PathBuf> {
+        let roots = self.evidence.iter().filter_map(|(path, kind)| {
+            let place = self.find_place(path, *kind);
+            let is_own = match (locate(place).0, kind) {
+                (Zone::Runtime | Zone::System | Zone::Cache, _) => false,
+                (_, Foreign | SharedOwner | Writable | Login | Read) => false,
+                (Zone::Programs | Zone::Shared | Zone::Temporary, _) => {
+                    matches!(kind, Home | Owned | WorkingDirectory | Settings)
+                }
+                (Zone::Data | Zone::Settings, _) => true,
+            };
+            is_own.then(|| place.to_owned())
+        });
+        roots.collect()
+    }
 }

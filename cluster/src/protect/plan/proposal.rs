@@ -1,12 +1,12 @@
 //! Composes the `module.toml` of an application, and explains it.
 
-use super::paths::may_be_replicated;
-use super::profile::{Contents, Profile};
+use super::paths::{find_named_after_host, has_name, may_be_replicated};
+use super::profile::Profile;
 use super::scope::find_matching_template;
-use super::{NO_HOSTNAME, Options, Proposal, Refusal, directories};
+use super::{NO_HOSTNAME, Options, Refusal, places};
 use crate::module::unit_properties::Unit;
-use crate::protect::facts::{Port, Reach};
-use cluster_api::protect::ProposedDirectory;
+use crate::protect::facts::{Facts, Port, Reach};
+use cluster_api::protect::{Answer, PlannedPath, ProtectionPlan, Question};
 use cluster_config::accounts::{Account, AccountKind};
 use cluster_config::templates::{Template, render_template};
 use std::collections::BTreeSet;
@@ -23,69 +23,70 @@ const STOP_TIMEOUT_MARGIN: Duration = Duration::from_secs(10);
 /// The programs whose units only control a container.
 const CONTAINER_ENGINES: &str = "docker docker-compose lxc-start nerdctl podman systemd-nspawn";
 
-pub(super) fn build_proposal(profile: &Profile, options: &Options) -> Result<Proposal, Refusal> {
-    let container = profile
-        .all_units()
-        .find(|unit| profile.is_confined || is_container(unit));
-    if let Some(unit) = container {
+/// Returns the part of the plan that this node can decide, so that its module can be tried on both.
+pub fn propose_module(facts: &Facts, options: &Options) -> Result<ProtectionPlan, Refusal> {
+    let is_confined = facts.processes.iter().any(|found| found.is_in_container);
+    let mut units = facts.units.iter();
+    if let Some(unit) = units.find(|unit| is_confined || is_container(unit)) {
         return Err(Refusal::Container(unit.name().to_owned()));
     }
-    let template = find_matching_template(profile.all_units());
+    let template = find_matching_template(&facts.units);
     let mut module = match template {
         Some(template) => render_from_template(template, options)?,
         None if options.values.is_empty() => build_generic_module(options),
         None => return Err(Refusal::NoTemplate),
     };
-    let mut proposal = Proposal::default();
-    add_replicated_directories(&mut module, profile, options, &mut proposal)?;
-    let contents = Vec::from_iter(
-        proposal
-            .directories
-            .iter()
-            .filter_map(|directory| profile.contents.get(&directory.path)),
-    );
-    add_owners(&mut module, &contents);
-    add_hostname(&mut module, profile, options, &contents, &mut proposal);
+    let mut plan = ProtectionPlan {
+        schema: cluster_api::SCHEMA,
+        changed: true,
+        template: template.map(|template| template.name.to_owned()),
+        ..ProtectionPlan::default()
+    };
+    [plan.task.node, plan.task.peer] = options.nodes.clone();
+    plan.task.module.clone_from(&options.name);
+    plan.task.units.clone_from(&facts.listed);
+    plan.task.skips_test = options.skips_test;
+    add_replicated_directories(&mut module, facts, options, &mut plan)?;
+    add_owners(&mut module, facts);
+    add_hostname(&mut module, facts, options, &mut plan);
     if !options.local_paths.is_empty() {
-        module["local_paths"] = build_list(
-            options
-                .local_paths
-                .iter()
-                .map(|path| path.to_string_lossy()),
-        );
+        let paths = options.local_paths.iter();
+        module["local_paths"] = build_list(paths.map(|path| path.to_string_lossy()));
     }
     let has_template =
         |unit: &Unit| template.is_some_and(|template| template.has_service(unit.name()));
     let uses_service = template.is_none_or(Template::uses_service);
-    let managed = profile
-        .units
-        .iter()
+    let managed = facts
+        .list_named_units()
         .filter(|unit| uses_service || !has_template(unit));
     let names = Vec::from_iter(managed.map(Unit::name));
     if !names.is_empty() {
         module["application"]["units"] = build_list(names);
     }
-    let others = Vec::from_iter(profile.all_units().filter(|unit| !has_template(unit)));
-    remove_check_of_internal_service(&mut module, profile, &others, options)?;
+    let others = Vec::from_iter(facts.units.iter().filter(|unit| !has_template(unit)));
+    remove_check_of_internal_service(&mut module, facts, &others, options)?;
     add_timeouts(&mut module, &others);
-    add_checks(&mut module, profile, &others, options, &mut proposal);
-    add_compared_settings(&mut module, profile, &mut proposal);
-    add_warnings_about_related_units(profile, &mut proposal);
-    proposal.text = format!("# Created by `understudy protect`.\n{module}");
-    Ok(proposal)
+    add_checks(&mut module, facts, &others, options, &mut plan);
+    add_compared_settings(&mut module, facts, &plan);
+    add_warnings_about_related_units(facts, &mut plan);
+    plan.task.text = format!("# Created by `understudy protect`.\n{module}");
+    Ok(plan)
+}
+
+fn list_fixed_ports(facts: &Facts) -> impl Iterator<Item = &Port> {
+    let (ports, ephemeral) = (facts.ports.iter(), &facts.ephemeral_ports);
+    ports.filter(move |port| !ephemeral.iter().any(|range| range.contains(&port.number)))
 }
 
 /// Removes the template's check of the virtual IP if its service only serves the `others`, as the
 /// database of a web application does.
 fn remove_check_of_internal_service(
     module: &mut DocumentMut,
-    profile: &Profile,
+    facts: &Facts,
     others: &[&Unit],
     options: &Options,
 ) -> Result<(), Refusal> {
-    let (foreign, own): (Vec<&Port>, Vec<&Port>) = profile
-        .ports
-        .iter()
+    let (foreign, own): (Vec<&Port>, Vec<&Port>) = list_fixed_ports(facts)
         .partition(|port| others.iter().any(|unit| unit.name() == port.unit));
     let is_internal = |ports: &[&Port]| ports.iter().all(|port| port.reach == Reach::Loopback);
     // With the setting `clients`, the template opens the port itself.
@@ -110,11 +111,7 @@ fn remove_check_of_internal_service(
 
 /// Returns true if the paths of the unit's application are not those of the host.
 fn is_container(unit: &Unit) -> bool {
-    let is_engine = |program: &Path| {
-        CONTAINER_ENGINES
-            .split(' ')
-            .any(|name| program.ends_with(name))
-    };
+    let is_engine = |program: &Path| has_name(program, CONTAINER_ENGINES);
     let has_own_root = ["RootDirectory", "RootImage"]
         .iter()
         .any(|key| !unit.get_property(key).is_empty());
@@ -130,12 +127,9 @@ fn render_from_template(
     }
     let mut values = options.values.clone();
     values.insert("nodes".into(), options.nodes.join(","));
-    values.extend(
-        options
-            .address
-            .clone()
-            .map(|address| ("address".into(), address)),
-    );
+    if let Some(address) = &options.address {
+        values.insert("address".into(), address.clone());
+    }
     let needs_directory = template
         .keys
         .iter()
@@ -184,75 +178,47 @@ fn push_table<const N: usize>(module: &mut DocumentMut, name: &str, keys: [(&str
     }
 }
 
-/// Returns the value of `key` in each of the tables `name`.
-fn list_values<'a>(
-    module: &'a DocumentMut,
-    name: &str,
-    key: &'a str,
-) -> impl Iterator<Item = &'a str> {
-    let tables = module.get(name).and_then(Item::as_array_of_tables);
-    let tables = tables.into_iter().flat_map(ArrayOfTables::iter);
-    tables.filter_map(move |table| table.get(key)?.as_str())
-}
-
 fn add_replicated_directories(
     module: &mut DocumentMut,
-    profile: &Profile,
+    facts: &Facts,
     options: &Options,
-    proposal: &mut Proposal,
+    plan: &mut ProtectionPlan,
 ) -> Result<(), Refusal> {
-    let declare = |path: PathBuf, reason: &str| ProposedDirectory {
-        path,
-        reason: reason.to_owned(),
-        is_declared: true,
-    };
-    let in_template = list_values(module, "replicate", "directory");
-    proposal
-        .directories
-        .extend(in_template.map(|path| declare(path.into(), "the template replicates it")));
-    let count_in_template = proposal.directories.len();
-    for path in BTreeSet::from_iter(&options.directories) {
-        if !may_be_replicated(path) {
-            return Err(Refusal::SystemDirectory(path.clone()));
-        }
-        if !proposal
-            .directories
-            .iter()
-            .any(|directory| path.starts_with(&directory.path))
-        {
-            proposal
-                .directories
-                .push(declare(path.clone(), "you have named it"));
-        }
+    let tables = module.get("replicate").and_then(Item::as_array_of_tables);
+    let read = |table: &Table| table.get("directory")?.as_str().map(PathBuf::from);
+    let fixed = Vec::from_iter(tables.into_iter().flatten().filter_map(read));
+    for path in list_words(module, "DRIFT_FILES").map(PathBuf::from) {
+        let reason = "the template compares it".to_owned();
+        plan.compared.push(PlannedPath { path, reason });
     }
-    directories::add_directories(profile, &options.local_paths, proposal);
-    for ProposedDirectory { path, .. } in &proposal.directories[count_in_template..] {
+    let mut given = options.directories.iter();
+    if let Some(path) = given.find(|path| !may_be_replicated(path)) {
+        return Err(Refusal::SystemDirectory(path.clone()));
+    }
+    places::add_places(&Profile::new(facts), &fixed, options, plan);
+    let paths = plan.task.list_paths();
+    for path in paths.iter().filter(|path| !fixed.contains(path)) {
         let path = path.to_string_lossy();
         let name = path.trim_matches('/').replace('/', "-");
-        push_table(
-            module,
-            "replicate",
-            [("name", value(name)), ("directory", value(&*path))],
-        );
+        let keys = [("name", value(name)), ("directory", value(&*path))];
+        push_table(module, "replicate", keys);
     }
-    match proposal.directories.is_empty() {
-        true => Err(Refusal::NoData),
-        false => Ok(()),
-    }
+    // Such a plan has a problem, but the trial can still compare the nodes.
+    module.entry("replicate").or_insert(value(Array::new()));
+    Ok(())
 }
 
-fn add_owners(module: &mut DocumentMut, contents: &[&Contents]) {
-    let listed = module
-        .get("owners")
-        .and_then(Item::as_array)
-        .into_iter()
-        .flatten();
-    let listed = listed
-        .filter_map(|owner| Account::parse_owner(owner.as_str()?))
-        .flatten();
-    let found = contents
-        .iter()
-        .flat_map(|content| content.owners.iter().cloned());
+fn list_words<'a>(module: &'a DocumentMut, variable: &str) -> std::str::SplitWhitespace<'a> {
+    let variables = module.get("variables");
+    let text = variables.and_then(|all| all.get(variable)?.as_str());
+    text.unwrap_or("").split_whitespace()
+}
+
+fn add_owners(module: &mut DocumentMut, facts: &Facts) {
+    let listed = module.get("owners").and_then(Item::as_array).into_iter();
+    let listed = listed.flatten().filter_map(|owner| owner.as_str());
+    let listed = listed.filter_map(Account::parse_owner).flatten();
+    let found = facts.scans.values().flat_map(|scan| scan.owners.clone());
     let accounts = BTreeSet::from_iter(listed.chain(found));
     let has = |kind, name: &str| {
         Account::new(kind, name).is_some_and(|account| accounts.contains(&account))
@@ -271,24 +237,30 @@ fn add_owners(module: &mut DocumentMut, contents: &[&Contents]) {
 
 fn add_hostname(
     module: &mut DocumentMut,
-    profile: &Profile,
+    facts: &Facts,
     options: &Options,
-    contents: &[&Contents],
-    proposal: &mut Proposal,
+    plan: &mut ProtectionPlan,
 ) {
-    let evidence = contents
-        .iter()
-        .find_map(|content| content.named_after_host.as_ref());
-    let (name, reason) = match (options.hostname.as_deref(), evidence) {
+    let (name, reason) = match (options.hostname.as_deref(), find_named_after_host(facts)) {
         (Some(NO_HOSTNAME), _) | (None, None) => return,
         (Some(name), _) => (name, String::new()),
-        (None, Some(path)) => (
-            &*profile.hostname,
+        (None, Some((path, true))) => (
+            &*facts.hostname,
             format!(", because {} is named after it", path.display()),
         ),
+        (None, Some((path, false))) => {
+            let text = format!(
+                "{} is named after this server. If the application finds its data by the host \
+                 name, it needs that name on both nodes.",
+                path.display()
+            );
+            let names = [&*facts.hostname, NO_HOSTNAME];
+            let answers = names.map(|name| Answer::Hostname(name.into())).into();
+            return plan.questions.push(Question { text, answers });
+        }
     };
     module["hostname"] = value(name);
-    proposal.notes.push(format!(
+    plan.notes.push(format!(
         "The application has the host name {name} on both nodes{reason}. \
          Run its administration tools with `understudy exec`."
     ));
@@ -296,28 +268,18 @@ fn add_hostname(
 
 /// Extends the timeouts by those of `units`.
 fn add_timeouts(module: &mut DocumentMut, units: &[&Unit]) {
-    let services = || {
-        units
-            .iter()
-            .filter(|unit| unit.name().ends_with(".service"))
-    };
-    if services().next().is_none() {
+    let (mut start, mut stop) = (Duration::ZERO, STOP_TIMEOUT_MARGIN);
+    let is_service = |unit: &&Unit| unit.name().ends_with(".service");
+    if !units.iter().any(is_service) {
         return;
     }
-    let start = services().filter_map(|unit| unit.parse_duration_property("TimeoutStartUSec"));
-    let stop = services().map(|unit| {
-        let timeout = unit.parse_duration_property("TimeoutStopUSec");
-        timeout.map_or(MAX_STOP_TIMEOUT, |timeout| timeout.min(MAX_STOP_TIMEOUT))
-    });
-    for (key, added) in [
-        (
-            "start_timeout",
-            start
-                .fold(Duration::ZERO, Duration::saturating_add)
-                .max(MIN_START_TIMEOUT),
-        ),
-        ("stop_timeout", stop.sum::<Duration>() + STOP_TIMEOUT_MARGIN),
-    ] {
+    for unit in units.iter().copied().filter(is_service) {
+        let read = |key, infinite| unit.parse_duration_property(key).unwrap_or(infinite);
+        start = start.saturating_add(read("TimeoutStartUSec", Duration::ZERO));
+        stop += read("TimeoutStopUSec", MAX_STOP_TIMEOUT).min(MAX_STOP_TIMEOUT);
+    }
+    let start = start.max(MIN_START_TIMEOUT);
+    for (key, added) in [("start_timeout", start), ("stop_timeout", stop)] {
         let item = &mut module["application"][key];
         let current = item
             .as_str()
@@ -333,14 +295,14 @@ fn add_timeouts(module: &mut DocumentMut, units: &[&Unit]) {
 /// Checks the lowest port of each service. The start of the module also waits for these ports.
 fn add_checks(
     module: &mut DocumentMut,
-    profile: &Profile,
+    facts: &Facts,
     units: &[&Unit],
     options: &Options,
-    proposal: &mut Proposal,
+    plan: &mut ProtectionPlan,
 ) {
     for unit in units {
         let name = unit.name();
-        let ports = || profile.ports.iter().filter(|port| port.unit == name);
+        let ports = || list_fixed_ports(facts).filter(|port| port.unit == name);
         if let Some(Port { number, .. }) = ports().find(|port| port.is_on_loopback) {
             let address = format!("127.0.0.1:{number}");
             let keys = [
@@ -349,7 +311,7 @@ fn add_checks(
                 ("address", value(address)),
             ];
             push_table(module, "check", keys);
-            proposal.notes.push(format!(
+            plan.notes.push(format!(
                 "{name} is restarted if port {number} stops responding."
             ));
         } else if unit.is_in_use() && !matches!(unit.get_property("Restart"), "" | "no") {
@@ -381,7 +343,7 @@ fn add_checks(
                 ];
                 push_table(module, "check", keys);
             }
-            Reach::Specific | Reach::Loopback => proposal.warnings.push(format!(
+            Reach::Specific | Reach::Loopback => plan.warnings.push(format!(
                 "{name} does not listen on all addresses. If clients need port {number}, \
                  make sure that it is also opened on the virtual IP."
             )),
@@ -390,64 +352,37 @@ fn add_checks(
 }
 
 /// Makes the audit compare the settings and the packages.
-fn add_compared_settings(module: &mut DocumentMut, profile: &Profile, proposal: &mut Proposal) {
-    let is_replicated = |path: &Path| {
-        proposal
-            .directories
-            .iter()
-            .any(|directory| path.starts_with(&directory.path))
-    };
-    let files = profile.settings.iter().filter(|path| !is_replicated(path));
-    let files = files.filter_map(|path| path.to_str());
+fn add_compared_settings(module: &mut DocumentMut, facts: &Facts, plan: &ProtectionPlan) {
+    // The script splits the list at spaces, and expands patterns.
+    let escape = |path: &Path| path.to_string_lossy().replace([' ', '*', '[', '\\'], "?");
+    let files = BTreeSet::from_iter(plan.compared.iter().map(|entry| escape(&entry.path)));
+    let mut packages = BTreeSet::from_iter(facts.packages.keys().cloned());
+    packages.extend(list_words(module, "DRIFT_PACKAGES").map(str::to_owned));
     let variables = module.entry("variables").or_insert(Table::new().into());
-    let mut extend = |key: &str, added: Vec<&str>| {
-        let current = variables
-            .get(key)
-            .and_then(Item::as_str)
-            .unwrap_or_default()
-            .to_owned();
-        // The script splits the list at spaces, and expands patterns.
-        let added = added
-            .into_iter()
-            .filter(|word| !word.contains([' ', '*', '?', '[']));
-        let words = Vec::from_iter(BTreeSet::from_iter(current.split_whitespace().chain(added)));
+    for (key, words) in [("DRIFT_PACKAGES", packages), ("DRIFT_FILES", files)] {
         if !words.is_empty() {
-            variables[key] = value(words.join(" "));
+            variables[key] = value(Vec::from_iter(words).join(" "));
         }
-        words.join(", ")
-    };
-    extend(
-        "DRIFT_PACKAGES",
-        profile.packages.iter().map(String::as_str).collect(),
-    );
-    let compared = extend("DRIFT_FILES", files.collect());
-    if !compared.is_empty() {
-        proposal.notes.push(format!(
-            "The status warns if the nodes differ in {compared}."
-        ));
     }
 }
 
-fn add_warnings_about_related_units(profile: &Profile, proposal: &mut Proposal) {
+fn add_warnings_about_related_units(facts: &Facts, plan: &mut ProtectionPlan) {
     let list_outside = |properties: &[&str]| {
-        let related = profile
-            .all_units()
-            .flat_map(|unit| unit.list_related_units(properties));
-        let outside = related.filter(|name| profile.all_units().all(|unit| unit.name() != name));
+        let units = facts.units.iter();
+        let related = units.flat_map(|unit| unit.list_related_units(properties));
+        let outside = related.filter(|name| facts.units.iter().all(|unit| unit.name() != name));
         Vec::from_iter(BTreeSet::from_iter(outside)).join(", ")
     };
-    let (needed, dependent) = (
-        list_outside(&["Requires", "BindsTo", "Wants"]),
-        list_outside(&["RequiredBy", "BoundBy"]),
-    );
+    let needed = list_outside(&["Requires", "BindsTo", "Wants"]);
+    let dependent = list_outside(&["RequiredBy", "BoundBy"]);
     if !needed.is_empty() {
-        proposal.warnings.push(format!(
+        plan.warnings.push(format!(
             "It depends on {needed}. Each node runs its own instance, \
              unless you add the unit to the command, as you must if it stores data."
         ));
     }
     if !dependent.is_empty() {
-        proposal.warnings.push(format!(
+        plan.warnings.push(format!(
             "systemd stops {dependent} together with the application, and nothing starts it again \
              unless you add it to the command."
         ));

@@ -1,49 +1,36 @@
 //! Selects the units, accounts and places that can tell something about an application. The
 //! inspection cannot search everywhere, so it asks here where to look next.
 
-use super::paths::{PathClass, classify_path, find_data_directory};
-use crate::module::unit_properties::Unit;
-use crate::protect::facts::{Facts, Ownership, Process};
+use super::paths::{Zone, contains_word, is_home, locate};
+use crate::module::unit_properties::{Unit, matches_any_pattern};
+use crate::protect::facts::{Facts, Inode, Process};
 use cluster_config::ModuleKind;
 use cluster_config::templates::{Template, all_templates};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::iter::{repeat, zip};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The IDs of system accounts that one service has to itself. They exclude root,
-/// `daemon` and `nobody`.
-const SERVICE_IDS: std::ops::Range<u32> = 2..1000;
-/// The directories below which an application's own directories are searched.
-const SEARCH_ROOTS: [&str; 7] = [
-    "/etc",
-    "/opt",
-    "/srv",
-    "/var/lib",
-    "/var/opt",
-    "/var/spool",
-    "/var/www",
-];
-/// The depth of that search.
-const SEARCH_DEPTH: usize = 3;
+/// The accounts that are meant for more than one service.
+const GENERAL_ACCOUNTS: &str = "apache backup bin daemon games http lp mail nobody www-data wwwrun";
+/// The lowest ID of a person's account.
+pub const FIRST_LOGIN_ID: u32 = 1000;
+/// The IDs of the groups that are created for one service or person.
+const PRIVATE_GROUPS: std::ops::Range<u32> = 101..65534;
 /// The maximum number of paths for which the package manager is asked.
 const MAX_PACKAGE_QUERIES: usize = 24;
 
 /// Returns the template of the first unit that has one. Only a mirror can take over an application.
-pub fn find_matching_template<'a>(
-    units: impl IntoIterator<Item = &'a Unit>,
-) -> Option<&'static Template> {
-    let mirrors = || {
-        all_templates()
-            .iter()
-            .filter(|template| template.kind == ModuleKind::Mirror)
-    };
-    units
-        .into_iter()
-        .find_map(|unit| mirrors().find(|template| template.has_service(unit.name())))
+pub fn find_matching_template(units: &[Unit]) -> Option<&'static Template> {
+    let is_mirror = |template: &&Template| template.kind == ModuleKind::Mirror;
+    units.iter().find_map(|unit| {
+        let mut mirrors = all_templates().iter().filter(is_mirror);
+        mirrors.find(|template| template.has_service(unit.name()))
+    })
 }
 
 /// Returns the units without a template. A template knows the directories of its application, so
-/// only actual writes add to them.
+/// only the operator can add to them.
 pub fn list_generic_units(facts: &Facts) -> impl Iterator<Item = &Unit> {
     let template = find_matching_template(&facts.units);
     let units = facts.units.iter();
@@ -64,100 +51,131 @@ pub fn find_start_time(facts: &Facts) -> Option<Duration> {
         .min()
 }
 
-/// The paths that the generic units name.
+/// The purpose for which a unit names a path.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Purpose {
+    State,
+    /// An argument, or the working directory.
+    Argument,
+    Settings,
+    Program,
+}
+
+/// Returns the paths that the generic units name, and the programs of their processes.
+pub fn list_unit_paths(facts: &Facts) -> Vec<(PathBuf, Purpose)> {
+    use Purpose::*;
+    let programs = list_generic_processes(facts).filter_map(|process| process.program.clone());
+    let mut paths = Vec::from_iter(programs.zip(repeat(Program)));
+    for unit in list_generic_units(facts) {
+        for (key, purpose) in [
+            ("ReadWritePaths", State),
+            ("WorkingDirectory", Argument),
+            ("FragmentPath", Settings),
+            ("DropInPaths", Settings),
+            ("EnvironmentFiles", Settings),
+        ] {
+            paths.extend(zip(unit.parse_path_property(key), repeat(purpose)));
+        }
+        paths.extend(zip(unit.state_directories(), repeat(State)));
+        paths.extend(unit.list_programs().map(|path| (path.into(), Program)));
+        let words = unit.get_property("ExecStart").split([' ', '=']);
+        paths.extend(words.map(|word| (word.into(), Argument)));
+        let names = unit.list_names("ConfigurationDirectory");
+        paths.extend(names.map(|name| (Path::new("/etc").join(name), Settings)));
+    }
+    paths.retain(|(path, _)| path.is_absolute());
+    paths
+}
+
+/// Returns the names of the generic units without their instances and suffixes.
+pub fn list_stems(facts: &Facts) -> impl Iterator<Item = &str> {
+    list_generic_units(facts).filter_map(|unit| unit.name().split(['@', '.']).next())
+}
+
+/// The extent to which the files of an account are those of the application.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Tenancy {
+    /// The account exists for the generic units.
+    Dedicated,
+    /// No other service is using it, but it may have other purposes.
+    Sole,
+    /// Other services are using it.
+    Shared,
+}
+
+/// The accounts and names by which the files of an application are recognised.
 #[derive(Default)]
-pub struct UnitPaths {
-    pub writable: Vec<PathBuf>,
-    /// The working directories and the arguments.
-    pub used: Vec<PathBuf>,
-    /// The paths that may hold settings.
-    pub settings: Vec<PathBuf>,
+pub struct Identity {
+    /// True if a process of a generic unit runs as root.
+    pub is_root: bool,
+    users: BTreeMap<u32, Tenancy>,
+    groups: BTreeMap<u32, Tenancy>,
+    /// The names of the generic units, and of their packages and dedicated accounts.
+    names: BTreeSet<String>,
 }
 
-impl UnitPaths {
-    pub fn new(facts: &Facts) -> UnitPaths {
-        let mut paths = UnitPaths::default();
-        let UnitPaths {
-            writable,
-            used,
-            settings,
-        } = &mut paths;
-        for unit in list_generic_units(facts) {
-            writable.extend(unit.state_directories());
-            writable.extend(unit.parse_path_property("ReadWritePaths"));
-            let words = unit.get_property("ExecStart").split([' ', '=']);
-            let arguments = words.map(PathBuf::from).filter(|path| path.is_absolute());
-            used.extend(unit.parse_path_property("WorkingDirectory"));
-            used.extend(arguments.clone());
-            settings.extend(arguments);
-            for key in ["FragmentPath", "DropInPaths", "EnvironmentFiles"] {
-                settings.extend(unit.parse_path_property(key));
-            }
-            let names = unit.list_names("ConfigurationDirectory");
-            settings.extend(names.map(|name| Path::new("/etc").join(name)));
-        }
-        paths
-    }
-}
-
-/// The IDs with which an application runs, except those that unrelated services share.
-pub struct Credentials {
-    pub users: BTreeSet<u32>,
-    groups: BTreeSet<u32>,
-}
-
-impl Credentials {
-    pub fn new(facts: &Facts) -> Credentials {
-        let list_ids = |select: fn(&Process) -> Option<u32>| {
-            let ids = list_generic_processes(facts).filter_map(select);
-            ids.filter(|id| SERVICE_IDS.contains(id))
+impl Identity {
+    pub fn new(facts: &Facts) -> Identity {
+        let runs_as = |id| list_generic_processes(facts).any(|process| process.user == Some(id));
+        let mut identity = Identity {
+            is_root: runs_as(0),
+            names: list_stems(facts).map(str::to_owned).collect(),
+            ..Identity::default()
         };
-        let named = list_generic_units(facts)
-            .map(|unit| unit.get_property("User"))
-            .filter(|name| !matches!(*name, "nobody" | "daemon"))
-            .filter_map(|name| facts.user_ids.get(name).copied())
-            .filter(|id| facts.user_names.contains_key(id));
-        Credentials {
-            users: list_ids(|process| process.user).chain(named).collect(),
-            groups: list_ids(|process| process.group).collect(),
+        identity.names.extend(facts.packages.keys().cloned());
+        for (&id, user) in &facts.users {
+            let mut named = list_generic_units(facts).map(|unit| unit.get_property("User"));
+            let is_own = named.any(|name| name == user.name || name == id.to_string())
+                || id < FIRST_LOGIN_ID && runs_as(id);
+            let tenancy = if !user.other_units.is_empty() {
+                Tenancy::Shared
+            } else if is_own && !matches_any_pattern(&user.name, GENERAL_ACCOUNTS) {
+                identity.names.insert(user.name.clone());
+                Tenancy::Dedicated
+            } else {
+                Tenancy::Sole
+            };
+            identity.users.insert(id, tenancy);
         }
+        for process in &facts.processes {
+            if let Some((user, group)) = process.user.zip(process.group)
+                && let Some(&tenancy) = identity.users.get(&user)
+                && (group == user || PRIVATE_GROUPS.contains(&group))
+            {
+                identity.groups.insert(group, tenancy);
+            }
+        }
+        identity
     }
 
-    /// Returns true if the directory was made writable for these users or groups in particular.
-    pub fn may_write(&self, Ownership { user, group, mode }: Ownership) -> bool {
-        self.users.contains(&user) || self.groups.contains(&group) && mode & 0o020 != 0
+    /// Returns `None` unless the file was made writable for one of the accounts in particular.
+    pub fn find_tenancy(&self, inode: Inode) -> Option<Tenancy> {
+        let is_writable = inode.mode & 0o020 != 0;
+        let group = self.groups.get(&inode.group).filter(|_| is_writable);
+        self.users.get(&inode.user).or(group).copied()
     }
 
-    /// Returns the places in which such directories are searched.
-    pub fn list_search_roots(&self) -> impl Iterator<Item = &Path> {
-        let roots = SEARCH_ROOTS.into_iter().map(Path::new);
-        roots.filter(|_| !self.users.is_empty())
+    /// Returns true unless the mode rules it out. Supplementary groups are not known.
+    pub fn may_write(&self, inode: Inode) -> bool {
+        let mask = if inode.group == 0 { 0o002 } else { 0o022 };
+        self.is_root || self.users.contains_key(&inode.user) || inode.mode & mask != 0
     }
 
-    /// Returns true if that search continues below `path`. It needs only the outermost ones.
-    pub fn should_enter(&self, path: &Path, ownership: Ownership, depth: usize) -> bool {
-        may_be_owned(path)
-            && !self.may_write(ownership)
-            && ownership.user == 0
-            && depth < SEARCH_DEPTH
+    pub fn has_name_of(&self, path: &Path) -> bool {
+        self.names.iter().any(|name| path.ends_with(name))
     }
-}
 
-fn may_be_owned(path: &Path) -> bool {
-    matches!(
-        classify_path(path),
-        PathClass::Data(_) | PathClass::Settings(_)
-    )
-}
-
-/// Returns the directories that were made writable for the application's users.
-pub fn list_owned_directories(facts: &Facts) -> impl Iterator<Item = &Path> {
-    let credentials = Credentials::new(facts);
-    facts
-        .searched_directories
-        .iter()
-        .filter(move |(path, ownership)| credentials.may_write(**ownership) && may_be_owned(path))
-        .map(|(path, _)| path.as_path())
+    /// Returns true for a path such as `/etc/NAME.conf`, `~/.NAME` or `/srv/NAME-data`.
+    pub fn resembles(&self, path: &Path) -> bool {
+        let stem = path.file_stem().unwrap_or_default().to_string_lossy();
+        let is_alike = |name: &&String| contains_word(&stem, name);
+        let mut names = self.names.iter().filter(is_alike);
+        names.any(|name| match locate(path) {
+            (Zone::Data, top) => top == path,
+            (Zone::System | Zone::Programs | Zone::Runtime, _) => false,
+            (_, top) => top == path && stem == *name && !is_home(path),
+        })
+    }
 }
 
 /// Returns the paths whose packages belong to the application: the files of its units, and the
@@ -167,7 +185,12 @@ pub fn list_package_queries(facts: &Facts) -> Vec<PathBuf> {
         .flat_map(|unit| ["FragmentPath", "SourcePath"].map(|key| unit.parse_path_property(key)))
         .flatten()
         .filter(|path| !path.starts_with("/run"));
-    let owned = list_owned_directories(facts).filter_map(find_data_directory);
+    let identity = Identity::new(facts);
+    let owned = facts.inodes.iter().filter_map(|(path, inode)| {
+        let (zone, top) = locate(path);
+        let is_owned = identity.find_tenancy(*inode) == Some(Tenancy::Dedicated);
+        (is_owned && inode.is_directory() && zone == Zone::Data).then(|| top.to_owned())
+    });
     let mut paths = Vec::from_iter(BTreeSet::from_iter(files));
     paths.extend(BTreeSet::from_iter(owned));
     paths.truncate(MAX_PACKAGE_QUERIES);

@@ -1,12 +1,12 @@
 //! Tests the modules that `understudy protect` proposes for typical applications.
 
-use super::profile::{Contents, Evidence, list_change_roots};
 use super::*;
 use crate::module::unit_properties::{Unit, is_system_unit};
-use crate::protect::facts::{Port, Reach};
+use crate::protect::facts::{DirectoryScan, Inode, Port, Process, Reach, WrittenFile};
+use cluster_api::protect::{Answer, ProposedDirectory};
 use cluster_config::accounts::Account;
 use cluster_config::{CheckKind, FailurePolicy, Launch, Module};
-use serde_json::json;
+use proptest::prelude::*;
 use std::time::Duration;
 
 /// `properties` are separated by `|`, and override the defaults.
@@ -22,16 +22,67 @@ fn make_unit(name: &str, properties: &str) -> Unit {
     Unit::parse(&format!("Id={name}\n{}", Vec::from_iter(lines).join("\n")))
 }
 
-/// Returns the profile of a service that writes in the `written` directories.
-fn make_profile(properties: &str, written: &[&str]) -> Profile {
-    Profile {
+const SHOP_ID: u32 = 777;
+
+/// Returns the facts of a service with its own account that writes in the `written` directories.
+fn make_facts(properties: &str, written: &[&str]) -> Facts {
+    let mut facts = Facts {
+        listed: vec!["shop.service".into()],
         units: vec![make_unit("shop.service", properties)],
-        evidence: written
-            .iter()
-            .map(|path| (path.into(), Evidence::Written))
-            .collect(),
+        processes: vec![Process {
+            unit: "shop.service".into(),
+            user: Some(SHOP_ID),
+            ..Process::default()
+        }],
         hostname: "alpha".into(),
-        ..Profile::default()
+        ..Facts::default()
+    };
+    facts.users.entry(SHOP_ID).or_default().name = "shop".into();
+    for path in written {
+        add_write(&mut facts, path);
+    }
+    facts
+}
+
+fn add_write(facts: &mut Facts, directory: &str) {
+    facts.written_files.push(WrittenFile {
+        path: Path::new(directory).join("file"),
+        is_regular: true,
+        ..WrittenFile::default()
+    });
+}
+
+fn add_inode(facts: &mut Facts, path: &str, user: u32, mode: u32) {
+    facts.inodes.insert(
+        path.into(),
+        Inode {
+            user,
+            mode,
+            ..Inode::default()
+        },
+    );
+}
+
+fn add_owned(facts: &mut Facts, directory: &str) {
+    add_inode(facts, directory, SHOP_ID, libc::S_IFDIR);
+    facts.found.insert(directory.into());
+}
+
+fn add_packaged(facts: &mut Facts, path: &str, mode: u32) {
+    add_inode(facts, path, 0, mode);
+    facts
+        .packages
+        .entry("shop".into())
+        .or_default()
+        .push(path.into());
+}
+
+fn choose(options: &mut Options, answer: &Answer) {
+    match answer.clone() {
+        Answer::Directory(path) => options.directories.push(path),
+        Answer::Local(path) => options.local_paths.push(path),
+        Answer::Hostname(name) => options.hostname = Some(name),
+        Answer::Replace(_) => options.replaces_peer = true,
     }
 }
 
@@ -44,7 +95,7 @@ fn make_options() -> Options {
 }
 
 /// Validates the proposal like `config check`.
-fn load(proposal: &Proposal) -> Module {
+fn load(proposal: &ProtectionPlan) -> Module {
     let dir = tempfile::tempdir().unwrap();
     let node =
         |number| format!("[[node]]\nname = 'node{number}'\naddresses = ['10.0.0.{number}']\n");
@@ -54,14 +105,14 @@ fn load(proposal: &Proposal) -> Module {
         node(2)
     );
     std::fs::write(dir.path().join("cluster.toml"), cluster).unwrap();
-    cluster_config::load::load_module_from_text(dir.path(), "shop", &proposal.text)
-        .unwrap_or_else(|problems| panic!("{problems:?}\n{}", proposal.text))
+    cluster_config::load::load_module_from_text(dir.path(), "shop", &proposal.task.text)
+        .unwrap_or_else(|problems| panic!("{problems:?}\n{}", proposal.task.text))
 }
 
 /// Returns the replicated directories. Those that need confirmation end with `?`.
-fn list_directories(profile: &Profile, options: &Options) -> String {
-    let proposal = build_proposal(profile, options).unwrap();
-    let paths = Vec::from_iter(proposal.directories.iter().map(|one| one.path.clone()));
+fn list_directories(facts: &Facts, options: &Options) -> String {
+    let proposal = propose_module(facts, options).unwrap();
+    let paths = Vec::from_iter(proposal.task.directories.iter().map(|one| one.path.clone()));
     assert_eq!(load(&proposal).application_directories(), paths);
     let format = |one: &ProposedDirectory| {
         format!(
@@ -70,7 +121,7 @@ fn list_directories(profile: &Profile, options: &Options) -> String {
             if one.is_declared { "" } else { "?" }
         )
     };
-    Vec::from_iter(proposal.directories.iter().map(format)).join(" ")
+    Vec::from_iter(proposal.task.directories.iter().map(format)).join(" ")
 }
 
 fn make_port(unit: &str, number: u16, reach: Reach) -> Port {
@@ -84,30 +135,36 @@ fn make_port(unit: &str, number: u16, reach: Reach) -> Port {
 
 #[test]
 fn generic_module_is_short_and_has_no_command_line() {
-    let mut profile = make_profile("", &["/var/lib/shop/db", "/var/log/shop"]);
-    profile.settings = ["/etc/shop".into(), "/etc/default/shop".into()].into();
-    profile.packages = ["shop".into()].into();
-    profile.ports = [(8005, Reach::Loopback), (8080, Reach::All)]
-        .map(|(number, reach)| make_port("shop.service", number, reach))
-        .into();
-    let contents = Contents {
+    let mut facts = make_facts("", &["/var/lib/shop/db", "/var/log/shop"]);
+    add_owned(&mut facts, "/var/lib/shop");
+    add_packaged(&mut facts, "/etc/shop/shop.conf", libc::S_IFREG);
+    add_packaged(&mut facts, "/etc/default/shop", libc::S_IFREG);
+    facts.ephemeral_ports = Some(1000..=2000);
+    facts.ports = [
+        (1500, Reach::All),
+        (8005, Reach::Loopback),
+        (8080, Reach::All),
+    ]
+    .map(|(number, reach)| make_port("shop.service", number, reach))
+    .into();
+    let contents = DirectoryScan {
         owners: ["shop:shop", ":mail"]
             .into_iter()
             .filter_map(Account::parse_owner)
             .flatten()
             .collect(),
-        named_after_host: Some("/var/lib/shop/db@alpha".into()),
+        hostname_matches: vec![("/var/lib/shop/db@alpha".into(), true)],
     };
-    profile.contents.insert("/var/lib/shop".into(), contents);
-    let proposal = build_proposal(&profile, &make_options()).unwrap();
+    facts.scans.insert("/var/lib/shop".into(), contents);
+    let proposal = propose_module(&facts, &make_options()).unwrap();
     load(&proposal);
-    insta::assert_snapshot!(proposal.text);
+    insta::assert_snapshot!(proposal.task.text);
     let options = Options {
         hostname: Some(NO_HOSTNAME.into()),
         ..make_options()
     };
     assert_eq!(
-        load(&build_proposal(&profile, &options).unwrap()).hostname,
+        load(&propose_module(&facts, &options).unwrap()).hostname,
         None
     );
 }
@@ -121,56 +178,70 @@ fn only_declared_directories_need_no_confirmation_and_system_paths_are_never_pro
         "/etc/ssh",
         "/etc/ssl/private",
         "/etc/sudoers.d",
-        "/etc/profile.d",
+        "/etc/facts.d",
         "/etc/understudy",
         "/root/.ssh",
-        "/home/alice/.ssh",
-        "/home/bob",
-        "/srv",
         "/var/lib",
         "/var/lib/dpkg",
         "/var/lib/systemd",
-        "/var/mail",
         "/var/spool/cron/crontabs",
         "/usr/bin",
         "/tmp",
     ];
-    let mut profile = make_profile("", &system);
-    assert_eq!(
-        build_proposal(&profile, &make_options()).unwrap_err(),
-        Refusal::NoData
+    let mut facts = make_facts("ReadWritePaths=/var/lib/shop/a", &system);
+    let plan = build_plan(&facts, &Default::default(), &make_options()).unwrap();
+    assert!(
+        plan.task.directories.is_empty() && plan.problems.len() == 1,
+        "{plan:?}"
     );
+    assert_eq!(plan.questions.len(), system.len());
+    assert!(
+        plan.questions
+            .iter()
+            .all(|question| matches!(question.answers[..], [Answer::Local(_)]))
+    );
+    load(&plan);
     for path in [
         "/srv/other/x",
         "/var/lib/shop/a/b",
         "/etc/shop/dynamic/x",
         "/etc/shop/dynamic",
     ] {
-        profile.evidence.insert((path.into(), Evidence::Written));
+        add_write(&mut facts, path);
     }
-    profile.declared = ["/var/lib/shop/a".into(), "/etc/shop".into()].into();
+    add_owned(&mut facts, "/var/lib/shop/a");
+    add_packaged(&mut facts, "/etc/shop", libc::S_IFDIR);
     assert_eq!(
-        list_directories(&profile, &make_options()),
+        list_directories(&facts, &make_options()),
         "/etc/shop/dynamic /srv/other? /var/lib/shop/a"
     );
 }
 
 #[test]
 fn operator_names_shared_and_local_directories() {
-    let profile = make_profile(
+    let facts = make_facts(
         "",
         &["/srv/a/data/x", "/srv/a/index", "/srv/b", "/var/mail"],
     );
     let mut options = make_options();
     options.directories = vec!["/var/mail".into(), "/srv/a/data".into()];
     options.local_paths = vec!["/srv/b".into()];
-    assert_eq!(
-        list_directories(&profile, &options),
-        "/srv/a/data /var/mail /srv/a/index?"
+    assert_eq!(list_directories(&facts, &options), "/var/mail /srv/a?");
+    options
+        .directories
+        .extend(["/srv/a/index", "/var/lib/krb5kdc", "/etc/vault.d"].map(PathBuf::from));
+    assert!(
+        propose_module(&facts, &options)
+            .unwrap()
+            .questions
+            .is_empty()
     );
     for path in [
         "/etc",
         "/etc/ssh",
+        "/tmp/shop",
+        "/var/lib/understudy",
+        "/usr/lib/systemd/system",
         "/var",
         "/var/lib",
         "/var/log",
@@ -180,63 +251,63 @@ fn operator_names_shared_and_local_directories() {
     ] {
         options.directories = vec![path.into()];
         assert_eq!(
-            build_proposal(&profile, &options).unwrap_err(),
+            propose_module(&facts, &options).unwrap_err(),
             Refusal::SystemDirectory(path.into())
         );
     }
 }
 
 #[test]
-fn programs_are_replicated_only_if_the_data_is_among_them() {
-    let mut profile = make_profile("", &["/var/lib/shop"]);
-    profile.programs = ["/opt/app/bin/server".into()].into();
-    let mut add = |path: &str, evidence| {
-        profile.evidence.insert((path.into(), evidence));
-        list_directories(&profile, &make_options())
-    };
-    assert_eq!(add("/opt/app", Evidence::Owned), "/var/lib/shop?");
-    assert_eq!(
-        add("/opt/app/data/db", Evidence::Written),
-        "/opt/app/data? /var/lib/shop?"
-    );
-    assert_eq!(
-        add("/opt/app/conf", Evidence::Changed),
-        "/opt/app? /var/lib/shop?"
-    );
+fn programs_are_in_question_only_if_the_application_may_write_among_them() {
+    let mut facts = make_facts("WorkingDirectory=/opt/app", &["/opt/app/data/db"]);
+    facts.processes[0].program = Some("/opt/app/bin/server".into());
+    add_inode(&mut facts, "/opt/app/bin/server", 0, libc::S_IFREG);
+    add_inode(&mut facts, "/opt/app", 0, libc::S_IFDIR);
+    add_owned(&mut facts, "/opt/app/data");
+    let mut options = make_options();
+    assert_eq!(list_directories(&facts, &options), "/opt/app/data?");
+    add_owned(&mut facts, "/opt/app");
+    assert_eq!(list_directories(&facts, &options), "/opt/app?");
+    options.directories.push("/opt/app/data".into());
+    assert_eq!(list_directories(&facts, &options), "/opt/app/data");
 }
 
 #[test]
 fn cache_is_replicated_only_as_a_declared_working_directory() {
-    let mut profile = make_profile("", &["/var/cache/a", "/var/lib/shop"]);
-    profile.declared = ["/var/cache/a".into(), "/var/cache/b".into()].into();
+    let mut facts = make_facts("", &["/var/cache/a", "/var/lib/shop"]);
+    add_packaged(&mut facts, "/var/cache/a", libc::S_IFDIR);
+    add_packaged(&mut facts, "/var/cache/b", libc::S_IFDIR);
     for path in ["/var/cache/b", "/var/cache/c"] {
-        profile
-            .evidence
-            .insert((path.into(), Evidence::WorkingDirectory));
+        add_owned(&mut facts, path);
+        facts.processes.push(Process {
+            working_directory: Some(path.into()),
+            ..facts.processes[0].clone()
+        });
     }
     assert_eq!(
-        list_directories(&profile, &make_options()),
+        list_directories(&facts, &make_options()),
         "/var/cache/b /var/lib/shop?"
     );
 }
 
 #[test]
 fn template_is_combined_with_the_other_units() {
-    let mut profile = make_profile(
+    let mut facts = make_facts(
         "Requires=queue.service",
         &["/var/lib/mysql/shop", "/srv/shop"],
     );
-    profile.units.insert(0, make_unit("mariadb.service", ""));
-    profile.ports = [
+    facts.listed.insert(0, "mariadb.service".into());
+    facts.units.insert(0, make_unit("mariadb.service", ""));
+    facts.ports = [
         make_port("mariadb.service", 3306, Reach::All),
         make_port("shop.service", 80, Reach::All),
     ]
     .into();
     assert_eq!(
-        list_directories(&profile, &make_options()),
+        list_directories(&facts, &make_options()),
         "/var/lib/mysql /srv/shop?"
     );
-    let proposal = build_proposal(&profile, &make_options()).unwrap();
+    let proposal = propose_module(&facts, &make_options()).unwrap();
     assert!(proposal.warnings[0].starts_with("It depends on queue.service."));
     let module = load(&proposal);
     assert_eq!(module.template, Some("mariadb"));
@@ -248,66 +319,66 @@ fn template_is_combined_with_the_other_units() {
     let checks = Vec::from_iter(module.checks.iter().map(|check| &*check.name));
     assert_eq!(checks, ["sql", "clients", "port-80", "clients-80"]);
 
-    profile.ports = [make_port("mariadb.service", 3306, Reach::Loopback)].into();
-    let refusal = build_proposal(&profile, &make_options()).unwrap_err();
+    facts.ports = [make_port("mariadb.service", 3306, Reach::Loopback)].into();
+    let refusal = propose_module(&facts, &make_options()).unwrap_err();
     assert_eq!(refusal, Refusal::Unreachable("mariadb.service".into()));
-    profile
+    facts
         .ports
         .insert(make_port("shop.service", 80, Reach::All));
-    let module = load(&build_proposal(&profile, &make_options()).unwrap());
+    let module = load(&propose_module(&facts, &make_options()).unwrap());
     assert!(module.checks.iter().all(|check| check.name != "clients"));
 }
 
 #[test]
 fn choice_of_a_subdirectory_does_not_hide_the_data_around_it() {
-    let profile = make_profile("", &["/var/lib/shop", "/var/lib/shop/uploads"]);
+    let facts = make_facts("", &["/var/lib/shop", "/var/lib/shop/uploads"]);
     let mut options = make_options();
     options.local_paths = vec!["/var/lib/shop/uploads".into()];
-    assert_eq!(list_directories(&profile, &options), "/var/lib/shop?");
+    assert_eq!(list_directories(&facts, &options), "/var/lib/shop?");
     options.directories = std::mem::take(&mut options.local_paths);
-    let doubts = build_proposal(&profile, &options).unwrap().doubts;
-    assert!(doubts[0].contains("`--directory /var/lib/shop`"));
+    let questions = propose_module(&facts, &options).unwrap().questions;
+    assert_eq!(
+        questions[0].answers[0],
+        Answer::Directory("/var/lib/shop".into())
+    );
 }
 
 #[test]
 fn settings_of_a_package_are_replicated_only_if_they_are_written() {
-    let mut profile = make_profile("", &["/srv/shop"]);
-    profile.packaged_settings = ["/etc/shop/shop.conf".into()].into();
-    profile
-        .evidence
-        .insert(("/etc/shop".into(), Evidence::Owned));
-    assert_eq!(list_directories(&profile, &make_options()), "/srv/shop?");
-    profile
-        .evidence
-        .insert(("/etc/shop".into(), Evidence::Written));
+    let mut facts = make_facts("", &["/srv/shop"]);
+    add_packaged(&mut facts, "/etc/store/shop.conf", libc::S_IFREG);
+    add_owned(&mut facts, "/etc/store");
+    assert_eq!(list_directories(&facts, &make_options()), "/srv/shop?");
+    add_write(&mut facts, "/etc/store");
     assert_eq!(
-        list_directories(&profile, &make_options()),
-        "/etc/shop? /srv/shop?"
+        list_directories(&facts, &make_options()),
+        "/etc/store? /srv/shop?"
     );
 }
 
 #[test]
 fn service_is_not_listed_if_its_template_runs_the_server_directly() {
-    let mut profile = make_profile("", &[]);
-    profile.units = vec![make_unit("smbd.service", "")];
+    let mut facts = make_facts("", &[]);
+    facts.listed = vec!["smbd.service".into()];
+    facts.units = vec![make_unit("smbd.service", "")];
     assert_eq!(
-        build_proposal(&profile, &make_options()).unwrap_err(),
+        propose_module(&facts, &make_options()).unwrap_err(),
         Refusal::NoData
     );
     let mut options = make_options();
     options.directories = vec!["/srv/share".into()];
     assert_eq!(
-        list_directories(&profile, &options),
+        list_directories(&facts, &options),
         "/srv/share /var/lib/samba"
     );
     assert!(
-        load(&build_proposal(&profile, &options).unwrap())
+        load(&propose_module(&facts, &options).unwrap())
             .units()
             .is_empty()
     );
-    profile.units = vec![make_unit("k3s.service", "")];
+    facts.units = vec![make_unit("k3s.service", "")];
     assert_eq!(
-        build_proposal(&profile, &options).unwrap_err(),
+        propose_module(&facts, &options).unwrap_err(),
         Refusal::UnprovenTemplate("k3s")
     );
 }
@@ -315,8 +386,8 @@ fn service_is_not_listed_if_its_template_runs_the_server_directly() {
 /// Regression test: a camera that was switched off caused a failover of its recorder.
 #[test]
 fn service_that_systemd_restarts_only_causes_a_warning() {
-    let profile = make_profile("Restart=always|TimeoutStopUSec=infinity", &["/srv/video"]);
-    let module = load(&build_proposal(&profile, &make_options()).unwrap());
+    let facts = make_facts("Restart=always|TimeoutStopUSec=infinity", &["/srv/video"]);
+    let module = load(&propose_module(&facts, &make_options()).unwrap());
     assert!(matches!(module.checks[0].kind, CheckKind::Unit { .. }));
     assert_eq!(module.checks[0].on_failure, FailurePolicy::Log);
     assert_eq!(
@@ -327,18 +398,16 @@ fn service_that_systemd_restarts_only_causes_a_warning() {
 
 #[test]
 fn containers_are_refused() {
-    let confined = Profile {
-        is_confined: true,
-        ..make_profile("", &["/srv/a"])
-    };
+    let mut confined = make_facts("", &["/srv/a"]);
+    confined.processes[0].is_in_container = true;
     let engine = "ExecStart={ path=/usr/bin/podman ; argv[]=/usr/bin/podman run shop ; }";
-    for profile in [
+    for facts in [
         confined,
-        make_profile(engine, &["/srv/a"]),
-        make_profile("RootDirectory=/srv/root", &[]),
+        make_facts(engine, &["/srv/a"]),
+        make_facts("RootDirectory=/srv/root", &[]),
     ] {
         assert_eq!(
-            build_proposal(&profile, &make_options()).unwrap_err(),
+            propose_module(&facts, &make_options()).unwrap_err(),
             Refusal::Container("shop.service".into())
         );
     }
@@ -348,7 +417,7 @@ fn containers_are_refused() {
 fn names_of_directories_cannot_inject_configuration() {
     let path = "/srv/a\"] [fence] '\\";
     assert_eq!(
-        list_directories(&make_profile("", &[path]), &make_options()),
+        list_directories(&make_facts("", &[path]), &make_options()),
         format!("{path}?")
     );
 }
@@ -398,51 +467,162 @@ fn systemctl_show_properties_are_parsed() {
 }
 
 #[test]
-fn plan_is_built_from_stored_facts() {
-    let properties = "User=shop|ReadWritePaths=/srv/link|EnvironmentFiles=/etc/default/shop";
-    let owned_by = |id: u32| json!({ "user": id, "group": id, "mode": 0o755 });
-    let ports = [80, 40000].map(|number| make_port("shop.service", number, Reach::All));
-    let stored = json!({
-        "listed": ["shop.service"],
-        "units": [make_unit("shop.service", properties)],
-        "processes": [{ "unit": "shop.service", "user": 65534, "program": "/opt/shop/run" }],
-        "ports": ports,
-        "ephemeral_ports": { "start": 32768, "end": 60999 },
-        "user_ids": { "shop": 1001 },
-        "user_names": { "1001": "shop", "65534": "nobody" },
-        "written_files": [
-            { "path": "/srv/journal/1.log", "is_regular": true, "begins_with_text": false },
-            { "path": "/srv/text/1.log", "is_regular": true, "begins_with_text": true },
-            { "path": "/srv/line\nbreak/x", "is_regular": true },
-            { "path": "/tmp/shop/x", "is_regular": true },
-            { "path": "/srv/deleted/x" },
-        ],
-        "searched_directories": {
-            "/etc/ssh": owned_by(1001),
-            "/var/lib/other": owned_by(65534),
-            "/var/lib/shop": owned_by(1001),
-        },
-        "packages": { "shop": ["/var", "/var/spool/orders", "/etc/shop/shop.conf"] },
-        "named_directories": {
-            "/srv/link": "/srv/real",
-            "/var": "/var",
-            "/var/spool/orders": "/var/spool/orders",
-        },
-        "named_files": ["/etc/default/shop", "/etc/shop/shop.conf"],
-    });
-    let facts: Facts = serde_json::from_str(&stored.to_string()).unwrap();
-    let declared = ["/srv/real", "/var/lib/shop", "/var/spool/orders"];
-    assert_eq!(
-        join_paths(list_change_roots(&facts)),
-        format!("/opt/shop, {}", declared.join(", "))
+fn directory_of_a_shared_account_is_only_shown() {
+    let mut facts = make_facts("StateDirectory=orders", &[]);
+    add_owned(&mut facts, "/var/lib/orders");
+    add_owned(&mut facts, "/var/lib/nginx/body");
+    facts
+        .users
+        .get_mut(&SHOP_ID)
+        .unwrap()
+        .other_units
+        .insert("nginx.service".into());
+    assert_eq!(list_directories(&facts, &make_options()), "/var/lib/orders");
+    let plan = propose_module(&facts, &make_options()).unwrap();
+    assert_eq!(plan.local[0].path, Path::new("/var/lib/nginx/body"));
+    assert!(scope::list_package_queries(&facts).is_empty());
+}
+
+#[test]
+fn all_kinds_of_questions_appear_together() {
+    let mut facts = make_facts("", &["/srv/orders", "/tmp/orders"]);
+    add_packaged(&mut facts, "/etc/shop", libc::S_IFDIR);
+    let scan = facts.scans.entry("/srv/orders".into()).or_default();
+    scan.hostname_matches
+        .push(("/srv/orders/alpha.db".into(), false));
+    let mut trials = <[TrialReport; 2]>::default();
+    trials[0]
+        .drift_values
+        .insert("/etc/shop/key".into(), "1".into());
+    let plan = build_plan(&facts, &trials, &make_options()).unwrap();
+    assert_eq!(load(&plan).hostname, None);
+    let answers = plan
+        .questions
+        .iter()
+        .map(|question| format!("{:?}", question.answers));
+    let expected = [
+        r#"[Directory("/srv/orders"), Local("/srv/orders")]"#,
+        r#"[Local("/tmp/orders")]"#,
+        r#"[Hostname("alpha"), Hostname("none")]"#,
+        r#"[Directory("/etc/shop"), Local("/etc/shop/key")]"#,
+    ];
+    assert_eq!(Vec::from_iter(answers), expected);
+}
+
+/// Returns the paths that no entry of `plan` covers, or that have two treatments.
+fn list_mistreated<'a>(plan: &ProtectionPlan, paths: &'a [PathBuf]) -> Vec<&'a PathBuf> {
+    let replicated = plan.task.list_paths();
+    let mut others = Vec::from_iter(
+        plan.compared
+            .iter()
+            .chain(&plan.local)
+            .map(|entry| &entry.path),
     );
-    assert_eq!(
-        list_directories(&Profile::new(&facts), &make_options()),
-        format!("/srv/journal? {}", declared.join(" "))
+    for question in &plan.questions {
+        if let [Answer::Local(path)] = &question.answers[..]
+            && !replicated.iter().any(|dir| path.starts_with(dir))
+        {
+            others.push(path);
+        }
+    }
+    let is_mistreated = |path: &&PathBuf| {
+        let entries = Vec::from_iter(
+            replicated
+                .iter()
+                .chain(others.iter().copied())
+                .filter(|entry| path.starts_with(entry)),
+        );
+        // The innermost entry applies, but replication has no exceptions.
+        entries.iter().max().is_none_or(|inner| {
+            entries.iter().filter(|entry| *entry == inner).count() > 1
+                || replicated
+                    .iter()
+                    .any(|dir| inner.starts_with(dir) && dir != *inner)
+        })
+    };
+    paths.iter().filter(is_mistreated).collect()
+}
+
+#[test]
+fn checker_of_plans_detects_missing_and_contradictory_entries() {
+    let facts = make_facts("", &["/srv/a", "/var/log/a"]);
+    let paths = ["/srv/a/b/file", "/var/log/a/file"].map(PathBuf::from);
+    let mut plan = propose_module(&facts, &make_options()).unwrap();
+    assert!(list_mistreated(&plan, &paths).is_empty());
+    for path in ["/srv/a", "/srv/a/b"] {
+        plan.local[0].path = path.into();
+        assert_eq!(list_mistreated(&plan, &paths).len(), 2);
+    }
+}
+
+const DIRECTORIES: &str = "/(data|etc|etc/ssh|home|home/a|opt|root|run|srv|tmp|usr/share|\
+                           var/cache|var/lib|var/mail)(/(a|b|log|cache|a:b|\\.ssh)){0,3}";
+
+proptest! {
+    #[test]
+    fn every_place_is_shown_and_one_round_of_answers_suffices(
+        signs in prop::collection::vec((DIRECTORIES, 0..4u8), 1..10),
+        is_shared in any::<bool>(),
+        choices in any::<u64>(),
+    ) {
+        check_random_plan(&signs, is_shared, choices);
+    }
+}
+
+/// Each of `signs` is a directory that is declared (0), owned (1), written (2) or mentioned (3).
+fn check_random_plan(signs: &[(String, u8)], is_shared: bool, choices: u64) {
+    let declared = Vec::from_iter(signs.iter().filter(|sign| sign.1 == 0).map(|sign| &*sign.0));
+    let mut facts = make_facts(&format!("ReadWritePaths={}", declared.join(" ")), &[]);
+    let user = facts.users.get_mut(&SHOP_ID).unwrap();
+    user.other_units
+        .extend(is_shared.then(|| "other.service".to_owned()));
+    let mut paths = Vec::new();
+    for (directory, kind) in signs {
+        add_inode(&mut facts, directory, SHOP_ID, libc::S_IFDIR);
+        match kind {
+            1 => add_owned(&mut facts, directory),
+            2 => add_write(&mut facts, directory),
+            3 => facts.mentioned.extend([PathBuf::from(directory)]),
+            _ => {}
+        }
+        paths.extend((*kind < 2).then(|| PathBuf::from(directory)));
+    }
+    paths.extend(facts.written_files.iter().map(|file| file.path.clone()));
+    let mut options = make_options();
+    let plan = propose_module(&facts, &options).unwrap();
+    assert!(list_mistreated(&plan, &paths).is_empty(), "{plan:#?}");
+    for path in plan.task.list_paths() {
+        let answer = Answer::Directory(path.clone());
+        let is_asked = plan
+            .questions
+            .iter()
+            .any(|question| question.answers.contains(&answer));
+        assert!(
+            is_asked || declared.iter().any(|dir| path.starts_with(dir)),
+            "{plan:#?}"
+        );
+    }
+    for (index, question) in plan.questions.iter().enumerate() {
+        let choice = (choices >> index) as usize % question.answers.len();
+        choose(&mut options, &question.answers[choice]);
+    }
+    let answered = propose_module(&facts, &options).unwrap();
+    load(&answered);
+    assert!(answered.questions.is_empty(), "{answered:#?}");
+    assert!(
+        list_mistreated(&answered, &paths).is_empty(),
+        "{answered:#?}"
     );
-    let plan = build_plan(&facts, &Default::default(), &make_options()).unwrap();
-    assert!(plan.problems.is_empty(), "{plan:?}");
-    assert!(plan.warnings[0].contains("in /srv/text look like logs"));
-    assert!(plan.task.text.contains("\"/etc/default/shop /etc/shop\""));
-    assert_eq!(Profile::new(&facts).ports, [ports[0].clone()].into());
+    let certain = plan
+        .task
+        .directories
+        .iter()
+        .filter(|entry| entry.is_declared);
+    for path in certain.map(|entry| &entry.path).chain(&options.directories) {
+        let replicated = answered.task.list_paths();
+        assert!(
+            replicated.iter().any(|dir| path.starts_with(dir)),
+            "{answered:#?}"
+        );
+    }
 }

@@ -67,7 +67,11 @@ pub fn plan_protection(
     )?;
     let mut options = build_options(node, module, request, &title)?;
     config::require_equal_config(node, &title)?;
-    let mut facts = inspect_application(&systemd, &units).map_err(fail)?;
+    let modules = node.modules.list();
+    let replicated = modules
+        .iter()
+        .flat_map(|handle| handle.module.application_directories());
+    let mut facts = inspect_application(&systemd, &units, replicated.collect()).map_err(fail)?;
     if let Some(template) = find_matching_template(&facts.units) {
         options
             .values
@@ -87,7 +91,7 @@ pub fn plan_protection(
     scan_proposed_directories(&mut facts, &options).map_err(refuse)?;
     let trial = TrialRequest {
         module: options.name.clone(),
-        text: propose_module(&facts, &options).map_err(refuse)?.text,
+        text: propose_module(&facts, &options).map_err(refuse)?.task.text,
         units,
     };
     let trials = try_on_nodes(node, &options.nodes, trial)?;
