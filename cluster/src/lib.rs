@@ -10,6 +10,7 @@
 //! - [`engine`]: the data plane's processes;
 //! - [`module`]: a module's application, checks and log;
 //! - [`protect`]: inspects a running application, and plans its module;
+//! - [`trace`]: the files that applications write and read;
 //! - [`io_queue`]: file I/O that must not block its caller;
 //! - [`support`]: the files of a support bundle;
 //! - [`daemon`]: the I/O shell around all of these.
@@ -28,6 +29,7 @@ pub mod redaction;
 mod shared_value;
 mod state_file;
 pub mod support;
+pub mod trace;
 mod watchdog;
 pub mod witness;
 

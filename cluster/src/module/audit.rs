@@ -27,8 +27,6 @@ pub struct AuditResult {
 pub enum AuditError {
     #[error(transparent)]
     Command(#[from] CommandError),
-    #[error("failed to list the processes of the application: {0}")]
-    Systemd(#[from] super::systemd::SystemdError),
     #[error(
         "the audit script printed {} bytes or more; shorten its output",
         limits::AUDIT_OUTPUT_BYTES

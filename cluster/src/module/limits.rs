@@ -103,6 +103,25 @@ pub const TAKEOVER_HEADROOM: u64 = 64;
 pub const PORT_OBSERVATION_ROUNDS: (u64, u64) = (5, 16);
 /// The number of an application's observed ports that are probed on the secondary.
 pub const MAX_PROBED_PORTS: usize = 16;
+/// The number of the files of a start that are probed on the secondary.
+pub const MAX_PROBED_FILES: usize = 512;
+
+/// The time for which a written file must exist before it is reported.
+pub const WRITTEN_FILE_SECONDS: u64 = 600;
+/// The time over which the tracer's CPU share is measured, and the length of its pause.
+pub const TRACE_PERIOD: Duration = Duration::from_secs(20);
+/// The time for which events accumulate once half of that share is used.
+pub const TRACE_BATCH_DELAY: Duration = Duration::from_millis(10);
+pub const MAX_TRACED_DIRECTORIES: usize = 256;
+pub const MAX_TRACED_FILES_PER_DIRECTORY: usize = 16;
+pub const MAX_REPORTED_PATHS: usize = 8;
+/// The number of entries below `/etc` that are examined before a start.
+pub const MAX_TRACED_SETTINGS: usize = 8000;
+/// The longest time by which that delays the start.
+pub const START_TRACE_TIMEOUT: Duration = Duration::from_millis(250);
+/// The time for which reads are traced after a start has completed.
+pub const START_TRACE_TIME: Duration = Duration::from_secs(30);
+pub const START_TRACE_PAUSE: Duration = Duration::from_millis(1);
 
 /// The interval between two runs of a module's audit script.
 pub const AUDIT_INTERVAL: Duration = Duration::from_secs(60);

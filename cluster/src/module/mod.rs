@@ -18,6 +18,7 @@ pub mod hostname;
 pub mod initial_source;
 pub mod installation;
 pub mod limits;
+pub mod membership;
 pub mod output;
 pub mod preconditions;
 pub mod presence;

@@ -1,23 +1,21 @@
 //! Tests what the start of an application needs, without starting it (ADR 142).
 
 use super::application::StartRecord;
-use super::application::resume::has_variables;
 use super::installation::{describe_unusable_program, list_missing};
+use super::membership::Membership;
 use super::stale::Inspector;
-use super::systemd::{SYSTEMD_RUNTIME_DIR, Systemd, scope_name};
-use super::units::list_units_and_members;
-use super::{audit, limits};
+use super::systemd::{SYSTEMD_RUNTIME_DIR, Systemd};
+use super::{Environment, audit, limits};
 use cluster_api::quote::quote_output;
 use cluster_config::lookup::may_exist;
 use cluster_config::ports::{self, Port, Protocol};
 use cluster_config::{CheckKind, FailurePolicy, Launch, Module};
 use fsrepl::engine::preconditions::build_write_failure;
 use fsrepl::os::access::check_creatable;
-use fsrepl::os::process::{ProcessStat, all_processes};
 use fsrepl_types::report::{Failure, FailureKind};
 use std::collections::BTreeSet;
 use std::fmt::Display;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 /// Describes a precondition that is not met.
@@ -107,36 +105,28 @@ pub fn check_application(
 }
 
 /// Returns the ports of the running application. `record` is the path of its [`StartRecord`].
-pub fn list_application_ports(module: &Module, record: &Path) -> io::Result<BTreeSet<Port>> {
+pub fn list_application_ports(env: &Environment, record: &Path) -> io::Result<BTreeSet<Port>> {
     let leader = StartRecord::read(record)
         .map_err(|err| io::Error::other(format!("{}: {err}", record.display())))?
         .and_then(|record| record.leader);
-    let session = leader.map(|leader| leader.pid);
-    let ports = ports::list_exclusive_ports(&list_processes(module, module.units(), session))?;
+    let ports = ports::list_exclusive_ports(&Membership::new(env, leader).list_processes())?;
     Ok(ports.into_iter().take(limits::MAX_PROBED_PORTS).collect())
 }
 
-/// Returns the processes of the running application, including those of `units` and `session`.
-pub fn list_processes(module: &Module, units: &[String], session: Option<u32>) -> Vec<ProcessStat> {
-    let mut units =
-        Systemd::detect().map_or_else(Vec::new, |systemd| list_units_and_members(&systemd, units));
-    // A script may start the application in another session, or as `launch` in `lib.sh` does.
-    let name = &module.name;
-    let variables = [format!("UNDERSTUDY_MODULE={name}")];
-    units.push(scope_name(name));
-    units.push(format!("understudy-app-{name}-application.service"));
-    let is_in_unit = |pid: u32| {
-        fs::read_to_string(format!("/proc/{pid}/cgroup")).is_ok_and(|groups| {
-            let mut names = groups.split(['/', '\n']);
-            names.any(|name| units.iter().any(|unit| unit == name))
-        })
-    };
-    let is_member = |process: &ProcessStat| {
-        session == Some(process.session)
-            || is_in_unit(process.pid)
-            || has_variables(process.pid, &variables)
-    };
-    all_processes().filter(is_member).collect()
+/// Checks that this node has the `files` that the application's start has read on the primary.
+pub fn check_files(module: &Module, files: &BTreeSet<PathBuf>) -> Result<(), Failure> {
+    let ignored = [module.application_directories(), module.local_paths.clone()].concat();
+    let is_needed = |file: &&PathBuf| ignored.iter().all(|dir| !file.starts_with(dir));
+    let files = files.iter().take(limits::MAX_PROBED_FILES);
+    let missing = files.filter(is_needed).filter(|file| !file.exists());
+    let names = missing.map(|file| audit::sanitize(&file.to_string_lossy()));
+    let names = Vec::from_iter(names.take(limits::MAX_REPORTED_PATHS)).join(", ");
+    let operation = "it lacks files that the application reads when it starts";
+    let hint = "provide them, or list those that are optional in `local_paths` of module.toml";
+    match names.is_empty() {
+        true => Ok(()),
+        false => Err(build_obstacle(operation, names, hint)),
+    }
 }
 
 /// Checks that no socket holds the ports that the application has on the primary (`observed`), or

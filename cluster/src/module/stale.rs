@@ -136,6 +136,8 @@ impl Inspector {
             }
             None => UnitStates::default(),
         };
+        let names = units.iter().map(|unit| unit.name.clone()).collect();
+        super::membership::record_units(&self.context.environment.module, names);
         // A server that was started by hand would pass for the units, and receive their clients.
         if !self.application.launch.units().is_empty() && units.running().next().is_none() {
             let open = list_required_ports(&self.checks)

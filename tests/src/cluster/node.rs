@@ -139,6 +139,8 @@ impl Node {
             "UNDERSTUDY_TEST_BOOT_ID",
             format!("{}-{}", self.name, self.boots),
         );
+        // All hosts share a file system, so each tracer would receive the events of all tests.
+        command.env("UNDERSTUDY_TEST_TRACE", "off");
         command.envs(self.daemon_env.iter().cloned());
         // Engines inherit these variables. They have no effect until a test creates the files.
         command

@@ -167,6 +167,10 @@ conditions! {
          for 90 days.",
         "Only a switchover proves that it starts there. At a convenient time, run `understudy \
          swap {module}`.";
+    TraceIncomplete: Info, Never,
+        "unreplicated files may go unnoticed",
+        "The [trace of the application's files](unreplicated-files.md) is paused or unsupported.",
+        "If this lasts, check manually where the application stores data.";
     PowerCutCopies: Info, Never,
         "conflict copies from a power cut exist",
         "All conflict copies were made [after a power cut](conflict-copies.md#after-a-power-cut).",
@@ -441,8 +445,9 @@ conditions! {
         "The application stores data [outside the replicated \
          directories](applications.md#the-audit), or on a file system that is [mounted \
          inside](monitoring.md#mounts-inside-replicated-data) one.",
-        "Move the data into a replicated directory, or replicate its directory. If it is local on \
-         purpose, list it in `local_paths` of module.toml.";
+        "Move the data into a replicated directory, or add a `[[replicate]]` table to module.toml \
+         while {node} is primary. If it is local on purpose, list it in `local_paths` there. Then \
+         run `understudy config apply`.";
     ReplicationBypassed: Warning, Prompt,
         "a container can bypass replication",
         "A container or mount namespace can [modify the files without \

@@ -32,6 +32,8 @@ pub enum Monitor {
     Audit,
     /// The probes of what a takeover needs.
     Takeover,
+    /// The files that an application writes outside its directories.
+    Files,
 }
 
 impl Monitor {
@@ -45,7 +47,7 @@ impl Monitor {
             Monitor::Daemon => unknown(format!(
                 "The daemon of {node} has not reported its status recently."
             )),
-            Monitor::Environment | Monitor::Scripts => unknown(format!(
+            Monitor::Environment | Monitor::Scripts | Monitor::Files => unknown(format!(
                 "The files and mounts on {node} have not been examined recently."
             )),
             Monitor::Quorum => unknown(format!("{node} has not probed the quorum recently.")),

@@ -25,6 +25,9 @@ pub struct Installation {
     /// On a primary, the ports of the application. The peer needs the same ones.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub ports: BTreeSet<Port>,
+    /// On a primary, the files below `/etc` that the application has read while it started.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub files: BTreeSet<std::path::PathBuf>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,4 +1,4 @@
-//! Audits a mirror periodically: runs its `audit` script, and samples the open files of its units.
+//! Audits a mirror periodically: runs its `audit` script.
 //!
 //! The application itself is examined only on the serving node. From the start of the application
 //! until the first such run, the result counts as unknown.
@@ -8,32 +8,24 @@ use crate::daemon::mailbox::{ModuleMessage, ModuleSnapshot};
 use crate::daemon::node::{LocalConfig, Node};
 use crate::module::audit::{self, AuditResult, DriftValues};
 use crate::module::process::CommandSpec;
-use crate::module::systemd::{Systemd, SystemdError};
 use crate::module::{CallContext, limits};
-use crate::protect::inspect::sample_unreplicated_directories;
 use cluster_api::health::store::Monitor;
 use cluster_api::health::{Condition, ConditionCode};
 use cluster_config::Module;
 use cluster_core::failover::ReasonCode;
 use crossbeam::channel::{RecvTimeoutError, Sender, bounded};
 use std::io;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// The start of the items of the audit's conditions, and the item of [`Monitor::Audit`]
 /// when it expires.
 const ITEM: &str = "audit";
-const OPEN_FILES_ITEM: &str = "audit-open-files";
 
 /// The thread that repeats the audit of one module. Dropping this stops it.
 pub(crate) struct ModuleAudit {
     trigger: Sender<()>,
     is_serving: bool,
-}
-
-fn examines_application(module: &Module) -> bool {
-    module.audit.is_some() || !module.units().is_empty()
 }
 
 impl ModuleAudit {
@@ -44,7 +36,7 @@ impl ModuleAudit {
         module: &Arc<Module>,
         mailbox: Sender<ModuleMessage>,
     ) -> io::Result<Option<ModuleAudit>> {
-        if !examines_application(module) {
+        if module.audit.is_none() {
             return Ok(None);
         }
         let (trigger, triggers) = bounded(1);
@@ -169,40 +161,10 @@ pub(crate) fn run_script(
     audit::run_script(&command, timeout)
 }
 
-/// Reports the directories outside the module in which its units have data files open. A directory
-/// that an earlier sample has found stays in the report while it exists, because the file may be
-/// closed most of the time.
-fn sample_open_files(node: &Node, module: &Module) -> Result<Option<Condition>, SystemdError> {
-    let (Some(systemd), [_, ..]) = (Systemd::detect(), module.units()) else {
-        return Ok(None);
-    };
-    let known = [module.application_directories(), module.local_paths.clone()].concat();
-    let mut found = sample_unreplicated_directories(&systemd, module.units(), &known)?;
-    let earlier = list_conditions(node, &module.name)
-        .into_iter()
-        .filter(|condition| condition.item == OPEN_FILES_ITEM);
-    found.extend(
-        earlier
-            .flat_map(|condition| condition.paths)
-            .map(PathBuf::from)
-            .filter(|path| path.exists()),
-    );
-    let paths = found.iter().take(limits::MAX_AUDIT_CONDITIONS_PER_CODE);
-    let paths = Vec::from_iter(paths.map(|path| audit::sanitize(&path.to_string_lossy())));
-    let (name, node) = (&module.name, node.name());
-    let text = format!(
-        "On {node}, {name} writes files in {}, which a failover leaves behind.",
-        paths.join(", ")
-    );
-    let condition = Condition::new(ConditionCode::UnreplicatedData, name, node, text)
-        .with_item(OPEN_FILES_ITEM);
-    Ok((!paths.is_empty()).then(|| condition.with_paths(paths)))
-}
-
 /// Audits the application of `module`, and publishes the conditions. After a failure, the earlier
 /// ones remain and the result counts as unknown.
 pub(crate) fn run_and_publish(node: &Node, module: &Module, occasion: Occasion) -> AuditResult {
-    if !examines_application(module) {
+    if module.audit.is_none() {
         return AuditResult::default();
     }
     let name = &module.name;
@@ -226,12 +188,7 @@ pub(crate) fn run_and_publish(node: &Node, module: &Module, occasion: Occasion) 
         Occasion::Periodic => limits::AUDIT_TIMEOUT,
         Occasion::Switchover => limits::SWITCHOVER_AUDIT_TIMEOUT,
     };
-    let mut result = run_script(&node.config, module, &state, service.is_some(), timeout);
-    let sample = service.as_ref().map(|_| sample_open_files(node, module));
-    let sample = sample.transpose().unwrap_or_else(|err| {
-        result.error.get_or_insert(err.into());
-        None
-    });
+    let result = run_script(&node.config, module, &state, service.is_some(), timeout);
     let is_merely_slow =
         occasion == Occasion::Switchover && result.has_timed_out() && result.problems.is_empty();
     // The result says nothing about an application that has started or stopped meanwhile.
@@ -239,7 +196,6 @@ pub(crate) fn run_and_publish(node: &Node, module: &Module, occasion: Occasion) 
         return result;
     }
     let mut conditions = build_conditions(name, node.name(), &result.problems);
-    conditions.extend(sample.flatten());
     let mut lifetime = service.map(|_| limits::AUDIT_LIFETIME);
     if result.error.is_some() {
         let mut earlier = list_conditions(node, name);

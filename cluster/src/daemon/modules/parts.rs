@@ -10,10 +10,11 @@ use crate::module::hostname::Hostname;
 use crate::module::stale::Inspector;
 use crate::module::systemd::Systemd;
 use crate::module::units::list_required_ports;
-use crate::module::{CallContext, Environment, shipped_scripts};
+use crate::module::{CallContext, Environment, membership::Membership, shipped_scripts};
 use cluster_config::{Check, CheckKind, Module, ModuleKind};
 use cluster_core::failover::{Event, OnFailure};
 use crossbeam::channel::Sender;
+use fsrepl::os::process::ProcessStat;
 use parking_lot::Mutex;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -150,6 +151,12 @@ pub fn build_inspector(node: &Arc<Node>, module: &Arc<Module>) -> Option<Inspect
         checks: module.checks.clone(),
         context: build_check_context(node, module),
     })
+}
+
+/// Returns the application's processes. If its inspection fails, its last known units apply.
+pub fn list_application_processes(node: &Arc<Node>, module: &Arc<Module>) -> Vec<ProcessStat> {
+    let _ = build_inspector(node, module).map(|it| it.find_application_units_and_processes());
+    Membership::new(&build_script_environment(&node.config, module), None).list_processes()
 }
 
 /// Returns copies of the TCP checks of the module's virtual IPs, to be run from another node as a

@@ -3,7 +3,7 @@
 //!
 //! `docs/takeover-checks.md` lists every precondition. Extend it together with this file.
 
-use super::parts::{build_check_context, build_inspector};
+use super::parts::{build_inspector, build_script_environment};
 use crate::daemon::mailbox::{ModuleMessage, ModuleSnapshot};
 use crate::daemon::monitors::environment::runs_different_binary;
 use crate::daemon::node::Node;
@@ -12,6 +12,7 @@ use crate::module::preconditions::{self, build_obstacle};
 use crate::module::process::CommandSpec;
 use crate::module::unit_guard::uses_default_system_directories;
 use crate::module::{installation, limits};
+use crate::trace::{spawn_nonfatal, start};
 use cluster_api::health::store::Monitor;
 use cluster_api::health::takeover::Installation;
 use cluster_api::health::{Condition, ConditionCode};
@@ -68,8 +69,6 @@ impl TakeoverProbe {
         let ((trigger, triggers), inputs) = (bounded(1), Arc::<Mutex<Inputs>>::default());
         let (node, module, shared) = (Arc::downgrade(node), module.clone(), inputs.clone());
         let work = move || {
-            // A fault here must not affect failover (ADR 91).
-            fsrepl::panics::make_thread_panics_nonfatal();
             let (mut local, mut suspected, mut probed) = (Observer::default(), Vec::new(), None);
             while let Some(node) = node.upgrade() {
                 let inputs = shared.lock().clone();
@@ -105,8 +104,7 @@ impl TakeoverProbe {
                 }
             }
         };
-        let thread = std::thread::Builder::new().name("takeover-probe".into());
-        thread.spawn(work)?;
+        spawn_nonfatal("takeover-probe", work)?;
         Ok(TakeoverProbe { inputs, trigger })
     }
 
@@ -162,7 +160,7 @@ impl Observer {
             .map(|missing| self.installation.missing = missing)
             .map_err(|err| build_obstacle("cannot examine the units", err, ""));
         let ports = self.observe(node, module, role);
-        let ports = ports.map_err(|err| build_obstacle("cannot list its ports", err, ""));
+        let ports = ports.map_err(|err| build_obstacle("cannot list its ports or files", err, ""));
         vec![("units", units), ("observation", ports)]
     }
 
@@ -170,14 +168,18 @@ impl Observer {
     fn observe(&mut self, node: &Node, module: &Module, role: Option<Role>) -> io::Result<()> {
         if role.is_none_or(|role| !role.is_primary) || module.application.is_none() {
             self.installation.ports.clear();
+            self.installation.files.clear();
             self.rounds = 0;
             return Ok(());
         }
+        let record = start::locate(&node.config.paths.run, &module.name);
+        self.installation.files = start::list_reads(&record)?;
         let (first, every) = limits::PORT_OBSERVATION_ROUNDS;
         if self.rounds < first || self.rounds.is_multiple_of(every) {
             let name = format!("{}.app.json", module.name);
             let record = node.config.paths.run.join(name);
-            self.installation.ports = preconditions::list_application_ports(module, &record)?;
+            let environment = build_script_environment(&node.config, module);
+            self.installation.ports = preconditions::list_application_ports(&environment, &record)?;
         }
         self.rounds += 1;
         Ok(())
@@ -210,7 +212,7 @@ fn run_probes(
         ("records", check_records(node, name, role)),
     ];
     if !role.is_primary {
-        let context = build_check_context(node, module);
+        let environment = build_script_environment(&node.config, module);
         let ports = needs.ports.iter().copied().take(limits::MAX_PROBED_PORTS);
         let ports = match shares_network_with(node, peer) {
             true => Ok(()),
@@ -226,10 +228,11 @@ fn run_probes(
             ("ports", ports),
         ]);
         if is_installed {
-            let shipped = context.environment.template_dir.as_deref();
+            let shipped = environment.template_dir.as_deref();
             results.push(("programs", preconditions::check_scripts(module, shipped)));
         }
         if let Some(inspector) = build_inspector(node, module).filter(|_| is_installed) {
+            results.push(("files", preconditions::check_files(module, &needs.files)));
             let result = preconditions::check_application(module, &inspector, reports_instances);
             results.push(("application", result));
         }

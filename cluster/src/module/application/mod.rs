@@ -12,7 +12,7 @@
 //! - No call waits for a process.
 
 mod actor;
-pub(super) mod resume;
+mod resume;
 #[cfg(test)]
 mod tests;
 

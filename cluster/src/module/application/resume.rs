@@ -4,22 +4,15 @@
 //! systemd sends SIGCONT after SIGTERM, but only once the unit's `ExecStop=` has finished.
 
 use super::ApplicationSpec;
-use crate::module::CallContext;
+use crate::module::membership::Membership;
 use crate::module::systemd::{Systemd, scope_name};
 use crate::module::units::list_units_and_members;
 use fsrepl::os::process::{
-    ProcessIdentity, ProcessStat, all_processes, list_ancestry, list_session_members,
-    signal_process,
+    ProcessIdentity, ProcessStat, all_processes, list_ancestry, signal_process,
 };
 use rustix::process::Signal;
-use std::{fs, thread};
+use std::thread;
 
-/// The variables that together identify the descendants of one module's commands on one node.
-const IDENTIFYING_VARIABLES: [&str; 3] = [
-    "UNDERSTUDY_MODULE",
-    "UNDERSTUDY_NODE",
-    "UNDERSTUDY_DIRECTORIES",
-];
 /// The number of generations of a stopped process's ancestry that are examined, including itself.
 const MAX_GENERATIONS: usize = 16;
 
@@ -46,38 +39,16 @@ fn resume_stopped_processes(spec: &ApplicationSpec, leader: Option<ProcessIdenti
     if stopped.is_empty() {
         return;
     }
-    let members = leader.map(list_session_members).unwrap_or_default();
-    // A server that detaches itself leaves the session, but usually keeps its environment.
-    let variables: Vec<String> = spec
-        .environment
-        .build_variables(&CallContext::default(), false)
-        .into_iter()
-        .filter(|(name, _)| IDENTIFYING_VARIABLES.contains(&name.as_str()))
-        .map(|(name, value)| format!("{name}={value}"))
-        .collect();
-    let is_application =
-        |pid: u32| members.iter().any(|member| member.pid == pid) || has_variables(pid, &variables);
+    let members = Membership::new(&spec.environment, leader);
     for process in stopped {
-        if list_ancestry(process.pid)
-            .take(MAX_GENERATIONS)
-            .any(is_application)
-        {
+        let mut ancestry = list_ancestry(process.pid).take(MAX_GENERATIONS);
+        if ancestry.any(|pid| members.contains(pid)) {
             signal_process(process.identity(), Signal::CONT);
         }
     }
     if let Some(systemd) = &spec.systemd {
         resume_systemd_units(spec, systemd);
     }
-}
-
-/// Returns true if the process was started with all of `variables`, each given as `NAME=value`.
-pub fn has_variables(pid: u32, variables: &[String]) -> bool {
-    let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-    variables.iter().all(|variable| {
-        environment
-            .split(|&byte| byte == 0)
-            .any(|entry| entry == variable.as_bytes())
-    })
 }
 
 /// Resumes the application's units and their members, or else its scope.

@@ -195,35 +195,19 @@ pub fn scan_proposed_directories(facts: &mut Facts, options: &Options) -> Result
     Ok(())
 }
 
-/// Returns the directories outside `known` in which the `listed` units and their members have
-/// persistent files open for writing.
-///
-/// # Errors
-/// systemd does not respond.
-pub fn sample_unreplicated_directories(
-    systemd: &Systemd,
-    listed: &[String],
-    known: &[PathBuf],
-) -> Result<BTreeSet<PathBuf>, SystemdError> {
-    let (units, mut files) = (query_units_and_members(systemd, listed)?, BTreeSet::new());
-    for (process, unit) in processes::list_processes(&units) {
-        if !processes::runs_in_container(&process) {
-            let open = processes::list_writable_files(&process, &mut BTreeSet::new());
-            files.extend(open.iter().map(|file| unit.translate_to_host_path(file)));
-        }
+/// Returns the files that a process has open for writing, unless it runs in a container.
+pub fn list_open_files(pid: u32) -> BTreeSet<PathBuf> {
+    let process = PathBuf::from(format!("/proc/{pid}"));
+    match processes::runs_in_container(&process) {
+        true => BTreeSet::new(),
+        false => processes::list_writable_files(&process, &mut BTreeSet::new()),
     }
-    // The other files are not accessed, because their mount may block.
-    files.retain(|file| {
-        known.iter().all(|dir| !file.starts_with(dir)) && paths::may_hold_data(file)
-    });
-    files.retain(|path| {
-        let file = examine_file(path);
-        file.is_regular && !paths::is_transient(&file)
-    });
-    Ok(files
-        .iter()
-        .filter_map(|file| Some(file.parent()?.to_owned()))
-        .collect())
+}
+
+/// Returns true for a regular file that is no log, cache or other transient file.
+pub fn is_data_file(path: &std::path::Path) -> bool {
+    let file = examine_file(path);
+    file.is_regular && !paths::is_transient(&file)
 }
 
 fn inspect_processes(facts: &mut Facts) {

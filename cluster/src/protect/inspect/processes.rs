@@ -2,17 +2,15 @@
 
 use crate::module::unit_properties::{Unit, is_system_unit};
 use crate::protect::facts::{Port, Reach};
+use crate::trace::writes::WriteTrace;
 use fsrepl::os::process::all_processes;
-use nix::sys::fanotify::{EventFFlags, Fanotify, InitFlags, MarkFlags, MaskFlags};
 use procfs::net::{TcpNetEntries, TcpState};
 use procfs::process::{FDPermissions, FDTarget, Process};
 use procfs::{FromRead, FromReadSI, ProcessCGroups, current_system_info};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -27,8 +25,6 @@ const MAX_TABLE_BYTES: u64 = 8 * 1024 * 1024;
 const TRACE_TIME: Duration = Duration::from_secs(2);
 /// The maximum number of files that a trace records.
 const MAX_TRACED_FILES: usize = 10_000;
-/// The file systems on which writes are traced. The mounts of engines are not among them.
-const TRACED_FILE_SYSTEMS: [&str; 6] = ["btrfs", "ext3", "ext4", "f2fs", "xfs", "zfs"];
 
 /// Returns the one of `units` whose control group contains the process.
 pub fn find_unit_of_process(units: &[Unit], pid: u32) -> Option<&Unit> {
@@ -147,50 +143,11 @@ fn list_writable_mapped_files(process: &Path) -> Vec<PathBuf> {
 /// # Errors
 /// The kernel has no fanotify.
 pub(super) fn trace_writes(units: &[Unit]) -> io::Result<BTreeSet<PathBuf>> {
-    let group = Fanotify::init(
-        InitFlags::FAN_CLASS_NOTIF | InitFlags::FAN_CLOEXEC | InitFlags::FAN_NONBLOCK,
-        EventFFlags::O_RDONLY
-            | EventFFlags::O_NONBLOCK
-            | EventFFlags::O_CLOEXEC
-            | EventFFlags::O_LARGEFILE,
-    )?;
-    let mounts = Process::myself()
-        .and_then(|process| process.mountinfo())
-        .map_err(io::Error::other)?;
-    for mount in mounts
-        .iter()
-        .filter(|mount| TRACED_FILE_SYSTEMS.contains(&&*mount.fs_type))
-    {
-        // The mount of an engine may cover it.
-        if !fsrepl::engine::mount::has_engine_mount(&mount.mount_point) {
-            let flags = MarkFlags::FAN_MARK_ADD | MarkFlags::FAN_MARK_FILESYSTEM;
-            let _ = group.mark(
-                flags,
-                MaskFlags::FAN_MODIFY,
-                rustix::fs::CWD,
-                Some(&mount.mount_point),
-            );
-        }
-    }
-    let (deadline, mut files) = (Instant::now() + TRACE_TIME, BTreeSet::new());
-    while let Some(remaining) = deadline.checked_duration_since(Instant::now())
-        && files.len() < MAX_TRACED_FILES
-    {
-        let timeout = Timespec::try_from(remaining).ok();
-        let _ = poll(
-            &mut [PollFd::new(&group.as_fd(), PollFlags::IN)],
-            timeout.as_ref(),
-        );
-        for event in group.read_events().unwrap_or_default() {
-            let unit = u32::try_from(event.pid())
-                .ok()
-                .and_then(|pid| find_unit_of_process(units, pid));
-            if let (Some(unit), Some(file)) = (unit, event.fd())
-                && let Ok(path) = fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))
-            {
-                files.insert(unit.translate_to_host_path(&path));
-            }
-        }
+    let (mut trace, mut files) = (WriteTrace::open()?, BTreeSet::new());
+    let began = Instant::now();
+    while began.elapsed() < TRACE_TIME && files.len() < MAX_TRACED_FILES {
+        let written = trace.read(|pid| find_unit_of_process(units, pid))?;
+        files.extend(written.into_iter().map(|(_, path)| path));
     }
     Ok(files)
 }

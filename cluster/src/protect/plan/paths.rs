@@ -185,10 +185,14 @@ pub fn has_transient_name(path: &Path) -> bool {
 /// Returns true if `file` looks like a log, a cache or another file that a restart does not need.
 /// Databases also call their journals logs, so a log must contain text.
 pub fn is_transient(file: &WrittenFile) -> bool {
+    let is_rotated_log = matches(file.path.extension(), "1 2 3 4 5 6 7 8 9 20* gz xz zst")
+        && may_be_log(&file.path.with_extension(""))
+        && (file.begins_with_text != Some(false) || matches(file.path.extension(), "gz xz zst"));
     let is_in_sticky_directory = file.directory_mode & 0o1002 == 0o1002;
     !may_hold_data(&file.path)
         || is_in_sticky_directory && locate(&file.path).0 != Zone::Shared
         || has_transient_name(&file.path)
+        || is_rotated_log
         || may_be_log(&file.path) && file.begins_with_text == Some(true)
 }
 

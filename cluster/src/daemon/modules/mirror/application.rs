@@ -6,7 +6,7 @@ use super::data::LocalReplica;
 use super::engine::EngineSupervisor;
 use super::stale::StaleGuard;
 use crate::daemon::mailbox::collect_check_statuses;
-use crate::daemon::modules::parts;
+use crate::daemon::modules::{file_watch::FileWatch, parts};
 use crate::module::CallContext;
 use crate::module::application::{AppEvent, ApplicationRunner};
 use crate::module::checks::Checks;
@@ -16,8 +16,8 @@ use cluster_config::FailurePolicy;
 use cluster_core::controller::{Controller, Input, ScriptContext};
 use cluster_core::failover::{Event, OnFailure, ReasonCode};
 use fsrepl::engine::control::api::EngineView;
-use std::io;
 use std::time::{Duration, Instant};
+use std::{io, sync::Arc};
 
 impl From<ScriptContext> for CallContext {
     fn from(context: ScriptContext) -> CallContext {
@@ -35,6 +35,7 @@ pub(super) struct Application {
     checks: Checks,
     checks_on: bool,
     stale: StaleGuard,
+    files: Option<Arc<FileWatch>>,
     /// A dependency of this module that is not serving.
     missing_dependency: Option<String>,
 }
@@ -54,6 +55,7 @@ impl Application {
             )?,
             checks_on: true,
             stale: StaleGuard::new(node, module),
+            files: FileWatch::start(node, module)?,
             missing_dependency: None,
         })
     }
@@ -67,6 +69,7 @@ impl Application {
         if let Err(reason) = self.prepare() {
             return Some(Input::Event(Event::AppFailed(reason)));
         }
+        self.files.iter().for_each(FileWatch::trace_start);
         self.send_command(ApplicationRunner::start, context);
         None
     }

@@ -9,7 +9,7 @@ use crate::daemon::mailbox::Refusal;
 use crate::daemon::modules::module_audit::{self, Occasion};
 use crate::daemon::modules::{mirror, parts};
 use crate::daemon::node::{ModuleHandle, Node};
-use crate::module::{audit, preconditions};
+use crate::module::audit;
 use cluster_api::codes::FailureCode;
 use cluster_api::health::ConditionCode;
 use cluster_api::{ModuleCommand, NodeOutcome, Request};
@@ -109,11 +109,7 @@ pub(super) fn explain_if_redundant(
 
 /// Describes the processes that use the directories, and are not known to be the application's.
 pub(super) fn list_directory_users(node: &Arc<Node>, module: &Arc<Module>) -> Vec<String> {
-    let found = parts::build_inspector(node, module)
-        .and_then(|inspector| inspector.find_application_units_and_processes().ok());
-    let units = found.iter().flat_map(|found| found.units.iter());
-    let units = Vec::from_iter(units.map(|unit| unit.name.clone()));
-    let own = preconditions::list_processes(module, &units, None);
+    let own = parts::list_application_processes(node, module);
     let mut known = Vec::from_iter(own.iter().map(|process| process.pid));
     let status = node.status_store.local_module_status(&module.name);
     known.extend(status.and_then(|status| status.engine_pid));

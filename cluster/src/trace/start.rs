@@ -1,0 +1,110 @@
+//! Reports the files below `/etc` that an application opens. Each has its own mark, so that no
+//! other file causes an event, and the symbolic links that lead to it are known.
+
+use super::{open_group, wait_for_events, writes::is_local};
+use crate::module::{limits, membership::Membership, unit_properties::matches_any_pattern};
+use nix::sys::fanotify::{Fanotify, MarkFlags, MaskFlags};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+/// The entries of `/etc` that libc, PAM, shells and systemd read if they exist.
+const OPTIONAL: &str = "alternatives apparmor* authselect bash* default/locale dpkg environment \
+    fonts gai.conf host.conf hostname hosts* ld.so.* locale* localtime machine-* nsswitch.conf \
+    pam.* passwd pki/ca-trust profile profile.d resolv* security selinux systemd timezone \
+    understudy";
+/// The directories into which symbolic links are not followed.
+const SKIPPED_TARGETS: [&str; 3] = ["/usr/lib", "/usr/share", "/var/log"];
+
+/// The names of each device and inode, each with true if it leads through a symbolic link.
+type Names = BTreeMap<(u64, u64), Vec<(bool, PathBuf)>>;
+
+fn is_optional(path: &str) -> bool {
+    // OpenSSL links a certificate under a hash of its subject, which often names the node.
+    let is_hash_link = path.contains("/certs/") && path.ends_with(".0");
+    is_hash_link || matches_any_pattern(path.trim_start_matches("/etc/"), OPTIONAL)
+}
+
+fn mark_files(group: &Fanotify, ignored: &[PathBuf]) -> io::Result<Names> {
+    let mounts = fsrepl::engine::mount::mountinfo::list_mounts()?;
+    let ignored = [ignored, &SKIPPED_TARGETS.map(PathBuf::from)].concat();
+    let is_skipped =
+        |path: &Path| !is_local(&mounts, path) || ignored.iter().any(|dir| path.starts_with(dir));
+    let mut queue = VecDeque::from([(false, PathBuf::from("/etc"))]);
+    let (mut names, mut remaining) = (Names::new(), limits::MAX_TRACED_SETTINGS);
+    while let Some((mut is_linked, path)) = queue.pop_front() {
+        let skips_target = |target: PathBuf| {
+            is_linked = true;
+            is_skipped(&target)
+        };
+        let is_ignored = path.to_str().is_none_or(is_optional) || is_skipped(&path);
+        if is_ignored || path.read_link().is_ok_and(skips_target) {
+            continue;
+        }
+        // The application cannot open a dangling link either.
+        let Ok(info) = path.metadata() else { continue };
+        if info.is_dir() {
+            for entry in fs::read_dir(&path)?.take(remaining) {
+                queue.push_back((is_linked, entry?.path()));
+                remaining -= 1;
+            }
+        } else if info.is_file() {
+            let mask = MaskFlags::FAN_OPEN | MaskFlags::FAN_MODIFY;
+            group.mark(MarkFlags::FAN_MARK_ADD, mask, rustix::fs::CWD, Some(&path))?;
+            let entry = names.entry((info.dev(), info.ino()));
+            entry.or_default().push((is_linked, path));
+        }
+    }
+    Ok(names)
+}
+
+/// Returns the path of a module's record in the `run` directory.
+pub fn locate(run: &Path, module: &str) -> PathBuf {
+    run.join(format!("{module}.read-1"))
+}
+
+/// Returns the files in `record` that still exist.
+pub fn list_reads(record: &Path) -> io::Result<BTreeSet<PathBuf>> {
+    let text = cluster_config::lookup::none_if_missing(fs::read(record))?;
+    let files: Vec<PathBuf> = text.map_or(Ok(Vec::new()), |text| serde_json::from_slice(&text))?;
+    let files = files.into_iter().filter(|file| file.exists());
+    Ok(files.take(limits::MAX_PROBED_FILES).collect())
+}
+
+/// Keeps the files outside `ignored` that `members` read in `record`, while `proceed` returns
+/// true. Its first call follows the setting of the marks.
+pub fn record_reads(
+    record: &Path,
+    members: &Membership,
+    ignored: &[PathBuf],
+    mut proceed: impl FnMut() -> bool,
+) -> io::Result<()> {
+    let (group, mut saved) = (open_group(0)?, None);
+    let (mut all, mut read) = (mark_files(&group, ignored)?, BTreeSet::<PathBuf>::new());
+    while proceed() {
+        let events = wait_for_events(&group)?.then(|| group.read_events());
+        for event in events.transpose()?.into_iter().flatten() {
+            let info = rustix::fs::fstat(event.fd().ok_or(rustix::io::Errno::OVERFLOW)?)?;
+            let names = all.entry((info.st_dev, info.st_ino)).or_default();
+            if !members.contains(event.pid().cast_unsigned()) {
+                continue;
+            }
+            if event.mask().contains(MaskFlags::FAN_MODIFY) {
+                // The start generates this file.
+                read.retain(|path| names.iter().all(|name| name.1 != *path));
+                names.clear();
+            }
+            // A link may have another target on each node, as after the renewal of a key.
+            let has_link = names.iter().any(|name| name.0);
+            let needed = names.iter().filter(|name| name.0 == has_link);
+            read.extend(needed.map(|name| name.1.clone()));
+        }
+        if saved.as_ref() != Some(&read) {
+            fsrepl::os::durable::replace_without_flush(record, &serde_json::to_vec(&read)?)?;
+            saved = Some(read.clone());
+        }
+        std::thread::sleep(limits::START_TRACE_PAUSE);
+    }
+    Ok(())
+}
