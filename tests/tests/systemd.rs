@@ -36,6 +36,8 @@ mod stale_redis;
 mod takeover_probes;
 #[path = "systemd/templates.rs"]
 mod templates;
+#[path = "systemd/tracing.rs"]
+mod tracing;
 #[path = "systemd/units.rs"]
 mod units;
 #[path = "systemd/upgrades.rs"]
@@ -226,6 +228,27 @@ fn redis_started_on_the_secondary_never_serves_stale_data() {
             "redis",
             stale_redis::run_stale_redis_scenario,
         );
+    }
+}
+
+#[test]
+fn trace_reports_written_files_until_they_are_handled() {
+    if SLOW.should_run() {
+        run_with_image("systemd-written", "base", tracing::report_written_files);
+    }
+}
+
+#[test]
+fn trace_pauses_in_a_flood_and_resumes() {
+    if SLOW.should_run() {
+        run_with_image("systemd-flood", "base", tracing::pause_in_a_flood);
+    }
+}
+
+#[test]
+fn trace_of_the_start_reveals_a_missing_key() {
+    if SLOW.should_run() {
+        run_with_image("systemd-key", "base", tracing::report_missing_key);
     }
 }
 
