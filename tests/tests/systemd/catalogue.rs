@@ -10,6 +10,8 @@
 //! | `arguments` | | The arguments of the first `understudy protect`, without the address |
 //! | `answers` | | Optional: further options, each of which the first plan must offer |
 //! | `has_other_ids` | | Optional: `true` if the plan must print commands that align the IDs |
+//! | `misplaced_data` | | Optional: a directory that the plan must ask about, but cannot take |
+//! | `move_data` | both nodes | Moves that directory, as the plan advises |
 //! | `needed_file` | | Optional: a file whose absence on the secondary must be reported |
 //! | `set_up` | both nodes | Configures and starts the application, as on a single server |
 //! | `store ITEM` | the secondary | Stores the item |
@@ -271,6 +273,13 @@ impl Application {
         if has_other_ids {
             self.run(two, "systemctl stop ${arguments%% *} slapd");
             two.run_shell_command(&format!("set -e\n{}", commands.join("\n")));
+        }
+        let misplaced = self.read_variable(one, "misplaced_data");
+        if !misplaced.is_empty() {
+            assert_offered(&plan, &format!("--local {misplaced}"));
+            for node in [two, one] {
+                self.run(node, "move_data");
+            }
         }
         eprintln!("{}", self.run(one, &format!("{command} $answers --yes")));
         plan["task"].take()

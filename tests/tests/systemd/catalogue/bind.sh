@@ -1,6 +1,7 @@
 # shellcheck shell=sh disable=SC2034,SC2154 # catalogue.rs reads the variables, and sets $server
 # Zones are added at run time and updated dynamically. BIND keeps both in its "cache" directory.
-arguments='named --local /etc/bind/rndc.key'
+arguments=named
+answers='--local /etc/bind/rndc.key'
 set_up() {
     cat > /etc/bind/named.conf.options << 'END'
 options { directory "/var/cache/bind"; recursion no; dnssec-validation no; allow-new-zones yes; };

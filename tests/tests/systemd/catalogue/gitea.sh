@@ -2,6 +2,7 @@
 # Installed as its vendor describes. Each item is a repository and an SSH key, which Gitea writes to
 # /home/git/.ssh for the system's SSH server.
 arguments=gitea
+answers='--directory /home/git'
 set_up() {
     mv /gitea /usr/local/bin
     adduser --system --shell /bin/bash --group --disabled-password --home /home/git git
@@ -50,5 +51,5 @@ list() {
             timeout 30 git ls-remote "git@$server:alice/$item" || :
     done
 }
-# Gitea flushes neither the keys nor the references.
+# By default, Git does not flush loose objects and references.
 is_durable() { find /home/git/.ssh /var/lib/gitea/data/gitea-repositories -exec sync {} +; }

@@ -1,6 +1,7 @@
 # shellcheck shell=sh disable=SC2034,SC2154 # catalogue.rs reads the variables, and sets $server
 # Postfix has chrooted helpers, and delivers to the mailboxes that Dovecot serves.
-arguments='postfix dovecot --name mail --directory /var/mail'
+arguments='postfix dovecot --name mail'
+answers='--directory /var/mail --directory /home'
 set_up() {
     useradd -m -u 1500 alice
     echo alice:secret | chpasswd

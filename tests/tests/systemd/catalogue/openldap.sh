@@ -1,6 +1,7 @@
 # shellcheck shell=sh disable=SC2034,SC2154 # catalogue.rs reads the variables, and sets $server
 # Installed by mosquitto.sh. Each item also changes an access rule, which slapd writes below /etc.
-arguments='slapd --directory /var/lib/ldap'
+arguments=slapd
+answers='--directory /var/lib/ldap'
 has_other_ids=true
 as_admin() { "$@" -x -H "ldap://$server" -w secret; }
 set_up() {

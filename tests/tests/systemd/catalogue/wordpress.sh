@@ -1,6 +1,7 @@
 # shellcheck shell=sh disable=SC2034,SC2154 # catalogue.rs reads the variables, and sets $server
 # A database, PHP, a web server and a timer. Each item is a file in the media library.
-arguments='mariadb php8.2-fpm nginx wordpress-cron.timer --name wordpress --directory /var/lib/wordpress'
+arguments='mariadb php8.2-fpm nginx wordpress-cron.timer --name wordpress'
+answers='--directory /var/lib/wordpress/wp-content'
 set_up() {
     cat > /etc/nginx/sites-enabled/default << 'END'
 server {
