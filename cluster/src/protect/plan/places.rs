@@ -90,6 +90,8 @@ fn decide(
         Zone::Cache => (Reserve, "it is a place for logs or caches"),
         Zone::Temporary if is_used || place.has(&[Named]) => (Ask, "The system cleans it up."),
         Zone::Temporary => (Keep, "it is a place for temporary files"),
+        // Packages restrict their privileged helpers to an account in this way.
+        _ if path.starts_with("/usr/lib") && place.has(&[Writable]) && !is_used => (Reserve, ""),
         Zone::System if is_written => (Ask, "It belongs to the node."),
         Zone::System => (Keep, "it belongs to the node"),
 
