@@ -2,8 +2,8 @@
 
 use crate::protect::facts::{DirectoryScan, Facts, Inode, WrittenFile};
 use crate::protect::plan::paths::{
-    Zone, has_name, has_settings_name, is_printable_path, is_transient, locate, may_be_log,
-    may_hold_data,
+    Zone, has_name, has_settings_name, holds_inactive_settings, is_printable_path, is_transient,
+    locate, may_be_log, may_hold_data,
 };
 use crate::protect::plan::scope::Identity;
 use cluster_config::accounts::{Account, AccountKind};
@@ -21,6 +21,9 @@ use std::time::{Duration, Instant, SystemTime};
 const WALK_TIME: Duration = Duration::from_secs(4);
 /// The parts of the search. Each has its own time, so that a large one cannot hide the others.
 const SEARCH_ROOTS: &str = "/etc /var/lib /opt /home /usr/local / /usr";
+/// Virtual file systems, and large directories that only the system fills.
+const UNSEARCHED: &str = "/dev /proc /run /snap /sys /usr/include /usr/lib/modules /usr/share/doc \
+                          /usr/share/locale /usr/share/man /usr/src /var/lib/docker/overlay2";
 /// The number of components in `/home/USER/.local/share/NAME`, below which names mean nothing.
 const NAME_DEPTH: usize = 6;
 /// The depth to which settings and links are searched in an application's directory.
@@ -145,7 +148,7 @@ pub(super) fn examine_path(path: &Path, facts: &mut Facts) -> Option<PathBuf> {
 pub(super) fn search_file_systems(facts: &mut Facts) {
     let identity = Identity::new(facts);
     let (mut owned, mut kinds) = (BTreeSet::<PathBuf>::new(), BTreeSet::new());
-    let skipped = format!("{SEARCH_ROOTS} /dev /proc /run /sys");
+    let skipped = format!("{SEARCH_ROOTS} {UNSEARCHED}");
     for root in SEARCH_ROOTS.split(' ') {
         walk(root.as_ref(), facts, |facts, path, info, _| {
             let is_owned = identity.find_tenancy(to_inode(info)).is_some();
@@ -197,7 +200,7 @@ pub(super) fn explore(root: &Path, since: Option<SystemTime>, facts: &mut Facts)
         {
             facts.changed_files.push(examine_file(path));
         }
-        !path.to_string_lossy().ends_with("-available") && !has_name(path, "node_modules")
+        !holds_inactive_settings(path) && !has_name(path, "node_modules")
     });
 }
 

@@ -36,23 +36,15 @@ pub(super) fn find_package(path: &Path) -> Option<String> {
     ];
     let output = query(commands, text.as_ref()).or_else(|| query(commands, alias.as_ref()))?;
     let name = output.split(':').next()?;
-    let is_name = !name.is_empty()
-        && name
-            .chars()
-            .all(|c| c.is_ascii_alphanumeric() || "+-._".contains(c));
+    let is_valid = |c: char| c.is_ascii_alphanumeric() || "+-._".contains(c);
+    let is_name = !name.is_empty() && name.chars().all(is_valid);
     is_name.then(|| name.to_owned())
 }
 
 /// Returns the files and directories of `package`.
 pub(super) fn list_paths(package: &str) -> Vec<PathBuf> {
-    let output = query(
-        [&["dpkg-query", "--listfiles"], &["rpm", "-ql"]],
-        package.as_ref(),
-    );
-    let output = output.unwrap_or_default();
-    output
-        .lines()
-        .filter(|line| line.starts_with('/'))
-        .map(PathBuf::from)
-        .collect()
+    let commands: [&[&str]; 2] = [&["dpkg-query", "--listfiles"], &["rpm", "-ql"]];
+    let output = query(commands, package.as_ref()).unwrap_or_default();
+    let paths = output.lines().map(PathBuf::from);
+    paths.filter(|path| path.is_absolute()).collect()
 }

@@ -39,16 +39,11 @@ pub fn find_unit_of_process(units: &[Unit], pid: u32) -> Option<&Unit> {
 
 /// Returns the directory in `/proc` of each process of `units`, with its unit.
 pub(super) fn list_processes(units: &[Unit]) -> Vec<(PathBuf, &Unit)> {
-    let select = |pid| {
-        Some((
-            PathBuf::from(format!("/proc/{pid}")),
-            find_unit_of_process(units, pid)?,
-        ))
-    };
-    all_processes()
-        .filter_map(|stat| select(stat.pid))
-        .take(MAX_PROCESSES)
-        .collect()
+    let found = all_processes().filter_map(|stat| {
+        let unit = find_unit_of_process(units, stat.pid)?;
+        Some((PathBuf::from(format!("/proc/{}", stat.pid)), unit))
+    });
+    found.take(MAX_PROCESSES).collect()
 }
 
 /// Returns the effective user and the service of each process of an application.
@@ -100,12 +95,8 @@ pub(super) fn list_writable_files(
 ) -> BTreeSet<PathBuf> {
     let mut files = BTreeSet::from_iter(list_writable_mapped_files(process));
     let descriptors = Process::new_with_root(process.into()).and_then(|found| found.fd());
-    for descriptor in descriptors
-        .into_iter()
-        .flatten()
-        .take(MAX_DESCRIPTORS)
-        .flatten()
-    {
+    let descriptors = descriptors.into_iter().flatten().take(MAX_DESCRIPTORS);
+    for descriptor in descriptors.flatten() {
         match descriptor.target {
             FDTarget::Socket(inode) => drop(sockets.insert(inode)),
             FDTarget::Path(_) if descriptor.mode().contains(FDPermissions::WRITE) => {

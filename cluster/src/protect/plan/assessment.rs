@@ -19,15 +19,6 @@ use std::time::Duration;
 /// The number of differing files up to which each has its own question.
 const MAX_NAMED_FILES: usize = 10;
 
-/// Returns the names of the settings that differ between the nodes.
-fn list_differences([local, peer]: &[TrialReport; 2]) -> impl Iterator<Item = &str> {
-    let names = BTreeSet::from_iter(local.drift_values.keys().chain(peer.drift_values.keys()));
-    let differing = names
-        .into_iter()
-        .filter(|name| local.drift_values.get(*name) != peer.drift_values.get(*name));
-    differing.map(String::as_str)
-}
-
 pub(super) fn describe_interruption(facts: &Facts, skips_test: bool) -> String {
     let durations = facts.units.iter().filter_map(|unit| {
         let started = unit.parse_timestamp("InactiveExitTimestampMonotonic")?;
@@ -62,10 +53,8 @@ pub(super) fn assess_application(plan: &mut ProtectionPlan, facts: &Facts) {
         add_problem(plan, text);
     } else if plan.task.directories.is_empty() {
         let hint = Refusal::NoData.hint();
-        add_problem(
-            plan,
-            format!("No directory to replicate was found; {hint}."),
-        );
+        let text = format!("No directory to replicate was found; {hint}.");
+        add_problem(plan, text);
     }
     if !facts.incomplete_walks.is_empty() {
         plan.warnings.push(format!(
@@ -104,10 +93,8 @@ pub(super) fn assess_nodes(
     if findings.any(|finding| matches!(finding.severity, Severity::Error)) {
         return;
     }
-    if let Some(found) = reports[0]
-        .facts
-        .compare_owners(&plan.task.module, &reports[1].facts)
-    {
+    let [local, peer] = reports;
+    if let Some(found) = local.facts.compare_owners(&plan.task.module, &peer.facts) {
         plan.problems.push(PlanProblem {
             text: format!(
                 "The owners of the data differ: {}. To align them, {}:",
@@ -116,8 +103,11 @@ pub(super) fn assess_nodes(
             commands: found.commands,
         });
     }
+    let (ours, theirs) = (&local.drift_values, &peer.drift_values);
+    let mut keys = BTreeSet::from_iter(ours.keys().chain(theirs.keys()).map(String::as_str));
+    keys.retain(|key| ours.get(*key) != theirs.get(*key));
     let (files, others): (Vec<_>, Vec<_>) =
-        list_differences(reports).partition(|name| name.starts_with('/'));
+        keys.into_iter().partition(|name| name.starts_with('/'));
     if !others.is_empty() {
         plan.warnings.push(format!(
             "The nodes differ in {}, which the status will report.",
@@ -151,10 +141,8 @@ pub(super) fn assess_data(
 ) {
     let (node, peer) = (plan.task.node.clone(), plan.task.peer.clone());
     for path in &local.data.missing {
-        add_problem(
-            plan,
-            format!("{} does not exist on {node}.", path.display()),
-        );
+        let text = format!("{} does not exist on {node}.", path.display());
+        add_problem(plan, text);
     }
     let describe = |TrialReport { data, .. }: &TrialReport| {
         let bound = if data.complete { "" } else { "more than " };
@@ -172,10 +160,8 @@ pub(super) fn assess_data(
         describe(other)
     ));
     if lacks_space_for_copy(&local.data, &other.data) {
-        add_problem(
-            plan,
-            describe_source_problem(SourceProblem::NoSpace, &node, &peer) + ".",
-        );
+        let text = describe_source_problem(SourceProblem::NoSpace, &node, &peer) + ".";
+        add_problem(plan, text);
     }
     let problem = check_initial_sync_source_for_likely_mistake(&local.data, &other.data);
     match problem.filter(|problem| *problem != SourceProblem::NoSpace) {

@@ -198,11 +198,12 @@ pub fn is_transient(file: &WrittenFile) -> bool {
 
 pub fn has_settings_name(path: &Path) -> bool {
     let extensions = "cfg cnf conf env ini properties toml yaml yml";
-    matches(path.extension(), extensions)
-        || matches(
-            path.file_stem(),
-            ".env conf config configuration etc settings",
-        )
+    let stems = ".env conf config configuration etc settings";
+    matches(path.extension(), extensions) || matches(path.file_stem(), stems)
+}
+
+pub fn holds_inactive_settings(path: &Path) -> bool {
+    path.to_string_lossy().ends_with("-available")
 }
 
 pub fn has_program_name(path: &Path) -> bool {

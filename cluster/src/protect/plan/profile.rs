@@ -2,8 +2,8 @@
 
 use super::paths::{
     Zone, find_nameable_ancestor, find_own_directory, has_program_name, has_settings_name,
-    has_transient_name, is_home, is_top_directory, is_transient, locate, may_be_log,
-    may_be_replicated,
+    has_transient_name, holds_inactive_settings, is_home, is_top_directory, is_transient, locate,
+    may_be_log, may_be_replicated,
 };
 use super::scope::{
     FIRST_LOGIN_ID, Identity, Purpose, Tenancy, list_generic_processes, list_stems, list_unit_paths,
@@ -212,15 +212,17 @@ impl<'a> Profile<'a> {
 
     fn add_packages(&mut self) {
         let facts = self.facts;
-        for path in facts.packages.values().flatten() {
-            let Some(real) = facts.resolve(path) else {
-                continue;
-            };
+        let paths = facts.packages.values().flatten();
+        // A package may offer a site or a plug-in to another server.
+        let offers = paths.clone().filter(|path| holds_inactive_settings(path));
+        let others = BTreeSet::from_iter(offers.map(|path| locate(path).1));
+        for (path, real) in paths.filter_map(|path| Some((path, facts.resolve(path)?))) {
             let (zone, top) = locate(path);
+            let is_file = path.starts_with("/etc") && self.files.contains(&**real);
             if path.starts_with("/etc/pam.d") && self.identity.is_root {
                 self.add("/home".as_ref(), Login);
             }
-            if zone == Zone::Settings || path.starts_with("/etc") && self.files.contains(&**real) {
+            if (zone == Zone::Settings || is_file) && !others.contains(top) {
                 self.add_settings(path);
             }
             // Several services of one suite may have their directories in a common one.
@@ -248,6 +250,7 @@ impl<'a> Profile<'a> {
                 _ if has_settings_name(path) => Settings,
                 _ if has_program_name(path) || is_executable => Program,
                 _ if path.starts_with("/etc") => Read,
+                _ if path.starts_with("/opt") && !self.identity.may_write(inode) => Program,
                 // A helper with other privileges may write in it.
                 _ if inode.is_directory() && !self.has_programs(path) => Mentioned,
                 _ if !inode.is_directory() && self.identity.may_write(inode) => Mentioned,

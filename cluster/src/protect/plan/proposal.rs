@@ -100,10 +100,7 @@ fn remove_check_of_internal_service(
     if is_internal(&foreign) {
         return Err(Refusal::Unreachable(own[0].unit.clone()));
     }
-    if let Some(checks) = module
-        .get_mut("check")
-        .and_then(Item::as_array_of_tables_mut)
-    {
+    if let Some(Item::ArrayOfTables(checks)) = module.get_mut("check") {
         checks.retain(|check| check.get("name").and_then(Item::as_str) != Some("clients"));
     }
     Ok(())
@@ -130,10 +127,8 @@ fn render_from_template(
     if let Some(address) = &options.address {
         values.insert("address".into(), address.clone());
     }
-    let needs_directory = template
-        .keys
-        .iter()
-        .any(|key| key.required && key.name == "directory");
+    let mut keys = template.keys.iter();
+    let needs_directory = keys.any(|key| key.required && key.name == "directory");
     if needs_directory && !values.contains_key("directory") {
         let first = options.directories.first().ok_or(Refusal::NoData)?;
         values.insert("directory".into(), first.display().to_string());
@@ -144,10 +139,8 @@ fn render_from_template(
     let text = String::from_utf8_lossy(&files[0].bytes);
     let mut lines = Vec::from_iter(text.lines().filter(|line| !line.starts_with('#')));
     lines.dedup_by(|line, previous| line.is_empty() && previous.is_empty());
-    Ok(lines
-        .join("\n")
-        .parse()
-        .expect("a rendered template should be valid TOML"))
+    let module = lines.join("\n").parse::<DocumentMut>();
+    Ok(module.expect("a rendered template should be valid TOML"))
 }
 
 /// Returns a module whose only script is the audit, which compares the settings of the nodes.
@@ -281,13 +274,9 @@ fn add_timeouts(module: &mut DocumentMut, units: &[&Unit]) {
     let start = start.max(MIN_START_TIMEOUT);
     for (key, added) in [("start_timeout", start), ("stop_timeout", stop)] {
         let item = &mut module["application"][key];
-        let current = item
-            .as_str()
-            .and_then(cluster_config::parse_duration)
-            .unwrap_or_default();
-        let total = current
-            .saturating_add(added)
-            .min(cluster_config::limits::MAX_DURATION);
+        let current = item.as_str().and_then(cluster_config::parse_duration);
+        let total = added.saturating_add(current.unwrap_or_default());
+        let total = total.min(cluster_config::limits::MAX_DURATION);
         *item = value(format!("{}s", total.as_secs()));
     }
 }
@@ -324,21 +313,17 @@ fn add_checks(
             ];
             push_table(module, "check", keys.map(|(key, text)| (key, value(text))));
         }
-        let Some(port) = ports()
-            .min_by_key(|port| port.reach)
-            .filter(|_| options.address.is_some())
-        else {
+        let widest = ports().min_by_key(|port| port.reach);
+        let Some(port) = widest.filter(|_| options.address.is_some()) else {
             continue;
         };
         let number = port.number;
         match port.reach {
             Reach::All => {
-                let name = value(format!("clients-{number}"));
-                let port = value(i64::from(number));
                 let keys = [
-                    ("name", name),
+                    ("name", value(format!("clients-{number}"))),
                     ("kind", value("tcp")),
-                    ("port", port),
+                    ("port", value(i64::from(number))),
                     ("on_failure", value("log")),
                 ];
                 push_table(module, "check", keys);

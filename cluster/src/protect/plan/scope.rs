@@ -112,6 +112,8 @@ pub struct Identity {
     groups: BTreeMap<u32, Tenancy>,
     /// The names of the generic units, and of their packages and dedicated accounts.
     names: BTreeSet<String>,
+    /// The names of the programs in `/usr/local`.
+    programs: BTreeSet<String>,
 }
 
 impl Identity {
@@ -145,6 +147,11 @@ impl Identity {
                 identity.groups.insert(group, tenancy);
             }
         }
+        for path in list_generic_units(facts).flat_map(Unit::list_programs) {
+            if let Some(name) = path.file_stem().filter(|_| path.starts_with("/usr/local")) {
+                identity.programs.insert(name.display().to_string());
+            }
+        }
         identity
     }
 
@@ -168,12 +175,13 @@ impl Identity {
     /// Returns true for a path such as `/etc/NAME.conf`, `~/.NAME` or `/srv/NAME-data`.
     pub fn resembles(&self, path: &Path) -> bool {
         let stem = path.file_stem().unwrap_or_default().to_string_lossy();
-        let is_alike = |name: &&String| contains_word(&stem, name);
-        let mut names = self.names.iter().filter(is_alike);
+        let names = self.names.union(&self.programs);
+        let names = names.flat_map(|name| [name.as_str(), name.trim_end_matches("-server")]);
+        let mut names = names.filter(|name| contains_word(&stem, name));
         names.any(|name| match locate(path) {
             (Zone::Data, top) => top == path,
             (Zone::System | Zone::Programs | Zone::Runtime, _) => false,
-            (_, top) => top == path && stem == *name && !is_home(path),
+            (_, top) => top == path && stem == name && !is_home(path),
         })
     }
 }

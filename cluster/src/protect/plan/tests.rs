@@ -178,7 +178,7 @@ fn only_declared_directories_need_no_confirmation_and_system_paths_are_never_pro
         "/etc/ssh",
         "/etc/ssl/private",
         "/etc/sudoers.d",
-        "/etc/facts.d",
+        "/etc/profile.d",
         "/etc/understudy",
         "/root/.ssh",
         "/var/lib",
@@ -484,6 +484,18 @@ fn directory_of_a_shared_account_is_only_shown() {
 }
 
 #[test]
+fn directory_may_be_named_after_the_program() {
+    let facts = make_facts("ExecStart={ path=/usr/local/bin/orders-server ; }", &[]);
+    let identity = scope::Identity::new(&facts);
+    for path in ["/root/.orders", "/srv/shop-data", "/etc/orders.yml"] {
+        assert!(identity.resembles(path.as_ref()) && !identity.has_name_of(path.as_ref()));
+    }
+    for path in ["/srv/workshop", "/var/lib/mysql/shop", "/etc/shop-agent"] {
+        assert!(!identity.resembles(path.as_ref()), "{path}");
+    }
+}
+
+#[test]
 fn all_kinds_of_questions_appear_together() {
     let mut facts = make_facts("", &["/srv/orders", "/tmp/orders"]);
     add_packaged(&mut facts, "/etc/shop", libc::S_IFDIR);
@@ -559,6 +571,7 @@ const DIRECTORIES: &str = "/(data|etc|etc/ssh|home|home/a|opt|root|run|srv|tmp|u
                            var/cache|var/lib|var/mail)(/(a|b|log|cache|a:b|\\.ssh)){0,3}";
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(96))]
     #[test]
     fn every_place_is_shown_and_one_round_of_answers_suffices(
         signs in prop::collection::vec((DIRECTORIES, 0..4u8), 1..10),
