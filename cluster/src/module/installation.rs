@@ -61,7 +61,12 @@ pub fn list_missing(module: &Module, units: &[String]) -> Result<Vec<String>, Sy
 /// Returns `None` if `program` can run, or is replicated, so that a secondary may not see it.
 pub fn describe_unusable_program(module: &Module, program: &Path) -> Option<String> {
     let directories = module.application_directories();
-    if directories.iter().any(|dir| program.starts_with(dir)) {
+    let is_replicated = |path: &Path| directories.iter().any(|dir| path.starts_with(dir));
+    if is_replicated(program)
+        || program
+            .canonicalize()
+            .is_ok_and(|real| is_replicated(&real))
+    {
         return None;
     }
     let problem = find_launch_problem(program)?;

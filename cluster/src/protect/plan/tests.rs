@@ -272,6 +272,23 @@ fn programs_are_in_question_only_if_the_application_may_write_among_them() {
     assert_eq!(list_directories(&facts, &options), "/opt/app/data");
 }
 
+/// Regression test: a link such as `/opt/app` to the replicated `/opt/app-1.2` caused an obstacle,
+/// because the secondary's copy cannot be executed.
+#[test]
+fn replicated_program_may_be_reached_through_a_link() {
+    use crate::module::installation::describe_unusable_program;
+    let dir = tempfile::tempdir().unwrap();
+    let at = |name: &str| dir.path().canonicalize().unwrap().join(name);
+    std::fs::create_dir(at("app-1.2")).unwrap();
+    std::fs::write(at("app-1.2/run"), "").unwrap();
+    std::os::unix::fs::symlink("app-1.2", at("app")).unwrap();
+    let facts = make_facts("", &["/srv/shop"]);
+    let mut module = load(&propose_module(&facts, &make_options()).unwrap());
+    assert!(describe_unusable_program(&module, &at("app/run")).is_some());
+    module.replicate[0].directory = at("app-1.2");
+    assert_eq!(describe_unusable_program(&module, &at("app/run")), None);
+}
+
 #[test]
 fn cache_is_replicated_only_as_a_declared_working_directory() {
     let mut facts = make_facts("", &["/var/cache/a", "/var/lib/shop"]);
