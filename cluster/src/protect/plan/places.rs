@@ -186,7 +186,7 @@ pub(super) fn add_places(
             Ask => {
                 plan.questions.push(ask(&place, remark, can_move));
                 if can_move && plan.task.directories.len() < MAX_DIRECTORIES {
-                    add_directory(plan, &path, &reason, false);
+                    add_directory(plan, &path, "only if you confirm it", false);
                 }
             }
         }

@@ -262,14 +262,18 @@ impl<'a> Profile<'a> {
 
     fn add_search_results(&mut self) {
         for path in &self.facts.found {
-            let (inode, zone) = (self.get_inode(path), locate(path).0);
+            let (inode, (zone, top)) = (self.get_inode(path), locate(path));
+            // The settings of a web server name only the code of a packaged site.
+            let code = Path::new("/usr/share").join(top.file_name().unwrap_or(top.as_ref()));
+            let is_served = self.facts.mentioned.iter().any(|at| at.starts_with(&code));
+            let is_related = is_served || self.identity.resembles(top);
             let is_settings = zone == Zone::Settings || path.starts_with("/etc");
             let tenancy = self.identity.find_tenancy(inode);
             match tenancy {
                 None => {}
-                Some(Tenancy::Shared) => self.add(path, SharedOwner),
+                Some(Tenancy::Shared) if !is_related => self.add(path, SharedOwner),
                 Some(_) if is_home(path) => self.add(path, Home),
-                Some(Tenancy::Sole) => self.add(path, Writable),
+                Some(Tenancy::Sole | Tenancy::Shared) => self.add(path, Writable),
                 Some(_) if inode.is_directory() || !is_settings => self.add(path, Owned),
                 Some(_) if zone == Zone::Settings => self.add(path, Settings),
                 Some(_) => self.add(path, Read),

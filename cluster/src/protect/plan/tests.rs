@@ -484,7 +484,7 @@ fn systemctl_show_properties_are_parsed() {
 }
 
 #[test]
-fn directory_of_a_shared_account_is_only_shown() {
+fn directory_of_a_shared_account_is_only_shown_unless_its_name_is_related() {
     let mut facts = make_facts("StateDirectory=orders", &[]);
     add_owned(&mut facts, "/var/lib/orders");
     add_owned(&mut facts, "/var/lib/nginx/body");
@@ -498,6 +498,13 @@ fn directory_of_a_shared_account_is_only_shown() {
     let plan = propose_module(&facts, &make_options()).unwrap();
     assert_eq!(plan.local[0].path, Path::new("/var/lib/nginx/body"));
     assert!(scope::list_package_queries(&facts).is_empty());
+    add_owned(&mut facts, "/srv/shop/files");
+    add_owned(&mut facts, "/var/lib/wiki/pages");
+    facts.mentioned.insert("/usr/share/wiki/public".into());
+    assert_eq!(
+        list_directories(&facts, &make_options()),
+        "/srv/shop/files? /var/lib/orders /var/lib/wiki/pages?"
+    );
 }
 
 #[test]
