@@ -94,7 +94,6 @@ audit_application() {
     check_settings
 }
 
-# Debian has a unit and directories for each version.
 detect_instance() {
     fb_version=$(print_line "${key_unit:-auto}" | sed 's/^auto$/*/; s/^firebird//; s/\.service$//')
     # shellcheck disable=SC2086 # the version may be a pattern

@@ -42,9 +42,10 @@ const SYSTEM_NAMES: &str = "NetworkManager alternatives apparmor* apt bash* ca-c
 const SHARED_NAMES: &str = "chrony dhc* ipsec* letsencrypt misc wireguard";
 /// Each row assigns a zone to the given names in the given directories. `~` is any home directory.
 /// The deepest match applies, and among those the first.
-const ZONES: [(Zone, &str, &str); 22] = [
+const ZONES: [(Zone, &str, &str); 23] = [
     (Zone::Runtime, "/", "dev proc run sys"),
     (Zone::Runtime, "/var", "lock run"),
+    (Zone::Runtime, "/tmp", "firebird"),
     (Zone::Programs, "/", "bin lib lib64 sbin usr"),
     (Zone::Programs, "/usr/local", "bin etc lib sbin share var"),
     (Zone::System, "/", "boot etc media mnt opt root tmp var"),
