@@ -677,7 +677,7 @@ fn list_calls(fixture: &Fixture, word: &str) -> Vec<String> {
     let calls = fs::read_to_string(fixture.path("data/state.asked")).unwrap_or_default();
     let calls = calls.lines().filter_map(|line| line.split_once(" -- "));
     calls
-        .filter(|(verb, _)| verb.contains(word))
+        .filter(|(verb, _)| verb.split([' ', '=']).any(|part| part == word))
         .map(|(_, units)| units.to_owned())
         .collect()
 }
