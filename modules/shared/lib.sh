@@ -657,8 +657,6 @@ stop_unit() {
         systemctl kill --signal=KILL "$1" 2> /dev/null || :
         systemctl stop --no-block "$1" 2> /dev/null || :
     else
-        [ "$(systemctl is-active "$1")" != inactive ] ||
-            print_line "$1 is inactive; to stop it yourself, use: understudy maintenance on $MODULE"
         # systemd resumes stopped processes only after ExecStop=, which may wait for them.
         systemctl kill --signal=CONT "$1" 2> /dev/null || :
         systemctl stop "$1" || fail "systemctl stop $1 failed: see 'systemctl status $1'"

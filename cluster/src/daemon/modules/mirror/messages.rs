@@ -377,6 +377,10 @@ impl Mirror {
             self.evidence.record_failure(last_success);
         }
         if let Some(event) = event.into_failover_event() {
+            if matches!(event, Event::AppFailed(_)) {
+                let hint = "before a manual stop, run `understudy maintenance on MODULE`";
+                self.ctx.log_notice(hint, ReasonCode::Maintenance);
+            }
             self.feed_event_to_controller(event);
         }
     }
