@@ -10,7 +10,9 @@ use cluster::module::hostname::Hostname;
 use cluster_api::Request;
 use cluster_api::codes::FailureCode;
 use cluster_api::operation::{Intent, Task};
-use cluster_api::protect::{Answer, ProtectRequest, ProtectionPlan, UnprotectTask};
+use cluster_api::protect::{
+    Answer, ProposedDirectory, ProtectRequest, ProtectionPlan, UnprotectTask,
+};
 use cluster_config::templates::shell_quote;
 use cluster_config::{Problem, load_cluster, load_module};
 use fsrepl::engine::options::EngineResult;
@@ -171,7 +173,8 @@ fn render_plan(plan: &ProtectionPlan, shows_file: bool) -> String {
     }
     let items = |texts: &[String]| Vec::from_iter(texts.iter().map(|text| render_item(text, [])));
     let place = |path: &Path, why: &str| render_item(&format!("{}: {why}", path.display()), []);
-    let replicated = task.directories.iter();
+    let is_decided = |dir: &&ProposedDirectory| dir.is_declared || plan.questions.is_empty();
+    let replicated = task.directories.iter().filter(is_decided);
     let replicated = replicated.map(|dir| place(&dir.path, &dir.reason));
     let [compared, local] = [&plan.compared, &plan.local]
         .map(|paths| Vec::from_iter(paths.iter().map(|entry| place(&entry.path, &entry.reason))));

@@ -37,10 +37,10 @@ const renderQuestion = (/** @type {Api.Question} */ { text, answers }, /** @type
   [["", ""], ...answers.map(({ option, value }, choice) => [`${choice}`, t(`answer.${option}`, { value })])]);
 
 /** @param {Api.ProtectionPlan} plan */
-const renderPlan = ({ task, compared, local, effects, notes, warnings, problems, interruption }) => [
+const renderPlan = ({ task, compared, local, effects, notes, warnings, questions, problems, interruption }) => [
   renderSection(t("plan_problems"), problems.map(({ text, commands }) => [prose(text), commands.length > 0 && h("pre", {}, commands.join("\n"))]), "critical"),
   renderSection(t("plan_units"), task.units),
-  renderSection(t("plan_directories"), task.directories.map(renderPath)),
+  renderSection(t("plan_directories"), task.directories.filter((entry) => entry.is_declared || questions.length === 0).map(renderPath)),
   renderSection(t("plan_compared"), compared.map(renderPath)),
   renderSection(t("plan_local"), local.map(renderPath)),
   renderSection(t("plan_effects"), [...effects, ...notes, interruption]),
@@ -66,7 +66,7 @@ export async function confirmProtection(choices, onStart, findings) {
     return confirmProtection(next, onStart, findings);
   });
   if (plan.questions.length > 0) {
-    return openDialog(title, h("form", { class: "stack", onsubmit: planAgain },
+    return openDialog(title, h("form", { onsubmit: planAgain },
       plan.questions.map(renderQuestion), renderPlan(plan), dialogButtons(h("button", { class: "primary" }, t("plan_again")))));
   }
   if (plan.problems.length > 0) return openDialog(title, renderPlan(plan), dialogButtons());

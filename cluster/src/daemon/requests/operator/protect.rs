@@ -151,7 +151,7 @@ fn require_completion(node: &Arc<Node>, name: &str, skips_test: bool, title: &st
     let nodes = status::cached_module_status(node, name).map_or(Vec::new(), |status| status.nodes);
     let is_new = |on: &ModuleOnNode| on.reachable && on.last_ran_at.is_none();
     let (state, hint) = if !nodes.is_empty() && nodes.iter().all(is_new) {
-        let hint = format!("run `understudy unprotect {name}`, and then this command again");
+        let hint = format!("on the node with the data, run `understudy unprotect {name}` first");
         ("has never run", hint)
     } else if nodes.iter().all(|on| on.state != State::Prim) {
         let hint = format!("run `understudy start {name}`, and see `understudy status {name}`");

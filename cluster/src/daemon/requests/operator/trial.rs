@@ -70,7 +70,7 @@ pub(super) fn try_module(
         })?;
     let access = read_access(&module.application_directories()).map_err(|err| {
         let operation = format!("cannot inspect the directories on {}", config.node_name());
-        let hint = "name the real paths, which must be the same on both nodes";
+        let hint = "use the same real path on both nodes, or leave it out with --local";
         build_refusal_failure(operation, err.to_string(), hint)
     })?;
     let directories = module.replicate.iter();
