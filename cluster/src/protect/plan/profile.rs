@@ -286,6 +286,8 @@ impl<'a> Profile<'a> {
             match self.identity.resembles(path) {
                 true if is_settings => self.add_settings(path),
                 true if self.may_write_in(path) => self.add(path, Named),
+                // A start script or a helper may write there as root.
+                true if path.starts_with("/var/lib") => self.add(path, Named),
                 _ => {}
             }
         }
