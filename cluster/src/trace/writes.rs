@@ -18,10 +18,11 @@ const LOCAL_TYPES: [&str; 7] = ["btrfs", "ext3", "ext4", "f2fs", "tmpfs", "xfs",
 /// Returns false if `path` leads through a mount that may block, such as that of an engine or a
 /// volume, or that keeps no data.
 pub fn is_local(mounts: &[Mount], path: &Path) -> bool {
+    let is_root = |mount: &&Mount| mount.mount_point.parent().is_none();
+    let root_device = mounts.iter().rfind(is_root).map(|root| &root.device);
     let is_plain = |mount: &Mount| {
-        let is_loop_device = mount.device.starts_with("7:");
-        LOCAL_TYPES.contains(&&*mount.fs_type) && !is_loop_device
-            || mount.mount_point.parent().is_none()
+        let may_be_volume = mount.device.starts_with("7:") && Some(&mount.device) != root_device;
+        LOCAL_TYPES.contains(&&*mount.fs_type) && !may_be_volume || is_root(&mount)
     };
     let mut others = mounts.iter().filter(|mount| !is_plain(mount));
     !path.starts_with("/run") && !others.any(|mount| path.starts_with(&mount.mount_point))
