@@ -19,7 +19,8 @@ use std::time::{Duration, Instant, SystemTime};
 use std::{fs, io, sync::Arc, thread};
 
 /// The entries of `/var/lib` in which the tools that start an application keep a node's state.
-const NODE_STATE: &str = "cni containerd containers docker kubelet nfs rancher/k3s/agent systemd";
+const NODE_STATE: &str = "alternatives cni containerd containers docker dpkg kubelet nfs \
+                          rancher/k3s/agent systemd";
 
 /// The watches whose application may be running. The tracer serves them all.
 static TRACED: Mutex<BTreeMap<String, std::sync::Weak<FileWatch>>> = Mutex::new(BTreeMap::new());
