@@ -24,6 +24,8 @@ struct UpgradeState {
     interrupted_at: Option<Instant>,
     /// The failures that count unless the units were stopped or restarted cleanly.
     deferred: Vec<ModuleMessage>,
+    /// The hook of a package manager, which waits for the current search.
+    waiter: Option<Sender<()>>,
 }
 
 /// The maintenance state of a module's thread.
@@ -39,8 +41,6 @@ pub struct Maintenance {
     /// operation that has ended.
     is_start_pending: bool,
     upgrade: UpgradeState,
-    /// The hook of a package manager, which waits for the current search.
-    waiter: Option<Sender<()>>,
 }
 
 impl Maintenance {
@@ -57,7 +57,6 @@ impl Maintenance {
             is_searching: false,
             is_start_pending: node.maintenance.is_on(),
             upgrade: UpgradeState::default(),
-            waiter: None,
         }
     }
 
@@ -104,7 +103,7 @@ impl Maintenance {
     pub fn intercept(&mut self, message: ModuleMessage) -> Option<ModuleMessage> {
         match &message {
             ModuleMessage::PackageRun(waiter) => {
-                self.waiter = Some(waiter.clone());
+                self.upgrade.waiter = Some(waiter.clone());
                 self.discard_observation();
                 return Some(message);
             }
@@ -129,7 +128,7 @@ impl Maintenance {
     pub fn poll_upgrade(&mut self, is_managed: bool, are_checks_on: bool) {
         if !is_managed {
             self.discard_observation();
-            (self.upgrade, self.waiter) = Default::default();
+            self.upgrade = UpgradeState::default();
             return;
         }
         let (has_run, state) = (self.node.maintenance.has_package_run(), &mut self.upgrade);
@@ -142,7 +141,7 @@ impl Maintenance {
             state.observed_at = Some(Instant::now());
             self.search_application(self.upgrade.is_active && !has_run);
         }
-        self.waiter.take_if(|_| !self.is_searching);
+        self.upgrade.waiter.take_if(|_| !self.is_searching);
     }
 
     /// Evaluates a search outside maintenance. Also returns the deferred failures.
