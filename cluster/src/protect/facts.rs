@@ -79,6 +79,8 @@ pub struct Inode {
     pub mode: u32,
     /// True for a directory that has at most the start-up files of a shell.
     pub is_empty: bool,
+    /// True if it is too large for a file of settings.
+    pub is_large: bool,
 }
 
 impl Inode {

@@ -3,9 +3,9 @@
 use crate::protect::facts::{DirectoryScan, Facts, Inode, WrittenFile};
 use crate::protect::plan::paths::{
     Zone, has_name, has_settings_name, holds_inactive_settings, is_printable_path, is_transient,
-    locate, may_be_log, may_hold_data,
+    locate, may_be_log, may_be_replicated, may_hold_data,
 };
-use crate::protect::plan::scope::Identity;
+use crate::protect::plan::scope::{Identity, Tenancy};
 use cluster_config::accounts::{Account, AccountKind};
 use cluster_config::lookup::none_if_missing;
 use fsrepl::os::sys::is_media_error;
@@ -90,6 +90,7 @@ fn to_inode(info: &Metadata) -> Inode {
         group: info.gid(),
         mode: info.mode(),
         is_empty: false,
+        is_large: info.len() > MAX_SETTINGS_BYTES,
     }
 }
 
@@ -179,8 +180,10 @@ pub(super) fn explore(root: &Path, since: Option<SystemTime>, facts: &mut Facts)
     }
     let identity = Identity::new(facts);
     let is_settings = root.starts_with("/etc") || locate(root).0 == Zone::Settings;
+    // The links in a directory such as /usr/local/bin lead to other applications.
+    let is_own = may_be_replicated(root);
     walk(root, facts, |facts, path, info, depth| {
-        let is_near_top = depth <= SETTINGS_DEPTH && !is_settings;
+        let is_near_top = depth <= SETTINGS_DEPTH && !is_settings && is_own;
         if info.is_symlink() && (is_settings || is_near_top)
             || is_near_top && has_settings_name(path) && (depth == 1 || has_name(path, "conf*"))
         {
@@ -193,7 +196,7 @@ pub(super) fn explore(root: &Path, since: Option<SystemTime>, facts: &mut Facts)
             |last: &WrittenFile| last.path.parent() == path.parent() && !is_transient(last);
         // Administrators change settings too.
         if is_modified
-            && !is_settings
+            && (!is_settings || identity.find_tenancy(to_inode(info)) == Some(Tenancy::Dedicated))
             && info.is_file()
             && identity.may_write(to_inode(info))
             && !facts.changed_files.last().is_some_and(is_proof)

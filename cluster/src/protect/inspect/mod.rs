@@ -309,6 +309,7 @@ fn explore_places(facts: &mut Facts) {
                 return;
             }
             examine_path(paths::locate(&root).1, facts);
+            examine_path(root.parent().unwrap_or(&root), facts);
             if examine_path(&root, facts).as_ref() == Some(&root) {
                 files::explore(&root, since, facts);
             }

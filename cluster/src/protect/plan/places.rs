@@ -72,7 +72,7 @@ fn decide(
     let is_empty = profile.get_inode(path).is_empty;
     let is_installation = profile.has_programs(path) && profile.may_write_in(path);
     // A package cannot be upgraded on the secondary if it has files in a replicated directory.
-    let is_dynamic = is_written || is_owned && !profile.has_packaged_files(path);
+    let is_dynamic = place.has(&[Written]) || is_owned && !profile.has_packaged_files(path);
     match locate(path).0 {
         Zone::Runtime => (Keep, "it does not outlast a boot"),
         _ if place.has(&[Foreign]) => (Keep, ""),
@@ -81,6 +81,7 @@ fn decide(
 
         Zone::Settings if is_dynamic && is_declared => (Replicate, ""),
         Zone::Settings if is_dynamic => (Ask, ""),
+        Zone::Settings if is_written => (Ask, "If you changed them, restart the application."),
         Zone::Settings if place.has(&[Declared, Owned, Settings]) => (Compare, ""),
         Zone::Settings => (Keep, ""),
         _ if place.has(&[Settings]) && !is_suggested => (Compare, ""),
@@ -92,6 +93,7 @@ fn decide(
         Zone::Temporary => (Keep, "it is a place for temporary files"),
         // Packages restrict their privileged helpers to an account in this way.
         _ if path.starts_with("/usr/lib") && place.has(&[Writable]) && !is_used => (Reserve, ""),
+        Zone::Programs if locate(path).1 == path && !is_used && !is_owned => (Keep, ""),
         Zone::System if is_written => (Ask, "It belongs to the node."),
         Zone::System => (Keep, "it belongs to the node"),
 

@@ -71,6 +71,12 @@ pub struct Profile<'a> {
     programs: BTreeSet<PathBuf>,
 }
 
+/// Returns the code of the packaged site whose data or settings are in `top`. The settings of a web
+/// server name only that.
+fn locate_site_code(top: &Path) -> PathBuf {
+    Path::new("/usr/share").join(top.file_name().unwrap_or(top.as_ref()))
+}
+
 impl<'a> Profile<'a> {
     pub fn new(facts: &'a Facts) -> Self {
         let files = facts.inodes.iter().filter(|entry| !entry.1.is_directory());
@@ -243,13 +249,20 @@ impl<'a> Profile<'a> {
         for path in self.facts.mentioned.iter().rev() {
             let inode = self.get_inode(path);
             let is_executable = !inode.is_directory() && inode.mode & 0o111 != 0;
-            let kind = match locate(path).0 {
+            let is_input = self.files.contains(&**path) && !self.identity.may_write(inode);
+            let (zone, top) = locate(path);
+            if zone == Zone::Settings && self.facts.mentioned.contains(&locate_site_code(top)) {
+                self.add(top, Settings);
+            }
+            let kind = match zone {
                 // Every script refers to these, which does not make them the application's.
                 Zone::Runtime | Zone::Programs | Zone::System => continue,
                 Zone::Settings => Settings,
                 _ if has_settings_name(path) => Settings,
                 _ if has_program_name(path) || is_executable => Program,
                 _ if path.starts_with("/etc") => Read,
+                // The administrator maintains such a file, for example a list of passwords.
+                Zone::Data if is_input && !inode.is_large && !may_be_log(path) => Settings,
                 _ if path.starts_with("/opt") && !self.identity.may_write(inode) => Program,
                 // A helper with other privileges may write in it.
                 _ if inode.is_directory() && !self.has_programs(path) => Mentioned,
@@ -263,8 +276,7 @@ impl<'a> Profile<'a> {
     fn add_search_results(&mut self) {
         for path in &self.facts.found {
             let (inode, (zone, top)) = (self.get_inode(path), locate(path));
-            // The settings of a web server name only the code of a packaged site.
-            let code = Path::new("/usr/share").join(top.file_name().unwrap_or(top.as_ref()));
+            let code = locate_site_code(top);
             let is_served = self.facts.mentioned.iter().any(|at| at.starts_with(&code));
             let is_related = is_served || self.identity.resembles(top);
             let is_settings = zone == Zone::Settings || path.starts_with("/etc");
@@ -293,6 +305,18 @@ impl<'a> Profile<'a> {
         }
     }
 
+    /// Returns true for a directory of root in which the settings name several others, such as one
+    /// for each user. More are likely to be added.
+    fn is_collection(&self, parent: &Path) -> bool {
+        let inode = self.get_inode(parent);
+        let members = self.evidence.iter().filter(|(path, kind)| {
+            *kind == Mentioned && path.parent() == Some(parent) && !self.is_declared(path)
+        });
+        let is_specific = locate(parent).0 == Zone::Data || is_home(parent);
+        (is_specific && parent.iter().count() > 2 && !self.has_programs(parent))
+            && (inode.is_directory() && inode.user == 0 && members.count() > 1)
+    }
+
     fn add_anchors(&mut self) {
         let mut anchors = BTreeSet::<&Path>::new();
         for (path, kind) in &self.evidence {
@@ -316,7 +340,9 @@ impl<'a> Profile<'a> {
         for parent in anchors.iter().filter_map(|path| path.parent()) {
             *counts.entry(parent).or_default() += 1;
         }
-        counts.retain(|parent, count| *count >= MIN_SIBLINGS && locate(parent).0 == Zone::Data);
+        counts.retain(|parent, count| {
+            *count >= MIN_SIBLINGS && locate(parent).0 == Zone::Data || self.is_collection(parent)
+        });
         anchors.extend(counts.into_keys());
         self.anchors = anchors.into_iter().map(Path::to_owned).collect();
     }

@@ -374,6 +374,39 @@ fn settings_of_a_package_are_replicated_only_if_they_are_written() {
 }
 
 #[test]
+fn changed_settings_are_never_replicated_without_a_question() {
+    let mut facts = make_facts("", &["/etc/shop"]);
+    facts.changed_files = std::mem::take(&mut facts.written_files);
+    add_packaged(&mut facts, "/etc/shop", libc::S_IFDIR);
+    assert_eq!(list_directories(&facts, &make_options()), "/etc/shop?");
+}
+
+#[test]
+fn directories_of_users_form_one_place_except_in_the_home_of_a_person() {
+    let mut facts = make_facts("", &[]);
+    for path in ["/home/x/a", "/home/x/b"] {
+        add_inode(&mut facts, path, 1000, libc::S_IFDIR);
+        facts.mentioned.insert(path.into());
+    }
+    for (owner, expected) in [(0, "/home/x?"), (1000, "/home/x/a? /home/x/b?")] {
+        add_inode(&mut facts, "/home/x", owner, libc::S_IFDIR);
+        assert_eq!(list_directories(&facts, &make_options()), expected);
+    }
+}
+
+#[test]
+fn read_only_file_in_the_settings_is_compared_unless_it_is_large() {
+    let (mut facts, path) = (make_facts("", &["/srv/shop"]), "/opt/shop/accounts");
+    add_inode(&mut facts, path, 0, libc::S_IFREG);
+    facts.mentioned.insert(path.into());
+    for is_large in [false, true] {
+        facts.inodes.get_mut(Path::new(path)).unwrap().is_large = is_large;
+        let plan = propose_module(&facts, &make_options()).unwrap();
+        assert_eq!(plan.compared.is_empty(), is_large);
+    }
+}
+
+#[test]
 fn service_is_not_listed_if_its_template_runs_the_server_directly() {
     let mut facts = make_facts("", &[]);
     facts.listed = vec!["smbd.service".into()];
