@@ -59,6 +59,21 @@ fn mark_files(group: &Fanotify, ignored: &[PathBuf]) -> io::Result<Names> {
     Ok(names)
 }
 
+/// Returns the likeliest names by which the files were opened. A link is preferred, because its
+/// target may differ on each node, unless it is in an entry of `/etc` from which nothing was read.
+fn select_names(opened: &Names) -> BTreeSet<PathBuf> {
+    let plain = opened.values().flatten().filter(|name| !name.0);
+    let used = BTreeSet::from_iter(plain.map(|name| name.1.iter().nth(2)));
+    let rank = |name: &(bool, PathBuf)| (used.contains(&name.1.iter().nth(2)), name.0);
+    let mut selected = BTreeSet::new();
+    for names in opened.values() {
+        let best = names.iter().map(rank).max();
+        let likeliest = names.iter().filter(|name| Some(rank(name)) == best);
+        selected.extend(likeliest.map(|name| name.1.clone()));
+    }
+    selected
+}
+
 /// Returns the path of a module's record in the `run` directory.
 pub fn locate(run: &Path, module: &str) -> PathBuf {
     run.join(format!("{module}.read-1"))
@@ -81,30 +96,42 @@ pub fn record_reads(
     mut proceed: impl FnMut() -> bool,
 ) -> io::Result<()> {
     let (group, mut saved) = (open_group(0)?, None);
-    let (mut all, mut read) = (mark_files(&group, ignored)?, BTreeSet::<PathBuf>::new());
+    let (mut unread, mut opened) = (mark_files(&group, ignored)?, Names::new());
     while proceed() {
         let events = wait_for_events(&group)?.then(|| group.read_events());
         for event in events.transpose()?.into_iter().flatten() {
             let info = rustix::fs::fstat(event.fd().ok_or(rustix::io::Errno::OVERFLOW)?)?;
-            let names = all.entry((info.st_dev, info.st_ino)).or_default();
+            let inode = (info.st_dev, info.st_ino);
             if !members.contains(event.pid().cast_unsigned()) {
                 continue;
             }
+            opened.extend(unread.remove_entry(&inode));
             if event.mask().contains(MaskFlags::FAN_MODIFY) {
                 // The start generates this file.
-                read.retain(|path| names.iter().all(|name| name.1 != *path));
-                names.clear();
+                opened.remove(&inode);
             }
-            // A link may have another target on each node, as after the renewal of a key.
-            let has_link = names.iter().any(|name| name.0);
-            let needed = names.iter().filter(|name| name.0 == has_link);
-            read.extend(needed.map(|name| name.1.clone()));
         }
+        let read = select_names(&opened);
         if saved.as_ref() != Some(&read) {
             fsrepl::os::durable::replace_without_flush(record, &serde_json::to_vec(&read)?)?;
-            saved = Some(read.clone());
+            saved = Some(read);
         }
         std::thread::sleep(limits::START_TRACE_PAUSE);
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn link_of_another_application_is_not_needed() {
+        let [key, link, settings] =
+            ["/etc/ssl/key", "/etc/mail/key", "/etc/mail/conf"].map(PathBuf::from);
+        let mut opened = Names::from([((0, 1), vec![(true, link.clone()), (false, key.clone())])]);
+        assert_eq!(select_names(&opened), BTreeSet::from([key]));
+        opened.insert((0, 2), vec![(false, settings.clone())]);
+        assert_eq!(select_names(&opened), BTreeSet::from([link, settings]));
+    }
 }
