@@ -72,15 +72,17 @@ impl Observation {
             || both.is_some_and(|(new, old)| new.iter().any(|id| !old.contains(id)))
     }
 
-    /// `outage` is the time since the interruption, if there is one.
-    pub fn decide(&self, outage: Option<Duration>) -> Decision {
+    /// `outage` is the time since the interruption, if there is one. A program that `was_replaced`
+    /// before the package manager began is left for the administrator to restart.
+    pub fn decide(&self, outage: Option<Duration>, was_replaced: bool) -> Decision {
+        let is_upgraded = self.replaced_program.is_some() && !was_replaced;
         match (self.activity, outage) {
             (Activity::Crashed, _) => Decision::ReportFailures,
             (_, Some(outage)) if outage >= limits::MAX_UPGRADE_OUTAGE => Decision::Restart,
             (Activity::Changing, _) => Decision::Wait,
             (Activity::Stopped, _) if self.presence.is_some() => Decision::Restart,
             _ if self.presence == Some(ApplicationPresence::Stopped) => Decision::Restart,
-            _ if self.presence.is_some() && self.replaced_program.is_some() => Decision::Restart,
+            _ if self.presence.is_some() && is_upgraded => Decision::Restart,
             (Activity::Running, Some(_)) => Decision::Adopt,
             (_, Some(_)) => Decision::Wait,
             (_, None) => Decision::ReportFailures,
@@ -130,7 +132,7 @@ mod tests {
                 replaced_program: is_replaced.then(String::new),
             };
             let seen = [None, Some(ApplicationPresence::Running)].map(observe);
-            let decisions = seen.map(|seen| seen.decide(outage));
+            let decisions = seen.map(|seen| seen.decide(outage, false));
             assert_eq!(decisions, expected, "{activity:?} {is_replaced} {outage:?}");
         }
     }

@@ -140,6 +140,11 @@ pub fn upgrade_with_each_script_style(lab: &Arc<Lab>, image: &Path) {
     // Without a hook, a replaced program is reported, and a stop is undone.
     one.run_shell_command("install /bin/sleep /usr/bin/shopd");
     one.wait_for_shell_command("understudy status | grep /usr/bin/shopd");
+    // An unrelated run of dpkg does not choose the time of the restart.
+    one.run_shell_command(
+        "before=$(systemctl show -p MainPID shop) && dpkg --configure -a &&
+        understudy status | grep /usr/bin/shopd && [ $before = $(systemctl show -p MainPID shop) ]",
+    );
     one.run_shell_command("systemctl stop worker");
     assert_upgraded(&pair, "shop", PROGRAM, 2);
     one.run_shell_command("understudy log shop | grep 'understudy maintenance on'");

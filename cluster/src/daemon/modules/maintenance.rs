@@ -19,6 +19,8 @@ use std::time::Instant;
 struct UpgradeState {
     /// True from the start of a package manager until the decision that follows its exit.
     is_active: bool,
+    /// True if a running program had been replaced before that start.
+    was_replaced: bool,
     latest: Observation,
     observed_at: Option<Instant>,
     interrupted_at: Option<Instant>,
@@ -132,7 +134,10 @@ impl Maintenance {
             return;
         }
         let (has_run, state) = (self.node.maintenance.has_package_run(), &mut self.upgrade);
-        state.is_active |= has_run && (are_checks_on || !self.module.units().is_empty());
+        if !state.is_active {
+            state.is_active = has_run && (are_checks_on || !self.module.units().is_empty());
+            state.was_replaced = state.latest.replaced_program.is_some();
+        }
         let interval = match state.is_active {
             true => limits::PROCESS_POLL_MAX,
             false => limits::AUDIT_INTERVAL,
@@ -153,7 +158,7 @@ impl Maintenance {
             state.interrupted_at.get_or_insert_with(Instant::now);
         }
         let outage = state.interrupted_at.map(|at| at.elapsed());
-        let decision = state.latest.decide(outage);
+        let decision = state.latest.decide(outage, state.was_replaced);
         if decision == Decision::Wait {
             return (decision, Vec::new());
         }
