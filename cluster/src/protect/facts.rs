@@ -47,6 +47,8 @@ pub struct Facts {
     pub scans: BTreeMap<PathBuf, DirectoryScan>,
     /// The roots of the walks that have reached a limit, or skipped an unprintable name.
     pub incomplete_walks: BTreeSet<PathBuf>,
+    /// The reason why no writes could be traced.
+    pub trace_error: Option<String>,
 }
 
 /// A process of a unit. A value is `None` if it could not be read.

@@ -3,6 +3,7 @@
 
 use super::{open_group, wait_for_events, writes::is_local};
 use crate::module::{limits, membership::Membership, unit_properties::matches_any_pattern};
+use cluster_config::lookup::none_if_missing;
 use nix::sys::fanotify::{Fanotify, MarkFlags, MaskFlags};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::os::unix::fs::MetadataExt;
@@ -26,13 +27,15 @@ fn is_optional(path: &str) -> bool {
     is_hash_link || matches_any_pattern(path.trim_start_matches("/etc/"), OPTIONAL)
 }
 
-fn mark_files(group: &Fanotify, ignored: &[PathBuf]) -> io::Result<Names> {
+/// Returns the marked files, and the reason why others are missing, if there is one.
+fn mark_files(group: &Fanotify, ignored: &[PathBuf]) -> io::Result<(Names, Option<String>)> {
     let mounts = fsrepl::engine::mount::mountinfo::list_mounts()?;
     let ignored = [ignored, &SKIPPED_TARGETS.map(PathBuf::from)].concat();
     let is_skipped =
         |path: &Path| !is_local(&mounts, path) || ignored.iter().any(|dir| path.starts_with(dir));
     let mut queue = VecDeque::from([(false, PathBuf::from("/etc"))]);
     let (mut names, mut remaining) = (Names::new(), limits::MAX_TRACED_SETTINGS);
+    let mut gap = None;
     while let Some((mut is_linked, path)) = queue.pop_front() {
         let skips_target = |target: PathBuf| {
             is_linked = true;
@@ -42,21 +45,28 @@ fn mark_files(group: &Fanotify, ignored: &[PathBuf]) -> io::Result<Names> {
         if is_ignored || path.read_link().is_ok_and(skips_target) {
             continue;
         }
-        // The application cannot open a dangling link either.
-        let Ok(info) = path.metadata() else { continue };
-        if info.is_dir() {
-            for entry in fs::read_dir(&path)?.take(remaining) {
-                queue.push_back((is_linked, entry?.path()));
-                remaining -= 1;
+        let mut visit = || -> io::Result<()> {
+            let info = path.metadata()?;
+            if info.is_dir() {
+                for entry in fs::read_dir(&path)?.take(remaining) {
+                    queue.push_back((is_linked, entry?.path()));
+                    remaining -= 1;
+                }
+            } else if info.is_file() {
+                let mask = MaskFlags::FAN_OPEN | MaskFlags::FAN_MODIFY;
+                group.mark(MarkFlags::FAN_MARK_ADD, mask, rustix::fs::CWD, Some(&path))?;
+                let entry = names.entry((info.dev(), info.ino()));
+                entry.or_default().push((is_linked, path.clone()));
             }
-        } else if info.is_file() {
-            let mask = MaskFlags::FAN_OPEN | MaskFlags::FAN_MODIFY;
-            group.mark(MarkFlags::FAN_MARK_ADD, mask, rustix::fs::CWD, Some(&path))?;
-            let entry = names.entry((info.dev(), info.ino()));
-            entry.or_default().push((is_linked, path));
+            Ok(())
+        };
+        // The application cannot open a deleted file or a dangling link either.
+        if let Err(err) = none_if_missing(visit()) {
+            gap = Some(format!("{}: {err}", path.display()));
         }
     }
-    Ok(names)
+    let limit = (remaining == 0).then(|| "/etc has too many files".to_owned());
+    Ok((names, gap.or(limit)))
 }
 
 /// Returns the likeliest names by which the files were opened. A link is preferred, because its
@@ -81,14 +91,14 @@ pub fn locate(run: &Path, module: &str) -> PathBuf {
 
 /// Returns the files in `record` that still exist.
 pub fn list_reads(record: &Path) -> io::Result<BTreeSet<PathBuf>> {
-    let text = cluster_config::lookup::none_if_missing(fs::read(record))?;
+    let text = none_if_missing(fs::read(record))?;
     let files: Vec<PathBuf> = text.map_or(Ok(Vec::new()), |text| serde_json::from_slice(&text))?;
     let files = files.into_iter().filter(|file| file.exists());
     Ok(files.take(limits::MAX_PROBED_FILES).collect())
 }
 
 /// Keeps the files outside `ignored` that `members` read in `record`, while `proceed` returns
-/// true. Its first call follows the setting of the marks.
+/// true. Its first call follows the setting of the marks. After an error, the record is incomplete.
 pub fn record_reads(
     record: &Path,
     members: &Membership,
@@ -96,7 +106,7 @@ pub fn record_reads(
     mut proceed: impl FnMut() -> bool,
 ) -> io::Result<()> {
     let (group, mut saved) = (open_group(0)?, None);
-    let (mut unread, mut opened) = (mark_files(&group, ignored)?, Names::new());
+    let ((mut unread, gap), mut opened) = (mark_files(&group, ignored)?, Names::new());
     while proceed() {
         let events = wait_for_events(&group)?.then(|| group.read_events());
         for event in events.transpose()?.into_iter().flatten() {
@@ -118,7 +128,7 @@ pub fn record_reads(
         }
         std::thread::sleep(limits::START_TRACE_PAUSE);
     }
-    Ok(())
+    gap.map_or(Ok(()), |reason| Err(io::Error::other(reason)))
 }
 
 #[cfg(test)]

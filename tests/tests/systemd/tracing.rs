@@ -133,4 +133,12 @@ pub fn report_missing_key(lab: &Arc<Lab>, image: &Path) {
     hide_key(&pair.nodes[primary]);
     let record = pair.nodes[1 - primary].run_shell_command("cat /run/understudy/*.read-1");
     eprintln!("files of the start: {record}");
+
+    // An entry that cannot be examined is reported, and hides no other file.
+    let node = &pair.nodes[1 - primary];
+    node.run_shell_command(
+        "ln -s loop /etc/loop; understudy restart $(ls /etc/understudy/modules)",
+    );
+    node.wait_for_shell_command("understudy status --json | grep 'its start: /etc/loop'");
+    node.run_shell_command("grep snakeoil.key /run/understudy/*.read-1");
 }

@@ -37,6 +37,8 @@ pub(super) struct FileWatch {
     ledger: Mutex<Ledger>,
     /// The time of the last start, whose trace replaces any earlier one.
     started_at: Mutex<Instant>,
+    /// The reason why the trace of that start is incomplete.
+    start_gap: Mutex<Option<String>>,
 }
 
 impl FileWatch {
@@ -59,6 +61,7 @@ impl FileWatch {
             age: Duration::from_secs(seconds),
             ledger: Mutex::default(),
             started_at: Mutex::new(Instant::now()),
+            start_gap: Mutex::default(),
         });
         let shared = watch.clone();
         spawn_nonfatal("file-watch", move || shared.run())?;
@@ -69,7 +72,8 @@ impl FileWatch {
     pub fn trace_start(self: &Arc<Self>) {
         let (ready, is_ready) = crossbeam::channel::bounded::<()>(0);
         let (watch, began, mut ready) = (self.clone(), Instant::now(), Some(ready));
-        let warn = |err: io::Error| tracing::warn!(%err, "failed to trace an application's start");
+        let describe = |err: io::Error| Some(format!("cannot trace its start: {err}"));
+        *self.start_gap.lock() = None;
         *self.started_at.lock() = began;
         self.trace_writes();
         let work = move || {
@@ -83,11 +87,16 @@ impl FileWatch {
             };
             let record = start::locate(&watch.node.config.paths.run, &watch.module.name);
             let result = start::record_reads(&record, &watch.members, &watch.ignored, proceed);
-            result.unwrap_or_else(warn);
+            result.unwrap_or_else(|err| *watch.start_gap.lock() = describe(err));
         };
-        spawn_nonfatal("start-trace", work).unwrap_or_else(warn);
+        if let Err(err) = spawn_nonfatal("start-trace", work) {
+            *self.start_gap.lock() = describe(err);
+        }
         // The start must not depend on the trace.
-        let _ = is_ready.recv_timeout(limits::START_TRACE_TIMEOUT);
+        let result = is_ready.recv_timeout(limits::START_TRACE_TIMEOUT);
+        if result.is_err_and(|err| err.is_timeout()) {
+            *self.start_gap.lock() = Some("the trace of its start began late".into());
+        }
     }
 
     fn is_ignored(&self, path: &Path) -> bool {
@@ -158,7 +167,8 @@ impl FileWatch {
         let paths = BTreeSet::from_iter(files.iter().map(|file| find_directory_to_name(file)));
         let paths = paths.iter().take(limits::MAX_REPORTED_PATHS);
         let paths = Vec::from_iter(paths.map(|path| sanitize(&path.to_string_lossy())));
-        let gap = self.is_serving().and_then(|_| GAP.lock().clone());
+        let gap = self.start_gap.lock().clone().or(GAP.lock().clone());
+        let gap = gap.filter(|_| self.is_serving().is_some());
         let mut found = Vec::from_iter(gap.map(|gap| {
             let text = format!("{node} may overlook files of {name} ({}).", sanitize(&gap));
             Condition::new(ConditionCode::TraceIncomplete, name, node, text)

@@ -176,7 +176,7 @@ pub fn inspect_application(
         Ok(files) => facts
             .written_files
             .extend(files.iter().map(|file| examine_file(file))),
-        Err(err) => tracing::warn!(%err, "failed to trace the writes of an application"),
+        Err(err) => facts.trace_error = Some(err.to_string()),
     }
     inspect_users(&mut facts);
     inspect_packages(&mut facts);

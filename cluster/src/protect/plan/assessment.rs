@@ -62,6 +62,10 @@ pub(super) fn assess_application(plan: &mut ProtectionPlan, facts: &Facts) {
             join_paths(&facts.incomplete_walks)
         ));
     }
+    if let Some(err) = &facts.trace_error {
+        let text = format!("Writes could not be traced ({err}), so the plan may be incomplete.");
+        plan.warnings.push(text);
+    }
     let users = facts.users.values();
     for user in users.filter(|user| !user.other_units.is_empty()) {
         plan.notes.push(format!(
