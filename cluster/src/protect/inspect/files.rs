@@ -339,6 +339,18 @@ mod tests {
     }
 
     #[test]
+    fn database_directly_in_tmp_is_data() {
+        for (suffix, expected) in [(".sqlite3", false), (".so", true), ("", true)] {
+            let file = tempfile::NamedTempFile::with_suffix_in(suffix, "/tmp").unwrap();
+            assert_eq!(
+                is_transient(&examine_file(file.path())),
+                expected,
+                "{suffix}"
+            );
+        }
+    }
+
+    #[test]
     fn invalid_name_is_serialisable_but_unprintable() {
         let file = examine_file(OsStr::from_bytes(b"/srv/a/\xff").as_ref());
         serde_json::to_string(&file).unwrap();

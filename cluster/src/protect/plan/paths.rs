@@ -68,6 +68,7 @@ const ZONES: [(Zone, &str, &str); 23] = [
     (Zone::Data, "~/.local/share ~/.local/state", "*"),
 ];
 const CACHE_NAMES: &str = ".cache __pycache__ cache hsperfdata_* systemd-private-* temp tmp";
+const DATA_EXTENSIONS: &str = "csv dat db json mdb rdb sqlite*";
 const LABELLED_EXTENSIONS: &str = "bak bz2 err gz log pid sql tar tgz xz zip zst";
 /// The depth down to which the name of a file may show a dependence on the host name. Deeper files,
 /// such as those of a maildir, often only have it to be unique.
@@ -190,8 +191,9 @@ pub fn is_transient(file: &WrittenFile) -> bool {
         && may_be_log(&file.path.with_extension(""))
         && (file.begins_with_text != Some(false) || matches(file.path.extension(), "gz xz zst"));
     let is_in_sticky_directory = file.directory_mode & 0o1002 == 0o1002;
+    let has_data_name = matches(file.path.extension(), DATA_EXTENSIONS);
     !may_hold_data(&file.path)
-        || is_in_sticky_directory && locate(&file.path).0 != Zone::Shared
+        || is_in_sticky_directory && !has_data_name && locate(&file.path).0 != Zone::Shared
         || has_transient_name(&file.path)
         || is_rotated_log
         || may_be_log(&file.path) && file.begins_with_text == Some(true)
