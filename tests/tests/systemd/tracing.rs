@@ -48,7 +48,7 @@ fn set_up(lab: &Arc<Lab>, image: &Path) -> Pair {
 pub fn report_written_files(lab: &Arc<Lab>, image: &Path) {
     let pair = set_up(lab, image);
     let [one, two] = &pair.nodes;
-    one.run_shell_command("cd /srv; mkdir keys logs other; mount -t tmpfs late late");
+    one.run_shell_command("cd /srv; mkdir keys logs other; mount -t tmpfs -o mode=755 late late");
     one.run_shell_command("echo > /srv/other/bystander");
     run_job(
         one,
