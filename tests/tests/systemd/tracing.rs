@@ -71,6 +71,7 @@ pub fn report_written_files(lab: &Arc<Lab>, image: &Path) {
 
     run_job(two, "mkdir /srv/a /srv/b; echo > /srv/a/1; echo > /srv/b/1");
     wait_for_status(two, "files in /srv/a, /srv/b, which only node2 has");
+    one.run_shell_command("mkdir /srv/b");
     two.run_shell_command(
         r#"set -e; cd /etc/understudy/modules/shop; sed -i '1a local_paths = ["/srv/a"]' module.toml
         printf '[[replicate]]\nname = "b"\ndirectory = "/srv/b"\n' >> module.toml
