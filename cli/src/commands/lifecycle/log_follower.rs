@@ -4,6 +4,7 @@ use crate::args::Global;
 use crate::{node, output, render};
 use cluster_api::events::{Entry, EventKind};
 use cluster_api::{LogRequest, LogResponse, Request};
+use cluster_core::failover::ReasonCode;
 use serde_json::json;
 use std::io::IsTerminal;
 use std::sync::Arc;
@@ -70,7 +71,7 @@ impl LogFollower {
         let first = self.receiver.recv_timeout(timeout).ok();
         let received: Vec<Entry> = first.into_iter().chain(self.receiver.try_iter()).collect();
         for entry in received {
-            if self.print_entries {
+            if self.print_entries || entry.reason_code == ReasonCode::DirectoryInUse {
                 print_log_entry_as_progress(&entry, self.json);
             }
             self.entries.push(entry);
