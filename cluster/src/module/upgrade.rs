@@ -1,5 +1,4 @@
-//! Tolerates units that a package script has stopped, and ensures that their new programs run
-//! afterwards (ADR 147).
+//! Decides what to do with units that a package script has stopped or replaced (ADR 147).
 
 use super::presence::ApplicationPresence;
 use super::stale::Inspector;
@@ -8,7 +7,6 @@ use super::units::{is_listening, list_required_ports};
 use super::{audit, limits};
 use std::time::Duration;
 
-/// The combined state of the application's units.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Activity {
     Running,
