@@ -74,6 +74,7 @@ pub fn report_written_files(lab: &Arc<Lab>, image: &Path) {
     one.run_shell_command("mkdir /srv/b");
     two.run_shell_command(
         r#"set -e; cd /etc/understudy/modules/shop; sed -i '1a local_paths = ["/srv/a"]' module.toml
+        understudy config apply --yes
         printf '[[replicate]]\nname = "b"\ndirectory = "/srv/b"\n' >> module.toml
         understudy config apply --yes"#,
     );
