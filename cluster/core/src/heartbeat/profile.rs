@@ -129,6 +129,12 @@ impl Profile {
         }
     }
 
+    /// Returns how long a reachable peer may leave a consent request unanswered. The time is
+    /// limited because a peer with failed disks can never record its consent.
+    pub(crate) fn slow_peer_timeout(&self) -> Duration {
+        self.suspend_timeout / 4
+    }
+
     /// Checks individually configured timings for consistency. Returns a message for the operator
     /// if they are invalid.
     pub fn validation_error(&self) -> Option<&'static str> {

@@ -155,11 +155,9 @@ impl FenceWait {
         self.is_fenced = false;
     }
 
-    /// Records that the peer is reachable. This defers fencing for at most a quarter of the I/O
-    /// suspend timeout: a peer with a failed disk can never record its consent, and must not stop
-    /// the service.
+    /// Records that the peer is reachable. This defers fencing for a limited time.
     pub(super) fn record_peer_reachable(&mut self, now: Moment, profile: &Profile) {
-        if now.saturating_sub(self.began) < profile.suspend_timeout / 4 {
+        if now.saturating_sub(self.began) < profile.slow_peer_timeout() {
             self.record_peer_refusal(now);
         }
     }

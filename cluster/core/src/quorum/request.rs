@@ -157,8 +157,8 @@ pub struct LeadRequest {
     witness_response: WitnessResponse,
     /// The times of the first and the last tiebreaker response in the current uninterrupted series.
     pongs: Option<(Moment, Moment)>,
-    /// True if a heartbeat from the peer has arrived since the request started.
-    peer_seen: bool,
+    /// The time of the peer's last heartbeat since the request started.
+    peer_seen_at: Option<Moment>,
     /// True if the peer may have been lost long ago and may have taken over since, because this
     /// process was paused or did not measure how long the peer has been silent.
     is_late: bool,
@@ -190,7 +190,7 @@ impl LeadRequest {
             consent: None,
             witness_response: WitnessResponse::Pending,
             pongs: None,
-            peer_seen: false,
+            peer_seen_at: None,
             is_late,
             fence: None,
             is_arbiter_suspended: false,
@@ -264,7 +264,7 @@ impl LeadRequest {
             ArbitrationEvent::Witness(reply) => self.on_witness_reply(now, &reply),
             ArbitrationEvent::Pong => self.on_tiebreaker_ping_reply(now),
             ArbitrationEvent::PeerHeartbeat => {
-                self.peer_seen = true;
+                self.peer_seen_at = Some(now);
                 if let Some(fence) = &mut self.fence {
                     fence.record_peer_reachable(now, &self.profile);
                 }
@@ -383,7 +383,7 @@ impl LeadRequest {
             } else {
                 min_reachable
             };
-        let wait_for_peer = self.peer_seen && !serving;
+        let wait_for_peer = self.peer_seen_at.is_some() && !serving;
         reachable_long_enough
             && (!wait_for_peer || now.saturating_sub(self.started_at) >= promote * 2)
     }
@@ -460,12 +460,21 @@ impl LeadRequest {
     /// Returns true while a rebooted holder of the lease waits for its peer, which may know that
     /// the lease comes from a restored disk.
     fn awaits_peer_objection(&self, now: Moment) -> bool {
-        let timeout = if self.peer_seen {
+        let timeout = if self.peer_seen_at.is_some() {
             self.objection_timeout()
         } else {
             self.profile.consent_timeout
         };
         self.consent_request.from.replica.rebooted && now.saturating_sub(self.started_at) < timeout
+    }
+
+    /// Returns true while a promotion waits for a peer that is alive but has not responded. That
+    /// peer may be requesting promotion too, and an arbiter without records would grant both.
+    fn awaits_slow_peer(&self, now: Moment) -> bool {
+        let is_recent = |at: Moment| now.saturating_sub(at) < self.profile.degrade;
+        !self.consent_request.from.serving
+            && self.peer_seen_at.is_some_and(is_recent)
+            && now.saturating_sub(self.started_at) < self.profile.slow_peer_timeout()
     }
 
     fn decide_grant_or_refusal(&self, now: Moment) -> Option<LeadDecision> {
@@ -492,7 +501,8 @@ impl LeadRequest {
         {
             return None;
         }
-        let peer_timed_out = now.saturating_sub(self.started_at) >= self.profile.consent_timeout;
+        let peer_timed_out = now.saturating_sub(self.started_at) >= self.profile.consent_timeout
+            && (self.fence.is_some() || !self.awaits_slow_peer(now));
         match (self.kind, &self.witness_response) {
             (QuorumKind::Witness, WitnessResponse::Granted) => granted(Granter::Witness),
             // The witness refused, because it has allowed the peer to continue. Wait before giving

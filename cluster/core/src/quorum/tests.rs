@@ -636,6 +636,55 @@ fn peer_heartbeat_delays_promotion_when_quorum_is_a_tiebreaker() {
     );
 }
 
+/// Returns the events of a request whose peer never responds, and is alive until `lost_at` ms.
+fn simulate_slow_peer(lost_at: u64) -> impl Fn(u64) -> ArbitrationEvent {
+    move |now| match now % 100 == 0 && now <= lost_at {
+        true => ArbitrationEvent::PeerHeartbeat,
+        false => ArbitrationEvent::Pong,
+    }
+}
+
+/// Regression test: an offer expired just as the secondary accepted it. Both overloaded nodes
+/// requested promotion, and each took the other's slow response for its absence.
+#[test]
+fn only_one_of_two_slow_connected_nodes_is_promoted() {
+    for kind in [QuorumKind::None, QuorumKind::Tiebreaker] {
+        let (mut primary, mut secondary) = in_sync_pair();
+        primary.serving = false;
+        let requests = [
+            start_primary_role_request(kind, &mut primary, 2),
+            start_primary_role_request(kind, &mut secondary, 3),
+        ];
+        let nodes = [(&primary, &secondary, true), (&secondary, &primary, false)];
+        for (mut request, (from, peer, wins)) in requests.into_iter().zip(nodes) {
+            let granted_at = run_until_granted(&mut request, 10_000, simulate_slow_peer(u64::MAX));
+            assert_eq!(granted_at, None, "{kind:?}");
+            let (from, next) = (from.clone(), request.generation());
+            let response =
+                decide_consent_to_peer_request(peer, &ConsentRequest { from, next }, true);
+            let (_, decision) =
+                request.handle_event(moment_at_ms(10_000), ArbitrationEvent::Peer(next, response));
+            assert_eq!(matches!(decision, Some(LeadDecision::Granted { .. })), wins);
+        }
+    }
+}
+
+#[test]
+fn wait_for_a_slow_peer_is_limited_and_never_suspends_writes() {
+    for kind in [QuorumKind::None, QuorumKind::Tiebreaker] {
+        let (primary, secondary) = in_sync_pair();
+        for (from, lost_at, expected) in [
+            (&secondary, u64::MAX, 15_000),
+            (&secondary, 4_000, 5_000),
+            (&primary, u64::MAX, 150),
+        ] {
+            let mut request = start_primary_role_request(kind, &mut from.clone(), 2);
+            let granted_at = run_until_granted(&mut request, 20_000, simulate_slow_peer(lost_at));
+            assert_eq!(granted_at, Some(expected), "{kind:?}");
+        }
+    }
+}
+
 /// Runs both sides and the witness until no messages remain. Returns the recorded lease holders in
 /// order, each with its node.
 fn run_lease_protocol(
