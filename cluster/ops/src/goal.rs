@@ -58,7 +58,7 @@ pub struct Goal {
     pub handover_timeout: Duration,
     /// True if only an obstacle that needs an operator blocks a start.
     is_patient: bool,
-    /// True once the old primary was seen to give up its role in a switchover.
+    /// True once the old primary is known to have stopped serving in a switchover.
     has_handover_begun: bool,
 }
 
@@ -74,9 +74,13 @@ impl Goal {
         }
     }
 
-    /// Creates the goal of an operation's step on `node`.
+    /// Creates the goal of an operation's step on `node`. Operations query that node directly, so
+    /// no report predates the beginning of a switchover that it has accepted.
     pub(crate) fn for_step(kind: CommandKind, node: &str) -> Goal {
-        Goal::new(kind, vec![node.to_owned()], ModuleStatus::default())
+        Goal {
+            has_handover_begun: kind == CommandKind::Swap,
+            ..Goal::new(kind, vec![node.to_owned()], ModuleStatus::default())
+        }
     }
 
     /// Creates the goal that `node` serves again after an operation has interrupted the module. It
@@ -638,13 +642,31 @@ mod tests {
         ));
     }
 
-    /// Regression test: an operation noticed these failures only at its timeout.
+    /// Regression test: an operation that had missed the stop waited until its timeout.
+    #[test]
+    fn step_detects_an_aborted_switchover_from_any_report() {
+        let evaluate = |state, readiness, code| {
+            let status = build_module_status(&[
+                ("a", state, readiness, code, "1"),
+                ("b", "SECOND", "ready", "in_sync", "1"),
+            ]);
+            Goal::for_step(CommandKind::Swap, "a").evaluate_once(&status, &[], NOW)
+        };
+        assert_eq!(evaluate("PRIM", "transient", "swap"), PENDING);
+        assert_eq!(evaluate("WAIT", "transient", "offered"), PENDING);
+        for (state, code) in [("PRIM", "in_sync"), ("ALONE", "alone")] {
+            let progress = evaluate(state, "ready", code);
+            assert!(matches!(progress, Progress::Failed(_)), "{progress:?}");
+        }
+    }
+
+    /// Regression test: these failures were noticed only at the timeout.
     #[test]
     fn failed_switchover_is_detected_without_the_log() {
         let secondary = ("b", "SECOND", "ready", "in_sync", "1");
         let serving = build_module_status(&[("a", "PRIM", "ready", "in_sync", "1"), secondary]);
         let stopping = build_module_status(&[("a", "PRIM", "transient", "swap", "2"), secondary]);
-        let mut swap = Goal::for_step(CommandKind::Swap, "a");
+        let mut swap = build_goal(CommandKind::Swap, &["a"], &serving);
         let mut evaluate = |status: &ModuleStatus| swap.evaluate_progress(status, &[], NOW);
         assert!(matches!(evaluate(&serving), Progress::Settling(_)));
         assert!(matches!(evaluate(&stopping), Progress::Working(_)));

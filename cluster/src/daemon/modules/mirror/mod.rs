@@ -347,7 +347,10 @@ impl Mirror {
             return;
         };
         for reply in ready.swap_replies {
-            let _ = reply.send(self.run_command(Command::Swap));
+            let result = self.run_command(Command::Swap);
+            // Operations conclude that the switchover was aborted if a later status is serving.
+            self.publish_status();
+            let _ = reply.send(result);
         }
         if ready.has_failback {
             self.feed_event_to_controller(Event::SecondaryProbed);
