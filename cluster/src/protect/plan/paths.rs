@@ -42,7 +42,7 @@ const SYSTEM_NAMES: &str = "NetworkManager alternatives apparmor* apt bash* ca-c
 const SHARED_NAMES: &str = "chrony dhc* ipsec* letsencrypt misc wireguard";
 /// Each row assigns a zone to the given names in the given directories. `~` is any home directory.
 /// The deepest match applies, and among those the first.
-const ZONES: [(Zone, &str, &str); 23] = [
+const ZONES: [(Zone, &str, &str); 24] = [
     (Zone::Runtime, "/", "dev proc run sys"),
     (Zone::Runtime, "/var", "lock run"),
     (Zone::Runtime, "/tmp", "firebird"),
@@ -59,6 +59,8 @@ const ZONES: [(Zone, &str, &str); 23] = [
     (Zone::Shared, "/home", "*"),
     (Zone::Shared, "~", ".gnupg .ssh"),
     (Zone::Temporary, "/tmp /var/tmp", "*"),
+    // It holds the index of the queued jobs.
+    (Zone::Data, "/var/cache", "cups"),
     (Zone::Cache, "/var/cache /var/crash /var/log", "*"),
     (Zone::Cache, "/var/cache/private /var/log/private", "*"),
     (Zone::Cache, "~", ".cache"),
