@@ -115,7 +115,7 @@ fn ask_questions(plan: &ProtectionPlan, request: &mut ProtectRequest) -> Result<
             Some(Answer::Local(path)) => request.local_paths.push(path),
             Some(Answer::Hostname(name)) => request.hostname = Some(name),
             Some(Answer::Replace(node)) => request.replace = Some(node),
-            None => output::print_line("The question remains open."),
+            None => output::print_line("That is not a listed number. The question remains open."),
         }
     }
     Ok(*request != before)

@@ -443,11 +443,12 @@ conditions! {
     UnreplicatedData: Warning, Prompt,
         "some of the data is not replicated",
         "The application stores data [outside the replicated \
-         directories](applications.md#the-audit), or on a file system that is [mounted \
+         directories](unreplicated-files.md), or on a file system that is [mounted \
          inside](monitoring.md#mounts-inside-replicated-data) one.",
         "Move the data into a replicated directory, or add a `[[replicate]]` table to module.toml \
-         while {node} is primary. If it is local on purpose, list it in `local_paths` there. Then \
-         run `understudy config apply`.";
+         while {node} is primary, and create the empty directory on the secondary. If the data is \
+         local on purpose, list it in `local_paths` at the top of module.toml. Then run \
+         `understudy config apply`.";
     ReplicationBypassed: Warning, Prompt,
         "a container can bypass replication",
         "A container or mount namespace can [modify the files without \
