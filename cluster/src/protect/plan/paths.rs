@@ -42,7 +42,7 @@ const SYSTEM_NAMES: &str = "NetworkManager alternatives apparmor* apt bash* ca-c
 const SHARED_NAMES: &str = "chrony dhc* ipsec* letsencrypt misc wireguard";
 /// Each row assigns a zone to the given names in the given directories. `~` is any home directory.
 /// The deepest match applies, and among those the first.
-const ZONES: [(Zone, &str, &str); 24] = [
+const ZONES: [(Zone, &str, &str); 25] = [
     (Zone::Runtime, "/", "dev proc run sys"),
     (Zone::Runtime, "/var", "lock run"),
     (Zone::Runtime, "/tmp", "firebird"),
@@ -65,6 +65,7 @@ const ZONES: [(Zone, &str, &str); 24] = [
     (Zone::Cache, "/var/cache/private /var/log/private", "*"),
     (Zone::Cache, "~", ".cache"),
     (Zone::Settings, SETTINGS_PARENTS, "*"),
+    (Zone::Settings, "/etc/docker", "registry"),
     (Zone::Data, DATA_PARENTS, "*"),
     (Zone::Data, "~ ~/.config", "*"),
     (Zone::Data, "~/.local/share ~/.local/state", "*"),

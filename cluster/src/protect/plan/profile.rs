@@ -186,6 +186,9 @@ impl<'a> Profile<'a> {
                 Purpose::State => self.add(path, Declared),
                 Purpose::Program => self.add(path, Program),
                 Purpose::Argument if !path.starts_with("/etc") => {}
+                Purpose::Argument if locate(path).0 == Zone::System => {
+                    self.add_nested_settings(path)
+                }
                 Purpose::Argument | Purpose::Settings => self.add_settings(path),
             }
             if matches!(purpose, Purpose::State | Purpose::Argument) {
@@ -213,6 +216,19 @@ impl<'a> Profile<'a> {
             _ if path.starts_with("/etc/systemd/system") => self.add(path, Settings),
             // The version of the package stands for its hooks into the system.
             _ => {}
+        }
+    }
+
+    /// Adds a file of settings that a unit names inside one of the node's directories. If the
+    /// package has a subdirectory for it, all of that is added.
+    fn add_nested_settings(&mut self, file: &Path) {
+        let top = locate(file).1;
+        if file != top && has_settings_name(file) {
+            let is_own = |dir: &&Path| *dir != top && self.has_packaged_files(file);
+            let path = file.parent().filter(is_own).unwrap_or(file);
+            self.add(path, Settings);
+        } else {
+            self.add_settings(file);
         }
     }
 
@@ -352,6 +368,7 @@ impl<'a> Profile<'a> {
         let roots = self.evidence.iter().filter_map(|(path, kind)| {
             let place = self.find_place(path, *kind);
             let is_own = match (locate(place).0, kind) {
+                (Zone::System, Settings) => !place.starts_with("/etc/systemd"),
                 (Zone::Runtime | Zone::System | Zone::Cache, _) => false,
                 (_, Foreign | SharedOwner | Writable | Login | Read) => false,
                 (Zone::Programs | Zone::Shared | Zone::Temporary, _) => {

@@ -578,6 +578,21 @@ fn all_kinds_of_questions_appear_together() {
     assert_eq!(Vec::from_iter(answers), expected);
 }
 
+#[test]
+fn settings_inside_a_directory_of_the_node_are_compared() {
+    for (file, expected) in [
+        ("/etc/ssl/shop/main.yml", "/etc/ssl/shop"),
+        ("/etc/ssl/shop.yml", "/etc/ssl/shop.yml"),
+        ("/etc/resolv.conf", ""),
+    ] {
+        let mut facts = make_facts(&format!("ExecStart=shop {file}"), &["/srv/shop"]);
+        add_packaged(&mut facts, file, libc::S_IFREG);
+        let plan = propose_module(&facts, &make_options()).unwrap();
+        let compared = plan.compared.iter().map(|entry| &entry.path);
+        assert_eq!(join_paths(compared), expected);
+    }
+}
+
 /// Returns the paths that no entry of `plan` covers, or that have two treatments.
 fn list_mistreated<'a>(plan: &ProtectionPlan, paths: &'a [PathBuf]) -> Vec<&'a PathBuf> {
     let replicated = plan.task.list_paths();
