@@ -288,7 +288,7 @@ fn inspect_named_paths(facts: &mut Facts) {
     });
     let processes = facts.processes.iter();
     others.extend(processes.filter_map(|process| process.working_directory.clone()));
-    others.push("/home".into());
+    others.extend(profile::MAILBOX_PARENTS.map(PathBuf::from));
     for path in others {
         examine_path(&path, facts);
     }

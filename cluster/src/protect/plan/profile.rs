@@ -15,6 +15,10 @@ use std::path::{Path, PathBuf};
 
 /// The number of an application's directories in one parent from which they form one place.
 const MIN_SIBLINGS: usize = 5;
+/// The ports of SMTP, POP3 and IMAP.
+const MAIL_PORTS: [u16; 7] = [25, 110, 143, 465, 587, 993, 995];
+/// The places to which mail is delivered, although no setting names them.
+pub const MAILBOX_PARENTS: [&str; 2] = ["/home", "/var/mail"];
 
 /// The relation of a path to the application, strongest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
@@ -41,7 +45,7 @@ pub enum Evidence {
     Writable,
     #[strum(serialize = "it is named after the application")]
     Named,
-    #[strum(serialize = "the users of this server can log in to the application")]
+    #[strum(serialize = "the application may store files for the users of this server")]
     Login,
     #[strum(serialize = "it holds settings")]
     Settings,
@@ -93,6 +97,7 @@ impl<'a> Profile<'a> {
         profile.add_files(&facts.changed_files, Changed);
         profile.add_units();
         profile.add_packages();
+        profile.add_mailboxes();
         profile.add_mentions();
         profile.add_search_results();
         profile.add_anchors();
@@ -256,6 +261,18 @@ impl<'a> Profile<'a> {
                 if path.starts_with("/var") {
                     self.add(real, Packaged);
                 }
+            }
+        }
+    }
+
+    /// Mail belongs to its recipient, and its writer often exits too soon to be traced.
+    fn add_mailboxes(&mut self) {
+        let facts = self.facts;
+        let mut ports = facts.ports.iter();
+        if self.identity.is_root && ports.any(|port| MAIL_PORTS.contains(&port.number)) {
+            let parents = MAILBOX_PARENTS.iter().map(Path::new);
+            for path in parents.filter_map(|path| facts.resolve(path)) {
+                self.add(path, Login);
             }
         }
     }
