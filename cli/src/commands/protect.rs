@@ -11,7 +11,7 @@ use cluster_api::Request;
 use cluster_api::codes::FailureCode;
 use cluster_api::operation::{Intent, Task};
 use cluster_api::protect::{
-    Answer, ProposedDirectory, ProtectRequest, ProtectionPlan, UnprotectTask,
+    Answer, ProposedDirectory, ProtectRequest, ProtectionPlan, Question, UnprotectTask,
 };
 use cluster_config::templates::shell_quote;
 use cluster_config::{Problem, load_cluster, load_module};
@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 /// The time for the inspection of both nodes.
 const PLAN_TIMEOUT: Duration = Duration::from_secs(180);
 /// The limit on repeated planning, because the application can keep causing new questions.
-const MAX_QUESTION_ROUNDS: u32 = 5;
+const MAX_QUESTION_ROUNDS: u32 = 12;
 const WRAP_COLUMNS: usize = 100;
 
 pub fn run_protect(args: &ProtectArgs, global: &Global) -> EngineResult {
@@ -75,7 +75,7 @@ pub fn run_protect(args: &ProtectArgs, global: &Global) -> EngineResult {
         return Ok(());
     }
     if !plan.questions.is_empty() {
-        let reason = "the plan has open questions; add one of the listed options for each";
+        let reason = "the plan has open questions; follow the advice of each, or add an option";
         return Err(refuse(reason).with_code(FailureCode::ConfirmationRequired));
     }
     let effect = "it interrupts the application";
@@ -102,10 +102,15 @@ pub fn run_protect(args: &ProtectArgs, global: &Global) -> EngineResult {
 fn ask_questions(plan: &ProtectionPlan, request: &mut ProtectRequest) -> Result<bool, Failure> {
     let before = request.clone();
     for question in &plan.questions {
+        if let Some(Answer::Directory(path)) = question.answers.first()
+            && request.directories.iter().any(|dir| path.starts_with(dir))
+        {
+            continue;
+        }
         let mut answers = (1..).zip(&question.answers);
         let render = |(number, answer)| format!("{number}) {}", render_answer(answer));
-        output::print_line(&render_item(&question.text, answers.clone().map(render)));
-        output::print_text("Number of your answer: ");
+        output::print_line(&render_question(question, answers.clone().map(render)));
+        output::print_text("Number of your answer, or Enter for none: ");
         let mut line = String::new();
         let result = stdin().read_line(&mut line);
         result.map_err(|err| Failure::from_io("cannot read the answer", &err, ""))?;
@@ -115,7 +120,7 @@ fn ask_questions(plan: &ProtectionPlan, request: &mut ProtectRequest) -> Result<
             Some(Answer::Local(path)) => request.local_paths.push(path),
             Some(Answer::Hostname(name)) => request.hostname = Some(name),
             Some(Answer::Replace(node)) => request.replace = Some(node),
-            None => output::print_line("That is not a listed number. The question remains open."),
+            None => output::print_line("The question remains open."),
         }
     }
     Ok(*request != before)
@@ -157,6 +162,14 @@ fn render_answer(answer: &Answer) -> String {
     output::to_single_line(&format!("{option} {}", shell_quote(&value)))
 }
 
+/// Renders a question. If its `answers` only accept a loss, the remedy is listed before them.
+fn render_question(question: &Question, answers: impl Iterator<Item = String>) -> String {
+    let remedy = "recommended:       make that change, and repeat the command";
+    let needs_remedy = matches!(question.answers[..], [Answer::Local(_), ..]);
+    let first = needs_remedy.then(|| remedy.to_owned());
+    render_item(&question.text, first.into_iter().chain(answers))
+}
+
 /// Renders an item of a list. The `commands` below it are never wrapped, so they can be copied.
 fn render_item(text: &str, commands: impl IntoIterator<Item = String>) -> String {
     // The text contains names that the application has chosen.
@@ -180,7 +193,7 @@ fn render_plan(plan: &ProtectionPlan, shows_file: bool) -> String {
         .map(|paths| Vec::from_iter(paths.iter().map(|entry| place(&entry.path, &entry.reason))));
     let (questions, problems) = (plan.questions.iter(), plan.problems.iter());
     let questions = questions
-        .map(|question| render_item(&question.text, question.answers.iter().map(render_answer)));
+        .map(|question| render_question(question, question.answers.iter().map(render_answer)));
     let problems = problems.map(|problem| render_item(&problem.text, problem.commands.clone()));
     let file = task.text.lines().filter(|_| shows_file);
     let file = file.map(|line| format!("  {line}").trim_end().to_owned());
@@ -271,6 +284,16 @@ pub fn run_exec(args: &ExecArgs, global: &Global) -> EngineResult {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn keeping_a_file_local_is_never_the_only_listed_choice() {
+        let question = Question {
+            text: "Copy it.".into(),
+            answers: vec![Answer::Local("/etc/key".into())],
+        };
+        let item = render_question(&question, question.answers.iter().map(render_answer));
+        assert!(item.lines().nth(1).unwrap().contains("recommended"));
+    }
 
     #[test]
     fn option_of_an_answer_is_one_line_that_the_shell_reads_as_the_path() {

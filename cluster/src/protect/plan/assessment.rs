@@ -12,11 +12,11 @@ use cluster_api::codes::SourceProblem;
 use cluster_api::protect::{Answer, PlanProblem, ProtectionPlan, Question, TrialReport};
 use cluster_config::check::Severity;
 use fsrepl_types::report::format_bytes;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
-/// The number of differing files up to which each has its own question.
+/// The number of differing files up to which each is named.
 const MAX_NAMED_FILES: usize = 10;
 
 pub(super) fn describe_interruption(facts: &Facts, skips_test: bool) -> String {
@@ -118,24 +118,27 @@ pub(super) fn assess_nodes(
             others.join(", ")
         ));
     }
+    let mut places = BTreeMap::<&Path, BTreeSet<&Path>>::new();
     for file in files.iter().map(Path::new).map(find_nameable_ancestor) {
         let mut compared = plan.compared.iter().map(|entry| entry.path.as_path());
         let place = compared.find(|dir| file.starts_with(dir)).unwrap_or(file);
         let is_summary = files.len() > MAX_NAMED_FILES;
         let path = if is_summary { place } else { file };
+        places.entry(place).or_default().insert(path);
+    }
+    for (place, paths) in places {
         let text = format!(
-            "The nodes differ in {}, so the application may behave differently on {}. Copy it \
-             there, unless each node needs its own. A key that protects the data must be equal.",
-            path.display(),
+            "The nodes differ in {}. Copy this node's version to {}, unless each node needs its \
+             own. With another key or password, the data may be unusable after a failover.",
+            join_paths(&paths),
             names[1]
         );
         // The scripts of a template read its settings on both nodes.
         let can_move = plan.template.is_none() && profile.can_replicate(place);
         let mut answers = Vec::from_iter(can_move.then(|| Answer::Directory(place.into())));
-        answers.push(Answer::Local(path.into()));
+        answers.extend(paths.into_iter().map(|path| Answer::Local(path.into())));
         plan.questions.push(Question { text, answers });
     }
-    plan.questions.dedup();
 }
 
 pub(super) fn assess_data(

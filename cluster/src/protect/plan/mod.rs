@@ -119,7 +119,8 @@ pub fn list_effects(facts: &Facts, options: &Options, round_trip: Duration) -> V
         },
         format!(
             "Writes become slower: each passes through FUSE, and each fsync also waits for the \
-             secondary's disk and a round trip (measured: {round_trip:.1?})."
+             secondary's disk and a round trip (measured: {:.2} ms).",
+            round_trip.as_secs_f64() * 1000.0
         ),
         format!(
             "Both nodes get the file modules/{name}/module.toml and, for each service, the \

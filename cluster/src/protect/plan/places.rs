@@ -39,6 +39,13 @@ impl Place<'_> {
         self.signs.iter().any(|(_, kind)| kinds.contains(kind))
     }
 
+    /// Returns true if nothing in it is particular to the application, as with `/usr`.
+    fn is_trivial(&self, is_empty: bool) -> bool {
+        let is_system = matches!(locate(self.path).0, Zone::Programs | Zone::System);
+        let has_only = |kind: Evidence| self.signs.iter().all(|sign| sign.1 == kind);
+        is_system && has_only(Program) || is_empty && has_only(Login)
+    }
+
     /// Returns the two strongest kinds of evidence.
     fn describe(&self) -> String {
         let kinds = BTreeSet::from_iter(self.signs.iter().map(|(_, kind)| *kind));
@@ -180,6 +187,7 @@ pub(super) fn add_places(
         }
         match treatment {
             Compare => plan.compared.push(PlannedPath { path, reason }),
+            Keep if place.is_trivial(profile.get_inode(&path).is_empty) => {}
             Keep | Reserve => plan.local.push(PlannedPath { path, reason }),
             Replicate => {
                 replicated.push(path.clone());

@@ -170,7 +170,8 @@ impl<'a> Profile<'a> {
 
     fn add_files(&mut self, files: &'a [WrittenFile], kind: Evidence) {
         let is_linked = |file: &&WrittenFile| !file.path.to_string_lossy().ends_with(" (deleted)");
-        for file in files.iter().filter(is_linked) {
+        let is_stored = |file: &&WrittenFile| file.path != Path::new("/dev/null");
+        for file in files.iter().filter(is_linked).filter(is_stored) {
             self.files.insert(&file.path);
             // A missing file has usually replaced another one.
             let was_renamed = locate(&file.path).0 == Zone::Data;
@@ -230,8 +231,7 @@ impl<'a> Profile<'a> {
         let top = locate(file).1;
         if file != top && has_settings_name(file) {
             let is_own = |dir: &&Path| *dir != top && self.has_packaged_files(file);
-            let path = file.parent().filter(is_own).unwrap_or(file);
-            self.add(path, Settings);
+            self.add(file.parent().filter(is_own).unwrap_or(file), Settings);
         } else {
             self.add_settings(file);
         }

@@ -605,6 +605,22 @@ fn mailboxes_are_in_question_for_a_mail_server() {
     }
 }
 
+#[test]
+fn differing_files_of_a_directory_share_a_question_but_are_exempted_singly() {
+    let mut facts = make_facts("", &[]);
+    add_packaged(&mut facts, "/etc/shop", libc::S_IFDIR);
+    let mut trials = <[TrialReport; 2]>::default();
+    for file in ["/etc/shop/a", "/etc/shop/b"] {
+        trials[0].drift_values.insert(file.into(), "1".into());
+    }
+    let plan = build_plan(&facts, &trials, &make_options()).unwrap();
+    assert_eq!(plan.questions.len(), 1);
+    assert_eq!(
+        format!("{:?}", plan.questions[0].answers),
+        r#"[Directory("/etc/shop"), Local("/etc/shop/a"), Local("/etc/shop/b")]"#
+    );
+}
+
 /// Returns the paths that no entry of `plan` covers, or that have two treatments.
 fn list_mistreated<'a>(plan: &ProtectionPlan, paths: &'a [PathBuf]) -> Vec<&'a PathBuf> {
     let replicated = plan.task.list_paths();
