@@ -269,7 +269,7 @@ impl<'a> Profile<'a> {
     fn add_mailboxes(&mut self) {
         let facts = self.facts;
         let mut ports = facts.ports.iter();
-        if self.identity.is_root && ports.any(|port| MAIL_PORTS.contains(&port.number)) {
+        if ports.any(|port| MAIL_PORTS.contains(&port.number)) {
             let parents = MAILBOX_PARENTS.iter().map(Path::new);
             for path in parents.filter_map(|path| facts.resolve(path)) {
                 self.add(path, Login);

@@ -596,7 +596,6 @@ fn settings_inside_a_directory_of_the_node_are_compared() {
 #[test]
 fn mailboxes_are_in_question_for_a_mail_server() {
     let mut facts = make_facts("", &["/srv/shop"]);
-    facts.processes[0].user = Some(0);
     add_inode(&mut facts, "/home", 0, libc::S_IFDIR);
     add_inode(&mut facts, "/var/mail", 0, libc::S_IFDIR);
     for (port, expected) in [(80, "/srv/shop?"), (25, "/home? /srv/shop? /var/mail?")] {

@@ -1,7 +1,7 @@
 # shellcheck shell=sh disable=SC2034,SC2154 # catalogue.rs reads the variables, and sets $server
 # Short-lived processes deliver to mailboxes, which belong to the recipients.
 arguments=exim4
-answers='--directory /var/mail --local /var/lib/exim4'
+answers='--directory /var/mail --local /var/lib/exim4 --local /home'
 set_up() {
     dpkg --purge postfix
     printf 'exim4-config exim4/%s\n' 'dc_local_interfaces string 0.0.0.0' 'dc_other_hostnames string example.test' |
