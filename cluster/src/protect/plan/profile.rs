@@ -197,7 +197,11 @@ impl<'a> Profile<'a> {
                 }
                 Purpose::Argument | Purpose::Settings => self.add_settings(path),
             }
-            if matches!(purpose, Purpose::State | Purpose::Argument) {
+            // A unit may be given access to the directory of another service.
+            let owner = self.get_inode(path).user;
+            let is_dynamic = path.starts_with("/var/lib/private");
+            let is_own = owner == 0 || is_dynamic || facts.users.contains_key(&owner);
+            if is_own && matches!(purpose, Purpose::State | Purpose::Argument) {
                 self.declared.insert(path);
             }
         }

@@ -197,7 +197,9 @@ pub fn list_package_queries(facts: &Facts) -> Vec<PathBuf> {
     let owned = facts.inodes.iter().filter_map(|(path, inode)| {
         let (zone, top) = locate(path);
         let is_owned = identity.find_tenancy(*inode) == Some(Tenancy::Dedicated);
-        (is_owned && inode.is_directory() && zone == Zone::Data).then(|| top.to_owned())
+        // An account can have, or create, a subdirectory in the spool of another service.
+        let is_own = is_owned && (top == path || identity.resembles(top));
+        (is_own && inode.is_directory() && zone == Zone::Data).then(|| top.to_owned())
     });
     let mut paths = Vec::from_iter(BTreeSet::from_iter(files));
     paths.extend(BTreeSet::from_iter(owned));

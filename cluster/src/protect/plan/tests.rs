@@ -217,6 +217,19 @@ fn only_declared_directories_need_no_confirmation_and_system_paths_are_never_pro
     );
 }
 
+/// Regression test: `--yes` took both directories from their services.
+#[test]
+fn access_to_the_directory_of_another_service_declares_nothing() {
+    let mut facts = make_facts("ReadWritePaths=/var/lib/other", &[]);
+    add_inode(&mut facts, "/var/lib/other", SHOP_ID + 1, libc::S_IFDIR);
+    assert_eq!(list_directories(&facts, &make_options()), "/var/lib/other?");
+    for path in ["/var/lib/cart", "/var/lib/shop/db", "/var/spool/other/shop"] {
+        add_owned(&mut facts, path);
+    }
+    let queries = scope::list_package_queries(&facts);
+    assert_eq!(join_paths(queries), "/var/lib/cart, /var/lib/shop");
+}
+
 #[test]
 fn operator_names_shared_and_local_directories() {
     let facts = make_facts(
