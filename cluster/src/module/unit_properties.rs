@@ -105,9 +105,10 @@ impl Unit {
 
     /// Returns the absolute paths in a list property, without systemd's prefix characters.
     pub fn parse_path_property(&self, property: &str) -> Vec<PathBuf> {
-        let words = self
-            .get_property(property)
-            .split_whitespace()
+        // Every second part is a quoted path, which may contain spaces.
+        let parts = self.get_property(property).split('"').enumerate();
+        let words = parts
+            .flat_map(|(at, part)| part.split(move |c: char| at % 2 != 1 && c.is_whitespace()))
             .map(|word| word.trim_start_matches(['-', '+', '!', ':', '@']));
         words
             .filter(|word| word.starts_with('/'))

@@ -189,7 +189,7 @@ impl<'a> Profile<'a> {
                 continue;
             };
             match purpose {
-                Purpose::State => self.add(path, Declared),
+                Purpose::State | Purpose::Bound => self.add(path, Declared),
                 Purpose::Program => self.add(path, Program),
                 Purpose::Argument if !path.starts_with("/etc") => {}
                 Purpose::Argument if locate(path).0 == Zone::System => {

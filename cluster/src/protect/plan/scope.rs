@@ -57,6 +57,8 @@ pub enum Purpose {
     State,
     /// An argument, or the working directory.
     Argument,
+    /// The source of a writable bind mount.
+    Bound,
     Settings,
     Program,
 }
@@ -80,6 +82,9 @@ pub fn list_unit_paths(facts: &Facts) -> Vec<(PathBuf, Purpose)> {
         paths.extend(unit.list_programs().map(|path| (path.into(), Program)));
         let words = unit.get_property("ExecStart").split([' ', '=']);
         paths.extend(words.map(|word| (word.into(), Argument)));
+        let mounts = unit.get_property("BindPaths").split_whitespace();
+        let sources = mounts.filter_map(|mount| mount.trim_start_matches('-').split(':').next());
+        paths.extend(sources.map(|source| (source.into(), Bound)));
         let names = unit.list_names("ConfigurationDirectory");
         paths.extend(names.map(|name| (Path::new("/etc").join(name), Settings)));
     }

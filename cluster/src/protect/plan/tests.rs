@@ -231,6 +231,13 @@ fn access_to_the_directory_of_another_service_declares_nothing() {
 }
 
 #[test]
+fn idle_source_of_a_bind_mount_is_in_question() {
+    let mut facts = make_facts("BindPaths=-/srv/real:/data:rbind", &[]);
+    add_inode(&mut facts, "/srv/real", 0, libc::S_IFDIR);
+    assert_eq!(list_directories(&facts, &make_options()), "/srv/real?");
+}
+
+#[test]
 fn operator_names_shared_and_local_directories() {
     let facts = make_facts(
         "",
@@ -510,13 +517,13 @@ fn systemctl_show_properties_are_parsed() {
         "Id=a.service\n\
          ExecStart={ path=/a b ; }\n\
          ExecStart={ path=/c ; }\n\
-         ReadWritePaths=-/var/lib/a +/srv/a\n\
+         ReadWritePaths=-/var/lib/a \"-/srv/b c\" +/srv/a\n\
          BindPaths=/srv/real:/data:rbind\nDynamicUser=yes\nStateDirectory=a b/c:link",
     );
     assert_eq!(join_paths(unit.list_programs()), "/a b, /c");
     assert_eq!(
         join_paths(unit.parse_path_property("ReadWritePaths")),
-        "/var/lib/a, /srv/a"
+        "/var/lib/a, /srv/b c, /srv/a"
     );
     assert_eq!(
         unit.translate_to_host_path(Path::new("/data/x")),
