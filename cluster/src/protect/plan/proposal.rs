@@ -190,9 +190,14 @@ fn add_replicated_directories(
     }
     places::add_places(&Profile::new(facts), &fixed, options, plan);
     let paths = plan.task.list_paths();
+    let mut names = BTreeSet::new();
     for path in paths.iter().filter(|path| !fixed.contains(path)) {
         let path = path.to_string_lossy();
-        let name = path.trim_matches('/').replace('/', "-");
+        let mut name = path.trim_matches('/').replace('/', "-");
+        if name.len() > cluster_config::limits::MAX_DIRECTORY_NAME_LEN || names.contains(&name) {
+            name = format!("directory-{}", names.len() + 1);
+        }
+        names.insert(name.clone());
         let keys = [("name", value(name)), ("directory", value(&*path))];
         push_table(module, "replicate", keys);
     }

@@ -238,6 +238,14 @@ fn idle_source_of_a_bind_mount_is_in_question() {
 }
 
 #[test]
+fn similar_and_long_paths_get_valid_names() {
+    let long = format!("/srv/{}", "x".repeat(200));
+    let facts = make_facts("", &["/data/a-b", "/data-a/b", &long]);
+    let module = load(&propose_module(&facts, &make_options()).unwrap());
+    assert_eq!(module.replicate.len(), 3);
+}
+
+#[test]
 fn operator_names_shared_and_local_directories() {
     let facts = make_facts(
         "",
