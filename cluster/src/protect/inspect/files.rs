@@ -32,6 +32,8 @@ const SETTINGS_DEPTH: usize = 3;
 const MAX_PATHS: usize = 10_000;
 /// The maximum number of symbolic links in a path.
 const MAX_LINKS: usize = 8;
+/// The maximum number of components in a path, whose resolution takes quadratic time.
+const MAX_COMPONENTS: usize = 128;
 /// The number of bytes of one file that are searched for paths.
 const MAX_SETTINGS_BYTES: u64 = 256 * 1024;
 /// The maximum number of users, and of groups, that are recorded as the owners of a directory.
@@ -105,7 +107,9 @@ fn resolve(path: &Path, facts: &Facts) -> Option<(PathBuf, bool)> {
             false => real.join(name).components().collect(),
         };
         rest = rest.iter().skip(1).collect();
-        if facts.foreign_mounts.contains(&next) {
+        if rest.iter().count() >= MAX_COMPONENTS {
+            return None;
+        } else if facts.foreign_mounts.contains(&next) {
             return Some((next, is_trusted));
         } else if !next.is_symlink() {
             real = next;
@@ -228,7 +232,12 @@ pub(super) fn add_mentions(text: &str, facts: &mut Facts) {
             word.trim_start_matches([' ', '-'])
                 .trim_end_matches([')', '}'])
         });
+    let deadline = Instant::now() + WALK_TIME;
     for word in BTreeSet::from_iter(words.filter(|word| word.starts_with('/'))) {
+        if Instant::now() > deadline || facts.inodes.len() > MAX_PATHS {
+            facts.incomplete_walks.insert("/".into());
+            return;
+        }
         add_mention(word.as_ref(), facts);
     }
 }
@@ -336,6 +345,16 @@ mod tests {
             BTreeSet::from(["a b", "db", "mail", "remote"].map(at))
         );
         assert!(!format!("{facts:?}").contains("hunter2"));
+    }
+
+    #[test]
+    fn hostile_settings_cause_bounded_work() {
+        let mut facts = Facts::default();
+        assert_eq!(resolve("/a".repeat(1000).as_ref(), &facts), None);
+        let paths = (0..=MAX_PATHS).map(|number| PathBuf::from(number.to_string()));
+        facts.inodes = paths.map(|path| (path, Inode::default())).collect();
+        add_mentions("/usr", &mut facts);
+        assert!(facts.mentioned.is_empty() && !facts.incomplete_walks.is_empty());
     }
 
     #[test]
