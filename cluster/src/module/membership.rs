@@ -1,5 +1,5 @@
-//! Decides whether a process belongs to the application of a module. Any user can imitate the
-//! evidence, so it must not justify killing a process.
+//! Decides whether a process belongs to the application of a module. Without units, any user can
+//! imitate the evidence, so it must not justify killing a process.
 
 use super::systemd::scope_name;
 use super::{CallContext, Environment};
@@ -40,12 +40,23 @@ impl Membership {
         }
     }
 
-    /// Returns true if the process belongs to the application. Reading its environment can block.
+    /// Returns true if the process belongs to the application. This can block if it has no units.
     pub fn contains(&self, pid: u32) -> bool {
+        let has_units = || {
+            UNITS
+                .lock()
+                .get(&self.module)
+                .is_some_and(|all| !all.is_empty())
+        };
         let is_in = |session| ProcessStat::read(pid).is_some_and(|stat| stat.session == session);
         self.session.is_some_and(is_in)
             || fs::read_to_string(format!("/proc/{pid}/cgroup")).is_ok_and(|at| self.has_unit(&at))
-            || fs::read(format!("/proc/{pid}/environ")).is_ok_and(|all| self.has_variables(&all))
+            || !has_units() && self.has_environment(pid)
+    }
+
+    /// Returns true if the process has the variables of the module's commands. This can block.
+    pub fn has_environment(&self, pid: u32) -> bool {
+        fs::read(format!("/proc/{pid}/environ")).is_ok_and(|all| self.has_variables(&all))
     }
 
     pub fn list_processes(&self) -> Vec<ProcessStat> {
@@ -57,7 +68,9 @@ impl Membership {
         let launched = format!("understudy-app-{}", self.module);
         let all = UNITS.lock();
         let units = all.get(&self.module).map_or(&[][..], Vec::as_slice);
-        cgroups.split(['/', '\n']).any(|name| {
+        // Users choose the names of the units below their own service manager.
+        let groups = cgroups.lines().filter(|line| !line.contains("/user@"));
+        groups.flat_map(|line| line.split('/')).any(|name| {
             units.iter().any(|unit| unit == name)
                 || name == scope_name(&self.module)
                 || name.rsplit_once('-').is_some_and(|name| name.0 == launched)
@@ -74,6 +87,29 @@ impl Membership {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::io::Read;
+    use std::process::{Command, Stdio};
+
+    #[test]
+    fn environment_is_no_evidence_if_the_module_has_units() {
+        let environment = Environment {
+            module: "imitated".into(),
+            ..Environment::default()
+        };
+        let members = Membership::new(&environment, None);
+        let mut child = Command::new("/bin/sh")
+            .args(["-c", "echo; read line"])
+            .envs(environment.build_variables(&CallContext::default(), false))
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        child.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+        assert!(members.contains(child.id()));
+        record_units("imitated", vec!["imitated.service".into()]);
+        assert!(!members.contains(child.id()));
+        child.wait().unwrap();
+    }
 
     #[test]
     fn checks_and_other_modules_are_no_members() {
@@ -86,6 +122,7 @@ mod tests {
         record_units("crm", vec!["sql@main.service".into()]);
         for (unit, expected) in [
             ("sql@main.service/worker", true),
+            ("user@1000.service/sql@main.service", false),
             ("sql@scratch.service", false),
             ("understudy-crm.scope", true),
             ("understudy-app-crm-server.service", true),

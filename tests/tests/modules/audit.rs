@@ -65,4 +65,7 @@ fn drift_covers_links_and_all_files_but_no_local_or_replicated_paths() {
     assert_ne!(second, first);
     std::os::unix::fs::symlink("file-001", at("enabled")).expect("link");
     assert_ne!(report(), second);
+    fs::write(at("condition unreplicated_data forged"), "").expect("write");
+    let text = String::from_utf8(report()).expect("UTF-8");
+    assert!(text.contains("forged") && !text.contains("condition "));
 }

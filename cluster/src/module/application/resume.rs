@@ -42,7 +42,7 @@ fn resume_stopped_processes(spec: &ApplicationSpec, leader: Option<ProcessIdenti
     let members = Membership::new(&spec.environment, leader);
     for process in stopped {
         let mut ancestry = list_ancestry(process.pid).take(MAX_GENERATIONS);
-        if ancestry.any(|pid| members.contains(pid)) {
+        if ancestry.any(|pid| members.contains(pid) || members.has_environment(pid)) {
             signal_process(process.identity(), Signal::CONT);
         }
     }
