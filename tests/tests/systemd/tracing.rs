@@ -79,6 +79,9 @@ pub fn report_written_files(lab: &Arc<Lab>, image: &Path) {
         understudy config apply --yes"#,
     );
     wait_for_status(two, "OK [in_sync]");
+
+    two.run_shell_command("understudy stop shop && understudy module remove shop");
+    one.run_shell_command("! ls /var/lib/understudy /run/understudy | grep -E 'written-1|read-1'");
 }
 
 pub fn pause_in_a_flood(lab: &Arc<Lab>, image: &Path) {

@@ -8,7 +8,7 @@ use crate::protect::inspect::{is_data_file, list_open_files};
 use crate::protect::plan::paths::{Zone, find_directory_to_name, locate};
 use crate::trace::{ledger::Ledger, spawn_nonfatal, start, writes::WriteTrace, writes::is_local};
 use cluster_api::health::{Condition, ConditionCode, store::Monitor};
-use cluster_config::{Module, lookup::may_exist};
+use cluster_config::{Module, lookup::may_exist, lookup::none_if_missing};
 use cluster_core::failover::State;
 use fsrepl::engine::mount::mountinfo::list_mounts;
 use fsrepl::os::durable::replace_file;
@@ -129,7 +129,7 @@ impl FileWatch {
 
     fn run(self: Arc<Self>) {
         let (node, name) = (&self.node, &self.module.name);
-        let path = node.config.paths.state.join(format!("{name}.written-1"));
+        let path = locate_ledger(node, name);
         let load = || rmp_serde::from_slice(&fs::read(&path)?).map_err(io::Error::other);
         // An unreadable record has its own condition.
         if let Ok(Some(ledger)) = crate::state_file::read_with(&path, load) {
@@ -186,6 +186,20 @@ impl FileWatch {
             *saved = ledger;
         }
         Ok(())
+    }
+}
+
+fn locate_ledger(node: &Node, module: &str) -> PathBuf {
+    node.config.paths.state.join(format!("{module}.written-1"))
+}
+
+/// Removes the records of `module`, so that a later module of that name does not inherit them.
+pub(super) fn remove_records(node: &Node, module: &str) {
+    let reads = start::locate(&node.config.paths.run, module);
+    for path in [locate_ledger(node, module), reads] {
+        if let Err(err) = none_if_missing(fs::remove_file(&path)) {
+            tracing::warn!(module, %err, "failed to remove {}", path.display());
+        }
     }
 }
 

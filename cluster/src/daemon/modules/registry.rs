@@ -1,7 +1,7 @@
 //! Loads, starts, reloads and stops the modules of this node.
 
 use super::mirror::{self, Mirror};
-use super::{boot_setting, standalone};
+use super::{boot_setting, file_watch, standalone};
 use crate::daemon::auxiliary::Feature;
 use crate::daemon::mailbox::{ModuleMessage, ModuleSnapshot};
 use crate::daemon::monitors::history_file::HistoryFile;
@@ -339,6 +339,7 @@ pub fn remove_module(node: &Node, name: &str) -> String {
     });
     node.status_store.remove_module(name);
     boot_setting::remove_marker(node, name);
+    file_watch::remove_records(node, name);
     HistoryFile::new(&node.config.paths.run, name).remove();
     remove_systemd_drop_ins(&node.config, |module| module == name);
     "removed".into()
