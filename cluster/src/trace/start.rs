@@ -27,6 +27,19 @@ fn is_optional(path: &str) -> bool {
     is_hash_link || matches_any_pattern(path.trim_start_matches("/etc/"), OPTIONAL)
 }
 
+/// Returns the absolute form of the `target` of `link` without accessing it, which may block.
+fn locate_target(link: &Path, target: &Path) -> PathBuf {
+    let mut path = link.with_file_name("");
+    for name in target {
+        if name == ".." {
+            path.pop();
+        } else {
+            path.push(name);
+        }
+    }
+    path
+}
+
 /// Returns the marked files, and the reason why others are missing, if there is one.
 fn mark_files(group: &Fanotify, ignored: &[PathBuf]) -> io::Result<(Names, Option<String>)> {
     let mounts = fsrepl::engine::mount::mountinfo::list_mounts()?;
@@ -39,7 +52,7 @@ fn mark_files(group: &Fanotify, ignored: &[PathBuf]) -> io::Result<(Names, Optio
     while let Some((mut is_linked, path)) = queue.pop_front() {
         let skips_target = |target: PathBuf| {
             is_linked = true;
-            is_skipped(&target)
+            is_skipped(&locate_target(&path, &target))
         };
         let is_ignored = path.to_str().is_none_or(is_optional) || is_skipped(&path);
         if is_ignored || path.read_link().is_ok_and(skips_target) {
@@ -134,6 +147,14 @@ pub fn record_reads(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn relative_and_absolute_links_have_the_same_target() {
+        for target in ["../../var/log/web", "/var/log/web"] {
+            let found = locate_target("/etc/web/logs".as_ref(), target.as_ref());
+            assert_eq!(found, Path::new("/var/log/web"));
+        }
+    }
 
     #[test]
     fn link_of_another_application_is_not_needed() {
