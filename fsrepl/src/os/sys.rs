@@ -327,6 +327,15 @@ fn reset_inherited_process_attributes() {
     }
 }
 
+/// Gives the calling thread the lowest real-time priority, so that it preempts ordinary threads.
+/// The caller must limit its CPU time. Returns false if the kernel refuses, as in most containers.
+pub fn request_realtime_priority() -> bool {
+    let lowest = libc::sched_param { sched_priority: 1 };
+    let policy = libc::SCHED_FIFO | libc::SCHED_RESET_ON_FORK;
+    // SAFETY: the call only reads `lowest`, which outlives it.
+    unsafe { libc::sched_setscheduler(0, policy, &raw const lowest) == 0 }
+}
+
 /// Gives the calling thread a private umask and working directory.
 pub fn unshare_fs_attributes() -> Sys<()> {
     // SAFETY: unsharing the file system attributes does not access this process's memory.

@@ -57,6 +57,7 @@ pub fn report_written_files(lab: &Arc<Lab>, image: &Path) {
             /srv/other/a /srv/late/a; do echo text > $file; done; rm /srv/other/a",
     );
     wait_for_status(one, "files in /srv/keys, /srv/late, which only node1 has");
+    one.run_shell_command("! chrt -f 1 true || ps -eLo class,comm | grep 'FF *tracer'");
     one.run_shell_command("umount /srv/late");
     wait_for_status(one, "files in /srv/keys, which");
 

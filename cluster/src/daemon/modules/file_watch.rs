@@ -204,6 +204,10 @@ pub(super) fn remove_records(node: &Node, module: &str) {
 }
 
 fn run_tracer() {
+    // A writer must still exist when its event is read, however busy the machine is.
+    if !fsrepl::os::sys::request_realtime_priority() {
+        tracing::info!("the tracer has no real-time priority, and may miss short-lived writers");
+    }
     let mut open = None;
     loop {
         // An error closes the trace, so the kernel produces no events during the pause.
