@@ -441,14 +441,18 @@ mod tests {
                 .ok_or(QuorumError::Witness(CallError::Timeout))
         });
         let (inputs, receiver) = unbounded();
+        // A subscription that expired while this thread is descheduled would repeat a response.
+        let subscription = Subscription {
+            inputs,
+            renewed_at: Instant::now() + TIMEOUT * 2,
+            response: None,
+        };
+        poller
+            .subscriptions
+            .lock()
+            .insert(Uuid::from_u128(9), subscription);
         for response in [None, None, Some(1), Some(1), None, Some(2)] {
             script_tx.send(response).unwrap();
-        }
-        let started = Instant::now();
-        while receiver.len() < 2 {
-            assert!(started.elapsed() < TIMEOUT, "no update was delivered");
-            poller.subscribe(Uuid::from_u128(9), &inputs);
-            std::thread::yield_now();
         }
         assert_eq!(
             [recv_response(&receiver), recv_response(&receiver)],
