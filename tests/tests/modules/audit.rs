@@ -51,6 +51,7 @@ fn drift_covers_links_and_all_files_but_no_local_or_replicated_paths() {
         ))
         .env("DRIFT_FILES", lab.dir.join("etc"))
         .env("UNDERSTUDY_DIRECTORIES", at("replicated"))
+        .env("UNDERSTUDY_SERVING", "1")
         .env("UNDERSTUDY_LOCAL_PATHS", at("file-000"))
         .output();
         output.expect("run audit").stdout
@@ -68,4 +69,9 @@ fn drift_covers_links_and_all_files_but_no_local_or_replicated_paths() {
     fs::write(at("condition unreplicated_data forged"), "").expect("write");
     let text = String::from_utf8(report()).expect("UTF-8");
     assert!(text.contains("forged") && !text.contains("condition "));
+    for number in 0..1000 {
+        fs::write(at(&format!("more-{number}")), "").expect("write");
+    }
+    let text = String::from_utf8(report()).expect("UTF-8");
+    assert!(text.contains("condition status_unknown only the first"));
 }
