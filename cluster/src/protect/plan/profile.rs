@@ -182,6 +182,15 @@ impl<'a> Profile<'a> {
         }
     }
 
+    /// Returns true for a writable directory such as `/usr/share/shop/db` outside the packages.
+    fn may_be_data_among_programs(&self, path: &Path) -> bool {
+        let mut packaged = self.facts.packages.values().flatten();
+        locate(path).0 == Zone::Programs
+            && may_be_replicated(path)
+            && self.may_write_in(path)
+            && packaged.all(|other| other != path)
+    }
+
     fn add_units(&mut self) {
         let facts = self.facts;
         for (path, purpose) in list_unit_paths(facts) {
@@ -191,6 +200,9 @@ impl<'a> Profile<'a> {
             match purpose {
                 Purpose::State | Purpose::Bound => self.add(path, Declared),
                 Purpose::Program => self.add(path, Program),
+                Purpose::Argument if self.may_be_data_among_programs(path) => {
+                    self.add(path, Mentioned)
+                }
                 Purpose::Argument if !path.starts_with("/etc") => {}
                 Purpose::Argument if locate(path).0 == Zone::System => {
                     self.add_nested_settings(path)

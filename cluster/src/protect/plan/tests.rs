@@ -231,6 +231,15 @@ fn access_to_the_directory_of_another_service_declares_nothing() {
 }
 
 #[test]
+fn writable_argument_below_usr_is_in_question() {
+    let command = "ExecStart={ path=/usr/bin/shop ; argv[]=shop /usr/share/a /usr/share/b ; }";
+    let mut facts = make_facts(command, &[]);
+    add_inode(&mut facts, "/usr/share/a", 0, libc::S_IFDIR | 0o777);
+    add_inode(&mut facts, "/usr/share/b", 0, libc::S_IFDIR | 0o755);
+    assert_eq!(list_directories(&facts, &make_options()), "/usr/share/a?");
+}
+
+#[test]
 fn idle_source_of_a_bind_mount_is_in_question() {
     let mut facts = make_facts("BindPaths=-/srv/real:/data:rbind", &[]);
     add_inode(&mut facts, "/srv/real", 0, libc::S_IFDIR);
