@@ -35,10 +35,11 @@ check_writer() {
 # Usage: write_canary MODULE UNIT...
 # Writes an unreplicated file from within one of the services.
 write_canary() {
-    directory=/srv/canary-$1
+    # Some templates run their servers in transient units instead.
+    directory=/srv/canary-$1 launched="understudy-app-$1-*"
     shift
     mkdir -p "$directory"
-    group=$(systemctl show --value -p ControlGroup "$@" | grep '\.service$' | tail -n 1)
+    group=$(systemctl show --value -p ControlGroup "$@" "$launched" | grep '\.service$' | tail -n 1)
     # The tracer identifies a writer only while that exists.
     sh -ec 'echo $$ > "$0"; echo data > "$1"; sleep 1' "/sys/fs/cgroup${group:?}/cgroup.procs" "$directory/file"
 }
