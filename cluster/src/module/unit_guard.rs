@@ -144,8 +144,8 @@ pub(super) fn list_drop_ins(directory: &Path, prefix: &str) -> io::Result<Vec<(S
 ///
 /// An `ExecCondition=` that merely fails either makes `systemctl start` report success (exit codes
 /// up to 254) or triggers `Restart=` (255), whose messages then hide why the start was refused. The
-/// condition therefore also cancels the start job, which avoids both. It then exits cleanly, because
-/// an umbrella unit attempts the start at every boot, and must not leave a failed unit.
+/// condition therefore also cancels the start job, which avoids both. It then exits cleanly,
+/// because an umbrella unit attempts the start at every boot, and must not leave a failed unit.
 fn render_drop_in(module: &str, path: &Path, directories: &[PathBuf]) -> String {
     let arguments: Vec<String> = std::iter::once(path)
         .chain(directories.iter().map(PathBuf::as_path))
