@@ -29,7 +29,9 @@ use std::time::Duration;
     version,
     propagate_version = true,
     subcommand_required = true,
-    help_template = help::top_level_help_template()
+    help_template = help::top_level_help_template(),
+    before_help = help::list_everyday_commands(),
+    before_long_help = help::list_all_commands()
 )]
 #[cfg_attr(
     feature = "demo",

@@ -1,9 +1,10 @@
 //! The top-level help, which groups the commands by task. Clap itself can only print one list.
+//!
+//! The list is passed as `before_help`, because that has separate forms for `-h` and `--help`.
 
 use super::Command;
 use clap::Subcommand;
-use clap::builder::{StyledStr, Styles};
-use std::fmt::Write;
+use clap::builder::Styles;
 
 /// The headings and their commands, in the order of `docs/commands.md`.
 const GROUPS: &[(&str, &[&str])] = &[
@@ -81,36 +82,73 @@ const GROUPS: &[(&str, &[&str])] = &[
     ),
 ];
 
+/// The commands that `-h` lists.
+const EVERYDAY_COMMANDS: &[&str] = &[
+    "init",
+    "invite",
+    "join",
+    "protect",
+    "config",
+    "console",
+    "status",
+    "log",
+    "start",
+    "stop",
+    "swap",
+    "maintenance",
+    "backup",
+    "restore",
+    "promote",
+];
+
 fn build_command_tree() -> clap::Command {
     Command::augment_subcommands(clap::Command::new("understudy"))
 }
 
 /// Returns the help template of the top-level command.
-pub(super) fn top_level_help_template() -> StyledStr {
+pub(super) fn top_level_help_template() -> String {
+    let header = *Styles::default().get_header();
+    format!(
+        "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n\
+         {{before-help}}{header}Options:{header:#}\n{{options}}{{after-help}}"
+    )
+}
+
+pub(super) fn list_everyday_commands() -> String {
+    let list = list_commands(|name| EVERYDAY_COMMANDS.contains(&name));
+    format!("{list}\n\nTo list all commands: understudy --help")
+}
+
+pub(super) fn list_all_commands() -> String {
+    list_commands(|_| true)
+}
+
+/// Lists the selected commands under their headings, and omits groups without any.
+fn list_commands(is_selected: fn(&str) -> bool) -> String {
     let styles = Styles::default();
     let (header, literal) = (styles.get_header(), styles.get_literal());
     let commands = build_command_tree();
-    let mut text = StyledStr::from("{about-with-newline}\n{usage-heading} {usage}\n");
+    let mut groups = Vec::new();
     for (heading, names) in GROUPS {
-        let _ = writeln!(text, "\n{header}{heading}:{header:#}");
-        for command in names
-            .iter()
-            .filter_map(|name| commands.find_subcommand(name))
-        {
+        let selected = names.iter().filter(|name| is_selected(name));
+        let mut rows = String::new();
+        for command in selected.filter_map(|name| commands.find_subcommand(name)) {
             let (name, about) = (command.get_name(), command.get_about().unwrap_or_default());
-            let _ = writeln!(text, "  {literal}{name:<11}{literal:#}  {about}");
+            rows += &format!("\n  {literal}{name:<11}{literal:#}  {about}");
+        }
+        if !rows.is_empty() {
+            groups.push(format!("{header}{heading}:{header:#}{rows}"));
         }
     }
-    let _ = write!(
-        text,
-        "\n{header}Options:{header:#}\n{{options}}{{after-help}}"
-    );
-    text
+    groups.join("\n\n")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::args::Cli;
+    use clap::Parser;
+    use clap::builder::StyledStr;
 
     #[test]
     fn every_visible_command_is_in_exactly_one_group() {
@@ -128,27 +166,71 @@ mod tests {
         assert_eq!(listed, expected);
     }
 
-    /// Clap does not wrap the lines of a help template, so they must fit as written.
+    /// Clap would wrap a longer line without aligning it with the descriptions.
     #[test]
     fn command_list_fits_in_80_columns() {
-        for line in top_level_help_template().to_string().lines() {
+        for line in StyledStr::from(list_all_commands()).to_string().lines() {
             assert!(line.len() <= 80, "{line}");
         }
     }
 
     #[test]
-    fn manual_lists_the_commands_in_the_same_groups() {
-        let manual = include_str!("../../../docs/commands.md");
+    fn short_help_lists_everyday_commands_and_long_help_lists_all() {
+        let all: Vec<&str> = GROUPS
+            .iter()
+            .flat_map(|(_, names)| names.iter().copied())
+            .collect();
+        for (argument, expected) in [
+            ("-h", EVERYDAY_COMMANDS),
+            ("--help", &all[..]),
+            ("help", &all[..]),
+        ] {
+            let help = Cli::try_parse_from(["understudy", argument])
+                .unwrap_err()
+                .to_string();
+            let mut listed = all.clone();
+            listed.retain(|name| help.contains(&format!("\n  {name} ")));
+            assert_eq!(listed, expected, "{help}");
+        }
+    }
+
+    /// Returns a link to the section of a command, which must be under the heading of its group.
+    fn link_to_section(manual: &str, heading: &str, name: &str) -> String {
+        let mut groups = manual.split("\n## ");
+        let group = groups.find(|group| group.starts_with(heading)).unwrap();
+        let title = group
+            .lines()
+            .filter_map(|line| line.strip_prefix("### "))
+            .find(|title| title.split([' ', ',']).any(|word| word == name))
+            .unwrap_or_else(|| panic!("docs/commands.md lacks {name} under {heading}"));
+        let anchor = title.replace([',', '(', ')'], "").replace(' ', "-");
+        format!("[`{name}`](#{anchor})")
+    }
+
+    /// Run this with `UNDERSTUDY_BLESS=1` to update the manual.
+    #[test]
+    fn documented_index_links_to_every_command() {
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/commands.md");
+        let manual = std::fs::read_to_string(path).unwrap();
+        let mut expected = String::from("\n| Task | Everyday commands | Others |\n|---|---|---|\n");
         for (heading, names) in GROUPS {
-            let mut sections = manual.split("\n## ");
-            let section = sections
-                .find(|section| section.starts_with(heading))
-                .unwrap();
-            let titles = section.lines().filter_map(|line| line.strip_prefix("### "));
-            let title_words: Vec<_> = titles.flat_map(|title| title.split([' ', ','])).collect();
-            for name in *names {
-                assert!(title_words.contains(name), "{name} is not under {heading}");
-            }
+            let [everyday, others] = [true, false].map(|is_everyday| {
+                let links: Vec<_> = names
+                    .iter()
+                    .filter(|name| EVERYDAY_COMMANDS.contains(*name) == is_everyday)
+                    .map(|name| link_to_section(&manual, heading, name))
+                    .collect();
+                links.join(", ")
+            });
+            expected += &format!("| {heading} | {everyday} | {others} |\n");
+        }
+        let marker = "<!-- Generated from cli/src/args/help.rs. -->\n";
+        let start = manual.find(marker).unwrap() + marker.len();
+        let end = manual.find("\n## Global options").unwrap();
+        if std::env::var_os("UNDERSTUDY_BLESS").is_some() {
+            std::fs::write(path, [&manual[..start], &expected, &manual[end..]].concat()).unwrap();
+        } else {
+            assert_eq!(manual[start..end], expected, "run with UNDERSTUDY_BLESS=1");
         }
     }
 }
