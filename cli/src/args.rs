@@ -228,7 +228,7 @@ pub enum Command {
     Module(ModuleCommandArgs),
     /// Create, list and grow replicated block devices
     Volume(VolumeArgs),
-    /// Create a module from a SafeKit or keepalived configuration
+    /// Import a SafeKit or keepalived configuration (experimental)
     Import(ImportArgs),
     /// Generate a key file for a pair of servers
     Keygen(KeygenArgs),

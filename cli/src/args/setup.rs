@@ -410,9 +410,9 @@ pub struct ImportArgs {
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum ImportFrom {
-    /// Import a SafeKit module: its userconfig.xml and its scripts
+    /// Import a SafeKit module: its userconfig.xml and its scripts (experimental)
     Safekit(SafekitArgs),
-    /// Import an instance from keepalived.conf: its addresses, checks and scripts
+    /// Import an instance from keepalived.conf: its addresses, checks and scripts (experimental)
     Keepalived(KeepalivedArgs),
 }
 

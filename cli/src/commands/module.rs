@@ -76,7 +76,7 @@ fn describe_whether_template_is_tested(template: &Template) -> String {
     if template.proven {
         format!(" (tested with {})", template.proven_on)
     } else {
-        " (unproven: not tested with the application)".into()
+        " (experimental: no test runs it with the application)".into()
     }
 }
 
@@ -286,9 +286,10 @@ fn print_created_module(
         ));
     }
     output::print_line(&format!(
-        "{} created from {}",
+        "{} created from {}{}",
         module_dir.display(),
-        template.name
+        template.name,
+        describe_whether_template_is_tested(template)
     ));
     match checked {
         None => output::print_line(

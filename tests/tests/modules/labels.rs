@@ -1,5 +1,5 @@
-//! A template is unproven until it has been run with its application. These tests tie that label to
-//! the test suite, and check it wherever templates are listed.
+//! A template is experimental until a test runs it with its application. These tests tie that label
+//! to the test suite, and check it wherever templates are listed.
 
 use cluster_config::templates::all_templates;
 use std::fs;
@@ -24,8 +24,6 @@ const TESTED: [(&str, &str); 14] = [
     ("samba", "systemd/templates.rs"),
     ("service", "modules/generic.rs"),
 ];
-/// The proven templates that no test runs with the real application.
-const TESTED_MANUALLY: [&str; 1] = ["samba-nfs"];
 
 fn read(path: &str) -> String {
     let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
@@ -39,14 +37,10 @@ fn find_line<'a>(text: &'a str, part: &str) -> &'a str {
 
 #[test]
 fn only_templates_that_ran_with_their_application_are_proven() {
-    let index = read("modules/README.md");
     for template in all_templates() {
         let name = template.name;
         let test = TESTED.iter().find(|(tested, _)| *tested == name);
-        let is_manual = TESTED_MANUALLY.contains(&name);
-        assert_eq!(template.proven, test.is_some() || is_manual, "{name}");
-        let row = find_line(&index, &format!("| [{name}]("));
-        assert_eq!(row.contains("manually"), is_manual, "{row}");
+        assert_eq!(template.proven, test.is_some(), "{name}");
         if let Some((_, file)) = test {
             let source = read(&format!("tests/tests/{file}"));
             let uses = [format!("\"{name}\""), format!("--from {name}")];
@@ -59,29 +53,36 @@ fn only_templates_that_ran_with_their_application_are_proven() {
 }
 
 #[test]
-fn every_list_of_templates_labels_exactly_the_unproven_ones() {
+fn every_list_of_templates_labels_exactly_the_experimental_ones() {
     let mut command = Command::new(understudy_binary());
     let output = command.args(["module", "templates"]).output().unwrap();
     let listing = String::from_utf8(output.stdout).unwrap();
     let (index, manual) = (read("modules/README.md"), read("docs/applications.md"));
     let manual = manual.split_once("## Using a template").unwrap().1;
+    let stability = read("docs/stability.md");
+    let experimental = find_line(&stability, "| The templates ");
     for template in all_templates() {
         let name = template.name;
         let readme = read(&format!("modules/{name}/README.md"));
         let in_manual = format!("`{name}`");
+        assert_eq!(
+            experimental.contains(&in_manual),
+            !template.proven,
+            "{name}"
+        );
         let is_listed = |line: &&str| line.starts_with(&format!("{name} "));
         for text in [
             listing.lines().find(is_listed).unwrap(),
             readme.lines().next().unwrap(),
             find_line(&index, &format!("| [{name}](")),
-            // Each row of the manual's table ends with its unproven templates.
+            // Each row of the manual's table ends with its experimental templates.
             find_line(manual, &in_manual)
                 .split_once(&in_manual)
                 .unwrap()
                 .0,
         ] {
             assert_eq!(
-                text.contains("unproven"),
+                text.contains("experimental"),
                 !template.proven,
                 "{name}: {text}"
             );

@@ -2,7 +2,7 @@
 //! imitate the real commands.
 //!
 //! This shows that the scripts issue the right commands in the right order, but not that the
-//! application accepts them. A module that has been tested only in this way is marked as unproven.
+//! application accepts them. A module that has been tested only in this way is experimental.
 
 use crate::LIMIT;
 use crate::attacker::Attacker;
