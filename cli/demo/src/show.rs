@@ -192,7 +192,7 @@ const LIMITATIONS: &str = "\n\
      cut.\n\
      To do the same with PostgreSQL on two servers, node1 (10.0.0.1) and node2 (10.0.0.2), run \
      as root:";
-/// The commands must match README.md and docs/operations.md exactly. A test checks this.
+/// The commands must match README.md and docs/introduction.md exactly. A test checks this.
 const SETUP_COMMANDS: &[(&str, &str)] = &[
     ("node1", "understudy init --name demo --address 10.0.0.1"),
     ("node1", "understudy invite"),
@@ -272,7 +272,7 @@ mod tests {
     fn setup_commands_match_documentation() {
         for (document, text) in [
             ("README.md", include_str!("../../../README.md")),
-            ("operations", include_str!("../../../docs/operations.md")),
+            ("manual", include_str!("../../../docs/introduction.md")),
         ] {
             let mut rest = text;
             for (_, command) in SETUP_COMMANDS {
