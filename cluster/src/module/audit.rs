@@ -141,8 +141,8 @@ mod tests {
 
     #[test]
     fn example_of_the_manual_reports_its_setting() {
-        let manual = include_str!("../../../docs/applications.md");
-        let (_, section) = manual.split_once("### Writing an audit script").unwrap();
+        let manual = include_str!("../../../docs/writing-modules.md");
+        let (_, section) = manual.split_once("## Writing an audit script").unwrap();
         let script = section
             .split("```")
             .nth(1)

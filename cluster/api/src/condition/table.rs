@@ -312,7 +312,7 @@ conditions! {
         "a serving node may have a fault",
         "A disk, the engine or the client network of the primary is [not \
          responding](node-health.md). In a farm, a server has a [network \
-         fault](farm.md#loss-of-the-client-network).",
+         fault](farm-reference.md#loss-of-the-client-network).",
         "Check {node}. If the fault lasts and {peer} is in sync and healthy, {peer} takes over, \
          unless automatic failover is off.";
     Resyncing: Warning, Transitional,
