@@ -10,8 +10,8 @@ pub const LINE_BURST: u32 = 500;
 pub const LINES_PER_SECOND: u32 = 100;
 /// The number of bytes of output that are read at a time.
 pub const OUTPUT_CHUNK: usize = 64 * 1024;
-/// The number of chunks that are read without pausing.
-pub const OUTPUT_CHUNKS_PER_POLL: u32 = 64;
+/// The number of chunks that are read without pausing. Any further output is discarded.
+pub const OUTPUT_CHUNKS_PER_POLL: u32 = 32;
 /// The shortest interval for polling the output file. It doubles while there is no output.
 pub const OUTPUT_POLL_MIN: Duration = Duration::from_millis(20);
 /// The longest interval for polling the output file, and thus the maximum delay of a line in the

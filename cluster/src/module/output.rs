@@ -2,8 +2,8 @@
 //!
 //! The application writes to a file, not to a pipe, so it neither gets SIGPIPE when the daemon
 //! exits nor blocks while the daemon is down. Data that has been read is deallocated by punching a
-//! hole. This keeps the file's disk usage small and records the read position, from which a
-//! restarted daemon resumes.
+//! hole, so the file holds exactly the unread output. The reader keeps no position that a restart
+//! of the daemon or a truncation (`echo x > /dev/stderr`) could invalidate.
 
 use super::limits;
 use parking_lot::Mutex;
@@ -50,7 +50,6 @@ pub fn log_message(log: &OutputSink, text: impl Into<String>) {
 
 /// Reads a module's output file in the background until dropped.
 pub struct OutputReader {
-    file: File,
     shared: Arc<OutputShared>,
 }
 
@@ -62,7 +61,6 @@ struct OutputShared {
 }
 
 struct OutputState {
-    position: u64,
     chunk: Vec<u8>,
     lines: LineSplitter,
     started: Instant,
@@ -78,14 +76,12 @@ impl OutputReader {
         options.read(true).append(true).create(true).mode(0o600);
         let file = options.open(path)?;
         let state = OutputState {
-            position: find_first_unread_offset(&file)?,
             chunk: vec![0; limits::OUTPUT_CHUNK],
             lines: LineSplitter::default(),
             started: Instant::now(),
         };
-        let reader = file.try_clone()?;
         let shared = Arc::new(OutputShared {
-            file: reader,
+            file,
             log,
             state: Mutex::new(state),
             stop: AtomicBool::new(false),
@@ -94,12 +90,12 @@ impl OutputReader {
         thread::Builder::new()
             .name("app-output".to_owned())
             .spawn(move || worker.run())?;
-        Ok(OutputReader { file, shared })
+        Ok(OutputReader { shared })
     }
 
     /// Returns the file to use as stdout and stderr of child processes.
     pub fn file(&self) -> &File {
-        &self.file
+        &self.shared.file
     }
 
     /// Reads the pending output now, so that a process's last lines are logged before its exit.
@@ -107,37 +103,21 @@ impl OutputReader {
         self.shared.read_available();
         let mut state = self.shared.state.lock();
         let now = state.started.elapsed();
-        state.lines.flush_partial_line(now, &mut |text| {
-            (self.shared.log)(OutputLine {
-                source: OutputSource::Application,
-                text,
-            })
-        });
+        let mut log = |text| self.shared.log_line(text);
+        state.lines.flush_partial_line(now, &mut log);
     }
 
     /// Drains and truncates the file. Call this only while no process writes to it.
     pub fn drain_and_truncate(&self) {
         self.drain();
-        let mut state = self.shared.state.lock();
-        // If truncating fails, reading simply continues at the old position.
-        if self.file.set_len(0).is_ok() {
-            state.position = 0;
-        }
+        // A failure is harmless, because the file consists of holes.
+        let _ = self.file().set_len(0);
     }
 }
 
 impl Drop for OutputReader {
     fn drop(&mut self) {
         self.shared.stop.store(true, Ordering::Relaxed);
-    }
-}
-
-/// Returns the offset of the first unread byte, or the file size if there is none.
-fn find_first_unread_offset(file: &File) -> io::Result<u64> {
-    match seek(file, SeekFrom::Data(0)) {
-        Ok(position) => Ok(position),
-        Err(Errno::NXIO) => Ok(file.metadata()?.len()),
-        Err(error) => Err(error.into()),
     }
 }
 
@@ -156,40 +136,46 @@ impl OutputShared {
 
     /// Reads the available output. Returns true if there was any.
     fn read_available(&self) -> bool {
-        let mut state = self.state.lock();
-        let mut chunk = std::mem::take(&mut state.chunk);
-        let mut has_read = false;
-        // The loop is bounded, so that a process that writes as fast as this reads cannot keep it
-        // running.
-        for _ in 0..limits::OUTPUT_CHUNKS_PER_POLL {
-            let Ok(read @ 1..) = self.file.read_at(&mut chunk, state.position) else {
-                break;
-            };
-            has_read = true;
-            self.log_output_and_free_its_disk_space(&mut state, &chunk[..read]);
-        }
-        state.chunk = chunk;
-        has_read
+        self.consume(&mut self.state.lock()).unwrap_or_else(|err| {
+            tracing::warn!(%err, "failed to read the output of an application");
+            false
+        })
     }
 
-    fn log_output_and_free_its_disk_space(&self, state: &mut OutputState, bytes: &[u8]) {
-        let now = state.started.elapsed();
-        state.lines.push_bytes(now, bytes, &mut |text| {
-            (self.log)(OutputLine {
-                source: OutputSource::Application,
-                text,
-            })
-        });
-        let length = bytes.len() as u64;
-        // On a file system without hole punching, the blocks stay allocated until the file is
-        // truncated at the next start.
-        let _ = fallocate(
-            &self.file,
-            FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE,
-            state.position,
-            length,
-        );
-        state.position += length;
+    fn consume(&self, state: &mut OutputState) -> io::Result<bool> {
+        let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        let mut end = 0;
+        for _ in 0..limits::OUTPUT_CHUNKS_PER_POLL {
+            // This is the start of a block, which is freed only by a hole that covers all of it.
+            let start = match seek(&self.file, SeekFrom::Data(end)) {
+                Err(Errno::NXIO) => return Ok(end > 0),
+                start => start?,
+            };
+            let length = self.file.read_at(&mut state.chunk, start)?;
+            let (bytes, is_last) = (&state.chunk[..length], length < state.chunk.len());
+            if is_last && bytes.iter().all(|&byte| byte == 0) {
+                return Ok(end > 0);
+            }
+            end = start + length as u64;
+            // A file system that cannot punch holes can only free the whole file.
+            fallocate(&self.file, hole, start, end - start).or_else(|_| self.file.set_len(0))?;
+            let now = state.started.elapsed();
+            state
+                .lines
+                .push_bytes(now, bytes, &mut |text| self.log_line(text));
+            if is_last {
+                return Ok(true);
+            }
+        }
+        // The rate limit would drop the rest anyway, and reading it might never catch up.
+        self.file.set_len(0)?;
+        state.lines.dropped += 1;
+        Ok(true)
+    }
+
+    fn log_line(&self, text: String) {
+        let source = OutputSource::Application;
+        (self.log)(OutputLine { source, text });
     }
 }
 
@@ -206,7 +192,7 @@ pub struct LineSplitter {
 impl LineSplitter {
     /// Processes bytes that arrived at `now`.
     pub fn push_bytes(&mut self, now: Duration, bytes: &[u8], out: &mut dyn FnMut(String)) {
-        // Holes punched by an earlier reader are read as zeros.
+        // Output that has been consumed is read as zeros.
         let bytes: Vec<u8> = bytes.iter().copied().filter(|&byte| byte != 0).collect();
         for chunk in bytes.split_inclusive(|&byte| byte == b'\n') {
             let (text, has_newline) = chunk
@@ -238,7 +224,7 @@ impl LineSplitter {
         }
         if self.dropped > 0 {
             out(format!(
-                "… {} lines omitted: the output exceeded {} lines per second",
+                "… at least {} lines omitted: the output exceeded {} lines per second",
                 self.dropped,
                 limits::LINES_PER_SECOND
             ));
@@ -268,6 +254,7 @@ impl LineSplitter {
 mod tests {
     use super::*;
     use std::io::Write;
+    use std::os::unix::fs::MetadataExt;
 
     fn collect_lines(feed: impl FnOnce(&mut LineSplitter, &mut dyn FnMut(String))) -> Vec<String> {
         let mut found = Vec::new();
@@ -309,7 +296,7 @@ mod tests {
             lines.push_bytes(Duration::from_secs(1), b"y\n", out);
         });
         assert_eq!(found.len(), limits::LINE_BURST as usize + 2);
-        assert!(found[found.len() - 2].starts_with("… 7 lines omitted"));
+        assert!(found[found.len() - 2].starts_with("… at least 7 lines omitted"));
         assert_eq!(found[found.len() - 1], "y");
     }
 
@@ -334,5 +321,62 @@ mod tests {
         let second = OutputReader::open(&path, log).unwrap();
         second.drain();
         assert_eq!(*seen.lock(), ["one", "two", "three"]);
+    }
+
+    /// Opens a reader on tmpfs, like the run directory, and returns the lines that it logs.
+    fn open_in_memory() -> (
+        tempfile::NamedTempFile,
+        OutputReader,
+        Arc<Mutex<Vec<String>>>,
+    ) {
+        let file = tempfile::NamedTempFile::new_in("/dev/shm").unwrap();
+        let seen = Arc::new(Mutex::new(Vec::new()));
+        let lines = seen.clone();
+        let log: OutputSink = Arc::new(move |line: OutputLine| lines.lock().push(line.text));
+        let reader = OutputReader::open(file.path(), log).unwrap();
+        (file, reader, seen)
+    }
+
+    /// Regression test: a hole that was smaller than a page freed nothing.
+    #[test]
+    fn trickle_and_flood_are_freed() {
+        for (writes, lines) in [(400, 1), (1, 20_000)] {
+            let (_file, reader, seen) = open_in_memory();
+            let text = ("x".repeat(999) + "\n").repeat(lines);
+            for _ in 0..writes {
+                reader.file().write_all(text.as_bytes()).unwrap();
+                reader.drain();
+            }
+            let metadata = reader.file().metadata().unwrap();
+            assert!(
+                metadata.blocks() * 512 <= metadata.blksize(),
+                "{metadata:?}"
+            );
+            assert!(seen.lock().len() >= 400);
+        }
+    }
+
+    /// Regression test: the reader waited for the file to regain its previous size.
+    #[test]
+    fn output_continues_after_truncation() {
+        let (file, reader, seen) = open_in_memory();
+        let mut expected = Vec::new();
+        let mut write = |mut to: &File, line: &str| {
+            to.write_all(format!("{line}\n").as_bytes()).unwrap();
+            reader.drain();
+            expected.push(line.to_owned());
+        };
+        write(reader.file(), "first");
+        for line in [
+            "x",
+            "a line that is longer than the file was before its truncation",
+        ] {
+            // Like `exec 2> /dev/stderr`, this truncates and does not append.
+            let reopened = File::create(file.path()).unwrap();
+            write(&reopened, line);
+            write(reader.file(), "appended");
+            write(&reopened, "behind");
+        }
+        assert_eq!(*seen.lock(), expected);
     }
 }
