@@ -17,6 +17,7 @@ pub mod identity;
 pub mod image_copy;
 pub mod io;
 pub mod limits;
+pub mod log;
 pub mod objects;
 pub mod op;
 pub mod os;

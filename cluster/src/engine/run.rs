@@ -29,6 +29,7 @@ pub fn run(spec: &Path, dirs: RuntimeDirs, report: Reporter) -> EngineResult {
     fsrepl::os::sys::set_timer_slack(std::time::Duration::from_micros(50));
     let spec = read_spec(spec)?;
     let run = dirs.run.clone();
+    fsrepl::log::MODULE_OUTPUT.get_or_init(|| run.join(format!("{}.out", spec.module)));
     record_start(&run, &spec.module);
     run_engine_as_primary_or_secondary(&spec, dirs, report)
         .inspect(|()| record_clean_exit(&run, &spec.module))

@@ -109,7 +109,7 @@ fn kill_application(spec: &EngineSpec, run: &Path) {
         }
         systemd.kill_scope(&spec.module);
     }
-    tracing::warn!("killed the application: this node is fenced and its daemon does not respond");
+    fsrepl::log::report_kill("the application: this node is fenced and its daemon is silent");
 }
 
 #[cfg(test)]

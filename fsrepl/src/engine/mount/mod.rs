@@ -86,10 +86,10 @@ pub(super) fn open_backing_dirs(
 /// Locks other users out of the directories of a cluster's engine. Call this when their identity
 /// has been checked, and before anything is written. If the start fails, the daemon uncovers a
 /// directory that has not become a replica.
-pub(super) fn cover_backing_dirs(trees: &[PrivateTree], report: &Reporter) -> EngineResult {
+pub(super) fn cover_backing_dirs(trees: &[PrivateTree]) -> EngineResult {
     trees.iter().try_for_each(|tree| {
         ReadOnlyCover::attach_missing(tree.mount_point())?;
-        ensure_not_in_use(tree.path(), &evict_unprivileged_users(tree.path(), report))
+        ensure_not_in_use(tree.path(), &evict_unprivileged_users(tree.path()))
     })
 }
 
@@ -283,7 +283,7 @@ fn find_writable_users(dir: &Path, deadline: Option<Instant>) -> Vec<holders::Ho
 ///
 /// Users can start such processes faster than they are killed, for example in a mount namespace
 /// that is older than the covers. That must not prevent a takeover, so the wait is limited.
-fn evict_unprivileged_users(dir: &Path, report: &Reporter) -> Vec<holders::Holder> {
+fn evict_unprivileged_users(dir: &Path) -> Vec<holders::Holder> {
     let (began, mut is_reported) = (Instant::now(), false);
     loop {
         let (killed, spared): (Vec<_>, Vec<_>) =
@@ -291,11 +291,11 @@ fn evict_unprivileged_users(dir: &Path, report: &Reporter) -> Vec<holders::Holde
                 .into_iter()
                 .partition(|user| process::kill_unless_root(user.pid));
         if !killed.is_empty() && !std::mem::replace(&mut is_reported, true) {
-            report(EngineEvent::Notice(format!(
-                "killed processes that could modify {} without replication: {}",
+            crate::log::report_kill(&format!(
+                "processes that could modify {} without replication: {}",
                 dir.display(),
                 holders::describe_processes(&killed)
-            )));
+            ));
         }
         if killed.is_empty() || began.elapsed() > EVICTION_TIMEOUT {
             return spared;

@@ -31,11 +31,10 @@ pub(super) fn open_leased_file(file: OwnedFd, flags: libc::c_int) -> Sys<OwnedFd
         }
         for pid in list_other_pids() {
             if holds_lease(pid, &leased) && kill_unless_root(pid) {
-                tracing::warn!(
-                    pid,
-                    inode = leased.st_ino,
-                    "killed a process that kept a file lease"
-                );
+                let inode = leased.st_ino;
+                crate::log::report_kill(&format!(
+                    "process {pid}: it kept a lease on inode {inode}"
+                ));
             }
         }
     }

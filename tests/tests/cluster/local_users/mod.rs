@@ -128,6 +128,10 @@ fn only_the_proven_holder_of_a_lease_is_killed() {
             run(b, "[ ! -e /proc/$(cat holder)/cwd ]");
             run(b, "[ -e /proc/$(cat bystander)/cwd ]");
         }
+        wait_until(
+            b,
+            "understudy log ledger -n 999 | grep killed.process.*lease",
+        );
     });
 }
 
