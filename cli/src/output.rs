@@ -19,7 +19,7 @@ static STATES: LossyWriter = LossyWriter::new(false);
 /// cases, because some commands print a result on stdout and then fail.
 pub fn print_failure(failure: &Failure, json: bool) {
     let message = to_single_line(&failure.to_string());
-    crate::stream::write_log_line(&if json {
+    let line = if json {
         json!({
             "schema": SCHEMA, "event": "error", "exit_code": failure.kind.exit_code(),
             "reason_code": failure.reason_code(), "operation": failure.operation,
@@ -28,7 +28,8 @@ pub fn print_failure(failure: &Failure, json: bool) {
         .to_string()
     } else {
         format!("understudy: {message}")
-    });
+    };
+    crate::stream::write_to_stderr_log(crate::stream::LOG_ERR, (line + "\n").as_bytes());
 }
 
 /// Returns true if a command line that cannot be parsed contains the option `--json`.

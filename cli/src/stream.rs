@@ -4,16 +4,20 @@
 //! waited for the reader of its log would block the application.
 
 use cluster::io_queue::IoQueue;
+use fsrepl::log::{MODULE_OUTPUT, is_stderr_journal};
+use fsrepl_types::report::to_single_line;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fd::{AsFd, BorrowedFd};
 use rustix::fs::{FileType, fstat};
 use rustix::io::Errno;
 use std::io::{self, Write};
+use std::os::unix::net::UnixDatagram;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
-use tracing_subscriber::EnvFilter;
+use tracing::Level;
+use tracing_subscriber::{EnvFilter, fmt::writer::MakeWriterExt};
 
 /// The size that a pipe accepts atomically (`PIPE_BUF`). It is certain to fit when `poll` reports
 /// the descriptor as writable.
@@ -137,6 +141,11 @@ const QUEUE_CAPACITY: usize = 4096;
 /// The time allowed for writing the queued messages before the process exits.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
+// The priorities of syslog(3).
+pub const LOG_ERR: u8 = 3;
+const LOG_WARNING: u8 = 4;
+const LOG_INFO: u8 = 6;
+
 /// The default log filter.
 ///
 /// The FUSE library logs two harmless cases as faults: the kernel's single probe for `poll`
@@ -153,9 +162,11 @@ pub fn init_logging() {
         .compact()
         .with_env_filter(filter)
         .with_ansi(cli_terminal::should_use_colours(&io::stderr()));
+    let up_to = |level: Level, priority: u8| (move || LogWriter(priority)).with_max_level(level);
+    let others = up_to(Level::WARN, LOG_WARNING).or_else(|| LogWriter(LOG_INFO));
     // The subscriber would report its own errors with `eprintln!`, which can panic.
     log.log_internal_errors(false)
-        .with_writer(|| LogWriter)
+        .with_writer(up_to(Level::ERROR, LOG_ERR).or_else(others))
         .init();
 }
 
@@ -191,10 +202,37 @@ pub fn flush_log() {
 
 /// Writes a line to the log without a timestamp or level.
 pub fn write_log_line(text: &str) {
-    write_to_stderr_log(format!("{text}\n").as_bytes());
+    write_to_stderr_log(LOG_INFO, format!("{text}\n").as_bytes());
 }
 
-fn write_to_stderr_log(lines: &[u8]) {
+/// Returns the text of a journal entry. Messages quote other programs, and journald would begin a
+/// new entry, with its own priority, after a newline, a NUL or 48 KiB.
+fn format_journal_text(lines: &[u8]) -> String {
+    to_single_line(String::from_utf8_lossy(&lines[..lines.len().min(CHUNK_LEN)]).trim())
+}
+
+/// Writes to the log. An engine, whose log is a file, also sends its warnings to the journal.
+pub fn write_to_stderr_log(priority: u8, lines: &[u8]) {
+    let text = format_journal_text(lines);
+    if is_stderr_journal() {
+        return write_to_stderr_now(format!("<{priority}>{text}\n").as_bytes());
+    }
+    if priority <= LOG_WARNING
+        && std::env::var_os("JOURNAL_STREAM").is_some()
+        && let Some(module) = MODULE_OUTPUT
+            .get()
+            .and_then(|path| path.file_stem()?.to_str())
+    {
+        let entry = format!(
+            "PRIORITY={priority}\nSYSLOG_IDENTIFIER=understudy\n\
+             OBJECT_SYSTEMD_UNIT=understudy.service\nMESSAGE={text} engine={module}\n"
+        );
+        // An engine must not wait for journald, and its file has the message as well.
+        let _ = UnixDatagram::unbound().and_then(|socket| {
+            socket.set_nonblocking(true)?;
+            socket.send_to(entry.as_bytes(), "/run/systemd/journal/socket")
+        });
+    }
     match QUEUE.get() {
         Some(queue) => queue.push(lines.to_vec()),
         None => write_to_stderr_now(lines),
@@ -209,12 +247,12 @@ fn write_to_stderr_now(lines: &[u8]) {
     });
 }
 
-/// The writer for one log event.
-struct LogWriter;
+/// The writer for one log event of a syslog priority.
+struct LogWriter(u8);
 
 impl Write for LogWriter {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
-        write_to_stderr_log(event);
+        write_to_stderr_log(self.0, event);
         Ok(event.len())
     }
 
@@ -282,5 +320,13 @@ mod tests {
             output.ends_with("\nthe last\n"),
             "the truncated line must be terminated"
         );
+    }
+
+    #[test]
+    fn quoted_output_cannot_begin_a_journal_entry() {
+        let entry = format_journal_text(b"failed: a\n<0>b\0<1>c\n");
+        assert_eq!(entry, "failed: a <0>b <1>c");
+        let long = format_journal_text(&vec![0xff; 100_000]);
+        assert!(long.len() < 48 * 1024);
     }
 }

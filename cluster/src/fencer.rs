@@ -241,7 +241,7 @@ impl Fencer {
                 ended: read_host_clock(),
             }
         } else {
-            tracing::warn!(peer = self.peer_name, "the peer is fenced");
+            tracing::info!(peer = self.peer_name, "the peer is fenced");
             AttemptState::Succeeded
         };
         self.store_record(Record::new(Attempt { started, state }, error));

@@ -73,11 +73,9 @@ fn format_message(panic: &PanicHookInfo<'_>, thread: Option<&str>, contained: bo
         "understudy: internal error in thread {thread}: the process {consequence}; please report \
          this bug: {panic}"
     );
-    let line: String = text
-        .chars()
-        .map(|c| if c.is_control() { ' ' } else { c })
-        .collect();
-    let mut line = line.into_bytes();
+    let is_journal = crate::log::is_stderr_journal();
+    let mut line = Vec::from(if is_journal { "<3>" } else { "" });
+    line.extend(fsrepl_types::report::to_single_line(&text).bytes());
     line.truncate(MAX_MESSAGE_BYTES - 1);
     line.push(b'\n');
     line

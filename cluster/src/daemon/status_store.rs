@@ -680,7 +680,8 @@ impl StatusStore {
     /// Logs a notice that is not a state change.
     pub fn log_notice(&self, module: &str, text: &str, code: impl Into<OpenEnum<ReasonCode>>) {
         let (reason, reason_code) = (text.to_owned(), code.into());
-        tracing::warn!(module, code = reason_code.as_str(), "{text}");
+        let is_warning = reason_code.known().is_none_or(ReasonCode::is_warning);
+        fsrepl::warn_or_inform!(is_warning, module, code = reason_code.as_str(), "{text}");
         self.append_event(
             module,
             LogEvent {

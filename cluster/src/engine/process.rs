@@ -208,6 +208,9 @@ impl Engine {
         for name in crate::watchdog::SYSTEMD_VARIABLES {
             command.env_remove(name);
         }
+        if !fsrepl::log::is_stderr_journal() {
+            command.env_remove("JOURNAL_STREAM");
+        }
         // Use a separate process group, so that signals for the daemon's terminal or group do not
         // reach the engine.
         command.process_group(0);

@@ -59,7 +59,7 @@ fn guard_service(
     if !leased_ips.is_empty() {
         match remove_leased_addresses(&leased_ips, &reset_ips) {
             Ok(removed) => removed.iter().for_each(|address| {
-                tracing::info!("removed virtual IP {}: this node is fenced", address.ip)
+                tracing::warn!("removed virtual IP {}: this node is fenced", address.ip)
             }),
             Err(err) => tracing::warn!(
                 %err,

@@ -3,7 +3,7 @@
 //! Regression test: the isolated node continued, and won the election when it returned. Everything
 //! that the clients had committed in the meantime was moved to a conflict copy.
 
-use crate::{Client, Database, PACKAGE, Pair, REACTION_TIMEOUT};
+use crate::{Client, Database, Machine, PACKAGE, Pair, REACTION_TIMEOUT};
 use std::path::Path;
 use std::sync::Arc;
 use testbed::net::Namespace;
@@ -11,7 +11,35 @@ use tests::engine::poll_until_some;
 use tests::lab::Lab;
 
 pub fn run_with_tiebreaker(lab: &Arc<Lab>, image: &Path) {
-    commit_while_cable_is_pulled(&set_up_with_gateway(lab, image));
+    let pair = set_up_with_gateway(lab, image);
+    let [one, two] = &pair.nodes;
+    pair.wait_in_sync(0);
+    // The first start has warned of the conflict copy of the second node's own database.
+    eprintln!("{}{}", read_new_warnings(one), read_new_warnings(two));
+    one.run_shell_command("understudy stop pg && understudy start pg");
+    pair.wait_in_sync(0);
+    for primary in [1, 0] {
+        one.run_shell_command("understudy swap pg");
+        pair.wait_in_sync(primary);
+    }
+    assert_eq!(read_new_warnings(one) + &read_new_warnings(two), "");
+
+    commit_while_cable_is_pulled(&pair);
+    let warnings = read_new_warnings(two);
+    eprintln!("{}{warnings}", read_new_warnings(one));
+    assert!(warnings.contains("node1 is lost") && warnings.contains("engine=pg"));
+    let log = two.run_shell_command("understudy log pg -n 200");
+    assert!(!log.contains("fence the peer"), "{log}");
+}
+
+/// Returns the journal's warnings since the previous call, except those that the test machine
+/// causes: it may lack `CAP_SYS_RESOURCE`, or be overloaded.
+fn read_new_warnings(node: &Machine) -> String {
+    node.run_shell_command(
+        "set -e; journalctl --sync
+        journalctl -q -u understudy -p warning --cursor-file /run/cursor > /run/warnings
+        sed '/engine::privilege/d; /did not run for a while/d' /run/warnings",
+    )
 }
 
 pub fn run_with_witness(lab: &Arc<Lab>, image: &Path) {
@@ -37,6 +65,11 @@ pub fn run_with_witness(lab: &Arc<Lab>, image: &Path) {
     // Only the witness can allow the failover now.
     set_ipv4_option(&pair, "icmp_echo_ignore_all");
     commit_while_cable_is_pulled(&pair);
+
+    witness.run_shell_command(
+        "echo x > /etc/understudy/witness/bad.key; systemctl restart understudy-witness",
+    );
+    witness.wait_for_shell_command("journalctl -u understudy-witness -p err | grep bad.key");
 }
 
 fn set_up_with_gateway(lab: &Arc<Lab>, image: &Path) -> Pair {

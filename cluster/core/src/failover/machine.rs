@@ -42,10 +42,12 @@ impl Step {
         self.actions.contains(&Action::Refuse)
     }
 
-    /// Returns a human-readable list of the step's actions.
+    /// Returns a human-readable list of the step's actions. Fencing is omitted, because it depends
+    /// on the configuration and the peer, and is logged when it happens.
     pub fn describe_actions(&self) -> String {
         self.actions
             .iter()
+            .filter(|action| **action != Action::FencePeer)
             .map(|action| action.label())
             .collect::<Vec<_>>()
             .join(", ")

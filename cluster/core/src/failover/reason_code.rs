@@ -118,6 +118,7 @@ pub enum ReasonCode {
     CheckFailed,
     CheckPassed,
     NodeHealth,
+    NodeRecovered,
     DirectoryInUse,
     DirectoryCutOff,
     ProcessUnkillable,
@@ -151,6 +152,24 @@ pub enum Obstacle {
 }
 
 impl ReasonCode {
+    /// Returns false for the steps of a start, switchover or stop, and for recoveries (ADR 153).
+    pub fn is_warning(self) -> bool {
+        use ReasonCode::*;
+        match self {
+            InSync | Alone | Up | Adopted | Drained | Maintenance | NodeMaintenance | Stopped
+            | Starting | FirstStart | AwaitingPeer | AwaitingGrant | TakingOver | Promoting
+            | StartingApplication | Joining | PeerElected | PeerServing | PeerIdle | Yielded
+            | Backoff | Swap | Failback | HandingOver | Quiescing | Offered | HandedOver
+            | HandingBack | Stopping | Leaving | ReplicationLost | FarmChanged | PeerReplaced => {
+                false
+            }
+            AddressRestored | CheckPassed | NodeRecovered | BackupDone => false,
+            // The node that receives a start first finds its peer still stopped.
+            PeerIneligible => false,
+            _ => true,
+        }
+    }
+
     /// Returns what keeps a node with this reason from starting.
     /// Every command that waits uses this.
     pub fn obstacle(self) -> Option<Obstacle> {
@@ -173,11 +192,12 @@ impl ReasonCode {
             | SplitLost | QuorumQueryFailed | SwapNotReady | AcceptRequired | AlreadySecondary
             | AlreadyPrimary | AlreadyAwaitingGrant | AddressFailed | AddressLost
             | AddressRestored | AddressConflict | ResetFailed | Application | Output
-            | CheckFailed | CheckPassed | NodeHealth | DirectoryInUse | DirectoryCutOff
-            | ProcessUnkillable | FarmChanged | FarmFailed | MountRestored | WritebackRestarted
-            | VolumeChanged | ConsoleCommand | PeerFenced | PeerReplaced | ReplacedReturned
-            | SnapshotRestored | AuditFailed | StaleInstance | StaleCheckFailed
-            | UnitGuardFailed | ScratchFailed | BackupDone | BackupFailed | OfflineEdits => None,
+            | CheckFailed | CheckPassed | NodeHealth | NodeRecovered | DirectoryInUse
+            | DirectoryCutOff | ProcessUnkillable | FarmChanged | FarmFailed | MountRestored
+            | WritebackRestarted | VolumeChanged | ConsoleCommand | PeerFenced | PeerReplaced
+            | ReplacedReturned | SnapshotRestored | AuditFailed | StaleInstance
+            | StaleCheckFailed | UnitGuardFailed | ScratchFailed | BackupDone | BackupFailed
+            | OfflineEdits => None,
         }
     }
 }

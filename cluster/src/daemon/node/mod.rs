@@ -156,8 +156,9 @@ impl Node {
     }
 
     /// Writes a module's state transition to the daemon's log and the module's event log.
-    pub fn log_transition(&self, module: &str, event: LogEvent) {
-        tracing::info!(
+    pub fn log_transition(&self, module: &str, is_warning: bool, event: LogEvent) {
+        fsrepl::warn_or_inform!(
+            is_warning,
             module,
             state = event.state.map(<&str>::from),
             code = event.reason_code.as_str(),

@@ -11,7 +11,7 @@ use cluster_api::health::Condition;
 use cluster_api::health::store::Monitor;
 use cluster_core::NodeId;
 use cluster_core::failover::ReasonCode;
-use cluster_core::heartbeat::{PeerChange, Presence};
+use cluster_core::heartbeat::{LinkState, PeerChange, Presence};
 use crossbeam::channel::{Receiver, RecvTimeoutError, bounded};
 use fsrepl::engine::control;
 use serde_json::{Value, json};
@@ -187,7 +187,8 @@ fn handle_heartbeat_event(node: &Node, event: HeartbeatEvent) {
             let name = node.config.cluster.node_name(peer);
             match change {
                 PeerChange::Presence(presence) => {
-                    tracing::info!(peer = name, "the peer is {presence}");
+                    let is_lost = presence == Presence::Lost;
+                    fsrepl::warn_or_inform!(is_lost, peer = name, "the peer is {presence}");
                     let links = node
                         .peers
                         .heartbeats
@@ -215,7 +216,8 @@ fn handle_heartbeat_event(node: &Node, event: HeartbeatEvent) {
                     }
                 }
                 PeerChange::Link(network, state) => {
-                    tracing::info!(
+                    fsrepl::warn_or_inform!(
+                        state == LinkState::Down,
                         peer = name,
                         network,
                         "the state of a heartbeat link to the peer changed: {}",
@@ -240,20 +242,14 @@ fn handle_heartbeat_event(node: &Node, event: HeartbeatEvent) {
             node: peer,
             ranking,
         } => {
-            tracing::info!(
+            fsrepl::warn_or_inform!(
+                !ranking.lossy.is_empty(),
                 peer = node.config.cluster.node_name(peer),
                 lossy = ?ranking.lossy,
                 clean = ?ranking.clean,
                 "the packet loss of the networks to the peer changed"
             );
             crate::daemon::monitors::packet_loss::publish_ranking(&node.config, peer, &ranking);
-        }
-        HeartbeatEvent::Stall(stall) => {
-            tracing::warn!(
-                paused_ms = stall.late.as_millis() as u64,
-                "the daemon did not run for a while (this node was overloaded or paused); its \
-                 information about the other nodes may be out of date"
-            );
         }
         HeartbeatEvent::Replaced { by, serial } => {
             stop_serving_after_being_replaced(node, by, serial)
@@ -284,7 +280,7 @@ fn stop_serving_after_being_replaced(node: &Node, by: NodeId, serial: u32) {
 fn report_replaced_server_reappeared(node: &Node, of: NodeId, serial: u32) {
     let name = node.config.cluster.node_name(of);
     if serial == net::REMOVED_SERIAL {
-        return tracing::info!("the daemon of the removed node {name} is running, and is refused");
+        return tracing::warn!("the daemon of the removed node {name} is running, and is refused");
     }
     let text = format!(
         "the old server that used to be {name} is online again, but it was replaced on {}, so its \

@@ -68,8 +68,6 @@ pub enum HeartbeatEvent {
         node: NodeId,
         ranking: NetworkRanking,
     },
-    /// This process was paused for a while, so its view of the peers is stale.
-    Stall(Stall),
     /// This server has been replaced, and its peers expect a higher serial number.
     Replaced {
         /// The node that reported the replacement.
@@ -816,7 +814,6 @@ impl HeartbeatThread {
                 may_have_been_declared_lost = stall.suspect,
                 "the daemon did not run for a while (this node was overloaded or paused)"
             );
-            self.pending_events.push_back(HeartbeatEvent::Stall(stall));
         }
         if let Some(mut shared) = self.shared.views.try_lock() {
             *shared = views;

@@ -1133,7 +1133,8 @@ impl Supervisor {
             return Ok(());
         }
         if self.last_failure.as_ref() != Some(&lost.reason) {
-            tracing::warn!(
+            crate::warn_or_inform!(
+                ![EngineReason::ResyncRequested, EngineReason::VerifyRepair].contains(&lost.code),
                 reason = lost.reason,
                 code = <&str>::from(lost.code),
                 "lost the secondary"

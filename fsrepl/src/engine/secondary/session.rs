@@ -549,7 +549,8 @@ impl Secondary {
         let failed = resync_status.take().map(|_| reason.clone());
         let before = std::mem::replace(&mut *self.last_resync_failure.lock(), failed.clone());
         if !self.primary_stopped_cleanly.load(SeqCst) && (failed.is_none() || before != failed) {
-            tracing::warn!(reason, "the replication session ended");
+            let is_requested = code == EngineReason::Quiesced || self.stopping.load(SeqCst);
+            crate::warn_or_inform!(!is_requested, reason, "the replication session ended");
         }
         self.status
             .set(State::Wait, self.data_state(), reason, code);

@@ -212,8 +212,10 @@ impl Mirror {
             }
             (condition, _) => condition.reason(),
         };
-        self.ctx.log_notice(text, ReasonCode::NodeHealth);
-        if !condition.is_healthy() {
+        if condition.is_healthy() {
+            self.ctx.log_notice(text, ReasonCode::NodeRecovered);
+        } else {
+            self.ctx.log_notice(text, ReasonCode::NodeHealth);
             self.evidence.record_component_failure(component);
         }
         self.feed_event_to_controller(Event::Health(component, condition));

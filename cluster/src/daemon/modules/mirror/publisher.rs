@@ -56,8 +56,10 @@ impl StatusPublisher {
             return;
         }
         self.last_published = Some(current);
+        let is_failover = step.to == Phase::AwaitingGrant && !ctx.node.is_reachable(ctx.peer);
         ctx.node.log_transition(
             &ctx.module.name,
+            is_failover || step.reason_code.is_warning(),
             build_state_event(
                 step.state,
                 &step.reason,

@@ -382,6 +382,7 @@ impl Standalone {
         self.last_logged = Some(now);
         self.node.log_transition(
             &self.module.name,
+            step.code.is_warning(),
             build_state_event(step.state, &step.reason, step.code, String::new()),
         );
     }

@@ -51,12 +51,13 @@ impl Standalone {
             return;
         }
         if self.machine.is_active() {
-            let text = match &condition {
-                ComponentHealth::Healthy => "the client network works again",
-                fault => fault.reason(),
+            let (text, code) = match &condition {
+                ComponentHealth::Healthy => {
+                    ("the client network works again", ReasonCode::NodeRecovered)
+                }
+                fault => (fault.reason(), ReasonCode::NodeHealth),
             };
-            self.status_store
-                .log_notice(&self.module.name, text, ReasonCode::NodeHealth);
+            self.status_store.log_notice(&self.module.name, text, code);
         }
         self.network.published = condition;
     }

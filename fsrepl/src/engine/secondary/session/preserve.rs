@@ -245,19 +245,13 @@ impl SecondaryDirectory {
             provenance,
             budget,
         )?;
-        if let Some(tree) = copy.as_ref().filter(|tree| tree.after_power_cut) {
-            tracing::info!(
-                id = tree.id,
-                files = tree.files,
-                "made a conflict copy of the last writes before a power cut; \
-                 see `understudy conflicts`"
-            );
-        } else if let Some(tree) = copy {
-            tracing::warn!(
+        if let Some(tree) = copy {
+            crate::warn_or_inform!(
+                !tree.after_power_cut,
                 id = tree.id,
                 files = tree.files,
                 bytes = tree.bytes,
-                "made a conflict copy of data that the primary lacks; see `understudy conflicts`"
+                "made a conflict copy of data that the primary may lack; see `understudy conflicts`"
             );
         }
         Ok(())
