@@ -259,8 +259,8 @@ impl ServiceMachine {
             ServiceEvent::Adopted if self.phase == ServicePhase::Stopped => Some(self.transition(
                 ServicePhase::Up,
                 vec![],
-                "the module was already running when the daemon restarted",
-                ReasonCode::Adopted,
+                "the application is running",
+                ReasonCode::Up,
             )),
             ServiceEvent::Stop => self.on_stop_command(),
             ServiceEvent::Restart if is_running => Some(self.begin_stop(

@@ -164,12 +164,7 @@ impl Controller {
             (false, _) if report.in_sync => (Phase::Second, true),
             (false, _) => (Phase::Joining, false),
         };
-        self.machine.restore_after_daemon_restart(
-            phase,
-            in_sync,
-            "the module was already running when the daemon restarted",
-            ReasonCode::Adopted,
-        );
+        self.machine.restore_after_daemon_restart(phase, in_sync);
         (self.engine_running, self.report) = (true, report.clone());
         self.wants_addresses = phase.is_primary();
         let is_stopping = self.machine.decision_inputs().stop_requested;

@@ -98,19 +98,20 @@ impl Machine {
 
     /// Restores the state of a module whose engine and application kept running while the daemon
     /// restarted.
-    pub fn restore_after_daemon_restart(
-        &mut self,
-        phase: Phase,
-        in_sync: bool,
-        reason: &str,
-        code: ReasonCode,
-    ) {
+    pub fn restore_after_daemon_restart(&mut self, phase: Phase, in_sync: bool) {
         self.view.phase = phase;
         self.view.in_sync = in_sync;
         self.view.replication = in_sync || phase == Phase::Joining;
         self.view.was_in_sync = phase == Phase::Second;
-        self.reason = reason.to_owned();
-        self.code = code;
+        // No transition would replace the reason of a steady phase.
+        (self.reason, self.code) = match phase {
+            Phase::Prim | Phase::Second => (
+                format!("in sync with {}", self.peer_name),
+                ReasonCode::InSync,
+            ),
+            Phase::Alone => ("primary without a secondary".into(), ReasonCode::Alone),
+            _ => ("the daemon has restarted".into(), ReasonCode::Adopted),
+        };
         self.deadline = match phase {
             Phase::Prim => Some(self.view.now + self.view.policy.profile.settle),
             Phase::Starting => Some(self.view.now + self.view.policy.start_timeout),

@@ -1137,3 +1137,11 @@ fn primary_with_older_data_is_no_split_brain() {
     machine.handle_event(moment_at_ms(110), Event::Peer(report));
     assert_eq!(machine.phase(), Phase::Joining);
 }
+
+/// Regression test: the reason stayed `adopted` until the next transition.
+#[test]
+fn adopted_secondary_reports_that_it_is_in_sync() {
+    let mut machine = make_secondary_machine(QuorumKind::Witness);
+    machine.restore_after_daemon_restart(Phase::Second, true);
+    assert_eq!(machine.reason_and_code().1, ReasonCode::InSync);
+}
