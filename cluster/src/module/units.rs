@@ -295,6 +295,7 @@ pub enum UnitError {
 
 /// The units of one application.
 pub struct Units {
+    pub module: String,
     pub systemd: Systemd,
     /// The units in `module.toml`, in the order in which they start.
     pub listed: Vec<String>,
@@ -400,8 +401,9 @@ impl Units {
                     Ok(None)
                 }
                 Some(unit) if !unit.has_crashed => {
-                    let hint = "; to stop it yourself, use `understudy maintenance on MODULE`";
-                    Err(self.report_failure(&unit.name, &(unit.describe() + hint)))
+                    let command = format!("understudy maintenance on {}", self.module);
+                    let text = format!("{}; to stop it yourself, use `{command}`", unit.describe());
+                    Err(self.report_failure(&unit.name, &text))
                 }
                 Some(unit) => Err(self.report_failure(&unit.name, &unit.describe())),
             }

@@ -42,7 +42,10 @@ impl Observation {
     /// Returns `None` if the application has no units, or if they could not be queried.
     pub fn take(inspector: &Inspector) -> Option<Observation> {
         inspector.context.systemd.as_ref()?;
-        let states = inspector.find_application_units_and_processes().ok()?.units;
+        let found = inspector.find_application_units_and_processes();
+        let module = &inspector.context.environment.module;
+        let found = found.inspect_err(|err| tracing::warn!(module, %err, "cannot query the units"));
+        let states = found.ok()?.units;
         let required = states.list_required_names();
         let units = || states.iter().filter(|unit| required.contains(&&*unit.name));
         let ports = list_required_ports(&inspector.checks);

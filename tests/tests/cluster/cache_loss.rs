@@ -141,6 +141,12 @@ fn conflict_copy_after_a_power_cut_of_both_nodes_is_not_a_warning() {
         file.write_all(&vec![1; 20 << 20]).expect("write");
         file.sync_all().expect("flush");
         drop(file);
+        // A copy without any bytes would not be announced.
+        let mut file =
+            fs::File::create(rig.site.nodes[0].mounted_dir().join("small")).expect("create");
+        file.write_all(b"small").expect("write");
+        file.sync_all().expect("flush");
+        drop(file);
         rig.cut_power(&[0, 1]);
         (0..2).for_each(|node| rig.boot(node));
         let node = &rig.site.nodes[0];

@@ -169,8 +169,10 @@ conditions! {
          swap {module}`.";
     TraceIncomplete: Info, Never,
         "unreplicated files may go unnoticed",
-        "The [trace of the application's files](unreplicated-files.md) is paused or unsupported.",
-        "If this lasts, check manually where the application stores data.";
+        "The [trace of the application's files](unreplicated-files.md) is paused, is unsupported, \
+         or has missed a part of the start.",
+        "A start is traced again at the next restart or switchover. If the note remains, check \
+         manually which files the application reads and writes.";
     PowerCutCopies: Info, Never,
         "conflict copies from a power cut exist",
         "All conflict copies were made [after a power cut](conflict-copies.md#after-a-power-cut).",

@@ -294,7 +294,7 @@ fn list_split_brain_copies(module: &ModuleStatus) -> impl Iterator<Item = Condit
 
 fn find_conflict_copies(module: &ModuleStatus) -> Option<Condition> {
     let (name, mut copies) = (&module.name, module.conflict_copies.clone());
-    copies.retain(|copy| !copy.after_split_brain);
+    copies.retain(|copy| !copy.after_split_brain && (copy.bytes > 0 || copy.needs_attention()));
     let newest = copies.iter().map(|copy| &copy.id).max()?;
     let nodes = BTreeSet::from_iter(copies.iter().filter_map(|copy| copy.node.as_deref()));
     let location = match nodes.is_empty() {

@@ -380,8 +380,9 @@ impl Mirror {
         }
         if let Some(event) = event.into_failover_event() {
             if matches!(event, Event::AppFailed(_)) {
-                let hint = "before a manual stop, run `understudy maintenance on MODULE`";
-                self.ctx.log_notice(hint, ReasonCode::Maintenance);
+                let name = &self.ctx.module.name;
+                let hint = format!("before a manual stop, run `understudy maintenance on {name}`");
+                self.ctx.log_notice(&hint, ReasonCode::Maintenance);
             }
             self.feed_event_to_controller(event);
         }

@@ -17,21 +17,22 @@ impl Standalone {
 
     /// Refuses a command that would start the application during maintenance.
     pub(super) fn check_maintenance(&self, command: Command) -> Result<(), Refusal> {
+        let name = &self.module.name;
         let (code, reason) = match command {
             Command::Start if self.node.maintenance.is_on() => (
                 ReasonCode::NodeMaintenance,
-                "the node is in maintenance; run `understudy maintenance off` on it",
+                "the node is in maintenance; run `understudy maintenance off` on it".to_owned(),
             ),
             Command::Restart if self.machine.is_in_maintenance() => (
                 ReasonCode::Maintenance,
-                "the module is in maintenance; end it with `understudy maintenance off MODULE`",
+                format!("the module is in maintenance; run `understudy maintenance off {name}`"),
             ),
             _ => return Ok(()),
         };
         Err(Refusal {
             reason_code: Some(code),
             includes_hint: true,
-            ..reason.into()
+            ..reason.as_str().into()
         })
     }
 

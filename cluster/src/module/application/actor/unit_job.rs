@@ -48,6 +48,7 @@ impl Actor {
     fn spawn_unit_job(&mut self, work: fn(&Units) -> Result<(), UnitError>) -> io::Result<()> {
         let (permit, cancellation) = bounded(0);
         let units = Units {
+            module: self.spec.module().to_owned(),
             systemd: self
                 .spec
                 .systemd
