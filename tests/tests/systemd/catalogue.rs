@@ -54,6 +54,27 @@ fn protects_mail_and_samba() {
     run_entries(&["mail", "samba"], &[]);
 }
 
+/// Regression test: `nmbd`, which the template disables, stayed disabled.
+#[test]
+fn unprotect_enables_the_helpers_of_samba() {
+    if !SLOW.should_run() {
+        return;
+    }
+    run_with_timeout("systemd-nmbd", "apps", SCENARIO_TIMEOUT, |lab, image| {
+        let pair = Pair::set_up_without_module(lab, image);
+        let samba = Application::read("samba", 100);
+        for node in &pair.nodes {
+            run_common(node, "prepare_node");
+            samba.run(node, "set_up; systemctl enable nmbd");
+        }
+        let module = &samba.protect(&pair.nodes)["module"];
+        pair.nodes[0].run_shell_command(&format!(
+            "! systemctl is-enabled nmbd && understudy unprotect {module} --yes &&
+            systemctl is-enabled nmbd"
+        ));
+    });
+}
+
 #[test]
 fn protects_mosquitto_and_openldap() {
     run_entries(&["mosquitto", "openldap"], &[]);

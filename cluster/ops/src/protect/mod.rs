@@ -88,6 +88,7 @@ pub(crate) fn protect(
     };
     operation.remember(UNIT_STATES, &states)?;
     run.take_over(task)
+        .and_then(|()| units::record_disabled(&directories.state, module, &states.enabled))
         .and_then(|()| operation.remember(COMMITTED, &true))
         .map_err(|cause| run.undo_takeover(task, &states, &cause))?;
     run.replicate_and_test(task)
@@ -127,7 +128,12 @@ pub(crate) fn unprotect(
         run.release_directories(paths)?;
         run.services(node).enable_and_start()
     };
-    start().map_err(|cause| run.describe_manual_return(&cause))
+    start().map_err(|cause| run.describe_manual_return(&cause))?;
+    let services = run.services(node);
+    if let Err(failure) = services.enable_recorded(&directories.state, module) {
+        operation.warn(failure.without_hint());
+    }
+    Ok(())
 }
 
 /// Returns true if `local` has all the data that `peer` has.

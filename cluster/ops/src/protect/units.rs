@@ -7,7 +7,7 @@ use cluster_api::step::NodeStep;
 use fsrepl_types::report::Failure;
 use serde_json::Value;
 use std::collections::BTreeSet;
-use std::{fs, io};
+use std::{fs, io, path::Path};
 
 /// The directory in which `systemctl enable` creates its links.
 const UNIT_DIRECTORY: &str = "/etc/systemd/system";
@@ -33,6 +33,13 @@ pub(super) fn list_enabled_units() -> Result<BTreeSet<String>, Failure> {
         Ok(units)
     };
     list().map_err(|err| Failure::from_io(format!("cannot list {UNIT_DIRECTORY}"), &err, ""))
+}
+
+/// Records for `unprotect` which of the `old` enabled units are now disabled.
+pub fn record_disabled(state: &Path, module: &str, old: &BTreeSet<String>) -> Result<(), Failure> {
+    let units = Vec::from_iter(old - &list_enabled_units()?).join("\n");
+    fsrepl::os::durable::replace_file(&state.join(format!("{module}.disabled")), units.as_bytes())
+        .map_err(|err| Failure::from_io("cannot record the disabled units", &err, ""))
 }
 
 pub(super) struct Services<'a> {
@@ -114,6 +121,16 @@ impl Services<'_> {
             self.control(unit, UnitAction::Enable)?;
         }
         Ok(())
+    }
+
+    /// Enables the units that [`record_disabled`] has recorded on this node, if any.
+    pub fn enable_recorded(&self, state: &Path, module: &str) -> Result<(), Failure> {
+        let path = state.join(format!("{module}.disabled"));
+        match fs::read_to_string(&path).and_then(|text| fs::remove_file(&path).map(|()| text)) {
+            Ok(text) => self.enable_again(&text.lines().map(str::to_owned).collect()),
+            Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(()),
+            Err(err) => Err(Failure::from_io("cannot list the disabled units", &err, "")),
+        }
     }
 
     fn start(&self, unit: &str) -> Result<(), Failure> {
