@@ -16,6 +16,7 @@ pub mod id;
 pub mod identity;
 pub mod image_copy;
 pub mod io;
+pub mod latency;
 pub mod limits;
 pub mod log;
 pub mod objects;

@@ -439,6 +439,18 @@ pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(30);
 /// The secondary's receive thread runs flushes inline as long as they take at most this many
 /// microseconds.
 pub const INLINE_FLUSH_US: u64 = 2_000;
+
+/// The period over which the status averages the duration of commits.
+pub const COMMIT_WINDOW_SECONDS: u64 = 10;
+/// The shortest wait for a CPU that is told apart from a wait for a disk or the network.
+pub const LONG_CPU_WAIT: Duration = Duration::from_millis(10);
+/// How long a thread counts as starved after a [`LONG_CPU_WAIT`].
+pub const STARVATION_PERIOD: Duration = Duration::from_secs(10);
+/// How often a working thread checks whether it has become starved.
+pub const CPU_WAIT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// If the secondary takes this long to apply a batch, the time also counts for the operations that
+/// have arrived meanwhile.
+pub const SLOW_BATCH: Duration = Duration::from_millis(1);
 /// The number of flushes for which inline flushing is disabled after it has delayed other
 /// operations.
 pub const INLINE_FLUSH_PAUSE: u32 = 64;

@@ -71,6 +71,9 @@ pub mod kind {
 pub const NOTHING_RECEIVED: u32 = 1;
 /// In `aux` of an ACK: the secondary has completed a [`kind::PROBE`].
 pub const PROBE_FLUSHED: u32 = 2;
+/// In `aux` of an ACK: `object` and `offset` are the nanoseconds that the secondary has waited for
+/// its disk and for a CPU.
+pub const TIMED: u32 = 3;
 /// In `aux` of a FAILED frame: the secondary failed to apply an operation or to flush, as opposed
 /// to being stopped or declining the session. The header's `directory` and `object` identify the
 /// affected object; `object` is 0 if there is none.

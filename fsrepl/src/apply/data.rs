@@ -136,7 +136,7 @@ impl ReplicatedDir {
             .max(plan.writes_through.then_some(FlushKind::Data));
         let local_flush = match self.select_write_flush(&file, requested) {
             None => {
-                submit_write(0, complete);
+                submit_write(0, self.time_unflushed_write(complete));
                 None
             }
             Some(kind) => {

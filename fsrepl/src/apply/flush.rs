@@ -8,6 +8,7 @@
 use super::replicated_dir::{Completion, ReplicatedDir};
 use crate::id::ObjectId;
 use crate::io::activity::LOCAL_FLUSHES;
+use crate::latency::{ACK_TIMES, CommitTimer};
 use crate::objects::{FlushKind, FlushTarget, FlushTicket, Kind, OpenObject};
 use crate::op::{self, Op, kind};
 use crate::os::sys::Sys;
@@ -23,6 +24,7 @@ pub struct LocalFlush {
     target: FlushTarget,
     ticket: FlushTicket,
     done: Completion,
+    timer: Arc<Mutex<CommitTimer>>,
 }
 
 /// A write that has been applied locally, and is acknowledged only after a flush.
@@ -142,12 +144,23 @@ impl ReplicatedDir {
                 .table
                 .update(file.id, |entry| entry.flushed_locally = true);
         }
-        let (done, remote_done) = split_callback_to_await_both(done);
+        let timer = Arc::new(Mutex::new(CommitTimer::start()));
+        let timed = |done: Completion, record: fn(&mut CommitTimer)| -> Completion {
+            let timer = timer.clone();
+            Box::new(move |result| {
+                record(&mut timer.lock());
+                done(result);
+            })
+        };
+        let (done, remote_done) = split_callback_to_await_both(timed(done, |timer| timer.finish()));
+        let done = timed(done, CommitTimer::end_flush);
+        let remote_done = timed(remote_done, CommitTimer::end_replication);
         let local = LocalFlush {
             file,
             target,
             ticket,
             done,
+            timer,
         };
         (local, remote_done)
     }
@@ -173,6 +186,7 @@ impl ReplicatedDir {
 
     /// Performs this node's half of a flush. The caller must not hold an object lock.
     pub fn finish_flush(&self, local: LocalFlush) {
+        local.timer.lock().begin_flush();
         let pending = LOCAL_FLUSHES.begin_request();
         let flushed = local.file.flush(&local.target, local.ticket);
         drop(pending);
@@ -185,6 +199,22 @@ impl ReplicatedDir {
             self.report_failed_flush(err);
         }
         (local.done)(flushed);
+    }
+
+    /// Makes a write without a flush count as a commit if it waits for the secondary.
+    pub(super) fn time_unflushed_write(&self, done: Completion) -> Completion {
+        let sink = self.sink.as_ref();
+        if sink.is_none_or(|sink| sink.is_write_behind_enabled()) {
+            return done;
+        }
+        let mut timer = CommitTimer::start();
+        Box::new(move |result| {
+            if ACK_TIMES.get().is_some() {
+                timer.end_replication();
+                timer.finish();
+            }
+            done(result);
+        })
     }
 
     fn is_every_change_flushed(&self, file: &OpenObject) -> bool {

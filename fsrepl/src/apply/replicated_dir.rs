@@ -66,6 +66,8 @@ pub trait ReplicationSink: Send + Sync {
     -> Seq;
     /// Returns true if an acknowledgement implies that the data is on stable storage.
     fn acks_are_durable(&self) -> bool;
+    /// Returns true if an ordinary write is acknowledged before the secondary has it.
+    fn is_write_behind_enabled(&self) -> bool;
     /// Ends the session, if there is one, and leaves further changes to the next resync. `reason`
     /// is the human-readable text and `code` the stable reason code.
     fn disconnect(&self, reason: &str, code: EngineReason);

@@ -15,6 +15,7 @@ use crate::id::ObjectId;
 use crate::io::activity::{PendingRequest, REQUESTS};
 use crate::io::page_cache;
 use crate::io::pattern::ReadPlan;
+use crate::latency::{REQUEST_TIME, Stopwatch};
 use crate::limits::{CACHED_READ_TIME, FUSE_MAX_WRITE, IO_THREADS, KERNEL_TTL};
 use crate::objects::{FlushKind, OpenObject};
 use crate::os::sys::Sys;
@@ -96,6 +97,7 @@ fn enter_request_span(
 ) -> (tracing::span::EnteredSpan, PendingRequest<'static>) {
     let (unique, object, pid) = (request.request_id().0, to_object_id(ino), request.pid());
     let span = tracing::debug_span!("request", unique, %object, pid).entered();
+    REQUEST_TIME.set(Some(Stopwatch::start()));
     (span, REQUESTS.begin_request())
 }
 
@@ -207,7 +209,9 @@ impl Device {
     ) -> impl FnOnce() + Send + use<F> {
         let (span, pending) = enter_request_span(request, ino);
         let (span, bridge) = (span.exit(), self.bridge.clone());
+        let stopwatch = REQUEST_TIME.take();
         move || {
+            REQUEST_TIME.set(stopwatch);
             span.in_scope(|| handler(&bridge));
             drop(pending);
         }

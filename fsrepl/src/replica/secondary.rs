@@ -17,9 +17,10 @@ use crate::event_flag::EventFlag;
 use crate::faults::inject_fault_at;
 use crate::id::{InvalidObjectId, ObjectId, Seq, Timestamp};
 use crate::io::Pool;
+use crate::latency::Stopwatch;
 use crate::limits::{
     FUSE_MAX_WRITE, INLINE_FLUSH_PAUSE, INLINE_FLUSH_US, IO_THREADS, POOL_JOBS, PREPARED_FRAMES,
-    RECEIVE_BUFFER, RESYNC_BATCH, RESYNC_WRITEBACK_BYTES, VIEW_CHECK_INTERVAL,
+    RECEIVE_BUFFER, RESYNC_BATCH, RESYNC_WRITEBACK_BYTES, SLOW_BATCH, VIEW_CHECK_INTERVAL,
     VIEW_RELEASE_TIMEOUT,
 };
 use crate::objects::{FlushKind, FlushTarget, Objects, OpenObject};
@@ -185,6 +186,7 @@ struct Flush {
     /// The index of the directory to flush. It does not apply to a flush of all directories.
     directory: usize,
     scope: FlushScope,
+    stopwatch: Stopwatch,
 }
 
 enum FlushScope {
@@ -506,11 +508,6 @@ impl Session {
         result
     }
 
-    /// Acknowledges everything applied so far.
-    pub fn acknowledge_applied_ops(&self) -> Result<(), WireError> {
-        self.send_frame(kind::ACK, &[])
-    }
-
     /// Sends an unsolicited keepalive, which also reports whether anything has been received since
     /// the last send.
     ///
@@ -541,8 +538,13 @@ impl Session {
         self.link.send_stats().is_some_and(|flow| !flow.has_unacked)
     }
 
-    fn send_frame(&self, kind: u8, body: &[u8]) -> Result<(), WireError> {
-        self.send_frame_locked(self.writer.lock(), Header::new(kind), body)
+    /// Acknowledges everything applied so far, and the flushes that `body` lists.
+    fn acknowledge(&self, body: &[u8], stopwatch: Stopwatch) -> Result<(), WireError> {
+        let (disk, cpu_wait) = (stopwatch.busy.as_nanos(), stopwatch.cpu_wait.as_nanos());
+        let header = Header::new(kind::ACK)
+            .with_kind_specific_fields(op::TIMED, 0)
+            .with_object_id_and_offset(disk as u64, cpu_wait as u64);
+        self.send_frame_locked(self.writer.lock(), header, body)
     }
 
     fn send_frame_locked(
@@ -609,6 +611,8 @@ impl Session {
             peer_acked: 0,
             pending_flushes: Vec::new(),
             no_waiter_ops: 0,
+            stopwatch: Stopwatch::start(),
+            is_behind: false,
             bytes_since_writeback: 0,
             inline_flush: InlineFlushPolicy::new(self),
         };
@@ -762,7 +766,9 @@ impl Session {
         })?;
         self.flush_us
             .store(began.elapsed().as_micros() as u64, SeqCst);
-        let sent = self.send_frame(kind::ACK, &job.seq.to_le_bytes());
+        let mut stopwatch = job.stopwatch;
+        stopwatch.update();
+        let sent = self.acknowledge(&job.seq.to_le_bytes(), stopwatch);
         Ok(sent.inspect_err(|_| self.close())?)
     }
 
@@ -895,6 +901,10 @@ struct Applier<'a> {
     pending_flushes: Vec<Flush>,
     /// The number of operations in the current batch for which no request waits.
     no_waiter_ops: Seq,
+    /// Runs since the current batch arrived.
+    stopwatch: Stopwatch,
+    /// True if the next batch has had to wait for the current one.
+    is_behind: bool,
     /// The bytes that the resync has written since it last started writeback.
     bytes_since_writeback: u64,
     inline_flush: InlineFlushPolicy,
@@ -986,6 +996,10 @@ impl Applier<'_> {
             && reader.fill_buffer()? > 0
         {}
         self.session.record_receive_time();
+        let receipt = Stopwatch::start();
+        if !self.is_behind {
+            self.stopwatch = receipt;
+        }
         let before = self.session.applied.load(SeqCst);
         self.no_waiter_ops = 0;
         let mut got_ping = false;
@@ -1003,6 +1017,12 @@ impl Applier<'_> {
         }
         *is_between_operations = self.open.is_none();
         drop(is_between_operations);
+        self.stopwatch.update();
+        self.is_behind = self.stopwatch.read_at() - receipt.read_at() >= SLOW_BATCH
+            && self.session.link.has_unread_bytes();
+        for flush in &mut self.pending_flushes {
+            flush.stopwatch = self.stopwatch;
+        }
         let applied = self.session.applied.load(SeqCst) - before;
         // If the primary waits only for the flushes in this batch, their acknowledgements cover the
         // whole batch, and omitting a separate one saves the primary a wakeup. A keepalive on an
@@ -1013,7 +1033,7 @@ impl Applier<'_> {
             self.pending_flushes.len() as Seq + self.no_waiter_ops
         };
         if applied > acked_by_flush || got_ping && applied == 0 {
-            self.session.acknowledge_applied_ops()?;
+            self.session.acknowledge(&[], self.stopwatch)?;
         }
         self.dispatch_flushes()
     }
@@ -1151,6 +1171,7 @@ impl Applier<'_> {
                 seq,
                 directory,
                 scope,
+                stopwatch: self.stopwatch,
             };
             self.pending_flushes.push(flush);
         }

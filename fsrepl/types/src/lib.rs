@@ -4,6 +4,7 @@
 //! This crate performs no I/O, so that the decision core (`cluster-core`) can depend on it.
 
 pub mod identity;
+pub mod latency;
 pub mod limits;
 pub mod report;
 pub mod volume;

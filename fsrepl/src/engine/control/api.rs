@@ -12,6 +12,7 @@ use crate::preserve::snapshot::{RollbackReport, SnapshotStatus};
 use crate::verify::{Difference, Side};
 use fsrepl_net::transport::TransportStatus;
 use fsrepl_types::identity::{Identity, IdentityChange, Role};
+use fsrepl_types::latency::{CommitLatency, Histogram};
 use fsrepl_types::report::{
     Cause, DataState, DiskErrors, EngineNotice, EngineReason, Failure, OpenEnum, State,
     VerifyOutcome,
@@ -536,6 +537,12 @@ pub struct Status {
     pub crash_consistent: bool,
     pub conflict_copies: Vec<ConflictCopyInfo>,
     pub counters: BTreeMap<String, u64>,
+    /// The recent commits of a primary in all its directories; `None` while it is idle.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub commit: Option<CommitLatency>,
+    /// All commits of a primary, by the name of the duration in [`CommitLatency`].
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub commit_histograms: BTreeMap<String, Histogram>,
     /// The volumes that a primary has attached.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<VolumeStatus>,

@@ -355,7 +355,10 @@ fn build_status(shared: &Arc<PrimaryShared>, selected: &[usize]) -> Status {
     }
     let is_resyncing = selected.contains(&shared.resync_directory.load(SeqCst));
     let generation = shared.identity.lock().current;
+    let (commit, commit_histograms) = crate::latency::report();
     Status {
+        commit,
+        commit_histograms,
         name: shared.options.name.clone(),
         role: Role::Primary.into(),
         directory: shared.directories[selected[0]].options.path.clone(),

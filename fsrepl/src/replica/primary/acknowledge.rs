@@ -6,8 +6,8 @@
 //! which may name the cause.
 
 use super::Primary;
-use crate::apply::Completion;
 use crate::id::{ObjectId, Seq};
+use crate::latency::{ACK_TIMES, AckTimes, Stopwatch};
 use crate::op::{self, kind};
 use crate::replica::mode::{ReadError, Reason, StoreFailure};
 use fsrepl_net::transport::{Link, Receiver, SendQueue};
@@ -16,6 +16,7 @@ use fsrepl_types::report::EngineReason;
 use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
+use std::time::Duration;
 
 impl Primary {
     /// Processes acknowledgements until the connection closes, and then reports the loss.
@@ -36,13 +37,7 @@ impl Primary {
     ) -> Result<(), ReadError> {
         reader.fill_buffer()?;
         self.traffic.record_receive();
-        let mut completed = Vec::new();
-        let result = self.process_ack_frames(link, reader, &mut completed);
-        // Complete the requests even after an invalid frame, because they are no longer tracked
-        // anywhere else.
-        for done in completed {
-            done(Ok(()));
-        }
+        let result = self.process_ack_frames(link, reader);
         self.acks.wake_waiters();
         result
     }
@@ -51,8 +46,8 @@ impl Primary {
         &self,
         link: &Link,
         reader: &mut FrameReader<Receiver>,
-        completed: &mut Vec<Completion>,
     ) -> Result<(), ReadError> {
+        let (receipt, mut completed) = (Stopwatch::start(), Vec::new());
         while let Some(frame) = reader.next_frame()? {
             let applied = frame.header.seq.get();
             match frame.header.kind {
@@ -63,7 +58,7 @@ impl Primary {
                 kind::ACK => {
                     let (stable, _) = frame.body.as_chunks();
                     let stable = stable.iter().copied().map(Seq::from_le_bytes);
-                    self.acks.acknowledge(applied, stable, completed);
+                    self.acks.acknowledge(applied, stable, &mut completed);
                     if !frame.body.is_empty() || frame.header.aux.get() == op::PROBE_FLUSHED {
                         self.record_secondary_flush();
                     }
@@ -74,6 +69,13 @@ impl Primary {
                         self.mtu_stall
                             .suspect_black_hole_if_retransmitting(link.send_stats());
                     }
+                    ACK_TIMES.set((frame.header.aux.get() == op::TIMED).then(|| AckTimes {
+                        peer_disk: Duration::from_nanos(frame.header.object.get()),
+                        peer_cpu_wait: Duration::from_nanos(frame.header.offset.get()),
+                        receipt,
+                    }));
+                    completed.drain(..).for_each(|done| done(Ok(())));
+                    ACK_TIMES.set(None);
                 }
                 kind::FAILED => {
                     let failed: op::Failed = op::decode(frame.body)

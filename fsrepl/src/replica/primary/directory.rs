@@ -53,6 +53,10 @@ impl ReplicationSink for DirectoryStream {
         self.primary.policy.acks_are_durable()
     }
 
+    fn is_write_behind_enabled(&self) -> bool {
+        self.primary.policy.is_write_behind_enabled()
+    }
+
     fn disconnect(&self, reason: &str, code: EngineReason) {
         self.primary.disconnect_peer(reason, code);
     }

@@ -213,6 +213,10 @@ impl ReplicationSink for Pipe {
         (state.session, state.mirror) = (None, false);
     }
 
+    fn is_write_behind_enabled(&self) -> bool {
+        true
+    }
+
     fn acks_are_durable(&self) -> bool {
         false
     }
