@@ -1,7 +1,8 @@
 //! A simulated block device with latency, a bandwidth limit, a queue depth and bad sectors.
 //!
 //! It is a loop device over a FUSE file, which a helper process serves from memory. A completed
-//! write is durable and a flush is free, as on a cloud disk or an SSD with power-loss protection.
+//! write is durable. By default a flush is free, as on a cloud disk or an SSD with power-loss
+//! protection.
 //!
 //! Nothing outlives the owner, however it exits: the helper exits when its control socket closes,
 //! the FUSE mount is in no mount table, and the loop device is detached at its last close. Mount
@@ -33,6 +34,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command};
 use std::sync::{Mutex, MutexGuard};
+use std::time::Duration;
 
 /// A job file for fio. Random reads and commits compete with a copy, and with random writes that
 /// are flushed only at their end. A hard disk needs longer for that flush than any single request
@@ -57,9 +59,16 @@ pub struct SlowDisk {
 impl SlowDisk {
     /// Creates a disk of `gib` GiB of zeros. It has no latency until [`SlowDisk::set_profile`].
     pub fn create(gib: u64) -> io::Result<SlowDisk> {
+        SlowDisk::create_with_flush_time(gib, None)
+    }
+
+    /// Like [`SlowDisk::create`]. While the disk has a profile, each cache flush takes `flush_time`
+    /// and delays all later requests, as on a SATA disk. With `None`, flushes are free.
+    pub fn create_with_flush_time(gib: u64, flush_time: Option<Duration>) -> io::Result<SlowDisk> {
         let connection = File::options().read(true).write(true).open("/dev/fuse")?;
         let mount = mount_detached(&connection)?;
         let server = ServerProcess::start(connection, gib << 30)?;
+        server.send(&Control::SetFlushTime(flush_time))?;
         let image_path = format!("/proc/self/fd/{}", mount.as_raw_fd());
         let image = File::options().read(true).write(true).open(image_path)?;
         let device = LoopDevice::attach(&image)?;
@@ -76,7 +85,11 @@ impl SlowDisk {
     /// Like [`SlowDisk::create`], with an empty ext4 that needs no background initialisation.
     /// Requires e2fsprogs 1.47.
     pub fn create_with_ext4(gib: u64) -> io::Result<SlowDisk> {
-        let disk = SlowDisk::create(gib)?;
+        SlowDisk::create(gib)?.format_ext4()
+    }
+
+    /// Creates the file system of [`SlowDisk::create_with_ext4`] on an unused disk.
+    pub fn format_ext4(self) -> io::Result<SlowDisk> {
         let mut mkfs = Command::new("mkfs.ext4");
         mkfs.args([
             "-q",
@@ -85,8 +98,8 @@ impl SlowDisk {
             "-E",
             "nodiscard,assume_storage_prezeroed=1",
         ]);
-        testbed::run_checked(mkfs.arg(disk.device_path()), "")?;
-        Ok(disk)
+        testbed::run_checked(mkfs.arg(self.device_path()), "")?;
+        Ok(self)
     }
 
     /// Returns the path of the block device.

@@ -9,8 +9,8 @@ use super::content::Content;
 use super::profile::{Profile, Schedule};
 use fuser::{
     Config, Errno, FileAttr, FileHandle, FileType, Filesystem, INodeNo, InitFlags, KernelConfig,
-    LockOwner, OpenFlags, ReplyAttr, ReplyData, ReplyWrite, Request, Session, SessionACL,
-    WriteFlags,
+    LockOwner, OpenFlags, ReplyAttr, ReplyData, ReplyEmpty, ReplyWrite, Request, Session,
+    SessionACL, WriteFlags,
 };
 use serde::{Deserialize, Serialize};
 use std::fs::File;
@@ -33,6 +33,7 @@ const NICE: i32 = -10;
 #[derive(Serialize, Deserialize)]
 pub(super) enum Control {
     SetProfile(Option<Profile>),
+    SetFlushTime(Option<Duration>),
     AddBadSector(u64, Defect),
     EraseSector(u64),
     Heal,
@@ -54,7 +55,7 @@ pub struct Counters {
     pub bytes_read: u64,
     pub writes: u64,
     pub bytes_written: u64,
-    /// Counted by the loop device, because flushes do not reach the server.
+    /// Counted by the loop device, because free flushes do not reach the server.
     pub flushes: u64,
 }
 
@@ -75,6 +76,8 @@ struct State {
     content: Content,
     /// `None` while requests complete at once.
     schedule: Option<Schedule>,
+    /// `None` if flushes are free.
+    flush_time: Option<Duration>,
     counters: Counters,
     bad_sectors: BadSectors,
     /// The number of requests that have failed at a bad sector.
@@ -95,6 +98,7 @@ enum Reply {
         reply: ReplyWrite,
         size: u32,
     },
+    Flush(ReplyEmpty),
 }
 
 impl Reply {
@@ -108,11 +112,12 @@ impl Reply {
                 reply.data_vectored(&lock(state).content.read(offset, size as usize));
             }
             Reply::Write { reply, size } => reply.written(size),
+            Reply::Flush(reply) => reply.ok(),
         }
     }
 }
 
-/// The file system. It does not implement FSYNC, so the kernel completes every flush by itself.
+/// The file system.
 struct ImageFile {
     bytes: u64,
     state: Arc<Mutex<State>>,
@@ -232,6 +237,19 @@ impl Filesystem for ImageFile {
         }
         self.schedule_reply(state, size, Reply::Write { reply, size });
     }
+
+    fn fsync(&self, _: &Request, _: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
+        let state = lock(&self.state);
+        match state.flush_time {
+            // After this reply, the kernel completes every flush by itself.
+            None => reply.error(Errno::ENOSYS),
+            Some(_) if state.schedule.is_none() => reply.ok(),
+            Some(time) => self
+                .timer
+                .send((Instant::now() + time, Reply::Flush(reply)))
+                .expect("the timer never exits"),
+        }
+    }
 }
 
 /// Serves a disk of `bytes`. Standard output is the mounted `/dev/fuse`, and standard input is the
@@ -254,6 +272,7 @@ pub fn serve_disk(bytes: u64) -> io::Result<()> {
     let state = Arc::new(Mutex::new(State {
         content: Content::new(bytes),
         schedule: None,
+        flush_time: None,
         counters: Counters::default(),
         bad_sectors: BadSectors::default(),
         hits: 0,
@@ -290,6 +309,7 @@ fn serve_control(mut socket: &UnixStream, state: &Mutex<State>) -> io::Result<()
             Control::SetProfile(profile) => {
                 state.schedule = profile.map(|profile| Schedule::new(profile, Instant::now()));
             }
+            Control::SetFlushTime(time) => state.flush_time = time,
             Control::AddBadSector(offset, defect) => state.bad_sectors.add(offset, defect),
             Control::EraseSector(offset) => state.content.write(offset, &[0; SECTOR as usize]),
             Control::Heal => state.bad_sectors = BadSectors::default(),
