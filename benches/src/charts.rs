@@ -59,7 +59,7 @@ const CHARTS: [Chart; 4] = [
     },
     Chart {
         file: "drbd.svg",
-        title: "File operations in two emulated guests, on cloud disks",
+        title: "File operations in two emulated guests, on disks with 20 ms of latency",
         peer: "DRBD 8.4, protocol C",
         groups: &[
             ["drbd", "untar", "untar"],

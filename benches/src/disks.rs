@@ -27,9 +27,11 @@ pub struct NodeDisk {
 
 impl NodeDisk {
     /// Creates a disk of `gib` GiB without latency, and mounts it twice below `dir`.
-    pub fn create(dir: &Path, gib: u64) -> Result<NodeDisk> {
+    pub fn create(dir: &Path, gib: u64, flush_time: Option<Duration>) -> Result<NodeDisk> {
         let node = NodeDisk {
-            disk: SlowDisk::create_with_ext4(gib).context("cannot create a simulated disk")?,
+            disk: SlowDisk::create_with_flush_time(gib, flush_time)
+                .and_then(SlowDisk::format_ext4)
+                .context("cannot create a simulated disk")?,
             mount_point: dir.join("mount"),
             backing_view: dir.join("backing"),
         };

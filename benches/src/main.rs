@@ -92,10 +92,13 @@ fn launch_sandbox(options: Options) -> Result<u8> {
 
 fn run_in_sandbox(data: &Path, mut options: Options) -> Result<u8> {
     options.json = options.json.map(std::path::absolute).transpose()?;
+    options.cache = options.cache.map(std::path::absolute).transpose()?;
     let binary = std::path::absolute(understudy_binary_path(&options)?)?;
     let exe = std::env::current_exe()?;
     let mut needed = vec![binary.as_path(), exe.as_path()];
     needed.extend(options.json.as_deref());
+    needed.extend(options.cache.as_deref());
+    needed.extend(options.before.as_deref());
     let base = sandbox::init_sandboxed_process(data, &needed)?;
     let machine = report::Machine::new(); // Count the CPUs before the affinity is restricted.
     let _regime_guard = sandbox::apply_cpu_tuning_mode(options.regime)?;
@@ -167,7 +170,7 @@ fn select_benchmarks(names: &[String]) -> Result<Vec<(&'static str, Box<dyn Load
 
 fn list_benchmarks() -> Result<()> {
     loads::all_benchmarks().iter().try_for_each(|(name, load)| {
-        report::write_stdout(&format!("{name:<16} {}\n", load.description()))
+        report::write_stdout(&format!("{name:<20} {}\n", load.description()))
     })
 }
 

@@ -1,12 +1,12 @@
-//! MySQL servers for the `sysbench` benchmark. In the `peer` benchmark configuration, which
-//! measures MySQL's own replication, the server has a semisynchronous replica on host B. In every
-//! other configuration it runs alone in that configuration's directory.
+//! MySQL and MariaDB servers under sysbench. In the `peer` benchmark configuration, which measures
+//! MySQL's own replication, the server has a semisynchronous replica on host B. In every other
+//! configuration it runs alone in that configuration's directory.
 
 use crate::hosts::{Host, run_and_capture_stdout};
 use crate::options::BenchConfig;
 use crate::process::{Server, Signal};
 use crate::rig::Rig;
-use ::tests::mysql::{Installation, MYSQL_MISSING};
+use ::tests::mysql::{Flavor, Installation, MYSQL_MISSING};
 use anyhow::{Context, Result, ensure};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,18 +19,23 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Options of every server, including the replica. The servers run as root because the installation
 /// may be below a directory that other users cannot traverse.
-const OPTIONS: [&str; 10] = [
+const OPTIONS: [&str; 8] = [
     "--no-defaults",
     "--user=root",
     "--innodb-flush-log-at-trx-commit=1",
     "--innodb-doublewrite=ON",
     "--sync-binlog=1",
     "--binlog-format=ROW",
-    "--innodb-redo-log-capacity=128M",
     "--performance-schema=OFF",
     "--skip-name-resolve",
-    "--loose-mysqlx=OFF",
 ];
+const MYSQL_OPTIONS: &[&str] = &[
+    "--innodb-redo-log-capacity=128M",
+    "--loose-mysqlx=OFF",
+    // The template applies this setting.
+    "--innodb-log-writer-threads=OFF",
+];
+const MARIADB_OPTIONS: &[&str] = &["--innodb-log-file-size=128M"];
 const BINLOG: &str = "--log-bin=binlog";
 const NO_NETWORK: &str = "--skip-networking";
 const SOURCE_OPTIONS: [&str; 4] = [
@@ -50,6 +55,7 @@ const REPLICA_OPTIONS: [&str; 5] = [
 /// The size of a database and of the load on it. All configurations of a benchmark use the same.
 #[derive(Clone, Copy, Debug)]
 pub struct Setup {
+    pub flavor: Flavor,
     pub clients: u64,
     /// The number of rows in each of the four tables.
     pub rows_per_table: u64,
@@ -61,7 +67,8 @@ pub struct Setup {
 
 impl Setup {
     /// Tables that fit in the buffer pool.
-    const DEFAULT: Setup = Setup {
+    pub const DEFAULT: Setup = Setup {
+        flavor: Flavor::Mysql,
         clients: 4,
         rows_per_table: 10_000,
         buffer_pool: "256M",
@@ -80,16 +87,17 @@ pub struct Database {
 impl Database {
     /// Starts a server in the directory of the given benchmark configuration, on a copy of the
     /// template data directory that holds sysbench's tables.
-    pub fn start(rig: &Rig, config: BenchConfig) -> Result<Database> {
+    pub fn start(rig: &mut Rig, config: BenchConfig) -> Result<Database> {
         Database::start_with(rig, config, Setup::DEFAULT)
     }
 
     /// Like [`Database::start`], with the given size and load.
-    pub fn start_with(rig: &Rig, config: BenchConfig, setup: Setup) -> Result<Database> {
-        let seed = rig.path_in_benchmark_dir("mysql-seed");
-        if !seed.exists() {
-            create_template_data_dir(rig, &seed, setup)?;
-        }
+    pub fn start_with(rig: &mut Rig, config: BenchConfig, setup: Setup) -> Result<Database> {
+        let seed = find_or_create_seed(rig, setup)?;
+        let source_address = (config == BenchConfig::Peer)
+            .then(|| rig.route_to_primary(PORT))
+            .transpose()?;
+        let rig = &*rig;
         let start_copy = |host: &Host, name: &str, parent: PathBuf, options: &[&str]| {
             let data = parent.join("mysql");
             run_and_capture_stdout(
@@ -97,10 +105,12 @@ impl Database {
                     .args(["--archive", "--sparse=never", "--reflink=never"])
                     .args([&seed, &data]),
             )?;
-            Instance::start(rig, host, name, &data, setup, options)
+            let given = rig.options().mysql_option.iter().map(String::as_str);
+            let options: Vec<&str> = options.iter().copied().chain(given).collect();
+            Instance::start(rig, host, name, &data, setup, &options)
         };
         let (a, b) = (&rig.hosts().a, &rig.hosts().b);
-        if config != BenchConfig::Peer {
+        let Some(source_address) = source_address else {
             return Ok(Database {
                 replica: None,
                 source: start_copy(
@@ -110,7 +120,7 @@ impl Database {
                     &[BINLOG, NO_NETWORK],
                 )?,
             });
-        }
+        };
         let source = start_copy(a, config.name(), rig.working_dir(config), &SOURCE_OPTIONS)?;
         let replica = start_copy(
             b,
@@ -121,9 +131,10 @@ impl Database {
         // The source and the replica start from equal copies without a binary log, so no start
         // position is needed.
         replica.run_sql(&format!(
-            "CHANGE REPLICATION SOURCE TO SOURCE_HOST = '{}', SOURCE_PORT = {PORT}, SOURCE_USER \
+            "CHANGE REPLICATION SOURCE TO SOURCE_HOST = '{}', SOURCE_PORT = {}, SOURCE_USER \
              = 'replica'; START REPLICA;",
-            a.socket_addr(PORT).ip()
+            source_address.ip(),
+            source_address.port()
         ))?;
         wait_until("the replica to connect semisynchronously", || {
             Ok(source.query_status_variable("Rpl_semi_sync_source_clients")? == "1")
@@ -277,7 +288,7 @@ impl Instance {
     ) -> Result<Instance> {
         let name = format!("mysqld-{name}");
         let socket = rig.path_in_benchmark_dir(&format!("{name}.sock"));
-        let mut command = mysqld_command(data)?;
+        let mut command = mysqld_command(setup.flavor, data)?;
         command
             .arg(format!("--socket={}", socket.display()))
             .arg(format!("--innodb-buffer-pool-size={}", setup.buffer_pool))
@@ -285,8 +296,9 @@ impl Instance {
         let log = rig.log_path(&name);
         let server =
             host.run_in_namespace(|| Server::start(&name, &mut command, log, Signal::TERM))?;
+        let ready = format!("{}: ready for connections", setup.flavor.process_name());
         server.wait_for_line("`ready for connections`", TIMEOUT, |line| {
-            line.contains("mysqld: ready for connections")
+            line.contains(&ready)
         })?;
         Ok(Instance {
             server,
@@ -296,7 +308,10 @@ impl Instance {
     }
 
     fn run_sql(&self, statements: &str) -> Result<String> {
-        let mut shell = Command::new(find_mysql_installation()?.program_path("mysql"));
+        let mut shell = match self.setup.flavor {
+            Flavor::Mariadb => Command::new("mariadb"),
+            Flavor::Mysql => Command::new(find_mysql_installation()?.program_path("mysql")),
+        };
         shell
             .args(testbed::sql::MARIADB)
             .args(["--user=root", "--socket"])
@@ -335,11 +350,38 @@ impl Instance {
     }
 }
 
-/// Creates the data directory that every server starts from, with sysbench's tables loaded.
-fn create_template_data_dir(rig: &Rig, data: &Path, setup: Setup) -> Result<()> {
-    run_and_capture_stdout(
-        mysqld_command(data)?.args(["--initialize-insecure", "--skip-log-bin"]),
-    )?;
+/// Returns the data directory that every server starts from, with sysbench's tables loaded.
+fn find_or_create_seed(rig: &Rig, setup: Setup) -> Result<PathBuf> {
+    let name = format!("{}-{}", setup.flavor.template_name(), setup.rows_per_table);
+    let seed = match &rig.options().cache {
+        Some(cache) => cache.join(name),
+        None => rig.path_in_benchmark_dir(&name),
+    };
+    if !seed.exists() {
+        // A later run must not use the result of an interrupted one.
+        let partial = seed.with_extension("partial");
+        if partial.exists() {
+            fs::remove_dir_all(&partial)?;
+        }
+        fs::create_dir_all(&partial)?;
+        create_seed(rig, &partial, setup)?;
+        fs::rename(&partial, &seed)?;
+    }
+    Ok(seed)
+}
+
+fn create_seed(rig: &Rig, data: &Path, setup: Setup) -> Result<()> {
+    match setup.flavor {
+        Flavor::Mariadb => run_and_capture_stdout(
+            Command::new("mariadb-install-db")
+                .args(testbed::sql::MARIADB_INSTALL)
+                .arg("--user=root")
+                .arg(format!("--datadir={}", data.display())),
+        )?,
+        Flavor::Mysql => run_and_capture_stdout(
+            mysqld_command(setup.flavor, data)?.args(["--initialize-insecure", "--skip-log-bin"]),
+        )?,
+    };
     let options = ["--skip-log-bin", NO_NETWORK];
     let instance = Instance::start(rig, &rig.hosts().a, "seed", data, setup, &options)?;
     instance.run_sql(
@@ -348,17 +390,25 @@ fn create_template_data_dir(rig: &Rig, data: &Path, setup: Setup) -> Result<()> 
     run_and_capture_stdout(instance.sysbench_command().arg("prepare"))?;
     drop(instance);
     // Remove the server UUID, because each copy of this data directory must generate its own.
-    Ok(fs::remove_file(data.join("auto.cnf"))?)
+    if setup.flavor == Flavor::Mysql {
+        fs::remove_file(data.join("auto.cnf"))?;
+    }
+    Ok(())
 }
 
 fn find_mysql_installation() -> Result<&'static Installation> {
     Installation::find().context(MYSQL_MISSING)
 }
 
-fn mysqld_command(data: &Path) -> Result<Command> {
-    let mut command = Command::new(find_mysql_installation()?.server_path());
+fn mysqld_command(flavor: Flavor, data: &Path) -> Result<Command> {
+    let (program, options) = match flavor {
+        Flavor::Mariadb => (PathBuf::from(flavor.server_path()), MARIADB_OPTIONS),
+        Flavor::Mysql => (find_mysql_installation()?.server_path(), MYSQL_OPTIONS),
+    };
+    let mut command = Command::new(program);
     command
         .args(OPTIONS)
+        .args(options)
         .arg(format!("--datadir={}", data.display()));
     Ok(command)
 }

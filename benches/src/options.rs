@@ -49,6 +49,8 @@ pub enum BenchConfig {
     FsyncBefore,
     /// ext4 on a replicated block volume with `ack = fsync`.
     Volume,
+    /// Like `volume`, but with the earlier binary given by `--before`.
+    VolumeBefore,
     /// A replicated pair with `ack = async`.
     Async,
     /// A comparable product, such as rsync or the database's own replication.
@@ -70,6 +72,7 @@ impl BenchConfig {
             BenchConfig::FsyncSockets => "fsync-sockets",
             BenchConfig::FsyncBefore => "fsync-before",
             BenchConfig::Volume => "volume",
+            BenchConfig::VolumeBefore => "volume-before",
             BenchConfig::Async => "async",
             BenchConfig::Peer => "peer",
         }
@@ -83,11 +86,17 @@ impl BenchConfig {
         )
     }
 
+    /// Returns true if the workload runs in a volume.
+    pub fn is_volume(self) -> bool {
+        matches!(self, BenchConfig::Volume | BenchConfig::VolumeBefore)
+    }
+
     /// Returns the equivalent configuration that runs the earlier binary given by `--before`.
     pub fn equivalent_config_for_baseline_binary(self) -> Option<BenchConfig> {
         match self {
             BenchConfig::Ours | BenchConfig::Sockets => Some(BenchConfig::Before),
             BenchConfig::Fsync | BenchConfig::FsyncSockets => Some(BenchConfig::FsyncBefore),
+            BenchConfig::Volume => Some(BenchConfig::VolumeBefore),
             _ => None,
         }
     }
@@ -117,9 +126,10 @@ pub enum FailureCase {
 }
 
 /// The name of a [`Profile`] of the simulated disks.
-#[derive(Clone, Copy, Debug, ValueEnum)]
+#[derive(Clone, Copy, Debug, Default, ValueEnum)]
 pub enum DiskKind {
     /// 2 ms, 250 MB/s, queue depth 32.
+    #[default]
     Cloud,
     /// 0.2 ms, 500 MB/s, queue depth 32.
     Ssd,
@@ -159,19 +169,31 @@ pub struct Options {
     /// Measure only these cases of the `partial-failures` benchmark.
     #[arg(long, value_enum, value_delimiter = ',')]
     pub cases: Vec<FailureCase>,
-    /// The simulated disks of the `disk-*` benchmarks (default: cloud) and of `drbd` (default:
-    /// none).
+    /// The simulated disks of the `disk-*` benchmarks (default: cloud, or ssd for `disk-ssd` and
+    /// `disk-append`) and of `drbd` (default: none).
     #[arg(long, value_enum)]
     pub disk: Option<DiskKind>,
     /// Replace the latency of the simulated disks, for example with `8ms`.
     #[arg(long, value_parser = humantime::parse_duration)]
     pub disk_latency: Option<Duration>,
+    /// Make each cache flush of the disks of `disk-*` take this long, for example `5ms`.
+    #[arg(long, value_parser = humantime::parse_duration)]
+    pub disk_flush: Option<Duration>,
     /// Relax the kernel's writeback throttling on the disks of `disk-*`, as the manual recommends.
     #[arg(long)]
     pub tuned: bool,
     /// Add a network round trip to the `disk-*` benchmarks, for example `1ms`.
     #[arg(long, value_parser = humantime::parse_duration)]
     pub round_trip: Option<Duration>,
+    /// Omit the second half of `disk-resync-pgbench`, which cuts the power of the primary.
+    #[arg(long)]
+    pub no_power_cut: bool,
+    /// Pass an option to every measured MySQL or MariaDB server. May be repeated.
+    #[arg(long, allow_hyphen_values = true)]
+    pub mysql_option: Vec<String>,
+    /// Keep the initial data of MySQL and MariaDB in this directory, and reuse it in later runs.
+    #[arg(long)]
+    pub cache: Option<PathBuf>,
     /// Directory on the disk to measure. Its content is removed at the end. Default: `bench-data`
     /// in the target directory.
     #[arg(long)]
@@ -179,19 +201,19 @@ pub struct Options {
     /// The understudy binary. Default: the one in this program's directory.
     #[arg(long)]
     pub binary: Option<PathBuf>,
-    /// An earlier understudy binary, measured in the same rounds as the configurations `before` and
-    /// `fsync-before`.
+    /// An earlier understudy binary, measured in the same rounds as the configurations `before`,
+    /// `fsync-before` and `volume-before`.
     #[arg(long)]
     pub before: Option<PathBuf>,
 }
 
 impl Options {
-    /// Returns the speed of the simulated disks.
-    pub fn disk_profile(&self) -> Profile {
-        let profile = match self.disk {
-            None | Some(DiskKind::Cloud) => Profile::CLOUD,
-            Some(DiskKind::Ssd) => Profile::SSD,
-            Some(DiskKind::Hdd) => Profile::HDD,
+    /// Returns the speed of the simulated disks, which are of the kind `default` without `--disk`.
+    pub fn disk_profile(&self, default: DiskKind) -> Profile {
+        let profile = match self.disk.unwrap_or(default) {
+            DiskKind::Cloud => Profile::CLOUD,
+            DiskKind::Ssd => Profile::SSD,
+            DiskKind::Hdd => Profile::HDD,
         };
         Profile {
             latency: self.disk_latency.unwrap_or(profile.latency),

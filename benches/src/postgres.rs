@@ -284,15 +284,7 @@ impl Database {
     /// Copies the database cluster to a standby on host B and makes commits wait for the standby's
     /// flush. This matches understudy with `ack = memory`, where fsync waits for both disks.
     fn add_standby(&mut self, rig: &mut Rig) -> Result<()> {
-        let primary = rig.hosts().a.socket_addr(PORT);
-        rig.add_latency_relay(PORT, primary)?;
-        let from = if rig.port_via_latency_relay_if_enabled(PORT) == PORT {
-            primary
-        } else {
-            rig.hosts()
-                .b
-                .socket_addr(rig.port_via_latency_relay_if_enabled(PORT))
-        };
+        let from = rig.route_to_primary(PORT)?;
         let source = format!(
             "host={} port={} application_name=standby",
             from.ip(),

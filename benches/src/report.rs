@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
-const CONFIGS: [BenchConfig; 13] = [
+const CONFIGS: [BenchConfig; 14] = [
     BenchConfig::Plain,
     BenchConfig::Fuse,
     BenchConfig::Raw,
@@ -21,6 +21,7 @@ const CONFIGS: [BenchConfig; 13] = [
     BenchConfig::FsyncBefore,
     BenchConfig::FsyncSockets,
     BenchConfig::Fsync,
+    BenchConfig::VolumeBefore,
     BenchConfig::Volume,
     BenchConfig::Async,
     BenchConfig::Peer,
@@ -68,6 +69,7 @@ impl Machine {
         json!({
             "schema": 1, "kernel": self.kernel, "cpus": self.cpus, "regime": options.regime,
             "quick": options.quick, "rounds": options.rounds, "benches": benches,
+            "mysql_options": options.mysql_option,
         })
     }
 }
@@ -97,6 +99,9 @@ pub fn format_table(
     }
     if load.required_resources().slow_disks && settings.options.tuned {
         let _ = writeln!(out, "writeback throttling is relaxed");
+    }
+    if let Some(time) = load.required_resources().flush_time(&settings.options) {
+        let _ = writeln!(out, "cache flush: {time:?}");
     }
     if let Some(round_trip) = load.required_resources().round_trip(&settings.options) {
         let _ = writeln!(out, "added round trip: {round_trip:?}");
@@ -249,6 +254,7 @@ pub fn benchmark_to_json(
         "name": name, "about": load.description(), "rounds": series.len(), "metrics": metrics,
         "aims": targets, "disk": load.disk_profile(&settings.options),
         "tuned": load.required_resources().slow_disks && settings.options.tuned,
+        "disk_flush": load.required_resources().flush_time(&settings.options),
         "round_trip": load.required_resources().round_trip(&settings.options),
     })
 }

@@ -6,7 +6,7 @@ use crate::disks::{
 };
 use crate::echo::{self, EchoClient, EchoServer};
 use crate::hosts::{Hosts, Relay, run_and_capture_stdout};
-use crate::options::{BenchConfig, Options, Regime};
+use crate::options::{BenchConfig, DiskKind, Options, Regime};
 use crate::process::{self, Server, Signal};
 use ::tests::slow_disk::Counters;
 use ::tests::tree::{Ignore, list_tree_differences};
@@ -47,6 +47,8 @@ pub struct Needs {
     pub daemons: bool,
     /// Put the data and state of each node on a simulated disk of its own.
     pub slow_disks: bool,
+    /// The kind of those disks, unless the command line selects one.
+    pub default_disk: DiskKind,
     /// The size of the volume in GiB, if it is not [`Needs::DEFAULT_VOLUME_GIB`].
     pub volume_gib: Option<u64>,
 }
@@ -59,14 +61,23 @@ impl Needs {
         no_engines: true,
         daemons: true,
         slow_disks: false,
+        default_disk: DiskKind::Cloud,
         volume_gib: None,
     };
     /// The size of a volume that holds the table and the WAL of the `recovery` benchmark.
     pub const DEFAULT_VOLUME_GIB: u64 = 6;
 
-    /// Returns the round trip that the command line adds to a benchmark with these needs.
+    /// Returns the round trip that the command line adds to a benchmark with these needs. One that
+    /// needs the relay sets its own.
     pub fn round_trip(self, options: &Options) -> Option<Duration> {
-        options.round_trip.filter(|_| self.slow_disks)
+        options
+            .round_trip
+            .filter(|_| self.slow_disks && !self.relay)
+    }
+
+    /// Returns the time of a cache flush that the command line sets for simulated disks.
+    pub fn flush_time(self, options: &Options) -> Option<Duration> {
+        options.disk_flush.filter(|_| self.slow_disks)
     }
 
     fn volume_size_gib(self) -> u64 {
@@ -115,7 +126,15 @@ impl Rig {
         let root = settings.base.join(bench);
         let replicas = PAIRS.iter().flat_map(PairConfig::directory_names);
         for name in [
-            "plain", "fuse", "volume", "raw-a", "raw-b", "peer-a", "peer-b", "logs",
+            "plain",
+            "fuse",
+            "volume",
+            "volume-before",
+            "raw-a",
+            "raw-b",
+            "peer-a",
+            "peer-b",
+            "logs",
         ]
         .map(str::to_owned)
         .into_iter()
@@ -167,6 +186,8 @@ impl Rig {
     fn create_disks(&mut self, configuration: BenchConfig) -> Result<()> {
         let directories_by_node = if configuration == BenchConfig::Plain {
             vec![vec![configuration.name().to_owned()]]
+        } else if configuration == BenchConfig::Peer {
+            vec![vec!["peer-a".to_owned()], vec!["peer-b".to_owned()]]
         } else {
             let config = PairConfig::find(configuration)?;
             let nodes = config
@@ -177,7 +198,8 @@ impl Rig {
         };
         for names in directories_by_node {
             let dir = self.root.join("disks").join(&names[0]);
-            let disk = NodeDisk::create(&dir, self.needs.volume_size_gib() + SPARE_DISK_GIB)?;
+            let gib = self.needs.volume_size_gib() + SPARE_DISK_GIB;
+            let disk = NodeDisk::create(&dir, gib, self.options().disk_flush)?;
             // A reused loop device keeps the setting of an interrupted run.
             let is_tuned = self.options().tuned;
             let set = disk.set_throttling_threshold(is_tuned.then_some(TUNED_THROTTLING_THRESHOLD));
@@ -202,7 +224,7 @@ impl Rig {
 
     fn add_pair(&mut self, pair: Pair) -> Result<()> {
         let configuration = pair.config.configuration;
-        if configuration == BenchConfig::Volume && self.needs.slow_disks {
+        if configuration.is_volume() && self.needs.slow_disks {
             // The background initialisation of inode tables would compete with the workload.
             let mut mount = Command::new("mount");
             mount.args(["-o", "remount,noinit_itable"]);
@@ -291,7 +313,7 @@ impl Rig {
         pair.secondary = None;
         drop(pair);
         // The nodes share one mount table, in which the dead volume would stay.
-        while configuration == BenchConfig::Volume
+        while configuration.is_volume()
             && rustix::mount::unmount(self.working_dir(configuration), UnmountFlags::DETACH).is_ok()
         {
         }
@@ -405,9 +427,10 @@ impl Rig {
     /// Returns the working directory of a benchmark configuration.
     pub fn working_dir(&self, configuration: BenchConfig) -> PathBuf {
         self.path_in_benchmark_dir(&match configuration {
-            BenchConfig::Plain | BenchConfig::Fuse | BenchConfig::Volume => {
-                configuration.name().to_owned()
-            }
+            BenchConfig::Plain
+            | BenchConfig::Fuse
+            | BenchConfig::Volume
+            | BenchConfig::VolumeBefore => configuration.name().to_owned(),
             BenchConfig::Floor => "raw-a".to_owned(),
             _ => format!("{}-a", configuration.name()),
         })
@@ -447,6 +470,15 @@ impl Rig {
         Ok(())
     }
 
+    /// Returns the address at which host B reaches `port` of host A, after starting a relay if
+    /// this benchmark uses relays.
+    pub fn route_to_primary(&mut self, port: u16) -> Result<SocketAddr> {
+        let primary = self.hosts.a.socket_addr(port);
+        self.add_latency_relay(port, primary)?;
+        let relay = self.hosts.b.socket_addr(port + RELAY_PORT_OFFSET);
+        Ok(if self.needs.relay { relay } else { primary })
+    }
+
     /// Sets the round-trip time that every relay adds.
     pub fn set_round_trip(&self, round_trip: Duration) {
         for relay in &self.relays {
@@ -462,7 +494,7 @@ impl Rig {
         is_enabled: bool,
     ) -> Result<()> {
         let options = &self.settings.options;
-        let profile = is_enabled.then(|| options.disk_profile());
+        let profile = is_enabled.then(|| options.disk_profile(self.needs.default_disk));
         self.set_round_trip(
             options
                 .round_trip
@@ -516,6 +548,7 @@ impl Rig {
     /// Flushes dirty pages, so that the writeback of one configuration does not slow down the next.
     pub fn flush_file_system(&self) -> Result<()> {
         flush_file_system_at(&self.working_dir(BenchConfig::Volume))?;
+        flush_file_system_at(&self.working_dir(BenchConfig::VolumeBefore))?;
         for node in self.disks.values().flatten() {
             flush_file_system_at(&node.backing_view)?;
         }
@@ -638,7 +671,14 @@ const VOLUME: PairConfig = PairConfig {
     replica: "volume-b",
     ..FSYNC
 };
-const PAIRS: [PairConfig; 8] = [
+const VOLUME_BEFORE: PairConfig = PairConfig {
+    port: 7408,
+    configuration: BenchConfig::VolumeBefore,
+    nodes: ["volume-before-primary", "volume-before-secondary"],
+    replica: "volume-before-b",
+    ..FSYNC_BEFORE
+};
+const PAIRS: [PairConfig; 9] = [
     DEFAULT_PAIR,
     SOCKETS,
     BEFORE,
@@ -647,6 +687,7 @@ const PAIRS: [PairConfig; 8] = [
     FSYNC_BEFORE,
     ASYNC,
     VOLUME,
+    VOLUME_BEFORE,
 ];
 
 impl PairConfig {
@@ -853,7 +894,7 @@ impl Pair {
             .args(["--name", "bench", "--ack", config.ack, "--json"])
             .args(options)
             .args(config.transport_args());
-        if config.configuration == BenchConfig::Volume {
+        if config.configuration.is_volume() {
             command
                 .args([
                     "--volume",
@@ -862,7 +903,7 @@ impl Pair {
                     "ext4",
                     "--mount-point",
                 ])
-                .arg(rig.working_dir(BenchConfig::Volume));
+                .arg(rig.working_dir(config.configuration));
         }
         if rig.cpu_tuning_mode() == Regime::LowLatency {
             command.arg("--low-latency");
@@ -1093,7 +1134,7 @@ impl Pair {
     fn check_write_reaches_secondary(&mut self) -> Result<()> {
         self.probes += 1;
         let text = self.probes.to_string();
-        if self.config.configuration == BenchConfig::Volume {
+        if self.config.configuration.is_volume() {
             return self.check_volume_write_reaches_secondary(&text);
         }
         let mut file = fs::File::create(self.primary.dir.join(PROBE_FILE))?;
@@ -1176,12 +1217,11 @@ fn start_secondary(rig: &Rig, key: &Path, config: PairConfig) -> Result<Server> 
 /// Returns a command for the binary with the configuration, state and run directories of `node`,
 /// because both nodes run on this machine.
 fn understudy_command(rig: &Rig, node: &str) -> Command {
-    let before_binary = rig
-        .settings
-        .options
-        .before
-        .as_deref()
-        .filter(|_| BEFORE.nodes.contains(&node) || FSYNC_BEFORE.nodes.contains(&node));
+    let before_binary = rig.settings.options.before.as_deref().filter(|_| {
+        [BEFORE, FSYNC_BEFORE, VOLUME_BEFORE]
+            .iter()
+            .any(|pair| pair.nodes.contains(&node))
+    });
     let mut command = Command::new(before_binary.unwrap_or(rig.binary()));
     for option in ["config", "state", "run"] {
         command

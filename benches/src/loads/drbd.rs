@@ -5,7 +5,7 @@
 
 use super::Load;
 use crate::hosts::run_and_capture_stdout;
-use crate::options::{BenchConfig, Options};
+use crate::options::{BenchConfig, DiskKind, Options};
 use crate::rig::{Needs, Rig};
 use crate::stats::{Bound, Metric, Readings, Reference, Target};
 use anyhow::{Context, Result, ensure};
@@ -182,7 +182,8 @@ impl Load for Drbd {
     }
 
     fn disk_profile(&self, options: &Options) -> Option<Profile> {
-        (options.disk.is_some() || options.disk_latency.is_some()).then(|| options.disk_profile())
+        (options.disk.is_some() || options.disk_latency.is_some())
+            .then(|| options.disk_profile(DiskKind::Cloud))
     }
 
     fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {

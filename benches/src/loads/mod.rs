@@ -43,9 +43,10 @@ pub trait Load {
     }
     /// Returns the speed of its simulated disks, or `None` if it uses the machine's disk.
     fn disk_profile(&self, options: &Options) -> Option<Profile> {
-        self.required_resources()
+        let needs = self.required_resources();
+        needs
             .slow_disks
-            .then(|| options.disk_profile())
+            .then(|| options.disk_profile(needs.default_disk))
     }
     /// Returns the number of rounds to run if the command line specifies none.
     fn default_rounds(&self, _quick: bool) -> u32 {

@@ -1,14 +1,16 @@
 //! Databases on simulated disks, with much more data than their own caches hold.
 
-use super::{Goal, Workload, measure_cold};
+use super::{Goal, PLAIN, Workload, measure_cold};
 use crate::options::BenchConfig;
 use crate::rig::Rig;
+use crate::stats::Bound;
 use crate::{mysql, postgres};
 use anyhow::{Context, Result};
 use std::collections::BTreeMap;
+use tests::mysql::Flavor;
 
-const NOT_PREPARED: &str = "the database of this configuration was not prepared";
-const CLIENTS: u64 = 32;
+pub(super) const NOT_PREPARED: &str = "the database of this configuration was not prepared";
+pub(super) const CLIENTS: u64 = 32;
 const SHARED_BUFFERS: &str = "32MB";
 
 fn measurement_seconds(rig: &Rig) -> u64 {
@@ -21,7 +23,8 @@ pub struct Pgbench(BTreeMap<BenchConfig, postgres::Database>);
 
 impl Workload for Pgbench {
     const DESCRIPTION: &str = "pgbench -N, 32 clients, scale 40, 32 MB of shared buffers";
-    const GOALS: &[Goal] = &[Goal::relative_to_plain("transactions", "tps", 0.8)];
+    const GOALS: &[Goal] =
+        &[Goal::no_regression("transactions", "tps").for_volume(PLAIN, Bound::AtLeast(0.85))];
 
     fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
         let setup = postgres::Setup {
@@ -48,29 +51,41 @@ impl Workload for Pgbench {
     }
 }
 
-/// The `disk-sysbench` benchmark.
-#[derive(Default)]
-pub struct Sysbench(BTreeMap<BenchConfig, mysql::Database>);
+/// The `disk-sysbench` and `disk-mariadb` benchmarks.
+pub struct Sysbench {
+    flavor: Flavor,
+    databases: BTreeMap<BenchConfig, mysql::Database>,
+}
+
+impl Sysbench {
+    pub fn new(flavor: Flavor) -> Sysbench {
+        Sysbench {
+            flavor,
+            databases: BTreeMap::new(),
+        }
+    }
+}
 
 impl Workload for Sysbench {
-    const DESCRIPTION: &str = "sysbench oltp_write_only on MySQL, 32 clients, 1.6 million rows, \
+    const DESCRIPTION: &str = "sysbench oltp_write_only, 32 clients, 1.6 million rows, \
                                uniform access, 64 MB buffer pool";
-    const GOALS: &[Goal] = &[Goal::relative_to_plain("transactions", "tps", 0.7)];
+    const GOALS: &[Goal] = &[Goal::no_regression("transactions", "tps")];
 
     fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
         let setup = mysql::Setup {
+            flavor: self.flavor,
             clients: CLIENTS,
             rows_per_table: rig.choose_value_for_full_or_quick_run(400_000, 20_000),
             buffer_pool: "64M",
             distribution: Some("uniform"),
         };
-        self.0
+        self.databases
             .insert(config, mysql::Database::start_with(rig, config, setup)?);
         Ok(())
     }
 
     fn run(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Vec<f64>> {
-        let database = self.0.get_mut(&config).context(NOT_PREPARED)?;
+        let database = self.databases.get_mut(&config).context(NOT_PREPARED)?;
         let (tps, _) = measure_cold(rig, config, |rig| {
             database.run_sysbench(measurement_seconds(rig))
         })?;
@@ -79,7 +94,7 @@ impl Workload for Sysbench {
     }
 
     fn tear_down(&mut self) {
-        self.0.clear();
+        self.databases.clear();
     }
 }
 
@@ -89,7 +104,7 @@ pub struct Recovery(BTreeMap<BenchConfig, postgres::Database>);
 
 impl Workload for Recovery {
     const DESCRIPTION: &str = "PostgreSQL replays 400 MB of WAL after a crash";
-    const GOALS: &[Goal] = &[Goal::relative_to_plain("WAL replayed", "MB/s", 0.6)];
+    const GOALS: &[Goal] = &[Goal::no_regression("WAL replayed", "MB/s")];
 
     fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
         let setup = postgres::Setup {

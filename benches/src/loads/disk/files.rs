@@ -1,12 +1,12 @@
 //! File workloads on simulated disks.
 
 use super::fio::{FILL_BYTE, JobResult, run_fio};
-use super::{Goal, Workload, measure_cold};
+use super::{EARLIER_VOLUME, Goal, Workload, measure_cold};
 use crate::loads::files::{BLOCK, LARGE, XorShift, open_read_write};
 use crate::loads::tree::{create_archive, stat_all_entries, unpack_archive};
-use crate::options::BenchConfig;
-use crate::rig::Rig;
-use crate::stats::{Bound, Metric};
+use crate::options::{BenchConfig, DiskKind};
+use crate::rig::{Pair, Rig};
+use crate::stats::{Bound, Metric, Reference};
 use anyhow::{Context, Result, ensure};
 use std::fmt::Write as _;
 use std::fs::{self, File};
@@ -20,6 +20,7 @@ pub(super) const DATA_FILE: &str = "data";
 /// The size of a file that receives synchronous writes. It is as small as a database's log segment.
 const LOG_SIZE: u64 = 16 << 20;
 const WRITERS: u64 = 16;
+const ASYNC_DIRECT: &str = " direct=1 ioengine=libaio iodepth=32";
 const COMMIT_JOB: &str = "rw=randwrite bs=4k fdatasync=1 time_based filename_format=log$jobnum";
 
 pub(super) fn data_size(rig: &Rig) -> u64 {
@@ -69,12 +70,28 @@ fn check_reads_were_cold(requests: &[Counters], bytes: u64) -> Result<()> {
 
 /// Runs fio with cold caches and slow disks, and returns the result of the first job.
 fn measure_fio(rig: &mut Rig, config: BenchConfig, jobs: &[&str]) -> Result<JobResult> {
+    measure_fio_and_cpu(rig, config, jobs).map(|(result, _)| result)
+}
+
+/// Like [`measure_fio`]. For a pair, also returns the CPU time of both engines in microseconds for
+/// each read or write of the first job.
+fn measure_fio_and_cpu(
+    rig: &mut Rig,
+    config: BenchConfig,
+    jobs: &[&str],
+) -> Result<(JobResult, Option<f64>)> {
     let seconds = rig.choose_value_for_full_or_quick_run(3, 1);
-    let (results, requests) = measure_cold(rig, config, |rig| {
-        run_fio(&rig.working_dir(config), seconds, jobs)
+    let ((result, cpu), requests) = measure_cold(rig, config, |rig| {
+        let pair = rig.find_pair(config);
+        let before = pair.map(Pair::read_cpu_seconds).transpose()?;
+        let result = run_fio(&rig.working_dir(config), seconds, jobs)?[0];
+        let after = pair.map(Pair::read_cpu_seconds).transpose()?;
+        Ok((result, before.zip(after)))
     })?;
-    check_reads_were_cold(&requests, results[0].read.io_bytes)?;
-    Ok(results[0])
+    check_reads_were_cold(&requests, result.read.io_bytes)?;
+    let operations = (result.read.total_ios + result.write.total_ios) as f64;
+    let cpu_seconds = cpu.map(|(before, after)| after[0] + after[1] - before[0] - before[1]);
+    Ok((result, cpu_seconds.map(|used| used * 1e6 / operations)))
 }
 
 /// The `disk-read` benchmark.
@@ -83,8 +100,8 @@ pub struct RandomReads;
 impl Workload for RandomReads {
     const DESCRIPTION: &str = "random 8 KiB reads of a 1 GiB file, 32 at once";
     const GOALS: &[Goal] = &[
-        Goal::relative_to_plain("direct reads", "op/s", 0.9),
-        Goal::relative_to_plain("buffered reads", "op/s", 0.9),
+        Goal::no_regression("direct reads", "op/s"),
+        Goal::no_regression("buffered reads", "op/s"),
     ];
 
     fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
@@ -92,7 +109,7 @@ impl Workload for RandomReads {
     }
 
     fn run(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Vec<f64>> {
-        let direct = build_reader_job(rig, 1) + " direct=1 ioengine=libaio iodepth=32";
+        let direct = build_reader_job(rig, 1) + ASYNC_DIRECT;
         let buffered = build_reader_job(rig, 32);
         Ok(vec![
             measure_fio(rig, config, &[&direct])?.read.iops,
@@ -106,7 +123,7 @@ pub struct CommitBesideReaders;
 
 impl Workload for CommitBesideReaders {
     const DESCRIPTION: &str = "one client's 4 KiB write and fdatasync, beside 16 direct readers";
-    const GOALS: &[Goal] = &[Goal::relative_to_plain("commits", "op/s", 0.75)];
+    const GOALS: &[Goal] = &[Goal::no_regression("commits", "op/s")];
 
     fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
         create_data_file(rig, config)?;
@@ -128,7 +145,7 @@ pub struct ConcurrentCommits;
 
 impl Workload for ConcurrentCommits {
     const DESCRIPTION: &str = "4 KiB write and fdatasync by 16 clients, each with its own file";
-    const GOALS: &[Goal] = &[Goal::relative_to_plain("commits", "op/s", 0.7)];
+    const GOALS: &[Goal] = &[Goal::no_regression("commits", "op/s")];
 
     fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
         create_log_files(rig, config, WRITERS)
@@ -145,7 +162,7 @@ pub struct SynchronousWriters;
 
 impl Workload for SynchronousWriters {
     const DESCRIPTION: &str = "4 KiB writes by 16 O_DIRECT|O_DSYNC writers of one file";
-    const GOALS: &[Goal] = &[Goal::relative_to_plain("writes", "op/s", 0.7)];
+    const GOALS: &[Goal] = &[Goal::no_regression("writes", "op/s")];
 
     fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
         create_log_files(rig, config, 1)
@@ -156,6 +173,97 @@ impl Workload for SynchronousWriters {
             "filename=log0 rw=randwrite bs={BLOCK} direct=1 sync=dsync time_based numjobs={WRITERS}"
         );
         Ok(vec![measure_fio(rig, config, &[&job])?.write.iops])
+    }
+}
+
+/// The `disk-ssd` benchmark.
+pub struct RequestCost;
+
+impl Workload for RequestCost {
+    const DESCRIPTION: &str = "32 direct reads at once; 16 committing clients; CPU of both engines";
+    const GOALS: &[Goal] = &[
+        Goal::no_regression("direct reads", "op/s"),
+        Goal::no_regression("commits", "op/s").for_volume(EARLIER_VOLUME, Bound::AtLeast(1.6)),
+        Goal::reported("CPU per read", "µs").for_volume(EARLIER_VOLUME, Bound::AtMost(0.6)),
+        Goal::reported("CPU per commit", "µs").for_volume(EARLIER_VOLUME, Bound::AtMost(0.5)),
+    ];
+    const DEFAULT_DISK: DiskKind = DiskKind::Ssd;
+
+    fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
+        create_data_file(rig, config)?;
+        create_log_files(rig, config, WRITERS)
+    }
+
+    fn run(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Vec<f64>> {
+        let reader = build_reader_job(rig, 1) + ASYNC_DIRECT;
+        let committers = format!("{COMMIT_JOB} numjobs={WRITERS}");
+        let (reads, read_cpu) = measure_fio_and_cpu(rig, config, &[&reader])?;
+        let (commits, commit_cpu) = measure_fio_and_cpu(rig, config, &[&committers])?;
+        let rates = [reads.read.iops, commits.write.iops];
+        Ok(rates
+            .into_iter()
+            .chain(read_cpu)
+            .chain(commit_cpu)
+            .collect())
+    }
+}
+
+/// The `disk-append` benchmark.
+pub struct Appender;
+
+impl Workload for Appender {
+    const DESCRIPTION: &str = "one client's 4 KiB append and fdatasync";
+    const GOALS: &[Goal] = &[Goal::no_regression("appends", "op/s")];
+    const DEFAULT_DISK: DiskKind = DiskKind::Ssd;
+
+    fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
+        Ok(fs::write(rig.working_dir(config).join(DATA_FILE), "")?)
+    }
+
+    fn run(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Vec<f64>> {
+        let seconds: u64 = rig.choose_value_for_full_or_quick_run(3, 1);
+        // The file keeps growing, so that every round reaches unwritten blocks of an image.
+        let file = open_read_write(&rig.working_dir(config).join(DATA_FILE))?;
+        let length = file.metadata()?.len();
+        let (rate, _) = measure_cold(rig, config, |_| {
+            let (start, mut appends) = (Instant::now(), 0_u64);
+            while start.elapsed().as_secs() < seconds {
+                file.write_all_at(&[FILL_BYTE; BLOCK], length + appends * BLOCK as u64)?;
+                file.sync_data()?;
+                appends += 1;
+            }
+            Ok(appends as f64 / start.elapsed().as_secs_f64())
+        })?;
+        Ok(vec![rate])
+    }
+}
+
+/// The `disk-flush` benchmark.
+pub struct ReadDuringFlush;
+
+impl Workload for ReadDuringFlush {
+    const DESCRIPTION: &str = "one direct reader during a flush that occupies the disk for 1 s";
+    const GOALS: &[Goal] = &[
+        Goal::reported("longest read", "ms").for_volume(Reference::Itself, Bound::AtMost(200.0))
+    ];
+
+    fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
+        let profile = rig.options().disk_profile(Self::DEFAULT_DISK);
+        let file = File::create(rig.working_dir(config).join(DATA_FILE))?;
+        fill_and_flush(&file, u64::from(profile.megabytes_per_second) * 1_000_000)?;
+        create_log_files(rig, config, 1)
+    }
+
+    fn run(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Vec<f64>> {
+        let reader = "filename=log0 rw=randread bs=4k direct=1 time_based";
+        let writer =
+            format!("filename={DATA_FILE} rw=write bs=1m end_fsync=1 exitall exit_what=all");
+        let (results, _) = measure_cold(rig, config, |rig| {
+            run_fio(&rig.working_dir(config), 60, &[reader, writer.as_str()])
+        })?;
+        let reads = results[0].read;
+        ensure!(reads.total_ios > 0, "no read completed during the flush");
+        Ok(vec![reads.lat_ns.max as f64 / 1e6])
     }
 }
 
@@ -173,7 +281,7 @@ pub struct ScatteredWrites {
 impl Workload for ScatteredWrites {
     const DESCRIPTION: &str =
         "random 16 KiB direct writes, 32 at once, to inactive regions of a 128 GiB file";
-    const GOALS: &[Goal] = &[Goal::relative_to_plain("writes", "op/s", 0.7)];
+    const GOALS: &[Goal] = &[Goal::no_regression("writes", "op/s")];
     const VOLUME_GIB: u64 = SCATTER_GIB + 8;
 
     fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
@@ -222,8 +330,8 @@ pub struct Sequential;
 impl Workload for Sequential {
     const DESCRIPTION: &str = "buffered 1 MiB reads of a 1 GiB file; its overwrite and a flush";
     const GOALS: &[Goal] = &[
-        Goal::relative_to_plain("read", "MB/s", 0.9),
-        Goal::relative_to_plain("overwrite and flush", "MB/s", 0.9),
+        Goal::no_regression("read", "MB/s"),
+        Goal::no_regression("overwrite and flush", "MB/s"),
     ];
 
     fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
@@ -267,13 +375,7 @@ pub struct SmallFiles {
 
 impl Workload for SmallFiles {
     const DESCRIPTION: &str = "the archive of `tree` is unpacked and flushed";
-    const GOALS: &[Goal] = &[Goal {
-        metric: Metric {
-            name: "untar and flush",
-            unit: "files/s",
-        },
-        target: None,
-    }];
+    const GOALS: &[Goal] = &[Goal::no_regression("untar and flush", "files/s")];
 
     fn prepare_data(&mut self, rig: &mut Rig, _: BenchConfig) -> Result<()> {
         if self.archive.is_none() {
@@ -292,7 +394,7 @@ impl Workload for SmallFiles {
             unpack_archive(archive, &dir)?;
             match rig.find_pair(config) {
                 // syncfs(2) does not reach a FUSE server.
-                Some(pair) if config == BenchConfig::Fsync => pair.run_command(rig, "sync")?,
+                Some(pair) if !config.is_volume() => pair.run_command(rig, "sync")?,
                 _ => rustix::fs::syncfs(File::open(&dir)?)?,
             }
             Ok(start.elapsed())

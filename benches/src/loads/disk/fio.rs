@@ -22,6 +22,14 @@ pub struct JobResult {
 pub struct Transfers {
     pub io_bytes: u64,
     pub iops: f64,
+    pub total_ios: u64,
+    pub lat_ns: Latencies,
+}
+
+/// The durations of the requests, in nanoseconds.
+#[derive(Clone, Copy, Debug, Deserialize)]
+pub struct Latencies {
+    pub max: u64,
 }
 
 #[derive(Deserialize)]

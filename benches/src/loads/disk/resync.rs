@@ -2,12 +2,12 @@
 //! compares the replicas.
 
 use super::files::{DATA_FILE, create_data_file, data_size};
-use super::{Goal, REPLICATED_CONFIGS, Workload, measure_cold};
+use super::{EARLIER_VOLUME, Goal, REPLICATED_CONFIGS, Workload, measure_cold};
 use crate::loads::files::{BLOCK, LARGE, XorShift, open_read_write};
 use crate::options::BenchConfig;
 use crate::postgres::{self, Database};
 use crate::rig::Rig;
-use crate::stats::{Bound, Metric};
+use crate::stats::{Bound, Metric, Reference};
 use anyhow::{Context, Result};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -171,7 +171,8 @@ impl Workload for FirstCopy {
     }
 
     fn run(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Vec<f64>> {
-        let bandwidth = f64::from(rig.options().disk_profile().megabytes_per_second) * 1e6;
+        let profile = rig.options().disk_profile(Self::DEFAULT_DISK);
+        let bandwidth = f64::from(profile.megabytes_per_second) * 1e6;
         let ideal_seconds = (4 * data_size(rig)) as f64 / bandwidth;
         rig.with_pair(config, |pair, _| pair.stop_secondary())?;
         rig.erase_secondary(config)?;
@@ -202,9 +203,11 @@ impl Workload for BusyDatabase {
         "pgbench -N, 32 clients, 2 GiB; resync after 60 s without the other node";
     const CONFIGS: &[BenchConfig] = &REPLICATED_CONFIGS;
     const GOALS: &[Goal] = &[
-        seconds_at_most("after a stop of the secondary", 60.0),
+        seconds_at_most("after a stop of the secondary", 120.0),
         ratio_goal("transactions meanwhile", "× in sync", Bound::AtLeast(0.6)),
-        seconds_at_most("after a power cut of the primary", 120.0),
+        Goal::reported("after a power cut of the primary", "s")
+            .for_directory(Reference::To(BenchConfig::FsyncBefore), Bound::AtMost(1.15))
+            .for_volume(EARLIER_VOLUME, Bound::AtMost(1.15)),
         ratio_goal(
             "transactions after the cut",
             "× in sync",
@@ -219,8 +222,8 @@ impl Workload for BusyDatabase {
             script: "simple-update",
             ..postgres::Setup::DEFAULT
         };
-        let mut database = Database::start_with(rig, config, setup)?;
-        restart_with_equal_replicas(rig, config, &mut database)?;
+        let database = Database::start_with(rig, config, setup)?;
+        database.checkpoint()?;
         self.0.insert(config, database);
         Ok(())
     }
@@ -230,7 +233,13 @@ impl Workload for BusyDatabase {
         let [warm_up, in_sync, away] = [20, 20, 60]
             .map(|seconds| rig.choose_value_for_full_or_quick_run(seconds, seconds / 10));
         let mut readings = Vec::new();
+        // This clears the activity log. The engines also adopt the current boot ID, which the power
+        // cut in another configuration has changed.
+        restart_database(rig, config, database, Rig::restart_pair)?;
         for cuts_power in [false, true] {
+            if cuts_power && rig.options().no_power_cut {
+                break;
+            }
             let (resync, _) = super::measure_cold_without_checks(rig, config, |rig| {
                 database.run_pgbench_with_clients(CLIENTS, warm_up)?;
                 let normal = database.run_pgbench_with_clients(CLIENTS, in_sync)?.tps;
@@ -249,7 +258,7 @@ impl Workload for BusyDatabase {
                 Ok([elapsed.as_secs_f64(), during / normal])
             })?;
             readings.extend(resync);
-            restart_with_equal_replicas(rig, config, database)?;
+            restart_database(rig, config, database, Rig::compare_replicas_and_restart)?;
         }
         Ok(readings)
     }
@@ -259,14 +268,16 @@ impl Workload for BusyDatabase {
     }
 }
 
-fn restart_with_equal_replicas(
+/// Stops the database, calls `restart_pair`, and starts the database again.
+fn restart_database(
     rig: &mut Rig,
     config: BenchConfig,
     database: &mut Database,
+    restart_pair: fn(&mut Rig, BenchConfig) -> Result<()>,
 ) -> Result<()> {
     database.checkpoint()?;
     database.crash()?;
-    rig.compare_replicas_and_restart(config)?;
+    restart_pair(rig, config)?;
     database.measure_restart(rig, config).map(drop)
 }
 
