@@ -304,9 +304,10 @@ pub const WRITEBACK_BYTES: u64 = 8 * 1024 * 1024;
 /// A smaller write that follows a seek does not count towards [`WRITEBACK_BYTES`]. Writing such
 /// data back early would fill the disk's queue ahead of the activity log.
 pub const WRITEBACK_MIN_WRITE: u64 = 64 * 1024;
-/// The number of writes that a volume flushes individually after a contended flush. It is the queue
-/// depth of a loop device.
-pub const WRITE_THROUGH_WRITES: u32 = 128;
+/// The bytes of one volume's direct writes that may be in flight.
+pub const DIRECT_WRITE_BYTES: u64 = (IO_THREADS * FUSE_MAX_WRITE) as u64;
+/// With less free space on the backing file system, a volume writes through the page cache.
+pub const DIRECT_FREE_BYTES: u64 = 32 << 20;
 /// The time that the disks should need to flush the scattered direct writes to one file.
 pub const SCATTERED_BACKLOG_TIME: Duration = Duration::from_secs(4);
 /// The number of such writes that may be unflushed until the speed of the disks is known.

@@ -74,6 +74,8 @@ pub const PROBE_FLUSHED: u32 = 2;
 /// In `aux` of an ACK: `object` and `offset` are the nanoseconds that the secondary has waited for
 /// its disk and for a CPU.
 pub const TIMED: u32 = 3;
+/// In `aux` of an ACK: the secondary's disk is working on a [`DIRECT`] write.
+pub const WRITING: u32 = 4;
 /// In `aux` of a FAILED frame: the secondary failed to apply an operation or to flush, as opposed
 /// to being stopped or declining the session. The header's `directory` and `object` identify the
 /// affected object; `object` is 0 if there is none.
@@ -94,13 +96,19 @@ pub const NO_WAITER: u8 = 16;
 pub const WRITEBACK: u8 = 32;
 /// For WRITE, a hint to initialise the part of a thick image that follows the written range.
 pub const INITIALIZE: u8 = 64;
+/// For WRITE with [`STABLE`] to a volume, the secondary may start later writes before this one has
+/// completed. `aux` is [`AWAITED`], or else the number of directly preceding writes to the volume
+/// that had not been acknowledged to the application when this one was issued.
+pub const DIRECT: u8 = 128;
+/// In `aux` of a [`DIRECT`] write: the application waits until the secondary has completed it.
+pub const AWAITED: u32 = u32::MAX;
 
 /// An outgoing operation.
 pub struct Op<'a> {
     /// One of [`kind`].
     pub kind: u8,
-    /// [`VARIANT`], [`STABLE`], [`WRITEBACK`], [`INITIALIZE`], and for SYNC_NAMES [`FIRST`]
-    /// and [`MORE`].
+    /// [`VARIANT`], [`STABLE`], [`WRITEBACK`], [`INITIALIZE`], [`DIRECT`], and for SYNC_NAMES
+    /// [`FIRST`] and [`MORE`].
     pub flags: u8,
     /// The object that is changed, or the new object for CREATE.
     pub object: ObjectId,

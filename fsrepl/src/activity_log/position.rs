@@ -212,10 +212,9 @@ impl PeerPosition {
 
     /// Waits until at least `position` is on disk.
     pub fn flush_through(&self, position: LogPosition) -> Sys<()> {
-        let is_missing = |flushed: LogPosition| flushed != position && !position.is_behind(flushed);
-        if is_missing(self.flushed_position()) {
+        if !self.is_flushed(position) {
             let mut result = self.flush_result.lock();
-            if is_missing(self.flushed_position()) {
+            if !self.is_flushed(position) {
                 let written = self.position();
                 *result = result.and_then(|()| fdatasync(self.open()?));
                 (*result)?;
@@ -225,8 +224,10 @@ impl PeerPosition {
         Ok(())
     }
 
-    fn flushed_position(&self) -> LogPosition {
-        LogPosition(self.flushed.load(SeqCst))
+    /// Returns true if at least `position` is on disk.
+    pub fn is_flushed(&self, position: LogPosition) -> bool {
+        let flushed = LogPosition(self.flushed.load(SeqCst));
+        flushed == position || position.is_behind(flushed)
     }
 }
 
@@ -264,7 +265,7 @@ mod tests {
             })
             .unwrap();
         record.run_scheduled_flush().unwrap();
-        assert_eq!(record.flushed_position(), LogPosition(4));
+        assert_eq!(record.flushed.load(SeqCst), 4);
         assert_eq!(load(6), (None, Some(10)));
         assert_eq!(load(7), (Some(LogPosition(4)), Some(21)));
         assert_eq!(load(8), (None, None));

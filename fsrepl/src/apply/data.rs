@@ -1,6 +1,6 @@
 //! Operations on file content: write, fallocate and seek.
 
-use super::flush::{LocalFlush, SynchronousWrite};
+use super::flush::{LocalFlush, SynchronousWrite, split_callback_to_await_both};
 use super::replicated_dir::{Caller, Completion, ReplicatedDir, TrackedOp};
 use crate::activity_log::ActivityLog;
 use crate::id::{ObjectId, Seq, Timestamp};
@@ -51,11 +51,13 @@ impl ReplicatedDir {
         let Some(file) = self.objects.get_if_open(id) else {
             return (WritePlan::default(), true);
         };
-        let (mut pattern, is_image) = (file.pattern.lock(), self.has_loop_device);
-        let plan = if is_direct {
-            pattern.plan_direct_write(range.clone(), is_image, Instant::now())
+        let mut pattern = file.pattern.lock();
+        let plan = if self.has_loop_device {
+            pattern.plan_image_write(range.clone())
+        } else if is_direct {
+            pattern.plan_direct_write(range.clone(), Instant::now())
         } else {
-            pattern.plan_write(range.clone(), is_image)
+            pattern.plan_write(range.clone())
         };
         drop(pattern);
         let length = range.end - range.start + plan.mark_ahead;
@@ -117,13 +119,8 @@ impl ReplicatedDir {
             }
         };
         let (file, length, plan) = (written.file, written.length, options.plan);
-        let op = Op {
-            offset,
-            flags: (u8::from(plan.starts_writeback) * op::WRITEBACK)
-                | (u8::from(plan.initializes_ahead) * op::INITIALIZE),
-            payload: &data[..length],
-            ..Op::new(kind::WRITE, id).with_mtime(self.compute_mtime_after_write(id, &file))
-        };
+        let op = build_write_op(id, offset, &data[..length], plan)
+            .with_mtime(self.compute_mtime_after_write(id, &file));
         let submit_write = |flush_flags, complete| {
             tracked.finish(self.submit_write(&op, flush_flags, complete));
             if options.kill_suidgid && written.had_set_id {
@@ -158,7 +155,12 @@ impl ReplicatedDir {
     }
 
     /// Submits the WRITE operation `write`, or the part of it that a running resync needs.
-    fn submit_write(&self, write: &Op<'_>, flush_flags: u8, complete: Completion) -> Seq {
+    pub(super) fn submit_write(
+        &self,
+        write: &Op<'_>,
+        flush_flags: u8,
+        complete: Completion,
+    ) -> Seq {
         let (id, length) = (write.object, write.payload.len());
         self.submit_op_with_payload(self.is_unreplicated(id), complete, &|resync_epoch| {
             let sent =
@@ -277,7 +279,7 @@ impl ReplicatedDir {
     }
 
     /// Returns the modification time for a write that has just been applied.
-    fn compute_mtime_after_write(&self, id: ObjectId, file: &OpenObject) -> Timestamp {
+    pub(super) fn compute_mtime_after_write(&self, id: ObjectId, file: &OpenObject) -> Timestamp {
         let kernel = || rustix::fs::fstat(file).ok().map(|stat| mtime(&stat));
         if file.is_append_only() {
             // The timestamps of an append-only file cannot be set, so use those of the kernel.
@@ -393,7 +395,13 @@ impl ReplicatedDir {
                 );
             }
             Ok((file, stat, had_set_id)) => {
-                let complete = self.flush_if_disk_ack_mode(&file, Box::new(done));
+                // A loop device zeroes blocks with this call, and sends no flush afterwards.
+                let (complete, flushed) = if self.has_loop_device {
+                    let (complete, flushed) = split_callback_to_await_both(Box::new(done));
+                    (complete, Some(flushed))
+                } else {
+                    (self.flush_if_disk_ack_mode(&file, Box::new(done)), None)
+                };
                 let seq = self.submit_op(self.is_unreplicated(id), complete, |resync_epoch| {
                     if let Some(epoch) = resync_epoch.filter(|epoch| {
                         fallocate_shifts_data(mode) && !self.is_content_in_sync(id, *epoch)
@@ -415,9 +423,12 @@ impl ReplicatedDir {
                 if had_set_id {
                     self.send_owner_and_mode(id, &file);
                 }
+                drop(guard);
+                if let Some(flushed) = flushed {
+                    self.fsync(id, true, flushed);
+                }
             }
         }
-        drop(guard);
     }
 
     /// Replicates the current content of `range`, after a failed call has modified an unknown part
@@ -493,6 +504,16 @@ impl ReplicatedDir {
             size if whence == libc::SEEK_HOLE => Ok(size),
             _ => Ok(offset),
         }
+    }
+}
+
+pub(super) fn build_write_op(id: ObjectId, offset: u64, payload: &[u8], plan: WritePlan) -> Op<'_> {
+    Op {
+        offset,
+        flags: (u8::from(plan.starts_writeback) * op::WRITEBACK)
+            | (u8::from(plan.initializes_ahead) * op::INITIALIZE),
+        payload,
+        ..Op::new(kind::WRITE, id)
     }
 }
 

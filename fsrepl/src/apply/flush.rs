@@ -85,8 +85,9 @@ impl ReplicatedDir {
         file: &OpenObject,
         requested: Option<FlushKind>,
     ) -> Option<FlushKind> {
-        // The kernel does not know the inode flags of a FUSE file.
-        let is_implied = self.is_every_change_flushed(file) || file.has_sync_flag();
+        // The kernel does not know the inode flags of a FUSE file. A loop device sends no flushes.
+        let is_implied =
+            self.has_loop_device || self.is_every_change_flushed(file) || file.has_sync_flag();
         requested.max(is_implied.then_some(FlushKind::Data))
     }
 
@@ -131,7 +132,7 @@ impl ReplicatedDir {
     }
 
     /// Returns this node's half of a flush, and the completion for the secondary's half.
-    fn split_flush(
+    pub(super) fn split_flush(
         &self,
         file: Arc<OpenObject>,
         target: FlushTarget,
@@ -190,6 +191,14 @@ impl ReplicatedDir {
         let pending = LOCAL_FLUSHES.begin_request();
         let flushed = local.file.flush(&local.target, local.ticket);
         drop(pending);
+        self.complete_flush(local, flushed);
+    }
+
+    /// Records the result of this node's half of a flush.
+    pub(super) fn complete_flush(&self, local: LocalFlush, flushed: Sys<()>) {
+        if let FlushTarget::Range(range) = &local.target {
+            local.file.pattern.lock().record_durable_write(range.end);
+        }
         if let Err(err) = flushed {
             if matches!(local.target, FlushTarget::Object(_)) {
                 local.file.flush_errors.mark_reported();

@@ -3,6 +3,7 @@
 //! same objects.
 
 mod data;
+mod direct;
 mod dirs;
 mod exclude;
 mod exclusion_boundary;

@@ -6,6 +6,7 @@ use super::scope::{Cursors, ResyncState};
 use super::{Exclude, META_DIR};
 use crate::activity_log::{self, ActivityLog, RegionKey};
 use crate::id::{IdSet, ObjectId, Seq};
+use crate::io::direct::WriteCounter;
 use crate::objects::{Kind, Objects};
 use crate::op::{Op, QueryRequest, QueryResult};
 use crate::os::sys::{self, Sys};
@@ -68,6 +69,8 @@ pub trait ReplicationSink: Send + Sync {
     fn acks_are_durable(&self) -> bool;
     /// Returns true if an ordinary write is acknowledged before the secondary has it.
     fn is_write_behind_enabled(&self) -> bool;
+    /// Returns true if a flush completes only after an in-sync secondary has completed it.
+    fn are_flushes_awaited(&self) -> bool;
     /// Ends the session, if there is one, and leaves further changes to the next resync. `reason`
     /// is the human-readable text and `code` the stable reason code.
     fn disconnect(&self, reason: &str, code: EngineReason);
@@ -91,6 +94,8 @@ pub struct ReplicatedDir {
     /// from [`Objects::provisioning`], which also applies to a volume that is mounted as a plain
     /// directory. Applications then use its files directly, and need an `fsync` with metadata.
     pub has_loop_device: bool,
+    /// This is a leaf lock.
+    pub direct_writes: Mutex<WriteCounter>,
     /// The activity log, or `None` without replication.
     pub activity_log: Option<Arc<ActivityLog>>,
     /// The replication stream, or `None` without replication.
@@ -205,6 +210,7 @@ impl ReplicatedDir {
             exclude,
             peer_limits: PeerLimits::default(),
             has_loop_device: false,
+            direct_writes: Mutex::default(),
             activity_log: None,
             sink: None,
             resync_queue,

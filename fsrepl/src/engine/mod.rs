@@ -31,6 +31,7 @@
 //!            times          write deferred mtimes and the object table
 //!            view           check the free space during a backup, and delete its view afterwards
 //! both       pulse          send keepalives and detect timeouts
+//!            direct         complete the direct reads and writes of one volume
 //!            disk-probe     write and flush a small file; may block for as long as a disk hangs
 //!            mounts          watch the mount table
 //!            ctime-scan     scan for out-of-band changes

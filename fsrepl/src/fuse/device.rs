@@ -13,11 +13,12 @@ use crate::apply::{
 };
 use crate::id::ObjectId;
 use crate::io::activity::{PendingRequest, REQUESTS};
+use crate::io::direct::Callback;
 use crate::io::page_cache;
 use crate::io::pattern::ReadPlan;
 use crate::latency::{REQUEST_TIME, Stopwatch};
 use crate::limits::{CACHED_READ_TIME, FUSE_MAX_WRITE, IO_THREADS, KERNEL_TTL};
-use crate::objects::{FlushKind, OpenObject};
+use crate::objects::{DirectImage, FlushKind, OpenObject};
 use crate::os::sys::Sys;
 use fuser::{
     BsdFileFlags, CopyFileRangeFlags, Errno as FuseErrno, FileHandle, Filesystem, FopenFlags,
@@ -59,11 +60,9 @@ thread_local! {
 
 pub(super) struct Device {
     bridge: Arc<Bridge>,
-    dispatcher: Dispatcher,
+    dispatcher: Arc<Dispatcher>,
     invalidator: Arc<Invalidator>,
     open_policy: OpenPolicy,
-    /// Each write, and each read that waits for the disk, holds a reference until it is answered.
-    transfers: Arc<()>,
 }
 
 fn to_object_id(ino: INodeNo) -> ObjectId {
@@ -188,13 +187,37 @@ fn apply_read_plan(file: &OpenObject, plan: ReadPlan) {
     page_cache::evict(file, plan.evict);
 }
 
+/// Serves a read that waits for the disk. `file` is set if [`Bridge::begin_read`] has been called.
+fn read_from_disk(
+    bridge: &Bridge,
+    target: Transfer,
+    size: usize,
+    file: Option<Arc<OpenObject>>,
+    reply: ReplyData,
+) {
+    let (dir, mut buffer) = (&bridge.replicated_dir, vec![0; size]);
+    let result = file
+        .map_or_else(|| bridge.open_and_begin_read(target, size), Ok)
+        .and_then(|file| Ok((dir.read(&file, target.offset, &mut buffer)?, file)));
+    match result {
+        Ok((length, file)) => {
+            let plan = file
+                .pattern
+                .lock()
+                .plan_after_read(target.range(size), false);
+            reply.data(&buffer[..length]);
+            apply_read_plan(&file, plan);
+        }
+        Err(err) => reply.error(to_fuse_errno(err)),
+    }
+}
+
 impl Device {
     pub(super) fn new(bridge: Arc<Bridge>, threads: usize) -> std::io::Result<Device> {
         Ok(Device {
             invalidator: Arc::new(Invalidator::new(&bridge)?),
-            dispatcher: Dispatcher::new(threads)?,
+            dispatcher: Arc::new(Dispatcher::new(threads)?),
             open_policy: OpenPolicy::default(),
-            transfers: Arc::default(),
             bridge,
         })
     }
@@ -266,14 +289,31 @@ impl Device {
         });
     }
 
+    /// Starts a direct read of a volume. The buffered path repeats a failed one, and repairs it.
+    fn read_directly(
+        &self,
+        image: &DirectImage<'_>,
+        target: Transfer,
+        size: usize,
+        reply: ReplyData,
+    ) {
+        self.bridge.record_cache_use(target);
+        let (bridge, dispatcher) = (self.bridge.clone(), self.dispatcher.clone());
+        let pending = REQUESTS.begin_request();
+        let callback: Callback = Box::new(move |outcome| {
+            let is_reliable = !bridge.replicated_dir.objects.disk_errors.has_failed_flush();
+            match outcome.data {
+                Ok(data) if is_reliable => reply.data(data),
+                _ => dispatcher.queue_request(move || {
+                    read_from_disk(&bridge, target, size, None, reply);
+                    drop(pending);
+                }),
+            }
+        });
+        image.read(target.offset, size, callback);
+    }
+
     fn flush(&self, request: &Request, ino: INodeNo, data_only: bool, reply: ReplyEmpty) {
-        let replicated_dir = &self.bridge.replicated_dir;
-        if replicated_dir.has_loop_device
-            && Arc::strong_count(&self.transfers) > 1
-            && let Some(image) = replicated_dir.objects.get_if_open(to_object_id(ino))
-        {
-            image.pattern.lock().record_contended_flush();
-        }
         let done = empty_reply_callback(reply);
         let job = self.build_job(request, ino, move |bridge| {
             bridge
@@ -613,14 +653,13 @@ impl Filesystem for Device {
         reply: ReplyData,
     ) {
         let (target, size) = (build_io_params(ino, offset, flags, owner), size as usize);
-        let plan = move |file: &OpenObject, was_cached: bool| {
-            file.pattern
-                .lock()
-                .plan_after_read(target.range(size), was_cached)
-        };
         let span = enter_request_span(request, ino);
         let file = self.bridge.replicated_dir.objects.get_if_open(target.id);
         if let Some(file) = &file {
+            let dir = &self.bridge.replicated_dir;
+            if let Some(image) = dir.select_direct_read(file, &target.range(size)) {
+                return self.read_directly(&image, target, size, reply);
+            }
             let began = Instant::now();
             if let Err(err) = self.bridge.begin_read(target, file, size) {
                 return reply.error(to_fuse_errno(err));
@@ -632,7 +671,8 @@ impl Filesystem for Device {
             {
                 // If this thread was preempted, its own prefetch may have completed meanwhile.
                 let was_cached = began.elapsed() < CACHED_READ_TIME;
-                let (file, plan) = (file.clone(), plan(file, was_cached));
+                let (file, range) = (file.clone(), target.range(size));
+                let plan = file.pattern.lock().plan_after_read(range, was_cached);
                 reply.data(&buffer[..length]);
                 READ_BUFFER.set(buffer);
                 drop(span);
@@ -644,26 +684,8 @@ impl Filesystem for Device {
             READ_BUFFER.set(buffer);
         }
         drop(span);
-        let transfer = self.transfers.clone();
         self.dispatch(request, ino, move |bridge| {
-            let mut buffer = vec![0; size];
-            let result = file
-                .map_or_else(|| bridge.open_and_begin_read(target, size), Ok)
-                .and_then(|file| {
-                    Ok((
-                        bridge.replicated_dir.read(&file, offset, &mut buffer)?,
-                        file,
-                    ))
-                });
-            drop(transfer);
-            match result {
-                Ok((length, file)) => {
-                    let plan = plan(&file, false);
-                    reply.data(&buffer[..length]);
-                    apply_read_plan(&file, plan);
-                }
-                Err(err) => reply.error(to_fuse_errno(err)),
-            }
+            read_from_disk(bridge, target, size, file, reply)
         });
     }
 
@@ -691,9 +713,8 @@ impl Filesystem for Device {
                 .plan_write(target.id, range.clone(), target.bypasses_cache);
         // Like an `fsync`, a synchronous write stays pending until both nodes have flushed.
         let pending = (flush.is_some() || plan.writes_through).then(|| REQUESTS.begin_request());
-        let transfer = self.transfers.clone();
         let done = move |result| {
-            drop((pending, transfer));
+            drop(pending);
             if is_writeback {
                 // Do not invalidate the cached pages: after a failed writeback, they are the only
                 // copy of the data.

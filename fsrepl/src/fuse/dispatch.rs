@@ -33,6 +33,11 @@ impl Dispatcher {
         self.run(&self.requests, job);
     }
 
+    /// Continues a request from a thread that must not block. The kernel bounds their number.
+    pub fn queue_request(&self, job: impl FnOnce() + Send + 'static) {
+        self.requests.submit(job);
+    }
+
     pub fn run_flush(&self, job: impl FnOnce() + Send + 'static) {
         self.run(&self.flushes, job);
     }

@@ -267,8 +267,17 @@ impl Bridge {
         }
         crate::faults::inject_fault_at("write");
         self.record_cache_use(transfer);
-        self.replicated_dir
-            .write(caller, transfer.id, transfer.offset, data, options, done)
+        let (dir, length) = (&self.replicated_dir, data.len());
+        if dir.has_loop_device
+            && caller.uid == 0
+            && let Some(file) = dir.objects.get_if_open(transfer.id)
+            && let Some(image) = dir.select_direct_write(&file, &transfer.range(length))
+        {
+            let done = Box::new(move |result: Sys<()>| done(result.map(|()| length as u32)));
+            dir.write_directly((&file, &image), transfer.offset, data, options.plan, done);
+            return None;
+        }
+        dir.write(caller, transfer.id, transfer.offset, data, options, done)
     }
 
     /// Returns the reply to a writeback of `requested` bytes, and remembers any failure so that

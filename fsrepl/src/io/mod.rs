@@ -5,6 +5,7 @@
 
 pub(crate) mod activity;
 pub(crate) mod backlog;
+pub mod direct;
 pub(crate) mod pacer;
 pub(crate) mod page_cache;
 pub(crate) mod pattern;

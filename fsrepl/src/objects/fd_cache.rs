@@ -5,6 +5,7 @@
 //! descriptor keeps them alive.
 
 use super::Kind;
+use super::direct::DirectDescriptor;
 use super::flush_state::{FlushErrors, FlushHistory};
 use crate::id::ObjectId;
 use crate::io::pattern::AccessPattern;
@@ -47,6 +48,8 @@ pub struct OpenObject {
     known_no_set_id: AtomicBool,
     known_no_sync_flag: AtomicBool,
     direct_io_alignment: OnceLock<u32>,
+    /// `None` if the file is an image that cannot use direct I/O.
+    pub(super) direct: OnceLock<Option<DirectDescriptor>>,
     pub flush_errors: FlushErrors,
     /// A leaf lock.
     pub flush_history: Mutex<FlushHistory>,
@@ -118,6 +121,7 @@ impl OpenObject {
             known_no_set_id: AtomicBool::new(false),
             known_no_sync_flag: AtomicBool::new(false),
             direct_io_alignment: OnceLock::new(),
+            direct: OnceLock::new(),
             flush_errors: FlushErrors::default(),
             flush_history: Mutex::default(),
             pattern: Mutex::default(),

@@ -14,6 +14,7 @@ use rustix::fs::{Advice, AtFlags, Mode, OFlags, Stat, fadvise, fstat, ftruncate,
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use std::io;
+use std::ops::Range;
 
 /// The file in the metadata directory that marks a replica as a volume.
 const RECORD_FILE: &str = "volume";
@@ -151,14 +152,27 @@ impl Objects {
     /// errors are ignored. The caller must exclude other writers, and must set the modification
     /// time afterwards.
     pub fn initialize_ahead(&self, image: BorrowedFd<'_>, offset: u64) {
-        // The rest of a partly written page is cached, and would count as data.
-        let offset = offset.next_multiple_of(PAGE_BYTES);
-        let initialize = || {
-            let limit = offset.next_multiple_of(INITIALIZE_BYTES);
-            let end = sys::find_next_data(image, offset)?.map_or(limit, |data| data.min(limit));
-            let mut content = vec![0; end.saturating_sub(offset) as usize];
+        self.rewrite_unwritten_blocks(image, offset, |offset, length| {
+            let mut content = vec![0; length];
             let length = sys::read_fully(image, offset, &mut content)?;
-            rustix::io::pwrite(image, &content[..length], offset)
+            rustix::io::pwrite(image, &content[..length], offset).map(drop)
+        });
+    }
+
+    /// Calls `rewrite` with the offset and the length for [`Objects::initialize_ahead`], if any.
+    pub(super) fn rewrite_unwritten_blocks(
+        &self,
+        image: BorrowedFd<'_>,
+        offset: u64,
+        rewrite: impl FnOnce(u64, usize) -> Sys<()>,
+    ) {
+        let Range { start, end } = compute_range_to_initialize(offset);
+        let initialize = || {
+            let end = sys::find_next_data(image, start)?.map_or(end, |data| data.min(end));
+            match end.saturating_sub(start) {
+                0 => Ok(()),
+                length => rewrite(start, length as usize),
+            }
         };
         if self.is_thick_volume()
             && let Err(err) = initialize()
@@ -240,6 +254,13 @@ impl Objects {
         }
         Ok(())
     }
+}
+
+/// Returns the most that [`Objects::initialize_ahead`] rewrites after a write up to `offset`.
+pub(super) fn compute_range_to_initialize(offset: u64) -> Range<u64> {
+    // The rest of a partly written page counts as data.
+    let start = offset.next_multiple_of(PAGE_BYTES);
+    start..start.next_multiple_of(INITIALIZE_BYTES)
 }
 
 /// Fails with `ENOSPC` unless `bytes` fit on the file system with space to spare for metadata.

@@ -7,16 +7,23 @@
 //!
 //! Each shard counts its acquisitions, except those for a flush. Every change takes the lock, so an
 //! unchanged count proves that the object is unchanged.
+//!
+//! A direct write to a volume continues after its lock is released. Taking a lock for any other
+//! change therefore also waits for those writes.
 
 use crate::id::ObjectId;
+use crate::io::direct::DirectQueue;
 use crate::limits::LOCK_SHARDS;
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::sync::{Arc, OnceLock};
 
 /// The table of object locks.
 pub struct Locks {
     shards: Box<[Mutex<u64>]>,
     waiters: AtomicUsize,
+    /// `None` if the queue could not be started.
+    direct_queue: OnceLock<Option<Arc<DirectQueue>>>,
 }
 
 /// Holds one or more object locks until it is dropped.
@@ -42,6 +49,7 @@ impl Default for Locks {
         Locks {
             shards: (0..LOCK_SHARDS).map(|_| Mutex::new(0)).collect(),
             waiters: AtomicUsize::new(0),
+            direct_queue: OnceLock::new(),
         }
     }
 }
@@ -65,8 +73,36 @@ impl Locks {
         self.waiters.load(SeqCst) > 0
     }
 
+    /// Returns the queue for direct I/O, which the first call starts.
+    pub(super) fn start_direct_queue(&self) -> Option<&DirectQueue> {
+        let log = |err: &std::io::Error| {
+            tracing::warn!(
+                %err,
+                "failed to set up asynchronous I/O, so the volume is slower; raise fs.aio-max-nr, \
+                 and restart the module"
+            );
+        };
+        self.direct_queue
+            .get_or_init(|| DirectQueue::start().inspect_err(log).ok())
+            .as_deref()
+    }
+
+    /// Waits for the direct writes that have started so far.
+    pub fn wait_for_direct_writes(&self) {
+        if let Some(Some(queue)) = self.direct_queue.get() {
+            queue.wait_for_writes();
+        }
+    }
+
     /// Locks one object.
     pub fn lock_one(&self, id: ObjectId) -> LockGuard<'_> {
+        let guard = self.lock_for_direct_write(id);
+        self.wait_for_direct_writes();
+        guard
+    }
+
+    /// Locks one object, and leaves its direct writes in flight.
+    pub fn lock_for_direct_write(&self, id: ObjectId) -> LockGuard<'_> {
         LockGuard::for_change(self.lock_for_flush(id).guards)
     }
 
@@ -83,7 +119,8 @@ impl Locks {
     }
 
     /// Locks one object, or returns `None` if its lock is already held.
-    pub fn try_lock_one(&self, id: ObjectId) -> Option<LockGuard<'_>> {
+    #[cfg(test)]
+    fn try_lock_one(&self, id: ObjectId) -> Option<LockGuard<'_>> {
         let guard = self.shards[Self::shard_index(id)].try_lock()?;
         Some(LockGuard::for_change([Some(guard), None, None, None]))
     }
@@ -104,6 +141,7 @@ impl Locks {
                 previous = shard;
             }
         }
+        self.wait_for_direct_writes();
         LockGuard::for_change(guards)
     }
 }

@@ -5,6 +5,7 @@ mod copy_before_write;
 pub mod credentials;
 mod ctime_check;
 pub mod cursor;
+mod direct;
 mod disk_errors;
 mod entry;
 mod excluded_names;
@@ -22,6 +23,7 @@ mod unnamed;
 
 pub use copy_before_write::{Change, SnapshotWriter};
 pub use ctime_check::MODIFIED_OUT_OF_BAND;
+pub use direct::DirectImage;
 pub use disk_errors::DiskErrorLog;
 pub use entry::{Entry, Kind};
 pub use excluded_names::ExcludedNames;

@@ -4,6 +4,7 @@
 //! This module is the only place in this crate where unsafe code is allowed.
 #![allow(unsafe_code)]
 
+pub(crate) mod aio;
 mod eviction;
 
 use eviction::open_leased_file;

@@ -21,10 +21,18 @@ pub(crate) struct FlushCounters {
 impl FlushCounters {
     /// Counts `flush` as pending while it runs.
     pub fn count_as_pending_during<T>(&self, flush: impl FnOnce() -> T) -> T {
-        self.started.fetch_add(1, SeqCst);
+        self.record_start();
         let result = flush();
-        self.finished.fetch_add(1, SeqCst);
+        self.record_end();
         result
+    }
+
+    pub fn record_start(&self) {
+        self.started.fetch_add(1, SeqCst);
+    }
+
+    pub fn record_end(&self) {
+        self.finished.fetch_add(1, SeqCst);
     }
 }
 

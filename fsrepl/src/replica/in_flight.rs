@@ -48,6 +48,7 @@ pub struct PeerProgress {
     /// The highest sequence number that the peer has reported as applied.
     pub applied: Seq,
     /// The number of flushes that the peer has completed, whether or not a request waited for them.
+    /// [`InFlight::record_disk_activity`] also counts.
     pub completed_flushes: u64,
     /// The offset in the TCP stream at which the oldest unapplied operation ends, or `None` if all
     /// are applied. It omits the operation's framing (under 100 bytes per frame), so it never lies
@@ -205,6 +206,12 @@ impl<T> InFlight<T> {
             self.checkpoints.retain(|checkpoint| *checkpoint != seq);
             completed.extend(self.stable.remove(&seq));
         }
+    }
+
+    /// Records that the peer waits for a direct write. That is a flush, so the shorter limit for
+    /// applying an operation must not expire.
+    pub fn record_disk_activity(&mut self) {
+        self.completed_flushes += 1;
     }
 
     /// Returns the peer's progress.

@@ -9,6 +9,7 @@ pub(crate) mod prefetch;
 pub mod primary;
 pub mod secondary;
 pub mod stall;
+mod write_order;
 
 pub use mode::Ack;
 

@@ -53,6 +53,9 @@ fn prefetch_old_data(objects: &Objects, file: &OpenObject, op: &Incoming<'_>) {
     if objects.may_save_content(file, written.start, written.end) {
         return page_cache::prefetch_data(file, written);
     }
+    if op.flags & op::DIRECT != 0 && objects.select_direct_read(file, &written).is_some() {
+        return;
+    }
     for offset in page_cache::list_partial_pages(written) {
         page_cache::prefetch(file, offset..offset + 1);
     }

@@ -7,9 +7,15 @@
 //! This node always holds a prefix of the primary's operations. Each operation carries in `after`
 //! the last acknowledgement that the primary had seen, and this node acknowledges only operations
 //! that it has applied, so `after` is never ahead of this node. That is also checked at run time.
+//!
+//! The direct writes of volumes are the exception: several may be in flight beyond that prefix, if
+//! the application has issued them concurrently (`write_order.rs`).
+
+mod direct;
 
 use super::flush_monitor::{FlushCounters, FlushMonitor};
 use super::prefetch::{prefetch_batch, save_batch};
+use super::write_order::{Successor, WriteOrder};
 use crate::activity_log::{ActivityLog, Aspect, LogPosition, PeerPosition, RegionKey};
 use crate::apply::Exclude;
 use crate::apply::remote::{ApplyError, FlushSet, Incoming, apply_incoming_op, with_context};
@@ -19,9 +25,9 @@ use crate::id::{InvalidObjectId, ObjectId, Seq, Timestamp};
 use crate::io::Pool;
 use crate::latency::Stopwatch;
 use crate::limits::{
-    FUSE_MAX_WRITE, INLINE_FLUSH_PAUSE, INLINE_FLUSH_US, IO_THREADS, POOL_JOBS, PREPARED_FRAMES,
-    RECEIVE_BUFFER, RESYNC_BATCH, RESYNC_WRITEBACK_BYTES, SLOW_BATCH, VIEW_CHECK_INTERVAL,
-    VIEW_RELEASE_TIMEOUT,
+    FLUSH_STALL_TIMEOUT, FUSE_MAX_WRITE, INLINE_FLUSH_PAUSE, INLINE_FLUSH_US, IO_THREADS,
+    POOL_JOBS, PREPARED_FRAMES, RECEIVE_BUFFER, RESYNC_BATCH, RESYNC_WRITEBACK_BYTES, SLOW_BATCH,
+    VIEW_CHECK_INTERVAL, VIEW_RELEASE_TIMEOUT,
 };
 use crate::objects::{FlushKind, FlushTarget, Objects, OpenObject};
 use crate::op::{self, CreatedRange, kind};
@@ -32,7 +38,7 @@ use crate::resync::secondary::{PendingObjects, Purger, ResyncTarget, is_tree_mis
 use fsrepl_net::transport::{self, Link, TransportStatus};
 use fsrepl_net::wire::{Frame, FrameReader, Header, Sealer, WireError};
 use fsrepl_types::report::{EngineReason, Failure, FailureKind};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use rustix::fd::OwnedFd;
 use rustix::io::Errno;
 use std::convert::Infallible;
@@ -136,6 +142,8 @@ pub enum ProtocolError {
     ObjectId(#[from] InvalidObjectId),
     #[error("{length} bytes at offset {offset} exceed the maximum file size")]
     FileTooLarge { offset: u64, length: usize },
+    #[error("a direct write exceeds {FUSE_MAX_WRITE} bytes")]
+    WriteTooLarge,
     #[error("sequence numbers are exhausted")]
     SequenceExhausted,
     #[error("received operation {seq}, expected {expected}")]
@@ -281,7 +289,9 @@ pub struct Session {
     directories: Vec<SessionDirectory>,
     link: Arc<Link>,
     writer: Mutex<FrameWriter>,
-    applied: AtomicU64,
+    /// A leaf lock.
+    order: Mutex<WriteOrder>,
+    write_completed: Condvar,
     last_received: AtomicU64,
     last_sent: AtomicU64,
     /// True if the pair was in sync at some point in this session.
@@ -328,7 +338,8 @@ impl Session {
                 sealer,
                 out: Vec::with_capacity(4096),
             }),
-            applied: AtomicU64::new(0),
+            order: Mutex::default(),
+            write_completed: Condvar::new(),
             last_received: AtomicU64::new(0),
             last_sent: AtomicU64::new(0),
             synced: AtomicBool::new(false),
@@ -445,9 +456,9 @@ impl Session {
         &self.directories
     }
 
-    /// Returns the highest sequence number applied.
+    /// Returns the sequence number up to which all operations have completed.
     pub fn last_applied_seq(&self) -> Seq {
-        self.applied.load(SeqCst)
+        self.order.lock().last_applied()
     }
 
     /// Returns true if the pair was in sync at some point in this session.
@@ -465,7 +476,13 @@ impl Session {
         while !self.has_ended() && Instant::now() < deadline {
             let guard = self.is_between_operations.try_lock_for(VIEW_CHECK_INTERVAL);
             if guard.as_deref() == Some(&true) {
-                return Some(action());
+                let is_busy = |order: &mut WriteOrder| order.must_wait(Successor::Barrier);
+                let wait = self.write_completed.wait_while_until(
+                    &mut self.order.lock(),
+                    is_busy,
+                    deadline,
+                );
+                return (!wait.timed_out()).then(action);
             }
             drop(guard);
             std::thread::sleep(Duration::from_millis(1));
@@ -524,13 +541,14 @@ impl Session {
         // last frame, which proves that small packets pass in both directions.
         let nothing_received = self.last_sent.load(SeqCst) > self.last_received.load(SeqCst)
             && self.is_sent_data_tcp_acked();
+        let disk_wait = self.order.lock().measure_disk_wait(self.elapsed());
+        let report = match disk_wait {
+            Some(wait) if wait < FLUSH_STALL_TIMEOUT => op::WRITING,
+            _ => u32::from(nothing_received) * op::NOTHING_RECEIVED,
+        };
+        let header = Header::new(kind::ACK).with_kind_specific_fields(report, 0);
         // The receiving thread detects any connection failure.
-        let _ = self.send_frame_locked(
-            writer,
-            Header::new(kind::ACK)
-                .with_kind_specific_fields(u32::from(nothing_received) * op::NOTHING_RECEIVED, 0),
-            &[],
-        );
+        let _ = self.send_frame_locked(writer, header, &[]);
     }
 
     /// Returns true if the primary's TCP stack has acknowledged all data sent.
@@ -540,11 +558,7 @@ impl Session {
 
     /// Acknowledges everything applied so far, and the flushes that `body` lists.
     fn acknowledge(&self, body: &[u8], stopwatch: Stopwatch) -> Result<(), WireError> {
-        let (disk, cpu_wait) = (stopwatch.busy.as_nanos(), stopwatch.cpu_wait.as_nanos());
-        let header = Header::new(kind::ACK)
-            .with_kind_specific_fields(op::TIMED, 0)
-            .with_object_id_and_offset(disk as u64, cpu_wait as u64);
-        self.send_frame_locked(self.writer.lock(), header, body)
+        self.send_frame_locked(self.writer.lock(), build_ack_header(stopwatch), body)
     }
 
     fn send_frame_locked(
@@ -553,13 +567,29 @@ impl Session {
         header: Header,
         body: &[u8],
     ) -> Result<(), WireError> {
-        let mut header = header.with_sequence(self.applied.load(SeqCst), 0);
-        let FrameWriter { sealer, out } = &mut *writer;
-        out.clear();
-        sealer.seal(&mut header, body, &[], out)?;
+        self.seal_frame(&mut writer, header, body)?;
+        self.send_sealed_frames(&mut writer)
+    }
+
+    fn seal_frame(
+        &self,
+        writer: &mut FrameWriter,
+        header: Header,
+        body: &[u8],
+    ) -> Result<(), WireError> {
+        let mut header = header.with_sequence(self.last_applied_seq(), 0);
+        writer.sealer.seal(&mut header, body, &[], &mut writer.out)
+    }
+
+    fn send_sealed_frames(&self, writer: &mut FrameWriter) -> Result<(), WireError> {
+        if writer.out.is_empty() {
+            return Ok(());
+        }
         self.last_sent
             .store(self.start.elapsed().as_micros() as u64, SeqCst);
-        Ok(self.link.send_all(out)?)
+        let sent = self.link.send_all(&writer.out);
+        writer.out.clear();
+        Ok(sent?)
     }
 
     /// Reports to the primary that this node cannot continue, with the reason.
@@ -594,7 +624,7 @@ impl Session {
     /// Serves the session until it ends.
     pub fn serve(self: &Arc<Session>, mut reader: FrameReader<transport::Receiver>) -> SessionEnd {
         let flushes = match FlushPools::new(self.directories.len()) {
-            Ok(flushes) => flushes,
+            Ok(flushes) => Arc::new(flushes),
             Err(err) => {
                 let reason = format!("the secondary failed to start a thread: {err}");
                 return self.decline_session(reader, &reason);
@@ -611,6 +641,8 @@ impl Session {
             peer_acked: 0,
             pending_flushes: Vec::new(),
             no_waiter_ops: 0,
+            applied_ops: 0,
+            partial_write: Vec::new(),
             stopwatch: Stopwatch::start(),
             is_behind: false,
             bytes_since_writeback: 0,
@@ -666,9 +698,13 @@ impl Session {
             }
             _ => self.report_failure_to_primary(&format!("the secondary cannot continue: {ended}")),
         }
+        self.close();
+        // A promotion or the next session may follow at once.
+        for directory in &self.directories {
+            directory.objects.locks.wait_for_direct_writes();
+        }
         self.has_ended.store(true, SeqCst);
         self.end_flag.set();
-        self.close();
         flushes.wait_until_idle();
         if has_diverged {
             // Mark everything dirty again, because a flush thread may just have cleared the
@@ -886,7 +922,7 @@ struct Applier<'a> {
     session: &'a Arc<Session>,
     /// The state of each directory's resync, until it ends.
     targets: Vec<Option<ResyncTarget>>,
-    flushes: FlushPools,
+    flushes: Arc<FlushPools>,
     /// The directory of the latest frame.
     directory: usize,
     /// The partly received operation, if its remaining frames are still to come.
@@ -901,6 +937,10 @@ struct Applier<'a> {
     pending_flushes: Vec<Flush>,
     /// The number of operations in the current batch for which no request waits.
     no_waiter_ops: Seq,
+    /// The number of operations in the current batch, except direct writes.
+    applied_ops: Seq,
+    /// The data of the frames of a direct write, until the last one has arrived.
+    partial_write: Vec<u8>,
     /// Runs since the current batch arrived.
     stopwatch: Stopwatch,
     /// True if the next batch has had to wait for the current one.
@@ -1000,8 +1040,7 @@ impl Applier<'_> {
         if !self.is_behind {
             self.stopwatch = receipt;
         }
-        let before = self.session.applied.load(SeqCst);
-        self.no_waiter_ops = 0;
+        (self.applied_ops, self.no_waiter_ops) = (0, 0);
         let mut got_ping = false;
         let frames = reader.frames().collect::<Result<Vec<_>, _>>()?;
         let mut is_between_operations = self.session.is_between_operations.lock();
@@ -1023,7 +1062,7 @@ impl Applier<'_> {
         for flush in &mut self.pending_flushes {
             flush.stopwatch = self.stopwatch;
         }
-        let applied = self.session.applied.load(SeqCst) - before;
+        let applied = self.applied_ops;
         // If the primary waits only for the flushes in this batch, their acknowledgements cover the
         // whole batch, and omitting a separate one saves the primary a wakeup. A keepalive on an
         // idle connection is acknowledged here, because this thread is awake anyway.
@@ -1119,15 +1158,49 @@ impl Applier<'_> {
         self.directory = directory;
         let seq = header.seq.get();
         let _span = tracing::debug_span!("operation", seq, kind = header.kind).entered();
-        let applied = self.session.applied.load(SeqCst);
-        validate_sequence_number((seq, header.after.get()), applied, self.open, self.first)?;
+        let started = self.session.order.lock().last_started();
+        validate_sequence_number((seq, header.after.get()), started, self.open, self.first)?;
         self.first = false;
         let op = decode_frame(frame)?;
         if self.open.is_none() {
             self.first_offset = op.offset;
         }
         self.record_log_position(LogPosition(header.aux2.get()))?;
-        let result = self.apply_frame(&op);
+        let is_write = op.kind == kind::WRITE;
+        let has_more = is_write && op.flags & op::MORE != 0;
+        let is_continued = std::mem::replace(&mut self.open, has_more.then_some(seq)).is_some();
+        if !(is_write && op.flags & op::DIRECT != 0 && (has_more || is_continued)) {
+            return self.start_op(seq, &op);
+        }
+        // Each part of a direct write would need a flush of its own.
+        let mut data = std::mem::take(&mut self.partial_write);
+        data.extend_from_slice(op.payload);
+        if data.len() > FUSE_MAX_WRITE {
+            return Err(ProtocolError::WriteTooLarge.into());
+        }
+        if !has_more {
+            self.start_op(
+                seq,
+                &Incoming {
+                    offset: self.first_offset,
+                    payload: &data,
+                    ..op
+                },
+            )?;
+            data.clear();
+        }
+        self.partial_write = data;
+        Ok(())
+    }
+
+    /// Applies one frame, or starts a direct write.
+    fn start_op(&mut self, seq: Seq, op: &Incoming<'_>) -> Result<(), SessionEnd> {
+        let is_direct = op.kind == kind::WRITE && op.flags & op::DIRECT != 0;
+        if is_direct && self.try_start_direct_write(seq, op)? {
+            return Ok(());
+        }
+        let directory = self.directory;
+        let result = self.apply_frame(op);
         if let Err(SessionEnd::Apply(ApplyError::UnreadablePages(pages))) = &result
             && let Some(target) = &self.targets[directory]
         {
@@ -1155,17 +1228,15 @@ impl Applier<'_> {
                 );
             }
         })?;
-        if header.flags & op::MORE != 0 && header.kind == kind::WRITE {
-            self.open = Some(seq);
+        if self.open.is_some() {
             return Ok(());
         }
-        self.open = None;
         if self.targets[directory].is_some() {
             inject_fault_at("resync-applied");
         }
-        self.session.applied.store(seq, SeqCst);
-
-        self.no_waiter_ops += Seq::from(header.flags & op::NO_WAITER != 0);
+        self.session.order.lock().record_applied(seq);
+        self.applied_ops += 1;
+        self.no_waiter_ops += Seq::from(op.flags & op::NO_WAITER != 0);
         if let Some(scope) = scope {
             let flush = Flush {
                 seq,
@@ -1187,9 +1258,15 @@ impl Applier<'_> {
             _ => None,
         };
         if let Some(barrier) = barrier {
+            self.session.wait_for_predecessors(Successor::Barrier)?;
             return self.validate_flush_all_request(barrier, op.body).map(Some);
         }
-        let objects = &self.session.directories[self.directory].objects;
+        let directory = self.directory;
+        self.session
+            .wait_for_predecessors(Successor::Change { directory })?;
+        let objects = &self.session.directories[directory].objects;
+        // The initialisation of an image is no operation, and may still be in flight.
+        objects.locks.wait_for_direct_writes();
         let target = &mut self.targets[self.directory];
         let stable = op.flags & op::STABLE != 0;
         let touched = match op.kind {
@@ -1267,6 +1344,13 @@ impl Applier<'_> {
         }
         Ok(FlushScope::All(barrier, high_water))
     }
+}
+
+fn build_ack_header(stopwatch: Stopwatch) -> Header {
+    let (disk, cpu_wait) = (stopwatch.busy.as_nanos(), stopwatch.cpu_wait.as_nanos());
+    Header::new(kind::ACK)
+        .with_kind_specific_fields(op::TIMED, 0)
+        .with_object_id_and_offset(disk as u64, cpu_wait as u64)
 }
 
 /// Returns the operation that `frame` carries.

@@ -377,6 +377,7 @@ impl PrimaryShared {
         }
         let results = map_in_parallel(&self.directories, |directory| {
             let _pending = LOCAL_FLUSHES.begin_request();
+            directory.objects().locks.wait_for_direct_writes();
             directory.objects().write_pending_mtimes(0);
             flush_file_system(directory.objects().root()).map_err(|err| {
                 directory.replicated_dir.report_failed_flush(err);

@@ -450,6 +450,9 @@ fn attach_image(spec: &VolumeSpec) -> io::Result<LoopDevice> {
         &spec.directory,
         spec.options.mount.as_deref(),
     )?;
+    // The engine makes every write durable, and a flush would stop all other requests of the
+    // device. If /sys is read-only, the flushes cost only time.
+    let _ = device.set_attribute("queue/write_cache", "write through");
     // This affects only performance, and the kernel may have been built without it.
     let latency = RELAXED_READ_LATENCY_TARGET.as_micros().to_string();
     let _ = device.set_attribute("queue/wbt_lat_usec", &latency);

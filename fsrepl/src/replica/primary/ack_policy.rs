@@ -31,6 +31,10 @@ impl AckPolicy {
         self.ack == Ack::Disk
     }
 
+    pub fn are_flushes_awaited(&self) -> bool {
+        self.ack != Ack::Async
+    }
+
     pub fn is_write_behind_enabled(&self) -> bool {
         self.write_behind.load(SeqCst)
     }

@@ -65,6 +65,9 @@ impl Primary {
                     if frame.header.aux.get() == op::PROBE_FLUSHED {
                         self.counters.completed_probes.fetch_add(1, SeqCst);
                     }
+                    if frame.header.aux.get() == op::WRITING {
+                        self.acks.lock_in_flight().record_disk_activity();
+                    }
                     if frame.header.aux.get() == op::NOTHING_RECEIVED {
                         self.mtu_stall
                             .suspect_black_hole_if_retransmitting(link.send_stats());

@@ -57,6 +57,10 @@ impl ReplicationSink for DirectoryStream {
         self.primary.policy.is_write_behind_enabled()
     }
 
+    fn are_flushes_awaited(&self) -> bool {
+        self.primary.policy.are_flushes_awaited()
+    }
+
     fn disconnect(&self, reason: &str, code: EngineReason) {
         self.primary.disconnect_peer(reason, code);
     }

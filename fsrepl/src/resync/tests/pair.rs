@@ -217,6 +217,10 @@ impl ReplicationSink for Pipe {
         true
     }
 
+    fn are_flushes_awaited(&self) -> bool {
+        true
+    }
+
     fn acks_are_durable(&self) -> bool {
         false
     }
@@ -358,6 +362,7 @@ fn create_replica(
     }
     Arc::new(ReplicatedDir {
         has_loop_device: false,
+        direct_writes: Default::default(),
         writeback_error: Default::default(),
         peer_copy: Default::default(),
         differing_objects: Mutex::new(Some(Default::default())),
@@ -620,6 +625,7 @@ impl Pair {
             .store(!self.exclude.is_empty(), SeqCst);
         let secondary = Arc::new(ReplicatedDir {
             has_loop_device: false,
+            direct_writes: Default::default(),
             writeback_error: Default::default(),
             peer_copy: Default::default(),
             differing_objects: Mutex::new(Some(Default::default())),

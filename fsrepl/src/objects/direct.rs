@@ -1,0 +1,129 @@
+//! Decides when the image of a volume bypasses the page cache (ADR 148).
+//!
+//! Whatever is not eligible takes the buffered path of a directory, which gives the same result.
+
+use super::image::compute_range_to_initialize;
+use super::{Kind, Objects, OpenObject, credentials};
+use crate::io::direct::{Callback, DirectQueue};
+use crate::limits::{DIRECT_ALIGN, DIRECT_FREE_BYTES};
+use crate::os::free_space::measure_free_bytes;
+use crate::os::sys::aio::Transfer;
+use crate::os::sys::{self, Sys};
+use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
+use rustix::fs::{AtFlags, StatxFlags, fstatfs, statx};
+use rustix::io::Errno;
+use std::ops::Range;
+use std::sync::atomic::Ordering::Acquire;
+
+/// A second descriptor of an image, with `O_DIRECT`.
+pub(super) struct DirectDescriptor {
+    fd: OwnedFd,
+    alignment: u64,
+}
+
+impl DirectDescriptor {
+    fn open(file: &OpenObject) -> Sys<DirectDescriptor> {
+        let stat = statx(file, c"", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN)?;
+        let alignment = match stat.stx_mask & StatxFlags::DIOALIGN.bits() {
+            0 => DIRECT_ALIGN as u64,
+            _ => stat.stx_dio_offset_align.into(),
+        };
+        // Other file systems accept `O_DIRECT`, but may complete a durable write within the call
+        // that submits it, so that no two would overlap.
+        let is_asynchronous = matches!(
+            fstatfs(file)?.f_type,
+            libc::EXT4_SUPER_MAGIC | libc::XFS_SUPER_MAGIC
+        );
+        if !is_asynchronous || alignment == 0 {
+            return Err(Errno::OPNOTSUPP);
+        }
+        credentials::switch_to_root();
+        let flags = libc::O_RDWR | libc::O_DIRECT | libc::O_NOATIME;
+        Ok(DirectDescriptor {
+            fd: sys::reopen(file.writable_fd()?, flags)?,
+            alignment,
+        })
+    }
+}
+
+/// An image that may use direct I/O for one transfer.
+pub struct DirectImage<'a> {
+    objects: &'a Objects,
+    queue: &'a DirectQueue,
+    fd: BorrowedFd<'a>,
+}
+
+impl DirectImage<'_> {
+    pub fn read(&self, offset: u64, length: usize, callback: Callback) {
+        self.queue.read(self.fd, offset, length, callback);
+    }
+
+    /// Starts a durable write. The caller holds [`super::Locks::lock_for_direct_write`].
+    pub fn write(&self, offset: u64, data: &[u8], callback: Callback) {
+        credentials::switch_to_root();
+        self.queue.write(self.fd, offset, data, Some(callback));
+    }
+
+    /// Like [`Objects::initialize_ahead`]. The caller holds the same lock as for a write.
+    pub fn initialize_ahead(&self, offset: u64) {
+        // A write in flight is not visible as data yet, and would be overwritten.
+        if self
+            .queue
+            .has_write_to(&compute_range_to_initialize(offset))
+        {
+            return;
+        }
+        self.objects
+            .rewrite_unwritten_blocks(self.fd, offset, |offset, length| {
+                let mut content = Transfer::read(offset, length);
+                let length = content.perform(self.fd)?;
+                self.queue
+                    .write(self.fd, offset, &content.data()[..length], None);
+                Ok(())
+            });
+    }
+}
+
+impl Objects {
+    /// Returns `None` if a read of `range` must use the page cache.
+    pub fn select_direct_read<'a>(
+        &'a self,
+        file: &'a OpenObject,
+        range: &Range<u64>,
+    ) -> Option<DirectImage<'a>> {
+        // Snapshots, conflict copies and the recovery from a failed flush use the page cache.
+        if file.kind != Kind::File
+            || self.has_snapshot.load(Acquire)
+            || self.image_trackers.is_active()
+            || self.disk_errors.has_failed_flush()
+        {
+            return None;
+        }
+        let direct = file.direct.get_or_init(|| {
+            let log = |err: &Errno| tracing::info!(%err, "the volume cannot use direct I/O");
+            DirectDescriptor::open(file).inspect_err(log).ok()
+        });
+        let direct = direct.as_ref().filter(|direct| {
+            range.start.is_multiple_of(direct.alignment)
+                && range.end.is_multiple_of(direct.alignment)
+        })?;
+        Some(DirectImage {
+            objects: self,
+            queue: self.locks.start_direct_queue()?,
+            fd: direct.fd.as_fd(),
+        })
+    }
+
+    /// Returns `None` if a write to `range` must use the page cache.
+    ///
+    /// Both nodes start a direct write before either knows its result. On a nearly full disk, only
+    /// a buffered write can therefore fail without making the copies differ.
+    pub fn select_direct_write<'a>(
+        &'a self,
+        file: &'a OpenObject,
+        range: &Range<u64>,
+    ) -> Option<DirectImage<'a>> {
+        self.select_direct_read(file, range)
+            .filter(|_| measure_free_bytes(file).is_ok_and(|free| free >= DIRECT_FREE_BYTES))
+    }
+}
