@@ -90,6 +90,26 @@ impl Disk {
         &self.mount_point
     }
 
+    /// Mounts the disk again with sectors of `sector_size` bytes and these mount options.
+    pub fn remount(&self, host: &Host, sector_size: u32, options: &str) {
+        // Detaching a device that is in use takes effect at the unmount.
+        let script = r#"umount "$1"; device=$(losetup --find --show --sector-size "$2" "$0")
+            trap 'losetup --detach "$device"' EXIT; mount -o "$3" "$device" "$1""#;
+        let size = sector_size.to_string();
+        run_on_host(
+            host,
+            args![
+                "sh",
+                "-ec",
+                script,
+                &self.current,
+                &self.mount_point,
+                &size,
+                options
+            ],
+        );
+    }
+
     fn mount(&self, host: &Host) {
         // XFS needs `nouuid`, because the previous mount, which has the same UUID, may still exist
         // for a moment.

@@ -5,6 +5,7 @@ mod flushes;
 mod image_mount;
 mod matrix;
 mod promises;
+mod raw_volume;
 mod rig;
 
 const LIMIT: std::time::Duration = std::time::Duration::from_secs(400);
