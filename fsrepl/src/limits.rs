@@ -442,7 +442,7 @@ pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(30);
 pub const INLINE_FLUSH_US: u64 = 2_000;
 
 /// The period over which the status averages the duration of commits.
-pub const COMMIT_WINDOW_SECONDS: u64 = 10;
+pub const COMMIT_WINDOW: Duration = Duration::from_secs(10);
 /// The shortest wait for a CPU that is told apart from a wait for a disk or the network.
 pub const LONG_CPU_WAIT: Duration = Duration::from_millis(10);
 /// How long a thread counts as starved after a [`LONG_CPU_WAIT`].

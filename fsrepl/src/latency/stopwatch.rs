@@ -3,14 +3,13 @@
 use crate::limits::{CPU_WAIT_CHECK_INTERVAL, LONG_CPU_WAIT, STARVATION_PERIOD};
 use std::cell::Cell;
 use std::fs::File;
-use std::io;
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
 /// Measures an activity, which may move between threads.
 #[derive(Clone, Copy)]
 pub struct Stopwatch {
-    read_at: Instant,
+    pub read_at: Instant,
     /// The time until the last update, without `cpu_wait`.
     pub busy: Duration,
     pub cpu_wait: Duration,
@@ -35,11 +34,6 @@ impl Stopwatch {
         self.busy += elapsed - cpu_wait;
         self.cpu_wait += cpu_wait;
     }
-
-    /// Returns the time of the start or of the last update.
-    pub fn read_at(&self) -> Instant {
-        self.read_at
-    }
 }
 
 /// Returns how long this thread has waited for a CPU since the last call, if it is starved, and
@@ -53,28 +47,24 @@ fn take_cpu_wait(now: Instant) -> Duration {
     if Some(now) < NEXT_CHECK.get() {
         return Duration::ZERO;
     }
-    let is_starved = || Some(now) < STARVED_UNTIL.get();
     let total = read_total_cpu_wait().unwrap_or(TOTAL.get());
     let wait = total.saturating_sub(TOTAL.replace(total));
-    let mut recent_wait = Duration::ZERO;
+    // Unless the thread was starved already, the previous check is too old to date the wait.
+    let is_recent = Some(now) < STARVED_UNTIL.get() && wait >= LONG_CPU_WAIT;
     if wait >= LONG_CPU_WAIT {
-        // Otherwise, the previous check is too old to tell when the thread has waited.
-        if is_starved() {
-            recent_wait = wait;
-        }
         STARVED_UNTIL.set(Some(now + STARVATION_PERIOD));
     }
-    NEXT_CHECK.set(Some(match is_starved() {
+    NEXT_CHECK.set(Some(match Some(now) < STARVED_UNTIL.get() {
         true => now + LONG_CPU_WAIT,
         false => now + CPU_WAIT_CHECK_INTERVAL,
     }));
-    recent_wait
+    if is_recent { wait } else { Duration::ZERO }
 }
 
 /// Returns this thread's time in run queues, or `None` if the kernel does not report it.
 fn read_total_cpu_wait() -> Option<Duration> {
     thread_local! {
-        static FILE: io::Result<File> = File::open("/proc/thread-self/schedstat");
+        static FILE: std::io::Result<File> = File::open("/proc/thread-self/schedstat");
     }
     let mut text = [0; 64];
     let length = FILE.with(|file| file.as_ref().ok()?.read_at(&mut text, 0).ok())?;

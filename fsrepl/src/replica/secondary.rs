@@ -1057,7 +1057,7 @@ impl Applier<'_> {
         *is_between_operations = self.open.is_none();
         drop(is_between_operations);
         self.stopwatch.update();
-        self.is_behind = self.stopwatch.read_at() - receipt.read_at() >= SLOW_BATCH
+        self.is_behind = self.stopwatch.read_at - receipt.read_at >= SLOW_BATCH
             && self.session.link.has_unread_bytes();
         for flush in &mut self.pending_flushes {
             flush.stopwatch = self.stopwatch;

@@ -9,8 +9,6 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct CommitLatency {
-    /// The number of commits.
-    pub count: u64,
     pub total: f64,
     pub local_disk: f64,
     /// The round trip to the secondary. It is null if no commit has waited for the secondary.
@@ -28,8 +26,8 @@ pub struct Histogram {
     pub count: u64,
     /// The sum in seconds.
     pub sum: f64,
-    /// For each of [`Histogram::BOUNDS`], the durations up to it that are in no earlier bucket.
-    pub buckets: [u64; Histogram::BOUNDS.len()],
+    /// The counts for [`Histogram::BOUNDS`] and for longer durations. They are not cumulative.
+    pub buckets: [u64; Histogram::BOUNDS.len() + 1],
 }
 
 impl Histogram {
@@ -42,8 +40,6 @@ impl Histogram {
     pub fn add(&mut self, seconds: f64) {
         self.count += 1;
         self.sum += seconds;
-        if let Some(index) = Self::BOUNDS.iter().position(|bound| seconds <= *bound) {
-            self.buckets[index] += 1;
-        }
+        self.buckets[Self::BOUNDS.partition_point(|bound| *bound < seconds)] += 1;
     }
 }
