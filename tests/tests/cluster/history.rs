@@ -71,6 +71,7 @@ fn history_continues_after_a_switchover_and_reports_free_space() {
                     == [true; 2]
         });
         assert_eq!(before["interval"], 10);
+        assert!(site.nodes[0].module_status()["commit"]["peer_disk"].as_f64() > Some(0.0));
         let total = find_space(&before, "a", "total_bytes").expect("the size");
         assert!((DISK_MEGABYTES << 19..=DISK_MEGABYTES << 20).contains(&total));
         let free = find_space(&before, "a", "free_bytes").expect("the free space");

@@ -79,7 +79,7 @@ fn rename_from_excluded_name_is_replicated_before_reply() {
 }
 
 /// Starts a relay to the secondary that delays its responses, and returns the relay's address.
-fn start_slow_relay(pair: &Pair) -> String {
+pub fn start_slow_relay(pair: &Pair, delay_ms: u64) -> String {
     let (listen, to) = ("127.0.0.1:7500", pair.link.second_host_socket_addr(PORT));
     let namespace = format!("/proc/{}/ns/net", pair.a.init_pid());
     let forward = |mut from: &TcpStream, mut to: &TcpStream, delay_ms| {
@@ -99,7 +99,7 @@ fn start_slow_relay(pair: &Pair) -> String {
                 let ends = Arc::new((near, far));
                 let same_ends = ends.clone();
                 std::thread::spawn(move || forward(&ends.0, &ends.1, 0));
-                std::thread::spawn(move || forward(&same_ends.1, &same_ends.0, 50));
+                std::thread::spawn(move || forward(&same_ends.1, &same_ends.0, delay_ms));
             }
         }
     });
@@ -114,7 +114,7 @@ fn resync_ends_during_continuous_mail_delivery() {
         pair.secondary = Some(pair.secondary_engine_command().spawn());
         pair.secondary().wait_ready();
         let command = EngineBuilder::new(&pair.a, "mount", &pair.dir_a)
-            .args(["--to", &start_slow_relay(&pair), "--name", "pair"])
+            .args(["--to", &start_slow_relay(&pair, 50), "--name", "pair"])
             .args(["--exclude", "/**/*.tmp", "--key"]);
         pair.primary = Some(command.args([&pair.key]).spawn());
         pair.primary().wait_ready();

@@ -1,6 +1,8 @@
 //! One node's disk has latency and its cache is cold. Independent requests must overlap, and data
 //! must be cached only once.
 
+mod commit_latency;
+
 use crate::LIMIT;
 use rustix::fs::{Advice, fadvise};
 use rustix::process::Signal;
