@@ -12,6 +12,7 @@ use fsrepl::engine::control::estimate::Estimate;
 use fsrepl::engine::options::Ack;
 use fsrepl::preserve::snapshot::SnapshotStatus;
 use fsrepl::verify::{Difference, DifferenceKind};
+use fsrepl_types::latency::CommitLatency;
 pub use fsrepl_types::report::{format_bytes, format_count};
 use std::time::{Duration, SystemTime};
 
@@ -24,6 +25,17 @@ pub fn format_directory_names(names: &[String]) -> String {
         [name] => format!("directory {name}"),
         _ => format!("directories {}", names.join(", ")),
     }
+}
+
+/// Formats the mean duration of a commit and its parts in milliseconds.
+fn format_commit(commit: CommitLatency, peer: &str) -> String {
+    let millis = |seconds: f64| format!("{:.*}", usize::from(seconds < 0.01), seconds * 1000.0);
+    let remote = match [commit.network, commit.peer_disk].map(|part| part.map(millis)) {
+        [Some(network), Some(disk)] => format!(", network {network}, {peer}'s disk {disk}"),
+        _ => String::new(),
+    };
+    let [total, local, other] = [commit.total, commit.local_disk, commit.other].map(millis);
+    format!("{total} ms: local disk {local}{remote}, other {other}")
 }
 
 /// Returns the label for a key of [`Status::counters`].
@@ -95,6 +107,9 @@ pub fn render_replica(status: &Status, now: SystemTime) -> String {
         let hint = "either copy may be the damaged one; inspect both before you repair \
              (`understudy verify --help`)";
         lines.push(format_row("", hint));
+    }
+    if let Some(commit) = status.commit {
+        lines.push(format_row("commit", &format_commit(commit, "peer")));
     }
     if let Some(snapshot) = &status.snapshot {
         lines.push(format_row("snapshot", &format_snapshot_summary(snapshot)));
@@ -683,5 +698,24 @@ mod tests {
         assert_eq!(format_bytes(0), "0 B");
         assert_eq!(format_bytes(1536), "1.5 KiB");
         assert_eq!(format_bytes(u64::MAX), "16384.0 PiB");
+    }
+
+    #[test]
+    fn commit_line_names_the_peer_only_if_commits_wait_for_it() {
+        let mut commit = CommitLatency {
+            total: 0.108,
+            local_disk: 0.106,
+            other: 0.002,
+            ..CommitLatency::default()
+        };
+        assert_eq!(
+            format_commit(commit, "node2"),
+            "108 ms: local disk 106, other 2.0"
+        );
+        (commit.network, commit.peer_disk) = (Some(0.0002), Some(0.001));
+        assert_eq!(
+            format_commit(commit, "node2"),
+            "108 ms: local disk 106, network 0.2, node2's disk 1.0, other 2.0"
+        );
     }
 }

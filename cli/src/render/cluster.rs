@@ -1,7 +1,7 @@
 //! Renders the cluster status as text: the `status` overview, event lines, changes between two
 //! polls, and the monitoring plugin line.
 
-use super::{format_age, format_bytes, format_count, format_resync_progress};
+use super::{format_age, format_bytes, format_commit, format_count, format_resync_progress};
 use crate::engine::api::{ConflictCopyInfo, group_conflict_copies};
 use crate::model::{ClusterStatus, ModuleOnNode, ModuleStatus};
 use crate::output::to_single_line;
@@ -363,6 +363,10 @@ fn render_detail_lines(module: &ModuleStatus, now: SystemTime) -> Vec<String> {
             "  lag       the secondary is {:.1} s behind{amount}",
             lag.seconds
         ));
+    }
+    let peer = module.nodes.iter().find(|on| on.node != module.node);
+    if let (Some(commit), Some(peer)) = (module.commit, peer) {
+        lines.push(format!("  commit    {}", format_commit(commit, &peer.node)));
     }
     lines.extend(format_replication_transports(module));
     lines.extend(

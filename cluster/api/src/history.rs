@@ -1,5 +1,6 @@
 //! The recent measurements of a mirror: replication samples and free space (ADR 104).
 
+use fsrepl_types::latency::CommitLatency;
 use fsrepl_types::report::OpenEnum;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -38,9 +39,9 @@ pub struct SampleValues {
     /// The mean rate of the replication stream in bytes per second, including resyncs and
     /// keepalives.
     pub throughput: Option<u64>,
-    /// The seconds until the secondary had flushed one probe that was sent behind the application's
-    /// writes, rounded up by as much as 5 ms. It is null while the module is idle or not in sync.
+    /// The mean duration of a commit in seconds. It is null while the module is idle.
     pub commit_latency: Option<f64>,
+    pub commit: Option<CommitLatency>,
     /// The bytes that the secondary had not acknowledged at the end of the interval. It is null
     /// while the module is not in sync.
     pub lag_bytes: Option<u64>,

@@ -16,6 +16,7 @@ use cluster_core::node_health::ComponentHealth;
 use fsrepl::engine::control::api::{ConflictCopyInfo, Directory, Lag, Resync, ResyncFailure};
 use fsrepl::engine::options::Ack;
 use fsrepl::preserve::snapshot::SnapshotStatus;
+use fsrepl_types::latency::CommitLatency;
 use fsrepl_types::report::{DataState, OpenEnum};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
@@ -204,6 +205,9 @@ pub struct ModuleStatus {
     /// and only in its own response.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lag: Option<Lag>,
+    /// Only a primary that is not idle reports its commits, and only in its own response.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub commit: Option<CommitLatency>,
     /// The time since a write was last flushed on both nodes. Only a primary reports it, and only
     /// in its own response.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -8,6 +8,7 @@ import { findModule, getDetails, state } from "../state.js";
 export const HISTORY_PAUSE_MS = 5000;
 /** The periods in minutes. The graphs use the shortest one that contains all measurements. */
 const PERIODS = [2, 5, 15, 30, 60];
+const COMMIT_PARTS = /** @type {const} */ (["local_disk", "network", "peer_disk", "other"]);
 const WIDTH = 360;
 const HEIGHT = 64;
 
@@ -39,7 +40,10 @@ function chart(samples, metric, format) {
   const drawn = segments.filter((points) => points.length > 0);
   const describe = (/** @type {Api.Sample | undefined} */ sample) => {
     const value = sample?.[metric];
-    return value == null ? "–" : format(value);
+    const commit = metric === "commit_latency" && sample?.commit;
+    if (!commit) return value == null ? "–" : format(value);
+    const largest = COMMIT_PARTS.reduce((a, b) => ((commit[b] ?? 0) > (commit[a] ?? 0) ? b : a));
+    return `${format(commit.total)} (${t(`commit.${largest}`)})`;
   };
   const latest = state.isDisconnected ? "–" : describe(samples.at(-1));
   const reading = h("strong", {}, latest);

@@ -10,6 +10,7 @@ use cluster_core::failover::{Readiness, State};
 use cluster_core::heartbeat::{LinkState, Presence};
 use fsrepl::engine::control::api::{Resync, Status, group_conflict_copies};
 use fsrepl_types::identity::Role;
+use fsrepl_types::latency::Histogram;
 use fsrepl_types::report::DataState;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet, text};
@@ -50,6 +51,7 @@ impl Collector for MetricsCollector {
         write_application_health_metrics(&mut out, modules)?;
         write_resync_metrics(&mut out, modules)?;
         write_engine_metrics(&mut out, modules)?;
+        write_commit_metrics(&mut out.0, modules)?;
         write_conflict_copy_metrics(&mut out, modules)?;
         write_space_metrics(&mut out, modules)?;
         write_backup_metrics(&mut out, modules)?;
@@ -657,6 +659,23 @@ fn write_engine_metrics(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) -
         "Activity log slots in use",
         numbers("activity_log_slots"),
     )
+}
+
+fn write_commit_metrics(out: &mut DescriptorEncoder<'_>, modules: &[ModuleMetrics]) -> fmt::Result {
+    let help = "Duration of the application's commits on the primary, in total and by part";
+    let mut family = out.encode_descriptor("commit_seconds", help, None, MetricType::Histogram)?;
+    for module in modules {
+        let engine = module.engine.iter();
+        for (part, histogram) in engine.flat_map(|engine| &engine.commit_histograms) {
+            let labels = sanitize_labels(with_label(build_module_labels(module), "part", part));
+            let bounds = Histogram::BOUNDS.into_iter().chain([f64::MAX]);
+            let buckets = Vec::from_iter(bounds.zip(histogram.buckets));
+            family
+                .encode_family(&labels)?
+                .encode_histogram::<NoLabelSet>(histogram.sum, histogram.count, &buckets, None)?;
+        }
+    }
+    Ok(())
 }
 
 fn get_engine_counter(module: &ModuleMetrics, key: &str) -> Option<u64> {

@@ -11,9 +11,7 @@ use cluster_api::health::{Condition, ConditionCode};
 use cluster_api::history::{SampleValues, Space, SpaceKind};
 use cluster_config::{Module, ReplicateConfig};
 use fsrepl::engine::control::ControlClient;
-use fsrepl::engine::control::api::{
-    AddressedRequest, Confirmed, FreeSpace, Request, Status, VolumeStatus,
-};
+use fsrepl::engine::control::api::{AddressedRequest, FreeSpace, Request, Status, VolumeStatus};
 use fsrepl::wakeup::align_delay;
 use fsrepl_types::identity::Role;
 use fsrepl_types::report::State;
@@ -24,8 +22,6 @@ use std::time::{Duration, Instant};
 /// The timeout of a request to the engine. It is long because an engine with a hung disk has one
 /// control connection fewer after each abandoned request. The wait ends when the engine exits.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(86_400);
-/// The longest wait for a probe of the secondary, and so the highest latency that is reported.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time after which the free space counts as unknown.
 const REPORT_LIFETIME: Duration = Duration::from_secs(60);
 
@@ -60,7 +56,6 @@ struct Reading {
     engine_pid: u32,
     at: Instant,
     bytes_sent: u64,
-    operations_sent: u64,
 }
 
 impl Reading {
@@ -69,7 +64,6 @@ impl Reading {
             engine_pid,
             at: Instant::now(),
             bytes_sent: *status.counters.get("bytes_sent")?,
-            operations_sent: *status.counters.get("operations_sent")?,
         })
     }
 
@@ -127,7 +121,7 @@ impl Sampler<'_> {
 
     /// Takes a sample. Returns the conditions, or `None` if the engine has not measured every disk.
     fn sample(&mut self, engine_pid: u32, measurements: &Measurements) -> Option<Vec<Condition>> {
-        let status = self.query_status();
+        let status: Option<Status> = self.engine.call(&Request::Status {}, ENGINE_TIMEOUT).ok();
         let lost_snapshot = status
             .as_ref()
             .and_then(|status| self.find_discarded_snapshot(status));
@@ -138,14 +132,10 @@ impl Sampler<'_> {
         let previous = std::mem::replace(&mut self.previous, reading);
         if let (Some(status), Some(reading)) = (&status, reading) {
             let is_in_sync = status.state == State::Prim;
-            let is_active =
-                previous.is_some_and(|old| old.operations_sent != reading.operations_sent);
             let values = SampleValues {
                 throughput: previous.and_then(|previous| reading.compute_rate_since(previous)),
-                // A probe costs a flush on the secondary, which an idle module should not cause.
-                commit_latency: (is_in_sync && is_active)
-                    .then(|| self.measure_probe_latency())
-                    .flatten(),
+                commit_latency: status.commit.map(|commit| commit.total),
+                commit: status.commit,
                 lag_bytes: status
                     .counters
                     .get("lag_bytes")
@@ -186,24 +176,6 @@ impl Sampler<'_> {
             node,
             text,
         ))
-    }
-
-    fn query_status(&mut self) -> Option<Status> {
-        self.engine.call(&Request::Status {}, ENGINE_TIMEOUT).ok()
-    }
-
-    /// Returns the seconds until the secondary has flushed a probe, or `None` if it was lost
-    /// meanwhile.
-    fn measure_probe_latency(&mut self) -> Option<f64> {
-        let request = Request::ProbeSecondary {
-            wait_ms: PROBE_TIMEOUT.as_millis() as u64,
-        };
-        let started_at = Instant::now();
-        let result = self.engine.call::<Confirmed>(&request, ENGINE_TIMEOUT);
-        let elapsed = started_at.elapsed();
-        let is_valid =
-            result.is_ok() || elapsed >= PROBE_TIMEOUT && self.query_status()?.state == State::Prim;
-        is_valid.then(|| elapsed.min(PROBE_TIMEOUT).as_secs_f64())
     }
 
     /// Measures the file system that holds a replicated directory. The engine does so, because a
@@ -258,7 +230,6 @@ mod tests {
             engine_pid,
             at: start + Duration::from_secs(seconds),
             bytes_sent,
-            operations_sent: 0,
         };
         let previous = reading(7, 0, 1000);
         assert_eq!(reading(7, 20, 5000).compute_rate_since(previous), Some(200));

@@ -66,6 +66,10 @@ fn build_mirror_metrics() -> ModuleMetrics {
                 { "id": "two", "bytes": 3, "directory": "data" },
                 { "id": "two", "bytes": 2, "directory": "wal" },
             ],
+            "commit_histograms": { "network": {
+                "count": 3, "sum": 20.5,
+                "buckets": [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 1],
+            } },
             "counters": {
                 "sequence": 12,
                 "acknowledged": 10,
@@ -180,6 +184,9 @@ fn every_metric_is_exported() {
         r#"understudy_resync_done_bytes{module="pg"} 40"#,
         r#"understudy_resync_rate_bytes_per_second{module="pg"} 12"#,
         r#"understudy_engine_up{module="pg"} 1"#,
+        r#"understudy_commit_seconds_sum{module="pg",part="network"} 20.5"#,
+        r#"understudy_commit_seconds_bucket{le="0.25",module="pg",part="network"} 2"#,
+        r#"understudy_commit_seconds_bucket{le="+Inf",module="pg",part="network"} 3"#,
         r#"understudy_disk_errors_total{module="pg"} 0"#,
         r#"understudy_engine_sent_bytes_total{module="pg"} 4096"#,
         r#"understudy_engine_operations_unacknowledged{module="pg"} 2"#,

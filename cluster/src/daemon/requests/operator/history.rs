@@ -78,7 +78,7 @@ fn build_timeline(mut measured: Vec<(u64, SampleValues)>, now: SystemTime) -> Ve
     for (index, &(mut age, values)) in measured.iter().enumerate() {
         push(age, values);
         let next_age = measured.get(index + 1).map_or(0, |(age, _)| *age);
-        // A sample is stored only after its probe, which may take half an interval.
+        // A busy engine may delay a sample.
         while age - next_age > interval * 3 / 2 {
             age -= interval;
             push(age, SampleValues::default());

@@ -8,7 +8,7 @@ use crate::support;
 use cluster_api::codes::FailoverReason;
 use cluster_api::status::{Address, ClusterStatus, ModuleOnNode, ModuleState};
 use cluster_api::{EngineRequest, EngineResponse, SCHEMA, SupportBundle, status as api};
-use cluster_config::{Module, ModuleKind};
+use cluster_config::ModuleKind;
 use cluster_core::NodeId;
 use cluster_core::failover::{Readiness, ReasonCode, State};
 use cluster_core::heartbeat::{LinkState, Presence};
@@ -19,7 +19,6 @@ use fsrepl::engine::options::Ack;
 use fsrepl::preserve::snapshot;
 use fsrepl_types::report::DataState;
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -123,15 +122,17 @@ pub fn query_full_status(node: &Node, only: Option<&str>) -> ClusterStatus {
     let mut status = build_status(node, |handle, stored| {
         let name = handle.module.name.as_str();
         let local = details.get(name);
+        let engine = local.and_then(|local| local.engine.as_ref());
+        let has_lag = matches!(handle.module.ack, Ack::Fsync | Ack::Async)
+            && stored.snapshot.state == State::Prim;
         let copies = local.and_then(|local| local.copies.as_ref());
         api::ModuleStatus {
             conflict_copies: list_conflict_copies(node, handle, copies),
             snapshot: copies.and_then(|copies| copies.snapshot.clone()),
             peer_snapshot: peer_snapshots.get(name).cloned(),
             crash_consistent: copies.is_some_and(|copies| copies.crash_consistent),
-            lag: local
-                .and_then(|local| local.lag)
-                .filter(|_| stored.snapshot.state == State::Prim),
+            lag: engine.filter(|_| has_lag).and_then(read_lag),
+            commit: engine.and_then(|engine| engine.commit),
             flush_age_seconds: node
                 .status_store
                 .flush_age(name)
@@ -148,7 +149,7 @@ pub fn query_full_status(node: &Node, only: Option<&str>) -> ClusterStatus {
 /// The parts of a mirror's status that come from its engine or its disks.
 struct LocalDetails {
     copies: Option<ConflictCopies>,
-    lag: Option<Lag>,
+    engine: Option<Status>,
 }
 
 /// Queries a mirror's details in a separate thread, because a read from a hung disk cannot be
@@ -161,19 +162,18 @@ fn start_details_query(
     let (sender, receiver) = bounded(1);
     let (run, module) = (node.config.paths.run.clone(), handle.module.clone());
     let lock = handle.status_query_lock.clone();
-    let has_lag = matches!(module.ack, Ack::Fsync | Ack::Async)
-        && node
-            .status_store
-            .local_module_status(&module.name)
-            .is_some_and(|snapshot| snapshot.state == State::Prim);
+    let snapshot = node.status_store.local_module_status(&module.name);
+    let is_primary =
+        snapshot.is_some_and(|own| own.state == State::Prim || own.state == State::Alone);
     let query = move || {
         let Some(_guard) = lock.try_lock_until(deadline) else {
             return;
         };
-        let lag = has_lag.then(|| query_local_lag(&run, &module)).flatten();
+        let query_engine = || call_engine(&run, &module.name, &Request::Status {}, ENGINE_TIMEOUT);
+        let engine = is_primary.then(query_engine).and_then(Result::ok);
         let copies = super::engine::read_conflict_copies(&run, &module, LISTING_TIMEOUT);
         // The status request may have stopped waiting.
-        let _ = sender.send(LocalDetails { copies, lag });
+        let _ = sender.send(LocalDetails { copies, engine });
     };
     if let Err(err) = thread::Builder::new().name("status".into()).spawn(query) {
         tracing::warn!(
@@ -544,10 +544,7 @@ fn list_virtual_ips(node: &Node, handle: &ModuleHandle, local: &PeerStatus) -> V
     handle.module.virtual_ips.iter().map(one).collect()
 }
 
-fn query_local_lag(run: &Path, module: &Module) -> Option<Lag> {
-    let status: Status =
-        call_engine(run, &module.name, &Request::Status {}, ENGINE_TIMEOUT).ok()?;
-    let counters = status.counters;
+fn read_lag(Status { counters, .. }: &Status) -> Option<Lag> {
     Some(Lag {
         bytes: *counters.get("lag_bytes")?,
         seconds: *counters.get("lag_milliseconds")? as f64 / 1000.0,
