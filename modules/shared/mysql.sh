@@ -233,12 +233,31 @@ allow_port_checks() {
     fi
 }
 
+# FUSE blocks the writes to a file during its flush, so MySQL's log writer thread would wait for a
+# flush after each write. MariaDB and MySQL before 8.0.22 do not have the variable.
+disable_log_writer_threads() {
+    [ "$(variable innodb_log_writer_threads)" = ON ] || return 0
+    # This table is available even with performance_schema = OFF.
+    if my_source=$(run_query "SELECT variable_source FROM performance_schema.variables_info
+        WHERE variable_name = 'innodb_log_writer_threads'"); then
+        # Any other source is an option or a statement of the administrator.
+        [ "$my_source" = COMPILED ] || return 0
+        if run_query "SET GLOBAL innodb_log_writer_threads = OFF"; then
+            print_line "set innodb_log_writer_threads = OFF, so that concurrent commits share a flush"
+            return 0
+        fi
+    fi
+    warn "cannot turn innodb_log_writer_threads off, so commits may be slow. Set it to OFF under [mysqld]"
+}
+
 check_settings() {
     my_variables=$(run_query "SHOW GLOBAL VARIABLES; SHOW GLOBAL STATUS LIKE 'Innodb_redo_log_enabled'") || {
         report_unexamined "cannot query the settings of $PRODUCT, so durability was not checked. Allow root to log in through the socket, or set MYSQL_LOGIN to an option file with user and password"
         return 0
     }
-    [ "$AUDITING" = yes ] || allow_port_checks
+    # The audit repeats these two, because systemd can restart the server without `start`.
+    allow_port_checks
+    disable_log_writer_threads
     check_variable innodb_flush_log_at_trx_commit 1 "the last acknowledged commits are lost in a failover"
     # In MySQL, DETECT_AND_RECOVER is another name for ON.
     [ "$(variable innodb_doublewrite)" = DETECT_AND_RECOVER ] ||

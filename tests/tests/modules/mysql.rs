@@ -20,6 +20,8 @@ impl<'a> Database<'a> {
         let data = create_owned_dir(host, "data", "mysql");
         host.run(["chmod", "755", path_as_str(&host.dir)]);
         let mut rig = Rig::new(host, flavor.template_name());
+        // The template lacks this shared file, which `audit` would load.
+        fs::remove_file(host.dir.join("module/container.sh")).unwrap();
         flavor.prepare_host(host);
         flavor.copy_initialised_data_dir(host, &data);
         rig.set_variable("MYSQL_BIN", &flavor.server_dir());
@@ -47,6 +49,17 @@ impl<'a> Database<'a> {
         self.flavor
             .assert_version(&self.run_sql("SELECT VERSION()"));
         output
+    }
+
+    fn audit(&mut self) {
+        self.rig.set_variable("UNDERSTUDY_SERVING", "1");
+        self.rig.run_script("audit").assert_success();
+    }
+
+    /// Returns `ON` or `OFF`, or an empty string if the server does not have the variable.
+    fn query_log_writer_threads(&self) -> String {
+        let row = self.run_sql("SHOW GLOBAL VARIABLES LIKE 'innodb_log_writer_threads'");
+        row.split('\t').skip(1).collect()
     }
 
     fn run_sql(&self, statements: &str) -> String {
@@ -113,6 +126,11 @@ fn recovers_after_forced_stop(database: Database<'_>) {
     database.start();
     assert!(!database.data.join("old.pid").exists());
     assert_eq!(database.run_sql("SELECT n FROM work.t"), "7");
+    let expected = match database.flavor {
+        Flavor::Mariadb => "",
+        Flavor::Mysql => "OFF",
+    };
+    assert_eq!(database.query_log_writer_threads(), expected);
     rig.run_script("stop").assert_success();
     rig.assert_not_running(process);
     rig.run_script("stop")
@@ -247,6 +265,13 @@ fn port_checks_do_not_get_node_addresses_banned(mut database: Database<'_>) {
     database
         .start()
         .assert_does_not_contain("max_connect_errors");
+    // A restart by systemd restores the default.
+    database.run_sql("SET GLOBAL max_connect_errors = DEFAULT");
+    database.audit();
+    assert_eq!(
+        database.run_sql("SELECT @@max_connect_errors"),
+        "4294967295"
+    );
     database.run_sql("SET GLOBAL max_connect_errors = 7");
     database
         .start()
@@ -305,6 +330,45 @@ fn reports_risks_specific_to_mysql() {
                 ))
                 .assert_contains("the redo log is disabled")
                 .assert_does_not_contain("DANGEROUS SETTING innodb_doublewrite");
+        });
+    });
+}
+
+#[test]
+fn log_writer_threads_are_disabled_unless_the_administrator_has_set_them() {
+    run_if_mysql_installed(|flavor| {
+        run_with_database(flavor, "log-writer", |mut database| {
+            // Without a login, `start` leaves the server as a restart by systemd does.
+            let login = database.rig.host.dir.join("login");
+            fs::write(&login, "[client]\nuser = unknown\n").unwrap();
+            database
+                .rig
+                .set_variable("MYSQL_LOGIN", path_as_str(&login));
+            database.start();
+            assert_eq!(database.query_log_writer_threads(), "ON");
+
+            database.run_sql("CREATE USER unknown@localhost");
+            database
+                .start()
+                .assert_contains("cannot turn innodb_log_writer_threads off");
+            database.rig.set_variable("MYSQL_LOGIN", "");
+            database.audit();
+            assert_eq!(database.query_log_writer_threads(), "OFF");
+
+            database.run_sql("SET GLOBAL innodb_log_writer_threads = ON");
+            database.audit();
+            assert_eq!(database.query_log_writer_threads(), "ON");
+
+            let restart = || {
+                database.rig.force_stop().assert_success();
+                database.start();
+                database.query_log_writer_threads()
+            };
+            database.run_sql("SET PERSIST innodb_log_writer_threads = ON");
+            assert_eq!(restart(), "ON");
+            database.run_sql("RESET PERSIST");
+            database.append_server_options("loose-innodb-log-writer-threads = 1\n");
+            assert_eq!(restart(), "ON");
         });
     });
 }

@@ -42,6 +42,9 @@ pub struct Template {
     /// version, an instance or `.service`.
     #[serde(skip)]
     pub services: Vec<String>,
+    /// A change that the scripts make to the application, for the plan of `protect`.
+    #[serde(skip)]
+    pub effect: Option<String>,
     #[serde(skip)]
     module: &'static str,
     #[serde(skip)]
@@ -221,6 +224,7 @@ struct Description {
     proven_on: String,
     #[serde(default)]
     services: Vec<String>,
+    effect: Option<String>,
     files: Vec<String>,
     shared: Vec<String>,
     /// Other templates to include. Their files are added under the name `TEMPLATE-FILE`, and their
@@ -424,6 +428,7 @@ fn parse_template(source: &TemplateSource) -> Template {
         keys,
         parts,
         services: description.services,
+        effect: description.effect,
         module: source.module,
         files: source.files,
     }

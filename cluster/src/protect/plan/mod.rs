@@ -127,7 +127,9 @@ pub fn list_effects(facts: &Facts, options: &Options, round_trip: Duration) -> V
              drop-in /etc/systemd/system/UNIT.d/understudy-guard-{name}.conf."
         ),
     ];
-    let keys = find_matching_template(&facts.units).map_or(&[][..], |template| &template.keys);
+    let template = find_matching_template(&facts.units);
+    effects.extend(template.and_then(|template| template.effect.clone()));
+    let keys = template.map_or(&[][..], |template| &template.keys);
     let set = keys.iter().filter(|key| values.contains_key(&key.name));
     effects.extend(set.filter_map(|key| key.effect.clone()));
     effects

@@ -345,6 +345,16 @@ fn cache_is_replicated_only_as_a_declared_working_directory() {
 }
 
 #[test]
+fn effects_name_the_setting_that_only_mysql_receives() {
+    for (unit, is_named) in [("mysql.service", true), ("mariadb.service", false)] {
+        let mut facts = make_facts("", &[]);
+        facts.units.insert(0, make_unit(unit, ""));
+        let text = list_effects(&facts, &make_options(), Duration::ZERO).concat();
+        assert_eq!(text.contains("innodb_log_writer_threads = OFF"), is_named);
+    }
+}
+
+#[test]
 fn template_is_combined_with_the_other_units() {
     let mut facts = make_facts(
         "Requires=queue.service",
