@@ -7,6 +7,7 @@
 //! - `hosts` creates machines and cuts their links.
 //! - `engine` runs the binary and collects its output.
 //! - `pair` sets up one primary and one secondary; `cluster` sets up two nodes with daemons.
+//! - `browser` operates the web console.
 //!
 //! The checkers are:
 //!
@@ -14,6 +15,7 @@
 //! - `ledger`: every acknowledged write is present, in order.
 //! - `model`: the mount behaves like a plain directory.
 
+pub mod browser;
 pub mod cluster;
 pub mod disk;
 pub mod durability;

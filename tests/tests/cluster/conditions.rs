@@ -2,10 +2,10 @@
 //! notifications and the console.
 
 use crate::backup::{run, wait_until};
-use crate::console::Browser;
 use crate::notifications::NotificationLog;
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use std::fs;
+use tests::browser::Browser;
 use tests::cluster::{MODULE, Node, REACTION_TIMEOUT, Setup, Site};
 use tests::engine::poll_until_some;
 use tests::fault_injection::check::AckMode;

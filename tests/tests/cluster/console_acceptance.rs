@@ -1,11 +1,10 @@
 //! The first session of a new user, in the browser alone. Each result is also verified
 //! from outside.
 
-use crate::console::{
-    Browser, ENTER, create_postgresql_servers, protect_postgresql_in_browser, run_sql,
-};
+use crate::console::{create_postgresql_servers, protect_postgresql_in_browser, run_sql};
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use testbed::SlowSuite;
+use tests::browser::{Browser, ENTER};
 use tests::cluster::{MODULE, Site};
 use tests::engine::poll_until_some;
 use tests::lab::run_scenario;

@@ -2,12 +2,13 @@
 //! promotion that accepts the loss of data, a failed test switchover,
 //! edited files and a revoked role.
 
-use crate::console::{Browser, ENTER, call_api_as_admin};
+use crate::console::call_api_as_admin;
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use serde_json::json;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use testbed::SlowSuite;
+use tests::browser::{Browser, ENTER};
 use tests::cluster::{MODULE, Setup, Site};
 use tests::engine::poll_until_some;
 use tests::lab::run_scenario;

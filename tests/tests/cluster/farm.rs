@@ -10,11 +10,11 @@ mod restart;
 mod traffic;
 
 use crate::SCENARIO_TIMEOUT;
-use crate::console::{Browser, ENTER};
 use serde_json::json;
 use std::fs;
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicU16, Ordering::SeqCst};
+use tests::browser::{Browser, ENTER};
 use tests::cluster::{Node, REACTION_TIMEOUT, Setup, Site};
 use tests::engine::poll_until_some;
 use tests::lab::{Lab, run_scenario};

@@ -3,8 +3,8 @@
 
 use crate::SCENARIO_TIMEOUT;
 use crate::backup::{assert_succeeds, run, spawn, wait_until, with_witness};
-use crate::console::Browser;
 use std::sync::Arc;
+use tests::browser::Browser;
 use tests::cluster::{Node, REACTION_TIMEOUT, Setup, Site};
 use tests::lab::{Lab, run_scenario};
 

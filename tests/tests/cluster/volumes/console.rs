@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::SCENARIO_TIMEOUT;
-use crate::console::Browser;
 use testbed::SlowSuite;
+use tests::browser::Browser;
 use tests::lab::run_scenario;
 
 const SLOW: SlowSuite = SlowSuite {
