@@ -12,6 +12,7 @@ import { loginScreen } from "./views/login.js";
 import { moduleScreen } from "./views/module.js";
 import { firstStartScreen, newModuleScreen } from "./views/new-module.js";
 import { overviewScreen } from "./views/overview.js";
+import { protectionProgress } from "./views/protect.js";
 import { settingsScreen } from "./views/settings.js";
 import { clusterSetupScreen } from "./views/setup.js";
 import { icon, prose } from "./views/widgets.js";
@@ -79,6 +80,7 @@ function renderScreen() {
   if (screen === "events") return activityScreen();
   if (screen === "settings") return settingsScreen(state.user);
   if (screen === "config" && hasRole("admin")) return clusterConfigScreen();
+  if (screen === "setup" && hasRole("admin") && tab === "protect") return protectionProgress(name);
   if (screen === "setup" && hasRole("admin")) return name ? firstStartScreen(name) : newModuleScreen();
   return overviewScreen(state.status.cluster);
 }

@@ -700,6 +700,7 @@ pub fn protect_postgresql_in_browser(site: &Site) -> Browser<'_> {
     browser.click(&format!(
         "//*[@id='detected']/button[strong='postgresql'][small='{POSTGRESQL_DATA}']"
     ));
+    browser.expect_element("//main[count(.//form)=1]//li[4][@aria-current][.='Application']");
     browser.fill_field("Module name", MODULE);
     browser.fill_field("Client network", &format!("{}/24", site.host_address(0)));
     browser.fill_field("Virtual IP", &format!("192.0.2.1/24{ENTER}"));
@@ -721,6 +722,7 @@ pub fn protect_postgresql_in_browser(site: &Site) -> Browser<'_> {
     browser.click("//button[.='Switch over']");
     browser.confirm("Switch over");
     browser.expect_text("has moved from a to b");
+    browser.expect_text("Setup: Done");
     browser.assert_accessible_and_fits_phone("proof");
     browser
 }

@@ -1,7 +1,7 @@
 // The last steps of the setup: a new module, its initial data, and a test switchover.
 import { request } from "../api.js";
 import { confirmAction, describeError, onSubmit } from "../dialog.js";
-import { byId, h, keyedRegion, setContent } from "../dom.js";
+import { byId, h, keyedRegion, region, setContent } from "../dom.js";
 import { t, translateCode } from "../i18n.js";
 import { isUninitialized } from "../model.js";
 import { buildLink } from "../router.js";
@@ -9,11 +9,9 @@ import { findModule, listConditions, state } from "../state.js";
 import { runningTasks, withEvents } from "./activity.js";
 import { conditionBanners, needsAttention } from "./conditions.js";
 import { members } from "./module.js";
-import { confirmProtection, protectionForm, protectionProgress } from "./protect.js";
+import { confirmProtection, protectionForm } from "./protect.js";
 import { commandButton, healthSummary, moduleRegion, remedyButton } from "./summary.js";
 import { card, field, prose, selectField, setupHeading } from "./widgets.js";
-
-const STEPS = ["module", "side", "proof"];
 
 /** The name of the form field for the module's name. Template keys contain no spaces. */
 const NAME_FIELD = "module name";
@@ -24,10 +22,9 @@ const renderFinding = ({ severity, node, text }) =>
 
 /**
  * @param {Api.Template} template
- * @param {(name: string) => void} onProtect It is called when `protect` begins to take over a running service.
  * @param {Record<string, string>} initial The detected values.
  */
-function moduleForm(template, onProtect, initial = {}) {
+function moduleForm(template, initial = {}) {
   const isDetected = (/** @type {Api.Key} */ key) => key.marker_files.length > 0 || ["node", "nodes"].includes(key.name);
   const isCommon = (/** @type {Api.Key} */ key) => key.required || key.kind === "address" || isDetected(key) || key.name in initial;
   const renderKey = (/** @type {Api.Key} */ key) => h("div", { class: "stack" },
@@ -56,7 +53,7 @@ function moduleForm(template, onProtect, initial = {}) {
     const units = services.filter(({ node }) => node === state.status?.node).map(({ unit }) => unit);
     if (units.length > 0 && template.proven) {
       const peer = values.nodes.split(",").map((node) => node.trim()).find((node) => node !== state.status?.node);
-      return confirmProtection({ units, name, peer, address: values.address, values }, onProtect, findings.map(renderFinding));
+      return confirmProtection({ units, name, peer, address: values.address, values }, findings.map(renderFinding));
     }
     confirmAction({ title: t("preview"), label: t("create") }, [findings.map(renderFinding), h("p", {}, t("creates", { name }))], async () => {
       await request("POST /modules", {}, { ...draft, values });
@@ -78,29 +75,34 @@ function moduleForm(template, onProtect, initial = {}) {
  */
 function applicationChooser(templates, applications) {
   const draft = h("div", { class: "region" });
-  const showProgress = (/** @type {string} */ name) => setContent(chooser, protectionProgress(name));
-  const showForm = (/** @type {Api.Application} */ { template: name, values, unit, can_be_protected }) => {
-    const template = templates.find((one) => one.name === name);
-    setContent(draft, can_be_protected ? protectionForm({ unit, template }, showProgress) : template && moduleForm(template, showProgress, values));
+  /** Shows the form of the selected control, in place of any other. */
+  const showForm = (/** @type {EventTarget | null} */ control, /** @type {import("../dom.js").Content} */ form) => {
+    for (const button of choices) button.ariaPressed = `${button === control}`;
+    setContent(draft, form);
+    if (control === byId("template")) return;
+    Object.assign(byId("template"), { value: "" });
     draft.querySelector("input")?.focus();
   };
-  const choice = (/** @type {Api.Application} */ application, { template, values, unit } = application) => h("button",
-    { class: "choice", onclick: () => showForm(application) },
-    h("strong", {}, template ?? unit),
-    h("small", {}, Object.values(values)[0] ?? (template ? unit : t("systemd_service"))));
-  const selectTemplate = (/** @type {{ target: HTMLSelectElement }} */ { target }) => {
-    setContent(draft, templates.filter(({ name }) => name === target.value).map((template) => moduleForm(template, showProgress)));
-  };
-  const chooser = h("div", { class: "region" },
+  /** @type {(title: string | null, hint: string | null, buildForm: () => import("../dom.js").Content) => HTMLElement} */
+  const choice = (title, hint, buildForm) => h("button",
+    { class: "choice", "aria-pressed": "false", onclick: (event) => showForm(event.currentTarget, buildForm()) },
+    h("strong", {}, title), h("small", {}, hint));
+  const choices = applications.map(({ template: name, values, unit, can_be_protected }) => {
+    const template = templates.find((one) => one.name === name);
+    return choice(name ?? unit, Object.values(values)[0] ?? (name ? unit : t("systemd_service")),
+      () => (can_be_protected ? protectionForm({ unit, template }) : template && moduleForm(template, values)));
+  });
+  choices.push(choice(t("other_service"), t("other_service_hint"), () => protectionForm({})));
+  const selectTemplate = (/** @type {{ target: HTMLSelectElement }} */ { target }) =>
+    showForm(target, templates.filter(({ name }) => name === target.value).map((template) => moduleForm(template)));
+  return [
     card(t("detected_applications"),
       h("p", { class: "quiet" }, t(applications.length > 0 ? "detected_hint" : "nothing_detected")),
-      h("div", { class: "choices", id: "detected" }, applications.map((application) => choice(application)))),
-    h("div", { class: "columns" },
-      card(t("from_template"),
-        selectField(t("application"), { id: "template", onchange: selectTemplate }, [["", "…"], ...templates.map(({ name }) => [name, name])])),
-      protectionForm({}, showProgress)),
-    draft);
-  return chooser;
+      h("div", { class: "choices", id: "detected" }, choices),
+      h("div", { class: "choices" },
+        selectField(t("from_template"), { id: "template", onchange: selectTemplate }, [["", "…"], ...templates.map(({ name }) => [name, name])]))),
+    draft,
+  ];
 }
 
 export function newModuleScreen() {
@@ -109,22 +111,25 @@ export function newModuleScreen() {
   Promise.all([request("GET /templates"), request("GET /applications").catch(() => null)]).then(
     ([{ templates }, detected]) => setContent(content, applicationChooser(templates, detected?.applications ?? [])),
     (error) => setContent(content, describeError(error)));
-  return [setupHeading("module", STEPS), content];
+  return [setupHeading("module"), content];
 }
 
 /** @param {string} name */
 export function firstStartScreen(name) {
   /** @type {string | undefined} The primary before the test switchover. */
   let from;
+  const findPrimary = () => findModule(name)?.nodes.find((member) => member.state === "PRIM" && member.readiness === "ready")?.node;
+  // Warnings that can be acknowledged, such as the first conflict copy, say nothing about the application.
+  const hasProblem = () => state.status?.causes.some((cause) => cause.modules.includes(name) && needsAttention(cause) && !cause.can_acknowledge);
+  const isProved = () => from && (findPrimary() ?? from) !== from && !hasProblem();
   const renderTest = (/** @type {Api.Module} */ module) => {
-    const to = module.nodes.find((member) => member.state === "PRIM" && member.readiness === "ready")?.node;
+    const to = findPrimary();
     if (!to) return null;
     from ??= to;
     if (from === to) {
       return module.can_fail_over.now && h("section", { class: "card" }, h("p", {}, t("proof_how")), commandButton(module, "swap", { style: "primary" }));
     }
-    // Warnings that can be acknowledged, such as the first conflict copy, say nothing about the application.
-    if (state.status?.causes.some((cause) => cause.modules.includes(name) && needsAttention(cause) && !cause.can_acknowledge)) {
+    if (hasProblem()) {
       const refusesClients = listConditions(name).some(({ code }) => code === "application_unreachable");
       return h("section", { class: "card" }, h("p", {}, t("not_proved", { name, from, to })),
         refusesClients && h("p", {}, t("refused_clients_hint", { to }), " ", h("a", { href: buildLink("module", name, "config") }, t("configuration"))),
@@ -145,7 +150,7 @@ export function firstStartScreen(name) {
   return keyedRegion(selectStep, (step) => {
     if (!step) return h("p", { class: "empty" }, t("waiting"));
     return [
-      setupHeading(step, STEPS),
+      region(() => setupHeading(isProved() ? "done" : step)),
       step === "side"
         ? h("section", { class: "card" }, h("p", {}, t("side_how")),
           moduleRegion(name, (module) => remedyButton(module, "first_start") || healthSummary(module)))

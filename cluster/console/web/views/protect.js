@@ -4,8 +4,8 @@ import { confirmAction, dialogButtons, onSubmit, openDialog } from "../dialog.js
 import { h, region, withPolling } from "../dom.js";
 import { t, translateCode } from "../i18n.js";
 import { buildLink } from "../router.js";
-import { state } from "../state.js";
-import { badge, field, prose, selectField } from "./widgets.js";
+import { findModule, state } from "../state.js";
+import { badge, field, prose, selectField, setupHeading } from "./widgets.js";
 
 const POLL_PAUSE_MS = 1000;
 
@@ -50,10 +50,9 @@ const renderPlan = ({ task, compared, local, effects, notes, warnings, questions
 /**
  * Shows the plan for `choices`, and starts the operation if the user confirms it.
  * @param {Api.Operations["POST /protection/plan"]["input"]} choices
- * @param {(name: string) => void} onStart It receives the name of the module.
  * @param {import("../dom.js").Content} [findings] The results of earlier checks, which the dialog would hide.
  */
-export async function confirmProtection(choices, onStart, findings) {
+export async function confirmProtection(choices, findings) {
   const { id, plan } = await request("POST /protection/plan", {}, choices);
   const title = t("protect_title", { name: plan.task.module });
   if (!plan.changed) return openDialog(title, h("p", {}, t("already_protected")), dialogButtons());
@@ -63,7 +62,7 @@ export async function confirmProtection(choices, onStart, findings) {
       if (option === "hostname" || option === "replace") next[option] = value;
       else next[option === "local" ? "local_paths" : "directories"].push(value);
     }
-    return confirmProtection(next, onStart, findings);
+    return confirmProtection(next, findings);
   });
   if (plan.questions.length > 0) {
     return openDialog(title, h("form", { onsubmit: planAgain },
@@ -73,16 +72,15 @@ export async function confirmProtection(choices, onStart, findings) {
   confirmAction({ title, label: t("protect") }, [renderPlan(plan), findings], async () => {
     const { module } = await request("POST /protection", {}, { confirm: id });
     confirmedEffects.set(module, plan.effects);
-    onStart(module);
+    location.hash = buildLink("setup", module, "protect");
   });
 }
 
 /**
  * Returns the form that plans the protection of an application.
  * @param {{ unit?: string | null, template?: Api.Template }} detected
- * @param {(name: string) => void} onStart It receives the name of the module.
  */
-export function protectionForm({ unit, template }, onStart) {
+export function protectionForm({ unit, template }) {
   const submit = onSubmit(async ({ units, name, address, directories, local_paths, hostname, ...keys }) => {
     const values = Object.entries(keys).filter(([, value]) => value).map(([key, value]) => [key.slice(KEY_PREFIX.length), value]);
     await confirmProtection({
@@ -93,7 +91,7 @@ export function protectionForm({ unit, template }, onStart) {
       local_paths: splitPaths(local_paths),
       hostname: hostname || null,
       values: Object.fromEntries(values),
-    }, onStart);
+    });
   });
   const optional = (/** @type {string} */ name, placeholder = t("detected")) => ({ name, required: false, placeholder });
   const keys = template?.keys.filter(({ name }) => !AUTOMATIC_KEYS.includes(name)) ?? [];
@@ -101,7 +99,7 @@ export function protectionForm({ unit, template }, onStart) {
   const renderKey = (/** @type {Api.Key} */ key) =>
     field(translateCode("template_key.", key.name), optional(KEY_PREFIX + key.name, key.default || t("example", key)), key.description);
   return h("form", { class: "card", onsubmit: submit },
-    h("h2", {}, t("from_unit")),
+    h("h2", {}, unit ? t("protect_title", { name: unit }) : t("from_unit")),
     h("div", { class: "fields" },
       field(t("service_name"), { name: "units", value: unit ?? "", placeholder: t("example", { example: "postfix dovecot" }) }),
       field(t("template_key.address"), optional("address", t("example", { example: "10.0.0.100" }))),
@@ -113,7 +111,7 @@ export function protectionForm({ unit, template }, onStart) {
         field(t("service_local_paths"), optional("local_paths", "")),
         field(t("service_hostname"), optional("hostname")),
         keys.filter((key) => !isCommon(key)).map(renderKey))),
-    h("button", { class: unit ? "primary" : "" }, t("inspect")));
+    h("button", { class: "primary" }, t("inspect")));
 }
 
 /**
@@ -124,20 +122,27 @@ export function protectionProgress(name) {
   /** @type {Api.ConfigTask | null | undefined} */
   let task;
   const load = async () => {
-    ({ task } = await request("GET /config/task"));
+    const { task: latest } = await request("GET /config/task");
+    task = latest?.module === name ? latest : null;
     state.isApplyingChange = task?.state === "running";
   };
+  const selectStep = () => {
+    const hasBegun = (/** @type {string} */ action) => task?.steps.some((step) => step.action === action);
+    return task?.state === "done" ? "done" : hasBegun("swap") ? "proof" : hasBegun("copy") ? "side" : "module";
+  };
   const render = () => {
+    if (task === null) return h("p", {}, h("a", { href: buildLink("module", name) }, t("open_module", { name })));
     if (!task) return h("p", { class: "empty" }, t("waiting"));
     const tone = task.state === "done" ? "ok" : task.state === "running" ? "neutral" : "critical";
     return h("section", { class: "card" },
       h("h2", {}, t("protect_title", { name }), " ", badge(tone, t(`task.${task.state}`))),
-      h("ol", { class: "plan", lang: "en" }, task.descriptions.map((text) => h("li", {}, prose(text)))),
+      h("ol", { class: "plan", lang: "en" }, task.descriptions.map((text) => h("li", {}, h("span", {}, prose(text))))),
       [...task.notes, task.error].map((text) => text && h("p", { class: "lines", lang: "en" }, prose(text))),
+      task.state === "failed" && h("a", { class: "button", href: findModule(name) ? buildLink("module", name) : buildLink("setup") }, t("continue")),
       task.state === "done" && renderSection(t("plan_effects"), confirmedEffects.get(name) ?? []),
       task.state === "done" && h("div", { class: "row" },
         h("a", { class: "button primary", href: buildLink("settings") }, t("create_user")),
         h("a", { class: "button", href: buildLink("module", name) }, t("open_module", { name }))));
   };
-  return withPolling(POLL_PAUSE_MS, load, h("div", { role: "status", class: "live" }, region(render)));
+  return withPolling(POLL_PAUSE_MS, load, [region(() => setupHeading(selectStep())), h("div", { role: "status", class: "live" }, region(render))]);
 }

@@ -7,7 +7,6 @@ import { state } from "../state.js";
 import { copyable, facts, field, prose, setupHeading } from "./widgets.js";
 
 const POLL_PAUSE_MS = 500;
-const STEPS = ["server", "witness", "other", "module", "side", "proof"];
 
 /** @type {{ progress?: Api.SetupProgress, result?: Api.SetupComplete, error?: unknown }} */
 const setup = {};
@@ -25,7 +24,7 @@ function serverStep(name) {
     advance(request("POST /setup/init", {}, { name, node, addresses: addresses.split(/[ ,]+/), no_tiebreaker: !tiebreaker })));
   const join = onSubmit(({ to, code, node }) => advance(request("POST /setup/join", {}, { to, code, node })));
   return [
-    setupHeading("server", STEPS),
+    setupHeading("server"),
     h("div", { class: "columns" },
       h("form", { class: "card", "aria-label": t("is_first"), onsubmit: create },
         h("h2", {}, t("is_first")),
@@ -54,7 +53,7 @@ function invitationStep({ step, invitation, error, tiebreaker, warning }) {
     onclick: () => attempt(() => advance(request("POST /setup/invite", {}, { witness }))),
   }, label);
   return [
-    setupHeading(isForNode ? "other" : "witness", STEPS),
+    setupHeading(isForNode ? "other" : "witness"),
     h("p", { class: step === "other" ? "callout ok" : "callout" }, step === "other" ? t("has_witness") : risk),
     warning && h("p", { class: "callout warning" }, t("no_tiebreaker", { reason: warning })),
     invitation && h("section", { class: "card invitation" },

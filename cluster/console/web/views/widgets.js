@@ -3,6 +3,7 @@ import { h, svg } from "../dom.js";
 import { formatSize, formatTime } from "../format.js";
 import { getLanguage, t, translateCode } from "../i18n.js";
 import { rateMember } from "../model.js";
+import { readRoute } from "../router.js";
 import { state } from "../state.js";
 
 /** @typedef {import("../dom.js").Content} Content */
@@ -125,10 +126,16 @@ export const newestFiles = (files = []) => files.length > 0 && [
 
 /**
  * Returns the heading of a setup step, and the list of the steps.
- * @param {string} current
- * @param {string[]} steps
+ * @param {string} current A step, or "done" after the last one.
  */
-export const setupHeading = (current, steps) => [
-  h("h1", {}, `${t("setup")}: ${translateCode("step.", current)}`),
-  h("ol", { class: "steps" }, steps.map((step) => h("li", { "aria-current": step === current && "step" }, translateCode("step.", step)))),
-];
+export function setupHeading(current) {
+  // A further application is not part of the cluster's setup.
+  const hasOtherModules = state.status?.modules.some(({ name }) => name !== readRoute().name);
+  const steps = [...(hasOtherModules ? [] : ["server", "witness", "other"]), "module", "side", "proof"];
+  const position = [...steps, "done"].indexOf(current);
+  return [
+    h("h1", {}, `${t("setup")}: ${translateCode("step.", current)}`),
+    h("ol", { class: "steps" }, steps.map((step, index) =>
+      h("li", { class: index < position && "passed", "aria-current": index === position && "step" }, translateCode("step.", step)))),
+  ];
+}

@@ -29,7 +29,7 @@ use fsrepl::identity::META_DIR;
 use fsrepl::os::resolved_dir::ResolvedDir;
 use fsrepl_types::report::{DataState, Failure, FailureKind};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::slice::from_ref;
@@ -246,7 +246,8 @@ impl<'a> Run<'a> {
         let (operation, module) = (self.operation, self.module.to_owned());
         operation.send_step(self.peer, NodeStep::Start { module })?;
         operation.narrow_scope(Scope::for_module(OperationKind::Protect, self.module))?;
-        operation.begin_step(format!("copy the data to {}", self.peer), Value::Null);
+        let step = json!({ "action": "copy", "module": self.module, "to": self.peer });
+        operation.begin_step(format!("copy the data to {}", self.peer), step);
         self.wait_until_in_sync()?;
         // The confirmed plan has announced this copy. There is none if the peer had no files.
         let _ = operation.call::<AcknowledgeResponse>(Request::Acknowledge(AcknowledgeRequest {
@@ -305,8 +306,9 @@ impl<'a> Run<'a> {
         if find_primary(&self.operation.inspect(&self.steps.watched)?).as_deref() == Some(to) {
             return Ok(());
         }
+        let step = json!({ "action": "swap", "module": module, "from": from, "to": to });
         self.operation
-            .begin_step(format!("move {module} from {from} to {to}"), Value::Null);
+            .begin_step(format!("move {module} from {from} to {to}"), step);
         let switchover = Switchover {
             module,
             from,
