@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import test from "node:test";
 import { formatTime } from "./format.js";
-import { findNodeInMaintenance, isValidCommand, rateMember, rateReplication } from "./model.js";
+import { findNodeInMaintenance, isValidCommand, rateMember, rateQuorumLink, rateReplication } from "./model.js";
 import { groupEvents } from "./tasks.js";
 
 const member = (state, fields) => ({ node: state, state, reachable: true, readiness: "ready", data: "uptodate", ...fields });
@@ -44,6 +44,20 @@ test("maintenance ends first on the node with the newest data", () => {
 
 test("a primary without a secondary is a warning", () => {
   assert.deepEqual([member("PRIM"), member("ALONE")].map(rateMember), ["ok", "warning"]);
+});
+
+test("a node's line to the quorum is up only on evidence", () => {
+  const rate = ({ reachable = true, responds = true, state = "SECOND", conditions = [] }) => {
+    const nodes = [member("PRIM"), member(state, { reachable })];
+    const status = { node: "PRIM", quorum: { reachable: responds }, conditions, modules: [{ nodes, can_fail_over: {} }] };
+    return nodes.map((node) => rateQuorumLink(status, node)).join(" ");
+  };
+  assert.equal(rate({}), "up up");
+  assert.equal(rate({ reachable: false }), "up unknown");
+  assert.equal(rate({ state: "STOP" }), "up unknown");
+  assert.equal(rate({ conditions: [{ code: "quorum_unreachable" }] }), "up down");
+  assert.equal(rate({ responds: false }), "down unknown");
+  assert.equal(rate({ responds: null }), "unknown unknown");
 });
 
 const SWITCHOVER = [

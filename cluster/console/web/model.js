@@ -129,10 +129,26 @@ export function rateReplication(module) {
  * @returns {{ tone: Tone, label: "quorum_unreachable" | "quorum_available" | "quorum_unknown" }}
  */
 export function rateQuorum(status) {
-  const codes = status.modules.map((module) => module.can_fail_over.reason_code);
+  const codes = [...status.modules.map((module) => module.can_fail_over.reason_code), ...status.conditions.map(({ code }) => code)];
   const { reachable } = status.quorum;
   if (reachable === false || codes.includes("quorum_unreachable") || codes.includes("cannot_query_quorum")) return { tone: "warning", label: "quorum_unreachable" };
   return reachable ? { tone: "ok", label: "quorum_available" } : { tone: "neutral", label: "quorum_unknown" };
+}
+
+/**
+ * Returns the state of one node's connection to the quorum. Another node reveals it only while it
+ * replicates a mirror, and only if the responding node's own failure does not mask it.
+ * @param {Api.Cluster} status
+ * @param {Api.Node} node
+ * @returns {"up" | "down" | "unknown"}
+ */
+export function rateQuorumLink(status, { node, reachable }) {
+  const responds = status.quorum.reachable;
+  if (node === status.node && responds != null) return responds ? "up" : "down";
+  const isReplicating = status.modules.some(({ nodes }) => nodes.some(isServing) &&
+    nodes.some((member) => member.node === node && ["PRIM", "SECOND"].includes(member.state)));
+  if (!reachable || !responds || !isReplicating) return "unknown";
+  return rateQuorum(status).tone === "ok" ? "up" : "down";
 }
 
 /**

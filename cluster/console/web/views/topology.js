@@ -2,7 +2,7 @@
 import { previewNodeMaintenance } from "../commands.js";
 import { h } from "../dom.js";
 import { t, translateCode } from "../i18n.js";
-import { isNodeInMaintenance, rateQuorum, rateReplication } from "../model.js";
+import { isNodeInMaintenance, rateQuorum, rateQuorumLink, rateReplication } from "../model.js";
 import { hasRole, state } from "../state.js";
 import { badge, copyable, icon } from "./widgets.js";
 
@@ -51,8 +51,15 @@ function replicationLink(status) {
 function quorumBox(status) {
   if (status.quorum.kind === "none") return h("p", { class: "quiet center" }, t("no_quorum"));
   const { tone, label } = rateQuorum(status);
+  const lines = status.nodes.map((node) => {
+    const linkState = rateQuorumLink(status, node);
+    const lineTone = linkState === "up" ? "ok" : linkState === "down" ? "warning" : "neutral";
+    return status.nodes.length === 2 && h("div", { class: `quorum-link ${lineTone}` }, badge(lineTone, `${node.node}: ${t(`link.${linkState}`)}`));
+  });
   return h("div", { class: `quorum ${tone}` },
-    h("section", { class: "node" }, h("header", {}, icon("witness"), h("h2", {}, translateCode("quorum.", status.quorum.kind)), badge(tone, t(label)))));
+    lines[0],
+    h("section", { class: "node" }, h("header", {}, icon("witness"), h("h2", {}, translateCode("quorum.", status.quorum.kind)), badge(tone, t(label)))),
+    lines[1]);
 }
 
 /** @param {Api.Cluster} status */
