@@ -7,11 +7,19 @@
 //!
 //! The bitmap consists of layers. A layer is dropped as a whole when its epoch is stable, so a file
 //! that is written continuously does not accumulate bits. A layer of level 0 has one bit for 4 KiB,
-//! and holds only writes that no secondary has received. Each further level is 16 times coarser.
+//! and each further level is 16 times coarser.
+//!
+//! Invariant (ADR 149): a resync visits every recorded block, except for
+//! - the operations before a checkpoint that both nodes completed in sync, if the secondary reports
+//!   that its disk holds everything up to that checkpoint; and
+//! - the writes that are replicated during the same resync.
+//!
+//! Both exceptions end with the resync, and neither removes a record. Whether a visited block is
+//! sent or compared affects only the cost.
 
 use super::key::{Level, RegionKey};
 use super::set::Epoch;
-use crate::id::ObjectId;
+use crate::id::{ObjectId, Seq};
 use crate::limits::{
     ACTIVITY_LOG_EXTENT, BLOCK_MAP_LIST_BYTES, BLOCK_MAP_PAGES, BLOCK_MAP_PAGES_PER_CHANGE,
     COMPARE_BLOCK, COMPARE_FINE, RESYNC_MAX_GAP,
@@ -32,7 +40,7 @@ const PAGE_BITS: u64 = PAGE_WORDS as u64 * 64;
 /// The number of blocks that one block of the next level covers.
 const FANOUT: u64 = 16;
 const GROUP_MASK: u64 = (1 << FANOUT) - 1;
-const UNSENT_LEVEL: u32 = 0;
+const EXACT_LEVEL: u32 = 0;
 const UNCERTAIN_LEVEL: u32 = 1;
 const MAX_LEVEL: u32 = 8;
 /// The number of epochs for which a write stays recorded after both nodes have flushed it. An
@@ -47,13 +55,13 @@ const fn page_bytes(level: u32) -> u64 {
     block_bytes(level) * PAGE_BITS
 }
 
-const _: () = assert!(page_bytes(UNSENT_LEVEL) == ACTIVITY_LOG_EXTENT);
+const _: () = assert!(page_bytes(EXACT_LEVEL) == ACTIVITY_LOG_EXTENT);
 const _: () = assert!(block_bytes(UNCERTAIN_LEVEL) == COMPARE_BLOCK as u64);
 
 /// The parts of a file that may differ. Each list is sorted, and no two ranges overlap.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DirtyBlocks {
-    /// Data that was written while no secondary was connected. Comparing it would be wasted effort.
+    /// Data that is sent without a comparison, which would cost more than it could save.
     pub unsent: Vec<Range>,
     /// Data that the secondary may have. The ranges are aligned to [`COMPARE_BLOCK`].
     pub uncertain: Vec<Range>,
@@ -110,11 +118,41 @@ pub fn count_dirty_bytes(
 // A gap that is sent cannot contain an uncertain block.
 const _: () = assert!(RESYNC_MAX_GAP < COMPARE_BLOCK as u64);
 
+/// The reason why the blocks of a layer were recorded.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Origin {
+    /// A whole region, or a record of the previous run. It is never skipped.
+    Unknown,
+    /// A write while no secondary was connected.
+    Unsent,
+    /// An operation that a secondary may have received.
+    Sent,
+    /// A write that is replicated during the running resync.
+    Live,
+}
+
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct LayerKey {
     /// The layer is obsolete once this epoch is stable.
     expires: Epoch,
     level: u32,
+    origin: Origin,
+}
+
+impl LayerKey {
+    /// Returns the key for the operations of `epoch`.
+    fn for_operations(epoch: Epoch, level: u32, origin: Origin) -> LayerKey {
+        LayerKey {
+            expires: epoch + RETAINED_EPOCHS,
+            level,
+            origin,
+        }
+    }
+
+    /// Returns true if the layer is finer than a comparison needs, and may have to be compared.
+    fn is_exact_and_sent(&self) -> bool {
+        self.level == EXACT_LEVEL && self.origin == Origin::Sent
+    }
 }
 
 /// The blocks in which the replicas may differ.
@@ -123,6 +161,11 @@ pub struct BlockMap {
     /// Too many files have changed, so every block counts as uncertain until this epoch is stable.
     overflow_expires: Option<Epoch>,
     is_connected: bool,
+    is_resyncing: bool,
+    /// The last epoch that a checkpoint in sync has covered, and the checkpoint's last operation.
+    checkpoint: Option<(Epoch, Seq)>,
+    /// The last epoch whose operations the secondary of the running resync has on its disk.
+    confirmed: Option<Epoch>,
     max_pages: usize,
 }
 
@@ -139,6 +182,9 @@ impl BlockMap {
             layers: BTreeMap::new(),
             overflow_expires: None,
             is_connected: false,
+            is_resyncing: false,
+            checkpoint: None,
+            confirmed: None,
             max_pages,
         }
     }
@@ -146,46 +192,83 @@ impl BlockMap {
     /// Records whether a secondary is connected. After a session, any block may have been sent.
     pub fn set_connected(&mut self, is_connected: bool) {
         if std::mem::replace(&mut self.is_connected, is_connected) && !is_connected {
-            let keys: Vec<LayerKey> = self.layers.keys().copied().collect();
-            for key in keys.into_iter().filter(|key| key.level == UNSENT_LEVEL) {
-                self.coarsen_layer(key);
+            self.coarsen_layers(|key| key.level == EXACT_LEVEL && key.origin != Origin::Sent);
+        }
+    }
+
+    /// Records that both nodes, in sync, have flushed all operations up to `seq`, which include
+    /// those of `epoch`.
+    pub fn record_checkpoint(&mut self, epoch: Epoch, seq: Seq) {
+        self.checkpoint = Some((epoch, seq));
+    }
+
+    /// Hides the blocks that a resync need not visit, until [`BlockMap::end_resync`]. Every later
+    /// write to a partially dirty file must be replicated. The secondary's disk holds all
+    /// operations up to `flushed`.
+    pub fn begin_resync(&mut self, flushed: Option<Seq>) {
+        let checkpoint = self.checkpoint.filter(|(_, seq)| Some(*seq) <= flushed);
+        self.confirmed = checkpoint.map(|(epoch, _)| epoch);
+        self.is_resyncing = true;
+    }
+
+    /// Makes all blocks visible again, whether or not the resync has succeeded.
+    pub fn end_resync(&mut self) {
+        (self.is_resyncing, self.confirmed) = (false, None);
+        for key in self.select_layers(|key| key.origin == Origin::Live) {
+            let (live, origin) = (self.layers.remove(&key).unwrap_or_default(), Origin::Sent);
+            let sent = self.layers.entry(LayerKey { origin, ..key }).or_default();
+            for (place, page) in live {
+                add_bits(sent.entry(place).or_default(), *page);
             }
+        }
+    }
+
+    fn is_hidden(&self, key: &LayerKey) -> bool {
+        match key.origin {
+            Origin::Unknown => false,
+            Origin::Unsent | Origin::Sent => Some(key.expires - RETAINED_EPOCHS) <= self.confirmed,
+            Origin::Live => true,
         }
     }
 
     /// Records a write of `length` bytes at `offset`.
     pub fn record_write(&mut self, object: ObjectId, offset: u64, length: u64, epoch: Epoch) {
-        let level = if self.is_connected {
-            UNCERTAIN_LEVEL
-        } else {
-            UNSENT_LEVEL
+        let (level, origin) = match (self.is_resyncing, self.is_connected) {
+            (true, _) => (UNCERTAIN_LEVEL, Origin::Live),
+            (false, true) => (EXACT_LEVEL, Origin::Sent),
+            (false, false) => (EXACT_LEVEL, Origin::Unsent),
         };
-        self.record(object, (offset, length), epoch + RETAINED_EPOCHS, level);
+        let layer = LayerKey::for_operations(epoch, level, origin);
+        self.record(object, (offset, length), layer);
     }
 
     /// Records another operation, which may leave some of the `length` bytes at `offset` unchanged.
     pub fn record_change(&mut self, object: ObjectId, offset: u64, length: u64, epoch: Epoch) {
-        let expires = epoch + RETAINED_EPOCHS;
-        self.record(object, (offset, length), expires, UNCERTAIN_LEVEL);
+        let layer = LayerKey::for_operations(epoch, UNCERTAIN_LEVEL, Origin::Sent);
+        self.record(object, (offset, length), layer);
     }
 
     /// Records that any block of a region may differ. Regions of whole objects are never narrowed,
     /// and need no record.
     pub fn record_region(&mut self, key: RegionKey, epoch: Epoch) {
         if key.level() < Level::Object {
-            let object = key.object_id_range().0;
-            self.record(object, key.byte_range(), epoch, UNCERTAIN_LEVEL);
+            let layer = LayerKey {
+                expires: epoch,
+                level: UNCERTAIN_LEVEL,
+                origin: Origin::Unknown,
+            };
+            self.record(key.object_id_range().0, key.byte_range(), layer);
         }
     }
 
-    fn record(&mut self, object: ObjectId, (offset, length): Range, expires: Epoch, finest: u32) {
-        if length == 0 || Some(expires) <= self.overflow_expires {
+    fn record(&mut self, object: ObjectId, (offset, length): Range, finest: LayerKey) {
+        if length == 0 || Some(finest.expires) <= self.overflow_expires {
             return;
         }
-        let level = (finest..MAX_LEVEL)
+        let level = (finest.level..MAX_LEVEL)
             .find(|level| length / page_bytes(*level) <= BLOCK_MAP_PAGES_PER_CHANGE)
             .unwrap_or(MAX_LEVEL);
-        let pages = self.layers.entry(LayerKey { expires, level }).or_default();
+        let pages = self.layers.entry(LayerKey { level, ..finest }).or_default();
         let (block, last) = (block_bytes(level), offset.saturating_add(length - 1));
         set_bits(pages, object, (offset / block, last / block + 1));
         if self.count_pages() > self.max_pages {
@@ -198,11 +281,25 @@ impl BlockMap {
         self.layers.values().map(Pages::len).sum()
     }
 
-    /// Coarsens the largest layers until a quarter of the capacity is free.
+    /// Coarsens the largest layers until a quarter of the capacity is free. Replicated writes lose
+    /// their precision first, because a resync rarely needs it.
     fn release_memory(&mut self) {
         while self.count_pages() > self.max_pages / 4 * 3
-            && let Some((&key, _)) = self.layers.iter().max_by_key(|(_, pages)| pages.len())
+            && let Some((&key, _)) = self
+                .layers
+                .iter()
+                .max_by_key(|(key, pages)| (key.is_exact_and_sent(), pages.len()))
         {
+            self.coarsen_layer(key);
+        }
+    }
+
+    fn select_layers(&self, is_selected: impl Fn(&LayerKey) -> bool) -> Vec<LayerKey> {
+        self.layers.keys().copied().filter(is_selected).collect()
+    }
+
+    fn coarsen_layers(&mut self, is_selected: impl Fn(&LayerKey) -> bool) {
+        for key in self.select_layers(is_selected) {
             self.coarsen_layer(key);
         }
     }
@@ -217,11 +314,7 @@ impl BlockMap {
         let coarse = self.layers.entry(LayerKey { level, ..key }).or_default();
         for ((object, number), page) in fine {
             // One page becomes one word of a page of the next level.
-            let is_group_set = |group: &u64| {
-                let bit = group * FANOUT;
-                page[bit as usize / 64] >> (bit % 64) & GROUP_MASK != 0
-            };
-            let word: u64 = (0..64).filter(is_group_set).map(|group| 1 << group).sum();
+            let word = select_groups(&page, |bits| bits != 0);
             coarse.entry((object, number / FANOUT)).or_default()[(number % FANOUT) as usize] |=
                 word;
         }
@@ -249,17 +342,21 @@ impl BlockMap {
         }
         let end = start + ACTIVITY_LOG_EXTENT;
         let (mut unsent, mut uncertain) = (Page::default(), 0u64);
-        for (&LayerKey { level, .. }, pages) in &self.layers {
+        for (key, pages) in self.layers.iter().filter(|(key, _)| !self.is_hidden(key)) {
+            let level = key.level;
             let Some(page) = pages.get(&(object, start / page_bytes(level))) else {
                 continue;
             };
             let block = block_bytes(level);
             let is_dirty = |offset: u64| is_bit_set(page, offset / block % PAGE_BITS);
-            if level == UNSENT_LEVEL {
-                unsent
-                    .iter_mut()
-                    .zip(**page)
-                    .for_each(|(all, word)| *all |= word);
+            if key.is_exact_and_sent() {
+                // The secondary probably has these writes. After a clean stop, they are compared
+                // only where that reads nothing else.
+                let min_bits = self.confirmed.map_or(1, |_| GROUP_MASK);
+                uncertain |= select_groups(page, |bits| bits >= min_bits);
+            }
+            if level == EXACT_LEVEL {
+                add_bits(&mut unsent, **page);
             } else if block < ACTIVITY_LOG_EXTENT {
                 let width = block / COMPARE_BLOCK as u64;
                 for offset in (start..end)
@@ -289,6 +386,19 @@ impl BlockMap {
         }
         end
     }
+}
+
+fn add_bits(page: &mut Page, bits: Page) {
+    for (word, bits) in page.iter_mut().zip(bits) {
+        *word |= bits;
+    }
+}
+
+/// Returns one bit for each group of [`FANOUT`] bits, which is set if `is_selected` accepts them.
+fn select_groups(page: &Page, is_selected: impl Fn(u64) -> bool) -> u64 {
+    let bits_at = |bit: u64| page[bit as usize / 64] >> (bit % 64) & GROUP_MASK;
+    let groups = (0..64u64).filter(|group| is_selected(bits_at(group * FANOUT)));
+    groups.map(|group| 1u64 << group).sum()
 }
 
 fn is_bit_set(page: &Page, bit: u64) -> bool {
@@ -342,7 +452,9 @@ struct SavedPage {
 impl BlockMap {
     /// Encodes the map as the companion of the activity log with the ID `log`. Returns `None` if
     /// the map narrows nothing.
-    pub fn encode(&self, log: Uuid) -> Option<Vec<u8>> {
+    pub fn encode(&mut self, log: Uuid) -> Option<Vec<u8>> {
+        // The saved form has no origins, and its finest level is not compared.
+        self.coarsen_layers(LayerKey::is_exact_and_sent);
         if self.overflow_expires.is_some() {
             return None;
         }
@@ -378,12 +490,11 @@ impl BlockMap {
                 level: u32::try_from(saved.level.get())
                     .ok()
                     .filter(|level| *level <= MAX_LEVEL)?,
+                origin: Origin::Unknown,
             };
             let place = (ObjectId(saved.object.get()), saved.number.get());
             let page = map.layers.entry(key).or_default().entry(place).or_default();
-            for (word, saved) in page.iter_mut().zip(saved.words) {
-                *word |= saved.get();
-            }
+            add_bits(page, saved.words.map(U64::get));
         }
         Some(map)
     }

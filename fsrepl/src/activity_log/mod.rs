@@ -366,6 +366,18 @@ impl ActivityLog {
         self.block_map.lock().set_connected(is_connected);
     }
 
+    /// Limits [`ActivityLog::list_dirty_blocks`] to the blocks that a resync must visit. From now
+    /// on, its session must replicate every write to a partially dirty file. The secondary's disk
+    /// holds all operations up to `flushed`.
+    pub fn begin_resync(&self, flushed: Option<Seq>) {
+        self.block_map.lock().begin_resync(flushed);
+    }
+
+    /// Undoes [`ActivityLog::begin_resync`]. It must be called before the next session begins.
+    pub fn end_resync(&self) {
+        self.block_map.lock().end_resync();
+    }
+
     /// Returns the durable position, which covers every mark that an operation has relied on.
     pub fn position(&self) -> LogPosition {
         LogPosition(self.position.load(SeqCst))
@@ -488,6 +500,9 @@ impl ActivityLog {
                 break;
             };
             core.stable_epoch = Some(drained.epoch);
+            self.block_map
+                .lock()
+                .record_checkpoint(drained.epoch, stable);
             core.high_water = core.high_water.max(drained.high_water);
         }
         let Some(stable_epoch) = core.stable_epoch else {

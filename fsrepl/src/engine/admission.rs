@@ -3,8 +3,9 @@
 //! `docs/generations.md`.
 
 use crate::activity_log::LogPositions;
+use crate::id::Seq;
 use crate::replica::Compare;
-use fsrepl_types::identity::{ConflictScope, Identity, Origin, Role};
+use fsrepl_types::identity::{Activity, ConflictScope, Identity, Origin, Role};
 use fsrepl_types::report::{DataState, EngineReason};
 use uuid::Uuid;
 
@@ -27,6 +28,17 @@ pub struct Local {
     /// True if the receiver's machine crashed while the pair was in sync.
     pub lost_power: bool,
     pub log_positions: LogPositions,
+}
+
+impl Local {
+    /// Returns an operation of the last session up to which this disk holds everything. Returns
+    /// `None` after a crash, a failed flush, a rollback, a role change or an interrupted resync.
+    pub fn find_flushed_seq(&self, compare: Compare) -> Option<Seq> {
+        let activity = self.identity.as_ref()?.state.last_activity()?;
+        let is_flushed = activity == Activity::Flushed && compare == Compare::Changed;
+        // The secondary acknowledges only what it has applied.
+        self.log_positions.acked.filter(|_| is_flushed)
+    }
 }
 
 /// A session whose number the receiver has recorded, but in which the sender cannot have sent any

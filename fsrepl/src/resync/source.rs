@@ -136,6 +136,8 @@ pub struct ResyncSource<'a> {
     /// Whether the secondary must release the space of truncated files and new holes before it
     /// receives content (`trim.rs`).
     needs_trim: bool,
+    /// See [`ResyncSource::skip_flushed_writes`].
+    secondary_flushed: Option<Seq>,
     /// A reusable buffer for reading content.
     pub(super) buffer: Vec<u8>,
     /// The failure count of the object table when the resync began.
@@ -261,6 +263,7 @@ impl<'a> ResyncSource<'a> {
             #[cfg(test)]
             unlocked_hook: None,
             needs_trim: false,
+            secondary_flushed: None,
             buffer: Vec::new(),
             initial_table_failures: volume.objects.table.read_failure_count(),
             unconfirmed_removals: Vec::new(),
@@ -281,6 +284,12 @@ impl<'a> ResyncSource<'a> {
     /// Makes the secondary release all the space that it can before it receives any content.
     pub fn release_space_first(&mut self) {
         self.needs_trim = true;
+    }
+
+    /// Skips the writes before the last checkpoint, unless that follows `flushed`, the operation up
+    /// to which the secondary's disk holds everything.
+    pub fn skip_flushed_writes(&mut self, flushed: Option<Seq>) {
+        self.secondary_flushed = flushed;
     }
 
     /// Runs until the copies differ only by writes in flight, and then calls `finish`. That
@@ -398,6 +407,9 @@ impl<'a> ResyncSource<'a> {
             .volume
             .resync_state
             .set_resync_scope(Scope::new(self.epoch, &self.plan));
+        if let Some(activity_log) = &self.volume.activity_log {
+            activity_log.begin_resync(self.secondary_flushed);
+        }
         if self.scope.everything {
             self.directories.push_back(ObjectId::ROOT);
         } else {
@@ -696,6 +708,9 @@ impl ResyncError {
 impl Drop for ResyncSource<'_> {
     /// Clears the state of an interrupted resync, because it does not apply to the next session.
     fn drop(&mut self) {
+        if let Some(activity_log) = &self.volume.activity_log {
+            activity_log.end_resync();
+        }
         self.volume.resync_state.clear_scope();
         self.volume.cursors.clear();
     }

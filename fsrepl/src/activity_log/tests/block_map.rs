@@ -279,3 +279,70 @@ proptest! {
         prop_assert_eq!(map.count_pages(), 0);
     }
 }
+
+#[test]
+fn resync_skips_only_what_the_secondary_has_confirmed_or_receives() {
+    let (activity_log, _) = create_recording_log(64, 100);
+    activity_log.set_connected(true);
+    activity_log.set_in_sync(1);
+    write(&activity_log, 0, 1);
+    activity_log.end_epoch(ObjectId(100));
+    write(&activity_log, 2 * BLOCK, 1);
+    activity_log.clear_regions_durable_up_to_seq(7).unwrap();
+    write(&activity_log, 4 * BLOCK, BLOCK);
+    activity_log.set_connected(false);
+    activity_log.set_out_of_sync();
+    let of_peer = [RegionKey::for_extent(IMAGE, 1)];
+    activity_log
+        .merge_peer_regions(of_peer.into_iter())
+        .unwrap();
+    let [before, during, whole, live] = [0, 2, 4, 6].map(|n| (n * BLOCK, (n + 1) * BLOCK));
+    let region = (EXTENT, 2 * EXTENT);
+
+    activity_log.set_connected(true);
+    activity_log.begin_resync(Some(7));
+    write(&activity_log, live.0, 1);
+    let exact = expect_blocks(&[(during.0, during.0 + 4096)], &[whole, region]);
+    assert_eq!(list_blocks(&activity_log), exact);
+    for flushed in [None, Some(6)] {
+        activity_log.end_resync();
+        activity_log.begin_resync(flushed);
+        let all = expect_blocks(&[], &[before, during, whole, live, region]);
+        assert_eq!(list_blocks(&activity_log), all);
+    }
+}
+
+proptest! {
+    #[test]
+    fn unconfirmed_writes_are_listed_at_any_capacity(
+        capacity in 4..200usize,
+        steps in prop::collection::vec((0..8u8, 0..64 * EXTENT, 1..200_000u64), 1..100),
+    ) {
+        let (mut map, mut epoch) = (BlockMap::with_capacity(capacity), 1);
+        let mut unconfirmed = Vec::new();
+        for (step, offset, length) in steps {
+            match step {
+                0 => {
+                    map.record_checkpoint(epoch, epoch);
+                    map.expire(epoch);
+                    unconfirmed.clear();
+                    epoch += 1;
+                }
+                1 => map.begin_resync(Some(epoch)),
+                2 => map.end_resync(),
+                3 | 4 => map.set_connected(step == 3),
+                _ => {}
+            }
+            map.record_write(IMAGE, offset, length, epoch);
+            unconfirmed.push((offset, offset + length));
+            prop_assert!(map.count_pages() <= capacity);
+        }
+        map.end_resync();
+        map.begin_resync(Some(epoch));
+        let (mut blocks, mut start) = (DirtyBlocks::default(), 0);
+        while start < 65 * EXTENT {
+            start = map.list_dirty_blocks(IMAGE, (start, 65 * EXTENT), &mut blocks);
+        }
+        prop_assert!(unconfirmed.iter().all(|write| covers(&blocks, *write)));
+    }
+}

@@ -194,6 +194,7 @@ pub fn connect_to_secondary(
             reader: Mutex::new(reader),
             recipients: Mutex::default(),
             session: OnceLock::new(),
+            flushed: OnceLock::new(),
         })),
         welcome,
         timeout,
@@ -263,6 +264,8 @@ struct BulkConnection {
     recipients: Mutex<VecDeque<Sender<QueryResponse>>>,
     /// The stream and the epoch of the session.
     session: OnceLock<(Arc<Primary>, u32)>,
+    /// See [`BulkClient::secondary_flushed_seq`].
+    flushed: OnceLock<Seq>,
 }
 
 /// One user of the bulk connection. It receives only the responses to its own queries.
@@ -302,6 +305,16 @@ impl BulkClient {
     /// Directs the following queries to the directory with this index.
     pub fn select_directory(&mut self, directory: u16) {
         self.directory = directory;
+    }
+
+    /// Returns an operation of the previous session up to which the secondary's disks hold
+    /// everything. Returns `None` if it reports none, and before its first response.
+    pub fn secondary_flushed_seq(&self) -> Option<Seq> {
+        self.connection
+            .flushed
+            .get()
+            .copied()
+            .filter(|seq| *seq > 0)
     }
 
     /// Returns the underlying link.
@@ -351,6 +364,9 @@ impl BulkClient {
                     kind: frame.header.kind,
                 });
             }
+            self.connection
+                .flushed
+                .get_or_init(|| frame.header.after.get());
             let recipient = self.connection.recipients.lock().pop_front();
             let recipient = recipient.ok_or(BulkError::UnexpectedResponse)?;
             // The client may have stopped waiting.

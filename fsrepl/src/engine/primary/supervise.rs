@@ -977,6 +977,10 @@ impl Supervisor {
             plan,
             &max_rate,
         );
+        // After a failed flush, this disk may have lost what both nodes once had.
+        if !self.shared.has_failed_flush() {
+            source.skip_flushed_writes(bulk.secondary_flushed_seq());
+        }
         let last_failure = self.shared.resync_failure.lock().current();
         if last_failure.is_some_and(|failure| !failure.on_primary) {
             source.release_space_first();

@@ -27,7 +27,7 @@ use crate::engine::records::consistency;
 use crate::engine::records::registry::Registry;
 use crate::engine::rollback;
 use crate::engine::status::StatusCell;
-use crate::id::ObjectId;
+use crate::id::{ObjectId, Seq};
 use crate::limits::{
     HANDSHAKE_TIMEOUT, LAZY_MTIME_DELAY, RETRY_REPORT_DELAY, SESSION_CLOSE_TIMEOUT,
 };
@@ -67,6 +67,8 @@ struct AdmittedPrimary {
     timeout: Duration,
     incarnation: Uuid,
     directories: Vec<AdmittedDirectory>,
+    /// An operation of the previous session up to which all directories hold everything on disk.
+    flushed: Option<Seq>,
     /// The replication session. `None` until the ordered connection is established.
     active_session: Option<Arc<Session>>,
     /// The bulk connection, which carries the primary's queries. It is closed with the session,
@@ -685,6 +687,8 @@ impl Secondary {
         let mut reader = FrameReader::new(receiver, established.opener);
         let mut sealer = established.sealer;
         let mut out = Vec::new();
+        // Nothing is answered if another session has been admitted.
+        let flushed = self.current.lock().as_ref().and_then(|it| it.flushed);
         loop {
             while let Some(frame) = reader.next_frame().map_err(io::Error::other)? {
                 if frame.header.kind != kind::QUERY {
@@ -765,7 +769,7 @@ impl Secondary {
                 out.clear();
                 sealer
                     .seal(
-                        &mut Header::new(kind::ANSWER),
+                        &mut Header::new(kind::ANSWER).with_sequence(0, flushed.unwrap_or(0)),
                         &op::encode(&response),
                         &[],
                         &mut out,

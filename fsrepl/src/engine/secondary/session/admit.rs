@@ -11,6 +11,7 @@ use crate::engine::admission::{
 use crate::engine::options::Listen;
 use crate::engine::records::consistency::renew_flush_record;
 use crate::engine::rollback;
+use crate::id::Seq;
 use crate::identity::boot_id;
 use crate::op;
 use crate::os::fs_limits::record_peer_limits;
@@ -32,6 +33,8 @@ struct Accepted {
     reason_code: EngineReason,
     compare: Compare,
     preserve: Preserve,
+    /// See [`Local::find_flushed_seq`].
+    flushed: Option<Seq>,
     /// True if the directory holds a copy of the sender's directory, however old or incomplete.
     is_same_set: bool,
 }
@@ -81,7 +84,8 @@ impl Secondary {
                             "correct the exclude patterns on the primary",
                         )
                     })?;
-                let welcome = self.admit_primary(&sender, incarnation, lost_power, &directories)?;
+                let (welcome, flushed) =
+                    self.admit_primary(&sender, incarnation, lost_power, &directories)?;
                 // After a failover, this node must enforce the limits without the other node.
                 for (directory, hello) in self.directories.iter().zip(&directories) {
                     if let Some(limits) = hello.limits {
@@ -122,6 +126,7 @@ impl Secondary {
                     timeout,
                     incarnation,
                     directories,
+                    flushed,
                     active_session: None,
                     bulk: None,
                 });
@@ -302,6 +307,7 @@ impl Secondary {
                 reason_code,
                 compare,
                 preserve,
+                flushed: local.find_flushed_seq(compare),
                 is_same_set: local
                     .identity
                     .is_some_and(|own| own.set == sender_identity.set),
@@ -328,14 +334,14 @@ impl Secondary {
     }
 
     /// Accepts the sender if the admission rules allow it for every directory, and durably records
-    /// that a resync is beginning.
+    /// that a resync is beginning. Also returns [`AdmittedPrimary::flushed`].
     fn admit_primary(
         &self,
         sender: &Identity,
         incarnation: Uuid,
         lost_power: bool,
         hellos: &[DirectoryHello],
-    ) -> Result<Welcome, Refusal> {
+    ) -> Result<(Welcome, Option<Seq>), Refusal> {
         let mut identity = self.identity.lock();
         let reported = sender.session;
         let unused = *self.unused_session.lock();
@@ -492,7 +498,7 @@ impl Secondary {
             compare = ?widest.compare,
             "accepted a connection from the primary"
         );
-        Ok(Welcome {
+        let welcome = Welcome {
             reason: widest.reason.clone(),
             code: widest.reason_code.into(),
             session,
@@ -508,7 +514,9 @@ impl Secondary {
                     limits: directory.limits,
                 })
                 .collect(),
-        })
+        };
+        let flushed = accepted.iter().map(|accepted| accepted.flushed).min();
+        Ok((welcome, flushed.flatten()))
     }
 
     /// Logs a rejected connection. Repetitions with the same address and reason are omitted, and
