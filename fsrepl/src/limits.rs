@@ -435,6 +435,8 @@ pub const RETRY_REPORT_DELAY: Duration = Duration::from_secs(2);
 pub const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a stopping primary waits for the secondary's disk.
 pub const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The longest time for which a stopping secondary waits for a last checkpoint.
+pub const STOP_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often both disks are flushed so that dirty regions can be cleared from the activity log.
 pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(30);
 /// The secondary's receive thread runs flushes inline as long as they take at most this many

@@ -76,6 +76,9 @@ pub const PROBE_FLUSHED: u32 = 2;
 pub const TIMED: u32 = 3;
 /// In `aux` of an ACK: the secondary's disk is working on a [`DIRECT`] write.
 pub const WRITING: u32 = 4;
+/// In `aux` of an ACK: the secondary is stopping, and requests a checkpoint. In `aux` of a PING:
+/// that checkpoint has ended.
+pub const STOP_CHECKPOINT: u32 = 5;
 /// In `aux` of a FAILED frame: the secondary failed to apply an operation or to flush, as opposed
 /// to being stopped or declining the session. The header's `directory` and `object` identify the
 /// affected object; `object` is 0 if there is none.

@@ -15,12 +15,14 @@
 mod ack_policy;
 mod ack_tracker;
 mod acknowledge;
+mod checkpoint_request;
 mod connection;
 mod directory;
 mod monitoring;
 mod probe;
 mod suspension;
 
+pub use checkpoint_request::CheckpointRequests;
 pub use directory::DirectoryStream;
 
 use super::in_flight::{Backlog, CompletionPoint, PeerProgress};
@@ -162,6 +164,7 @@ pub struct Primary {
     store_failure: Mutex<Option<StoreFailure>>,
     /// The replication metrics.
     pub counters: Counters,
+    pub checkpoints: CheckpointRequests,
 }
 
 impl Primary {
@@ -193,6 +196,7 @@ impl Primary {
             blocked_requests: BlockedRequests::default(),
             store_failure: Mutex::new(None),
             counters: Counters::default(),
+            checkpoints: CheckpointRequests::default(),
         }
     }
 

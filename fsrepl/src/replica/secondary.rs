@@ -299,6 +299,8 @@ pub struct Session {
     has_ended: AtomicBool,
     /// Set when the session ends.
     end_flag: EventFlag,
+    /// True from [`Session::request_checkpoint`] until the primary has responded.
+    is_awaiting_checkpoint: AtomicBool,
     /// The reason why this node ended the session, if it did.
     cause: Mutex<Option<(String, EngineReason)>>,
     observer: Arc<dyn SessionObserver>,
@@ -345,6 +347,7 @@ impl Session {
             synced: AtomicBool::new(false),
             has_ended: AtomicBool::new(false),
             end_flag: EventFlag::default(),
+            is_awaiting_checkpoint: AtomicBool::new(false),
             cause: Mutex::default(),
             observer,
             pending_objects: Mutex::default(),
@@ -523,6 +526,21 @@ impl Session {
             result = apply_incoming_op(objects, op);
         }
         result
+    }
+
+    /// Asks the primary for a checkpoint, and waits up to `timeout` for its end or that of the
+    /// session. Operations are applied meanwhile.
+    pub fn request_checkpoint(&self, timeout: Duration) -> Result<(), WireError> {
+        let deadline = Instant::now() + timeout;
+        self.is_awaiting_checkpoint.store(true, SeqCst);
+        let header = Header::new(kind::ACK).with_kind_specific_fields(op::STOP_CHECKPOINT, 0);
+        self.send_frame_locked(self.writer.lock(), header, &[])?;
+        while self.is_awaiting_checkpoint.load(SeqCst) && Instant::now() < deadline {
+            if self.wait_for_end(Duration::from_millis(5)) {
+                break;
+            }
+        }
+        Ok(())
     }
 
     /// Sends an unsolicited keepalive, which also reports whether anything has been received since
@@ -1145,6 +1163,9 @@ impl Applier<'_> {
         let header = frame.header;
         self.peer_acked = header.after.get().max(self.peer_acked);
         if header.kind == kind::PING {
+            if header.aux.get() == op::STOP_CHECKPOINT {
+                self.session.is_awaiting_checkpoint.store(false, SeqCst);
+            }
             return Ok(());
         }
         if header.kind == kind::PROBE {

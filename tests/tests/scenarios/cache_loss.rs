@@ -84,7 +84,8 @@ fn a_cache_loss_just_after_degrading_causes_a_conflict_copy() {
             "memory",
             Some((CRASH_AT, "alone-after-identity:1")),
         );
-        pair.secondary.take().expect("the secondary runs").stop();
+        // The checkpoint of a clean stop would flush the file.
+        pair.secondary.take().expect("the secondary runs").kill();
         let mut primary = pair.primary.take().expect("the primary runs");
         primary.wait_exit(DEFAULT_TIMEOUT);
         disk.force_fs_shutdown(&pair.a);

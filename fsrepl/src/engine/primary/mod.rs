@@ -32,7 +32,6 @@ use fsrepl_types::identity::{Activity, Cache, Identity, Side};
 use supervise::{FirstContact, PrimaryDirectory, PrimaryShared, log_failed_flush};
 
 use crate::arbiter::AlwaysConsents;
-use crate::event_flag::EventFlag;
 use crate::fuse::{self, FuseMount};
 use crate::id::{ObjectId, Seq};
 use crate::io::page_cache;
@@ -185,7 +184,6 @@ fn run_replicated(
         lost_power: AtomicBool::new(lost_power),
         has_flushed: AtomicBool::new(false),
         degraded_flush: Mutex::default(),
-        checkpoint_due: EventFlag::default(),
         mounted: AtomicBool::new(false),
         unmounted: OnceLock::new(),
         is_mount_disconnected: AtomicBool::new(false),

@@ -272,8 +272,6 @@ pub(crate) struct PrimaryShared {
     /// Held during the first flush in degraded mode, so that a resync does not wait for
     /// a second one.
     pub degraded_flush: Mutex<()>,
-    /// Set to request an immediate checkpoint.
-    pub checkpoint_due: EventFlag,
     /// True while the directories are mounted.
     pub mounted: AtomicBool,
     /// The first directory or volume that another program has unmounted.
@@ -440,7 +438,7 @@ impl PrimaryShared {
             .current_generation_if_degraded_and_unflushed()
             .is_some();
         if is_unflushed || !self.has_flushed.load(SeqCst) {
-            self.checkpoint_due.set();
+            self.primary.checkpoints.due.set();
         }
     }
 
@@ -1105,7 +1103,7 @@ impl Supervisor {
             directory.activity_log.set_in_sync(seq);
         }
         // The resynced regions stay dirty until a checkpoint confirms that both disks have them.
-        shared.checkpoint_due.set();
+        shared.primary.checkpoints.due.set();
         for directory in &shared.directories {
             crate::engine::records::exclusions::record_patterns(
                 &directory.meta_dir,

@@ -30,6 +30,7 @@ use crate::engine::status::StatusCell;
 use crate::id::{ObjectId, Seq};
 use crate::limits::{
     HANDSHAKE_TIMEOUT, LAZY_MTIME_DELAY, RETRY_REPORT_DELAY, SESSION_CLOSE_TIMEOUT,
+    STOP_CHECKPOINT_TIMEOUT,
 };
 use crate::objects::Housekeeper;
 use crate::op::{self, Query, QueryRequest, QueryResponse, QueryResult, kind};
@@ -396,6 +397,7 @@ impl Secondary {
     /// then on.
     pub fn stop(&self) {
         self.stopping.store(true, SeqCst);
+        self.attempt_last_checkpoint();
         let active_session = self.active_session();
         // A session stays in `current` briefly after it has ended. Ignore such a session: its
         // primary cannot be told to continue alone, so this copy need not be marked outdated.
@@ -411,6 +413,23 @@ impl Secondary {
         session.close();
         if session.has_been_in_sync() && !self.primary_stopped_cleanly.load(SeqCst) {
             self.mark_local_data_outdated();
+        }
+    }
+
+    /// Attempts a checkpoint, so that the next resync can skip all earlier writes.
+    fn attempt_last_checkpoint(&self) {
+        // The daemon waits for two promotion delays, each of which exceeds the session's timeout.
+        let timeout = self
+            .current
+            .lock()
+            .as_ref()
+            .map(|current| current.timeout * 2);
+        if let Some((session, timeout)) = self.active_session().zip(timeout)
+            && session.has_been_in_sync()
+            && !self.primary_stopped_cleanly.load(SeqCst)
+            && let Err(err) = session.request_checkpoint(timeout.min(STOP_CHECKPOINT_TIMEOUT))
+        {
+            tracing::debug!(%err, "failed to request a checkpoint before stopping");
         }
     }
 

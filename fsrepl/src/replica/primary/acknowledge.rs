@@ -68,6 +68,9 @@ impl Primary {
                     if frame.header.aux.get() == op::WRITING {
                         self.acks.lock_in_flight().record_disk_activity();
                     }
+                    if frame.header.aux.get() == op::STOP_CHECKPOINT {
+                        self.checkpoints.add_from_secondary();
+                    }
                     if frame.header.aux.get() == op::NOTHING_RECEIVED {
                         self.mtu_stall
                             .suspect_black_hole_if_retransmitting(link.send_stats());

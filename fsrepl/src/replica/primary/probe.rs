@@ -11,11 +11,15 @@ impl Primary {
     /// Sends a probe behind all earlier operations, if the pair is in sync. Blocks while the stream
     /// is locked or the send queue is full.
     pub fn send_probe(&self) {
+        self.send_if_in_sync(Header::new(kind::PROBE));
+    }
+
+    /// Like [`Primary::send_probe`], for any frame that is not an operation.
+    pub(super) fn send_if_in_sync(&self, mut header: Header) {
         let mut stream = self.stream.lock();
         let Some(queue) = stream.queue.clone() else {
             return;
         };
-        let mut header = Header::new(kind::PROBE);
         if stream.mode == Mode::Mirror
             && self
                 .append_frame(&mut stream, &mut header, &[], &[])

@@ -22,10 +22,11 @@ pub(super) fn run_housekeeping(shared: &PrimaryShared) {
     let (mut delay, mut has_failed_flush) = (LAZY_MTIME_DELAY, false);
     crate::os::sys::set_timer_slack(LAZY_MTIME_DELAY / 10);
     while !shared.is_stopping() {
-        let due = shared.checkpoint_due.wait(delay);
+        let due = shared.primary.checkpoints.due.wait(delay);
         if due {
-            shared.checkpoint_due.clear();
+            shared.primary.checkpoints.due.clear();
         }
+        let is_secondary_waiting = due && shared.primary.checkpoints.take_from_secondary();
         // A checkpoint records the failed flush of a single file in the identity.
         let had_failed_flush = std::mem::replace(&mut has_failed_flush, shared.has_failed_flush());
         let due = due || has_failed_flush && !had_failed_flush;
@@ -56,6 +57,9 @@ pub(super) fn run_housekeeping(shared: &PrimaryShared) {
             if take_checkpoint(shared) && shared.primary.assigned_and_acked_seq().0 == seq + 1 {
                 last_seq = seq + 1;
             }
+        }
+        if is_secondary_waiting {
+            shared.primary.report_end_of_checkpoint();
         }
     }
 }
