@@ -2,7 +2,7 @@
 //!
 //! The background job works in steps. While the application is busy, the steps are small, nothing
 //! is read ahead, and the job pauses or waits for the secondary for as long as it has worked. It
-//! thus keeps half of the time, however busy the application is.
+//! thus keeps half of the time, however busy the application is, and two thirds in light steps.
 
 use crate::limits::{BUSY_MAX_PAUSE, BUSY_PERIOD, BUSY_ROUND_BYTES, RESYNC_ROUND_BYTES};
 use std::time::{Duration, Instant};
@@ -11,6 +11,8 @@ pub(crate) struct Pacer {
     step_began: Instant,
     /// The part of the current step that was spent waiting for the secondary.
     waited: Duration,
+    /// See [`Pacer::mark_step_as_light`].
+    is_step_light: bool,
     /// The last time at which the application was found to be waiting for a request,
     /// if that is recent.
     last_request: Option<Instant>,
@@ -21,6 +23,7 @@ impl Pacer {
         Pacer {
             step_began: now,
             waited: Duration::ZERO,
+            is_step_light: false,
             last_request: None,
         }
     }
@@ -43,6 +46,12 @@ impl Pacer {
         self.waited += duration;
     }
 
+    /// Halves the pause for the current step, which computes no digests and reads only data that
+    /// was recently written, and is probably cached.
+    pub fn mark_step_as_light(&mut self) {
+        self.is_step_light = true;
+    }
+
     /// Ends a step, and returns the pause that must precede the next one.
     pub fn end_step(&mut self, now: Instant, has_pending_request: bool) -> Duration {
         let is_recent = |last: &Instant| now - *last < BUSY_PERIOD;
@@ -51,9 +60,11 @@ impl Pacer {
             .or(self.last_request.filter(is_recent));
         let waited = std::mem::take(&mut self.waited);
         let worked = (now - self.step_began).saturating_sub(waited);
+        let is_light = std::mem::take(&mut self.is_step_light);
+        let owed = if is_light { worked / 2 } else { worked };
         let pause = if self.is_application_busy() {
             // The wait was not work, and it also counts as part of the pause.
-            worked.saturating_sub(waited).min(BUSY_MAX_PAUSE)
+            owed.saturating_sub(waited).min(BUSY_MAX_PAUSE)
         } else {
             Duration::ZERO
         };
@@ -65,6 +76,15 @@ impl Pacer {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn light_step_halves_one_pause() {
+        let (start, unit) = (Instant::now(), Duration::from_millis(5));
+        let mut pacer = Pacer::new(start);
+        pacer.mark_step_as_light();
+        assert_eq!(pacer.end_step(start + 2 * unit, true), unit);
+        assert_eq!(pacer.end_step(start + 5 * unit, true), 2 * unit);
+    }
 
     #[test]
     fn job_keeps_half_of_the_time_while_the_application_is_busy() {

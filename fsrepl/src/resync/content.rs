@@ -493,6 +493,9 @@ impl ResyncSource<'_> {
         *self.progress.activity.lock() = ResyncActivity::Content(first.unwrap_or_default());
         // Wait for the disk here, where the application's writes do not wait for an object's lock.
         self.volume.objects.load(&std::mem::take(&mut round.unread));
+        if round.query.is_none() && !self.scope.everything {
+            self.pacer.mark_step_as_light();
+        }
         if let Some((query_id, locations)) = round.query.take() {
             match self.await_response(bulk, query_id)? {
                 QueryResult::Digests(response) if response.len() == locations.len() => {
