@@ -56,6 +56,22 @@ fn copying_a_page_as_in_the_manual_unblocks_the_resync() {
     });
 }
 
+/// Regression test: the resync stopped at a page that the secondary had flushed before its stop.
+#[test]
+fn resync_skips_a_bad_page_that_the_secondary_has() {
+    run("bs-confirmed", DIRECTORY, |rig| {
+        let mut content = rig.create_file("file");
+        rig.restart_module();
+        let file = overwrite(&rig.mounted(A, "file"), &mut content, MIDDLE, PAGE);
+        file.sync_all().expect("flush");
+        rig.stop_secondary();
+        rig.damage(A, "file", MIDDLE, Defect::Curable);
+        rig.run_cli(B, "start ledger --node b --no-wait");
+        rig.wait_in_sync(A);
+        assert_content(fs::read(rig.mounted(A, "file")), &content);
+    });
+}
+
 /// Regression test: the secondary refused, because it had not received the restore.
 #[test]
 fn maintenance_ends_while_a_restore_has_not_reached_the_secondary() {

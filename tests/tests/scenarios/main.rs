@@ -18,6 +18,7 @@ mod directory_times;
 mod dirty_bitmap;
 mod disk_full_primary;
 mod disk_full_secondary;
+mod exact_resync;
 mod exchange;
 mod exchanged_parent;
 mod excluded_names;
