@@ -304,6 +304,11 @@ pub const WRITEBACK_BYTES: u64 = 8 * 1024 * 1024;
 /// A smaller write that follows a seek does not count towards [`WRITEBACK_BYTES`]. Writing such
 /// data back early would fill the disk's queue ahead of the activity log.
 pub const WRITEBACK_MIN_WRITE: u64 = 64 * 1024;
+/// The number of writes that a volume flushes individually after a contended flush. It is the queue
+/// depth of a loop device.
+pub const WRITE_THROUGH_WRITES: u32 = 128;
+/// The size limit for a request of a loop device. A read may wait behind a full queue of writes.
+pub const VOLUME_REQUEST_KIB: u32 = 256;
 /// The bytes of one volume's direct writes that may be in flight.
 pub const DIRECT_WRITE_BYTES: u64 = (IO_THREADS * FUSE_MAX_WRITE) as u64;
 /// With less free space on the backing file system, a volume writes through the page cache.

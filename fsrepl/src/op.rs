@@ -99,12 +99,12 @@ pub const NO_WAITER: u8 = 16;
 pub const WRITEBACK: u8 = 32;
 /// For WRITE, a hint to initialise the part of a thick image that follows the written range.
 pub const INITIALIZE: u8 = 64;
-/// For WRITE with [`STABLE`] to a volume, the secondary may start later writes before this one has
-/// completed. `aux` is [`AWAITED`], or else the number of directly preceding writes to the volume
-/// that had not been acknowledged to the application when this one was issued.
+/// For WRITE to a volume, the secondary may start later writes before this one has completed.
+/// Apart from [`AWAITED`], `aux` is the number of directly preceding writes to the volume that had
+/// not been acknowledged to the application when this one was issued.
 pub const DIRECT: u8 = 128;
-/// In `aux` of a [`DIRECT`] write: the application waits until the secondary has completed it.
-pub const AWAITED: u32 = u32::MAX;
+/// A bit in `aux` of a [`DIRECT`] write: the application waits for the secondary to complete it.
+pub const AWAITED: u32 = 1 << 31;
 
 /// An outgoing operation.
 pub struct Op<'a> {

@@ -1,6 +1,6 @@
 //! Operations on file content: write, fallocate and seek.
 
-use super::flush::{LocalFlush, SynchronousWrite, split_callback_to_await_both};
+use super::flush::{LocalFlush, SynchronousWrite};
 use super::replicated_dir::{Caller, Completion, ReplicatedDir, TrackedOp};
 use crate::activity_log::ActivityLog;
 use crate::id::{ObjectId, Seq, Timestamp};
@@ -31,6 +31,13 @@ pub struct WriteOptions {
     pub plan: WritePlan,
 }
 
+impl WriteOptions {
+    pub(super) fn requested_flush(self) -> Option<FlushKind> {
+        self.flush
+            .max(self.plan.writes_through.then_some(FlushKind::Data))
+    }
+}
+
 /// The outcome of a write to the backing file.
 struct LocalWrite {
     file: Arc<OpenObject>,
@@ -51,13 +58,13 @@ impl ReplicatedDir {
         let Some(file) = self.objects.get_if_open(id) else {
             return (WritePlan::default(), true);
         };
-        let mut pattern = file.pattern.lock();
-        let plan = if self.has_loop_device {
-            pattern.plan_image_write(range.clone())
-        } else if is_direct {
-            pattern.plan_direct_write(range.clone(), Instant::now())
+        // The disk itself paces a write that bypasses the backing file's cache.
+        let needs_pacing = is_direct && self.select_direct_read(&file, &range).is_none();
+        let (mut pattern, is_image) = (file.pattern.lock(), self.has_loop_device);
+        let plan = if needs_pacing {
+            pattern.plan_direct_write(range.clone(), is_image, Instant::now())
         } else {
-            pattern.plan_write(range.clone())
+            pattern.plan_write(range.clone(), is_image)
         };
         drop(pattern);
         let length = range.end - range.start + plan.mark_ahead;
@@ -128,10 +135,7 @@ impl ReplicatedDir {
             }
         };
         let complete: Completion = Box::new(move |result| done(result.map(|()| length as u32)));
-        let requested = options
-            .flush
-            .max(plan.writes_through.then_some(FlushKind::Data));
-        let local_flush = match self.select_write_flush(&file, requested) {
+        let local_flush = match self.select_write_flush(&file, options.requested_flush()) {
             None => {
                 submit_write(0, self.time_unflushed_write(complete));
                 None
@@ -395,13 +399,7 @@ impl ReplicatedDir {
                 );
             }
             Ok((file, stat, had_set_id)) => {
-                // A loop device zeroes blocks with this call, and sends no flush afterwards.
-                let (complete, flushed) = if self.has_loop_device {
-                    let (complete, flushed) = split_callback_to_await_both(Box::new(done));
-                    (complete, Some(flushed))
-                } else {
-                    (self.flush_if_disk_ack_mode(&file, Box::new(done)), None)
-                };
+                let complete = self.flush_if_disk_ack_mode(&file, Box::new(done));
                 let seq = self.submit_op(self.is_unreplicated(id), complete, |resync_epoch| {
                     if let Some(epoch) = resync_epoch.filter(|epoch| {
                         fallocate_shifts_data(mode) && !self.is_content_in_sync(id, *epoch)
@@ -423,12 +421,9 @@ impl ReplicatedDir {
                 if had_set_id {
                     self.send_owner_and_mode(id, &file);
                 }
-                drop(guard);
-                if let Some(flushed) = flushed {
-                    self.fsync(id, true, flushed);
-                }
             }
         }
+        drop(guard);
     }
 
     /// Replicates the current content of `range`, after a failed call has modified an unknown part

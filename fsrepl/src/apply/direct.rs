@@ -3,11 +3,11 @@
 //! Unlike any other change, a direct write is replicated before its local outcome is known, so that
 //! both disks work at the same time. Its failure therefore counts as a failed flush.
 
-use super::data::build_write_op;
+use super::data::{WriteOptions, build_write_op};
+use super::flush::LocalFlush;
 use super::replicated_dir::{Completion, ReplicatedDir};
 use crate::io::activity::LOCAL_FLUSHES;
 use crate::io::direct::Callback;
-use crate::io::pattern::WritePlan;
 use crate::objects::{DirectImage, FlushTarget, OpenObject};
 use crate::op::{self, Op};
 use std::ops::Range;
@@ -39,28 +39,35 @@ impl ReplicatedDir {
             .then(|| self.objects.select_direct_write(file, range))?
     }
 
-    /// Starts a durable write on both nodes. `done` runs as it would for a flush, and must not take
-    /// an object lock.
+    /// Starts a write on both nodes. `done` runs when this node has completed it and the `ack` mode
+    /// is satisfied, and must not take an object lock.
     pub fn write_directly(
         self: &Arc<Self>,
         (file, image): (&Arc<OpenObject>, &DirectImage<'_>),
         offset: u64,
         data: &[u8],
-        plan: WritePlan,
+        options: WriteOptions,
         done: Completion,
     ) {
-        let (id, range) = (file.id, offset..offset + data.len() as u64);
-        let _guard = self.objects.locks.lock_for_direct_write(id);
+        let (id, plan, range) = (file.id, options.plan, offset..offset + data.len() as u64);
+        let guard = self.objects.locks.lock_for_direct_write(id);
         let tracked = self.begin_op();
         if let Err(err) = tracked.mark_write(id, range.clone(), plan.mark_ahead) {
             tracked.report_failure(err);
             return done(Err(err));
         }
-        let (target, ticket) = (
-            FlushTarget::Range(range.clone()),
-            file.flush_errors.take_ticket(),
-        );
-        let (local, remote_done) = self.split_flush(file.clone(), target, ticket, done);
+        let is_durable = self
+            .select_write_flush(file, options.requested_flush())
+            .is_some();
+        if is_durable {
+            file.flush_history
+                .lock()
+                .record_synchronous_write(guard.change_count());
+            file.pattern.lock().record_flush();
+        }
+        let target = FlushTarget::Range(range.clone());
+        let ticket = file.flush_errors.take_ticket();
+        let (local, remote_done) = LocalFlush::split(file.clone(), target, ticket, done);
         let (number, concurrent) = self.direct_writes.lock().begin_write();
         let (dir, pending) = (self.clone(), LOCAL_FLUSHES.begin_request());
         let callback: Callback = Box::new(move |outcome| {
@@ -69,20 +76,19 @@ impl ReplicatedDir {
             dir.complete_flush(local, outcome.data.map(drop));
         });
         // The write is in flight before it has a sequence number, so a checkpoint waits for it.
-        image.write(offset, data, callback);
+        image.write(offset, data, is_durable, callback);
         if plan.initializes_ahead {
             image.initialize_ahead(range.end);
         }
-        let is_awaited = self
-            .sink
-            .as_ref()
-            .is_some_and(|sink| sink.are_flushes_awaited());
+        let is_awaited = self.sink.as_ref().is_some_and(|sink| {
+            !sink.is_write_behind_enabled() || is_durable && sink.are_flushes_awaited()
+        });
         let write = Op {
-            aux: if is_awaited { op::AWAITED } else { concurrent },
+            aux: concurrent | (u32::from(is_awaited) * op::AWAITED),
             ..build_write_op(id, offset, data, plan)
                 .with_mtime(self.compute_mtime_after_write(id, file))
         };
-        let flags = op::STABLE | op::VARIANT | op::DIRECT;
+        let flags = op::DIRECT | (u8::from(is_durable) * (op::STABLE | op::VARIANT));
         tracked.finish(self.submit_write(&write, flags, remote_done));
     }
 }

@@ -27,6 +27,37 @@ pub struct LocalFlush {
     timer: Arc<Mutex<CommitTimer>>,
 }
 
+impl LocalFlush {
+    /// Splits a request that waits for both nodes, and times it as a commit. Also returns the
+    /// completion for the secondary's half.
+    pub(super) fn split(
+        file: Arc<OpenObject>,
+        target: FlushTarget,
+        ticket: FlushTicket,
+        done: Completion,
+    ) -> (LocalFlush, Completion) {
+        let timer = Arc::new(Mutex::new(CommitTimer::start()));
+        let timed = |done: Completion, record: fn(&mut CommitTimer)| -> Completion {
+            let timer = timer.clone();
+            Box::new(move |result| {
+                record(&mut timer.lock());
+                done(result);
+            })
+        };
+        let (done, remote_done) = split_callback_to_await_both(timed(done, |timer| timer.finish()));
+        let done = timed(done, CommitTimer::end_flush);
+        let remote_done = timed(remote_done, CommitTimer::end_replication);
+        let local = LocalFlush {
+            file,
+            target,
+            ticket,
+            done,
+            timer,
+        };
+        (local, remote_done)
+    }
+}
+
 /// A write that has been applied locally, and is acknowledged only after a flush.
 pub(super) struct SynchronousWrite {
     pub file: Arc<OpenObject>,
@@ -72,8 +103,12 @@ impl ReplicatedDir {
             });
             return;
         }
-        let (local, remote_done) =
-            self.split_flush(file, FlushTarget::Object(kind), ticket, Box::new(done));
+        // A durable direct write covers only itself, and leaves earlier changes to this flush.
+        let mut done: Completion = Box::new(done);
+        if is_image {
+            done = record_flush_in_history(&file, guard.change_count(), kind, done);
+        }
+        let (local, remote_done) = self.split_flush(file, FlushTarget::Object(kind), ticket, done);
         self.submit_fsync(id, kind, remote_done);
         drop(guard);
         self.finish_flush(local);
@@ -85,9 +120,8 @@ impl ReplicatedDir {
         file: &OpenObject,
         requested: Option<FlushKind>,
     ) -> Option<FlushKind> {
-        // The kernel does not know the inode flags of a FUSE file. A loop device sends no flushes.
-        let is_implied =
-            self.has_loop_device || self.is_every_change_flushed(file) || file.has_sync_flag();
+        // The kernel does not know the inode flags of a FUSE file.
+        let is_implied = self.is_every_change_flushed(file) || file.has_sync_flag();
         requested.max(is_implied.then_some(FlushKind::Data))
     }
 
@@ -110,14 +144,7 @@ impl ReplicatedDir {
             submit_write(op::STABLE | op::VARIANT, remote_done);
             return local;
         }
-        // A strong reference would keep an evicted descriptor open until the acknowledgement.
-        let written = Arc::downgrade(&file);
-        let done = Box::new(move |result: Sys<()>| {
-            if let (Ok(()), Some(file)) = (result, written.upgrade()) {
-                file.flush_history.lock().record_flush(change, kind);
-            }
-            done(result);
-        });
+        let done = record_flush_in_history(&file, change, kind, done);
         let target = FlushTarget::FileAfterWrite(kind);
         let (local, remote_done) = self.split_flush(file, target, ticket, done);
         match kind {
@@ -132,7 +159,7 @@ impl ReplicatedDir {
     }
 
     /// Returns this node's half of a flush, and the completion for the secondary's half.
-    pub(super) fn split_flush(
+    fn split_flush(
         &self,
         file: Arc<OpenObject>,
         target: FlushTarget,
@@ -145,25 +172,7 @@ impl ReplicatedDir {
                 .table
                 .update(file.id, |entry| entry.flushed_locally = true);
         }
-        let timer = Arc::new(Mutex::new(CommitTimer::start()));
-        let timed = |done: Completion, record: fn(&mut CommitTimer)| -> Completion {
-            let timer = timer.clone();
-            Box::new(move |result| {
-                record(&mut timer.lock());
-                done(result);
-            })
-        };
-        let (done, remote_done) = split_callback_to_await_both(timed(done, |timer| timer.finish()));
-        let done = timed(done, CommitTimer::end_flush);
-        let remote_done = timed(remote_done, CommitTimer::end_replication);
-        let local = LocalFlush {
-            file,
-            target,
-            ticket,
-            done,
-            timer,
-        };
-        (local, remote_done)
+        LocalFlush::split(file, target, ticket, done)
     }
 
     /// Writes any deferred mtime that a flush of `kind` covers, and requests that flush on the
@@ -189,6 +198,7 @@ impl ReplicatedDir {
     pub fn finish_flush(&self, local: LocalFlush) {
         local.timer.lock().begin_flush();
         let pending = LOCAL_FLUSHES.begin_request();
+        self.objects.locks.wait_for_direct_writes();
         let flushed = local.file.flush(&local.target, local.ticket);
         drop(pending);
         self.complete_flush(local, flushed);
@@ -196,9 +206,6 @@ impl ReplicatedDir {
 
     /// Records the result of this node's half of a flush.
     pub(super) fn complete_flush(&self, local: LocalFlush, flushed: Sys<()>) {
-        if let FlushTarget::Range(range) = &local.target {
-            local.file.pattern.lock().record_durable_write(range.end);
-        }
         if let Err(err) = flushed {
             if matches!(local.target, FlushTarget::Object(_)) {
                 local.file.flush_errors.mark_reported();
@@ -252,6 +259,23 @@ impl ReplicatedDir {
         }
         Box::new(move |result| done(result.and(flushed)))
     }
+}
+
+/// Returns a completion that also records a successful flush of all changes up to `change`.
+fn record_flush_in_history(
+    file: &Arc<OpenObject>,
+    change: u64,
+    kind: FlushKind,
+    done: Completion,
+) -> Completion {
+    // A strong reference would keep an evicted descriptor open until the acknowledgement.
+    let file = Arc::downgrade(file);
+    Box::new(move |result| {
+        if let (Ok(()), Some(file)) = (result, file.upgrade()) {
+            file.flush_history.lock().record_flush(change, kind);
+        }
+        done(result);
+    })
 }
 
 /// Records that a flush of `file` begins, and returns a completion that also records its end.

@@ -63,6 +63,8 @@ pub(super) struct Device {
     dispatcher: Arc<Dispatcher>,
     invalidator: Arc<Invalidator>,
     open_policy: OpenPolicy,
+    /// Each write, and each read that waits for the disk, holds a reference until it is answered.
+    transfers: Arc<()>,
 }
 
 fn to_object_id(ino: INodeNo) -> ObjectId {
@@ -187,7 +189,7 @@ fn apply_read_plan(file: &OpenObject, plan: ReadPlan) {
     page_cache::evict(file, plan.evict);
 }
 
-/// Serves a read that waits for the disk. `file` is set if [`Bridge::begin_read`] has been called.
+/// Serves a read that waits for the disk. Without `file`, it also opens the file.
 fn read_from_disk(
     bridge: &Bridge,
     target: Transfer,
@@ -218,6 +220,7 @@ impl Device {
             invalidator: Arc::new(Invalidator::new(&bridge)?),
             dispatcher: Arc::new(Dispatcher::new(threads)?),
             open_policy: OpenPolicy::default(),
+            transfers: Arc::default(),
             bridge,
         })
     }
@@ -292,6 +295,7 @@ impl Device {
     /// Starts a direct read of a volume. The buffered path repeats a failed one, and repairs it.
     fn read_directly(
         &self,
+        file: Arc<OpenObject>,
         image: &DirectImage<'_>,
         target: Transfer,
         size: usize,
@@ -299,21 +303,28 @@ impl Device {
     ) {
         self.bridge.record_cache_use(target);
         let (bridge, dispatcher) = (self.bridge.clone(), self.dispatcher.clone());
-        let pending = REQUESTS.begin_request();
-        let callback: Callback = Box::new(move |outcome| {
-            let is_reliable = !bridge.replicated_dir.objects.disk_errors.has_failed_flush();
-            match outcome.data {
-                Ok(data) if is_reliable => reply.data(data),
-                _ => dispatcher.queue_request(move || {
-                    read_from_disk(&bridge, target, size, None, reply);
-                    drop(pending);
-                }),
+        let pending = (REQUESTS.begin_request(), self.transfers.clone());
+        let callback: Callback = Box::new(move |outcome| match outcome.data {
+            Ok(data) if bridge.replicated_dir.was_read_reliable(&file) => {
+                drop(pending);
+                reply.data(data);
             }
+            _ => dispatcher.queue_request(move || {
+                read_from_disk(&bridge, target, size, Some(file), reply);
+                drop(pending);
+            }),
         });
         image.read(target.offset, size, callback);
     }
 
     fn flush(&self, request: &Request, ino: INodeNo, data_only: bool, reply: ReplyEmpty) {
+        let replicated_dir = &self.bridge.replicated_dir;
+        if replicated_dir.has_loop_device
+            && Arc::strong_count(&self.transfers) > 1
+            && let Some(image) = replicated_dir.objects.get_if_open(to_object_id(ino))
+        {
+            image.pattern.lock().record_contended_flush();
+        }
         let done = empty_reply_callback(reply);
         let job = self.build_job(request, ino, move |bridge| {
             bridge
@@ -658,7 +669,7 @@ impl Filesystem for Device {
         if let Some(file) = &file {
             let dir = &self.bridge.replicated_dir;
             if let Some(image) = dir.select_direct_read(file, &target.range(size)) {
-                return self.read_directly(&image, target, size, reply);
+                return self.read_directly(file.clone(), &image, target, size, reply);
             }
             let began = Instant::now();
             if let Err(err) = self.bridge.begin_read(target, file, size) {
@@ -684,8 +695,10 @@ impl Filesystem for Device {
             READ_BUFFER.set(buffer);
         }
         drop(span);
+        let transfer = self.transfers.clone();
         self.dispatch(request, ino, move |bridge| {
-            read_from_disk(bridge, target, size, file, reply)
+            read_from_disk(bridge, target, size, file, reply);
+            drop(transfer);
         });
     }
 
@@ -711,10 +724,12 @@ impl Filesystem for Device {
             bridge
                 .replicated_dir
                 .plan_write(target.id, range.clone(), target.bypasses_cache);
-        // Like an `fsync`, a synchronous write stays pending until both nodes have flushed.
-        let pending = (flush.is_some() || plan.writes_through).then(|| REQUESTS.begin_request());
+        // Like an `fsync`, a write that waits for the disks stays pending until it is answered.
+        let waits = flush.is_some() || plan.writes_through || bridge.replicated_dir.has_loop_device;
+        let pending = waits.then(|| REQUESTS.begin_request());
+        let transfer = self.transfers.clone();
         let done = move |result| {
-            drop(pending);
+            drop((pending, transfer));
             if is_writeback {
                 // Do not invalidate the cached pages: after a failed writeback, they are the only
                 // copy of the data.

@@ -270,11 +270,11 @@ impl Bridge {
         let (dir, length) = (&self.replicated_dir, data.len());
         if dir.has_loop_device
             && caller.uid == 0
-            && let Some(file) = dir.objects.get_if_open(transfer.id)
+            && let Ok(file) = dir.objects.get_or_open(transfer.id)
             && let Some(image) = dir.select_direct_write(&file, &transfer.range(length))
         {
             let done = Box::new(move |result: Sys<()>| done(result.map(|()| length as u32)));
-            dir.write_directly((&file, &image), transfer.offset, data, options.plan, done);
+            dir.write_directly((&file, &image), transfer.offset, data, options, done);
             return None;
         }
         dir.write(caller, transfer.id, transfer.offset, data, options, done)

@@ -1,18 +1,49 @@
 //! Asynchronous direct I/O on the image of a volume, on either node (ADR 148).
 //!
-//! A write is durable when it completes. Writes start under the object's lock, in stream order, and
-//! one that overlaps a write in flight waits for it. Any other holder of that lock first waits for
-//! all of them, so buffered I/O never meets a write in flight.
+//! Writes start under the object's lock, in stream order, and one that overlaps a write in flight
+//! waits for it. Any other change first waits for all of them.
 
-use crate::limits::{DIRECT_WRITE_BYTES, POOL_IDLE_TIMEOUT, POOL_JOBS};
-use crate::os::sys::Sys;
+use crate::limits::{DIRECT_ALIGN, DIRECT_WRITE_BYTES, POOL_IDLE_TIMEOUT, POOL_JOBS};
 use crate::os::sys::aio::{Context, Transfer};
+use crate::os::sys::{self, Sys};
 use parking_lot::{Condvar, Mutex};
-use rustix::fd::BorrowedFd;
+use rustix::fd::{BorrowedFd, OwnedFd};
+use rustix::fs::{AtFlags, StatxFlags, fstatfs, statx};
 use rustix::io::Errno;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
+
+/// A second descriptor of an image, with `O_DIRECT`.
+pub struct DirectDescriptor {
+    pub fd: OwnedFd,
+    /// The unit of offsets and lengths, in bytes.
+    pub alignment: u64,
+}
+
+impl DirectDescriptor {
+    pub fn open(file: BorrowedFd<'_>) -> Sys<DirectDescriptor> {
+        let stat = statx(file, c"", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN)?;
+        let alignment = match stat.stx_mask & StatxFlags::DIOALIGN.bits() {
+            0 => DIRECT_ALIGN as u64,
+            _ => stat.stx_dio_offset_align.into(),
+        };
+        // Other file systems accept `O_DIRECT`, but may complete a write within the call that
+        // submits it, so that no two would overlap.
+        let is_asynchronous = matches!(
+            fstatfs(file)?.f_type,
+            libc::EXT4_SUPER_MAGIC | libc::XFS_SUPER_MAGIC
+        );
+        if !is_asynchronous || alignment == 0 {
+            return Err(Errno::OPNOTSUPP);
+        }
+        let flags = libc::O_RDWR | libc::O_DIRECT | libc::O_NOATIME;
+        Ok(DirectDescriptor {
+            fd: sys::reopen(file, flags)?,
+            alignment,
+        })
+    }
+}
 
 /// The result of a transfer.
 pub struct Outcome<'a> {
@@ -89,14 +120,8 @@ impl DirectQueue {
     }
 
     /// Starts a write, after those that overlap it. It is in flight until `callback` has returned.
-    pub fn write(
-        &self,
-        file: BorrowedFd<'_>,
-        offset: u64,
-        data: &[u8],
-        callback: Option<Callback>,
-    ) {
-        let range = offset..offset + data.len() as u64;
+    pub fn write(&self, file: BorrowedFd<'_>, transfer: Transfer, callback: Option<Callback>) {
+        let range = transfer.range();
         let mut writes = self.writes.lock();
         self.write_completed.wait_while(&mut writes, |writes| {
             writes.is_full() || writes.overlaps(&range)
@@ -109,7 +134,7 @@ impl DirectQueue {
             write_id: Some(id),
             callback,
         };
-        self.submit(file, Transfer::write(offset, data), request);
+        self.submit(file, transfer, request);
     }
 
     pub fn has_write_to(&self, range: &Range<u64>) -> bool {

@@ -6,7 +6,7 @@ use super::backlog::ScatteredBacklog;
 use crate::limits::{
     INITIALIZE_BYTES, INITIALIZE_MAX_WRITE, MARK_AHEAD_BYTES, MAX_FILE_SIZE, OBSERVED_LOG_RANGES,
     PAGE_BYTES, READ_AHEAD_AFTER, READ_AHEAD_BYTES, SEQUENTIAL_MAX_GAP, SEQUENTIAL_REORDERING,
-    SEQUENTIAL_WRITES_AFTER, WRITEBACK_BYTES, WRITEBACK_MIN_WRITE,
+    SEQUENTIAL_WRITES_AFTER, WRITE_THROUGH_WRITES, WRITEBACK_BYTES, WRITEBACK_MIN_WRITE,
 };
 use rustc_hash::FxHashMap;
 use std::ops::Range;
@@ -20,19 +20,22 @@ pub(crate) struct AccessPattern {
     prefetched: Range<u64>,
     writes: Stream,
     bytes_since_writeback: u64,
+    /// The number of upcoming writes that are flushed before they complete.
+    write_through_writes: u32,
     /// True if the application overwrites parts of pages, which must then be cached or read again.
     has_partial_overwrites: bool,
     logs: LogDetector,
     pub backlog: ScatteredBacklog,
 }
 
-/// Finds the logs in an image, such as the journal: they grow by small writes, each of which
-/// follows the completion of the previous one.
+/// Finds the logs in an image, such as the journal: they grow by small writes with
+/// flushes in between.
 #[derive(Default)]
 struct LogDetector {
-    /// For recently written ranges of [`INITIALIZE_BYTES`], the end of the last write, and whether
-    /// it has completed. `None` if a log has already been found there.
-    tails: FxHashMap<u64, Option<(u64, bool)>>,
+    flushes: u64,
+    /// For recently written ranges of [`INITIALIZE_BYTES`], the end of the last write, and the
+    /// value of `flushes` at that time. `None` if a log has already been found there.
+    tails: FxHashMap<u64, Option<(u64, u64)>>,
 }
 
 impl LogDetector {
@@ -44,15 +47,15 @@ impl LogDetector {
         if self.tails.len() >= OBSERVED_LOG_RANGES {
             self.tails.clear();
         }
-        let current = Some((range.end, false));
+        let current = Some((range.end, self.flushes));
         let tail = self
             .tails
             .entry(range.end / INITIALIZE_BYTES)
             .or_insert(current);
-        let Some((end, has_completed)) = *tail else {
+        let Some((end, flushes)) = *tail else {
             return false;
         };
-        let is_log = range.contains(&end) && has_completed;
+        let is_log = range.contains(&end) && flushes != self.flushes;
         *tail = current.filter(|_| !is_log);
         is_log
     }
@@ -136,7 +139,9 @@ impl AccessPattern {
         }
     }
 
-    pub fn plan_write(&mut self, range: Range<u64>) -> WritePlan {
+    /// Records a write. All writes to the image of a volume are flushed soon, so large ones are
+    /// worth writing back in any order.
+    pub fn plan_write(&mut self, range: Range<u64>, is_image: bool) -> WritePlan {
         let length = range.end - range.start;
         let is_seek = range.start != self.writes.previous_end && self.writes.bytes > 0;
         self.has_partial_overwrites |= is_seek && !range.start.is_multiple_of(PAGE_BYTES);
@@ -144,12 +149,17 @@ impl AccessPattern {
             self.bytes_since_writeback += length;
         }
         let is_sequential = self.writes.bytes > SEQUENTIAL_WRITES_AFTER;
-        let mut plan = WritePlan::default();
+        let mut plan = WritePlan {
+            writes_through: self.write_through_writes > 0,
+            initializes_ahead: is_image && self.logs.record_write(&range),
+            ..WritePlan::default()
+        };
+        self.write_through_writes = self.write_through_writes.saturating_sub(1);
         if is_sequential && range.end < MAX_FILE_SIZE {
             plan.mark_ahead = range.end.next_multiple_of(MARK_AHEAD_BYTES) - range.end;
         }
         let has_backlog = self.bytes_since_writeback >= WRITEBACK_BYTES;
-        if is_sequential && has_backlog {
+        if (is_sequential || is_image) && has_backlog || plan.initializes_ahead {
             (plan.starts_writeback, self.bytes_since_writeback) = (true, 0);
         }
         plan
@@ -157,34 +167,27 @@ impl AccessPattern {
 
     /// Like [`AccessPattern::plan_write`], for a write that its caller expects to proceed at the
     /// speed of the disk.
-    pub fn plan_direct_write(&mut self, range: Range<u64>, now: Instant) -> WritePlan {
+    pub fn plan_direct_write(
+        &mut self,
+        range: Range<u64>,
+        is_image: bool,
+        now: Instant,
+    ) -> WritePlan {
         let is_scattered = range.start != self.writes.previous_end;
-        let mut plan = self.plan_write(range);
-        plan.writes_through = is_scattered && self.backlog.record_write(now);
+        let mut plan = self.plan_write(range, is_image);
+        plan.writes_through |= is_scattered && self.backlog.record_write(now);
         plan
     }
 
-    /// Like [`AccessPattern::plan_write`], for the image of a volume.
-    pub fn plan_image_write(&mut self, range: Range<u64>) -> WritePlan {
-        let initializes_ahead = self.logs.record_write(&range);
-        WritePlan {
-            writes_through: true,
-            initializes_ahead,
-            starts_writeback: initializes_ahead,
-            ..self.plan_write(range)
-        }
-    }
-
-    /// Records that a write which ends at `end` has reached the disk.
-    pub fn record_durable_write(&mut self, end: u64) {
-        if let Some(Some((tail, has_completed))) =
-            self.logs.tails.get_mut(&(end / INITIALIZE_BYTES))
-        {
-            *has_completed |= *tail == end;
-        }
+    /// Records that a flush of a volume has arrived while other requests were in progress. Until it
+    /// completes, the loop device submits nothing, so the next writes should leave it
+    /// nothing to do.
+    pub fn record_contended_flush(&mut self) {
+        self.write_through_writes = WRITE_THROUGH_WRITES;
     }
 
     pub fn record_flush(&mut self) {
+        self.logs.flushes += 1;
         self.bytes_since_writeback = 0;
     }
 }
@@ -198,7 +201,7 @@ mod tests {
     #[test]
     fn only_sequential_writes_are_marked_ahead() {
         let mut pattern = AccessPattern::default();
-        let mut mark_ahead = |offset| pattern.plan_write(offset..offset + MIB).mark_ahead;
+        let mut mark_ahead = |offset| pattern.plan_write(offset..offset + MIB, true).mark_ahead;
         for offset in (0..SEQUENTIAL_WRITES_AFTER).step_by(MIB as usize) {
             assert_eq!(mark_ahead(offset), 0);
         }
@@ -212,26 +215,27 @@ mod tests {
     #[test]
     fn writeback_starts_when_unflushed_writes_accumulate() {
         let mut pattern = AccessPattern::default();
-        pattern.plan_write(0..SEQUENTIAL_WRITES_AFTER);
-        pattern.record_flush();
-        let write_half = |pattern: &mut AccessPattern, gap: u64| {
-            let start = pattern.writes.previous_end + gap;
-            pattern
-                .plan_write(start..start + WRITEBACK_BYTES / 2)
-                .starts_writeback
+        let write_half = |pattern: &mut AccessPattern, is_image| {
+            let range = 100 * MIB..100 * MIB + WRITEBACK_BYTES / 2;
+            pattern.writes = Stream::default();
+            pattern.plan_write(range, is_image).starts_writeback
         };
-        let started = [(); 3].map(|()| write_half(&mut pattern, 0));
+        let started = [(); 3].map(|()| write_half(&mut pattern, true));
         assert_eq!(started, [false, true, false]);
         pattern.record_flush();
-        assert!(!write_half(&mut pattern, 0));
-        assert!(!write_half(&mut pattern, 100 * MIB), "random writes");
+        assert!(!write_half(&mut pattern, true));
+        assert!(!write_half(&mut pattern, false), "random writes to a file");
     }
 
     #[test]
     fn small_random_writes_start_no_writeback() {
         let mut pattern = AccessPattern::default();
         for offset in (1..10_000).map(|index| index * 100 * MIB) {
-            assert!(!pattern.plan_write(offset..offset + 16384).starts_writeback);
+            assert!(
+                !pattern
+                    .plan_write(offset..offset + 16384, true)
+                    .starts_writeback
+            );
         }
     }
 
@@ -242,14 +246,10 @@ mod tests {
             let offsets = (0..4 * MIB).step_by(step as usize);
             let interleaved = offsets.flat_map(|offset| [offset, 100 * MIB + offset]);
             let plans = interleaved.map(|offset| {
-                let plan = match is_image {
-                    true => pattern.plan_image_write(offset..offset + 4096),
-                    false => pattern.plan_write(offset..offset + 4096),
-                };
                 if is_flushed {
-                    pattern.record_durable_write(offset + 4096);
+                    pattern.record_flush();
                 }
-                plan
+                pattern.plan_write(offset..offset + 4096, is_image)
             });
             plans.filter(|plan| plan.initializes_ahead).count()
         };
@@ -257,6 +257,22 @@ mod tests {
         assert_eq!(count_initializations(false, 4096, true), 0);
         assert_eq!(count_initializations(true, 8192, true), 0);
         assert_eq!(count_initializations(true, 4096, false), 0);
+    }
+
+    #[test]
+    fn write_through_ends_unless_flushes_stay_contended() {
+        let mut pattern = AccessPattern::default();
+        let count_written_through = |pattern: &mut AccessPattern| {
+            let plans = (0..1000).map(|_| pattern.plan_write(0..4096, true));
+            plans.filter(|plan| plan.writes_through).count()
+        };
+        pattern.record_flush();
+        assert_eq!(count_written_through(&mut pattern), 0);
+        pattern.record_contended_flush();
+        assert_eq!(
+            count_written_through(&mut pattern),
+            WRITE_THROUGH_WRITES as usize
+        );
     }
 
     #[test]
@@ -281,7 +297,7 @@ mod tests {
     fn pages_stay_cached_if_they_are_overwritten_in_part() {
         let mut pattern = AccessPattern::default();
         for (write, is_evicted) in [(700..800, true), (800..900, true), (512..1024, false)] {
-            pattern.plan_write(write);
+            pattern.plan_write(write, false);
             let plan = pattern.plan_after_read(0..4096, false);
             assert_eq!(!plan.evict.is_empty(), is_evicted);
         }

@@ -4,47 +4,14 @@
 
 use super::image::compute_range_to_initialize;
 use super::{Kind, Objects, OpenObject, credentials};
-use crate::io::direct::{Callback, DirectQueue};
-use crate::limits::{DIRECT_ALIGN, DIRECT_FREE_BYTES};
+use crate::io::direct::{Callback, DirectDescriptor, DirectQueue};
+use crate::limits::DIRECT_FREE_BYTES;
 use crate::os::free_space::measure_free_bytes;
 use crate::os::sys::aio::Transfer;
-use crate::os::sys::{self, Sys};
-use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
-use rustix::fs::{AtFlags, StatxFlags, fstatfs, statx};
+use rustix::fd::{AsFd, BorrowedFd};
 use rustix::io::Errno;
 use std::ops::Range;
 use std::sync::atomic::Ordering::Acquire;
-
-/// A second descriptor of an image, with `O_DIRECT`.
-pub(super) struct DirectDescriptor {
-    fd: OwnedFd,
-    alignment: u64,
-}
-
-impl DirectDescriptor {
-    fn open(file: &OpenObject) -> Sys<DirectDescriptor> {
-        let stat = statx(file, c"", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN)?;
-        let alignment = match stat.stx_mask & StatxFlags::DIOALIGN.bits() {
-            0 => DIRECT_ALIGN as u64,
-            _ => stat.stx_dio_offset_align.into(),
-        };
-        // Other file systems accept `O_DIRECT`, but may complete a durable write within the call
-        // that submits it, so that no two would overlap.
-        let is_asynchronous = matches!(
-            fstatfs(file)?.f_type,
-            libc::EXT4_SUPER_MAGIC | libc::XFS_SUPER_MAGIC
-        );
-        if !is_asynchronous || alignment == 0 {
-            return Err(Errno::OPNOTSUPP);
-        }
-        credentials::switch_to_root();
-        let flags = libc::O_RDWR | libc::O_DIRECT | libc::O_NOATIME;
-        Ok(DirectDescriptor {
-            fd: sys::reopen(file.writable_fd()?, flags)?,
-            alignment,
-        })
-    }
-}
 
 /// An image that may use direct I/O for one transfer.
 pub struct DirectImage<'a> {
@@ -58,10 +25,11 @@ impl DirectImage<'_> {
         self.queue.read(self.fd, offset, length, callback);
     }
 
-    /// Starts a durable write. The caller holds [`super::Locks::lock_for_direct_write`].
-    pub fn write(&self, offset: u64, data: &[u8], callback: Callback) {
+    /// Starts a write. The caller holds [`super::Locks::lock_for_direct_write`].
+    pub fn write(&self, offset: u64, data: &[u8], is_durable: bool, callback: Callback) {
         credentials::switch_to_root();
-        self.queue.write(self.fd, offset, data, Some(callback));
+        let transfer = Transfer::write(offset, data, is_durable);
+        self.queue.write(self.fd, transfer, Some(callback));
     }
 
     /// Like [`Objects::initialize_ahead`]. The caller holds the same lock as for a write.
@@ -77,8 +45,8 @@ impl DirectImage<'_> {
             .rewrite_unwritten_blocks(self.fd, offset, |offset, length| {
                 let mut content = Transfer::read(offset, length);
                 let length = content.perform(self.fd)?;
-                self.queue
-                    .write(self.fd, offset, &content.data()[..length], None);
+                let transfer = Transfer::write(offset, &content.data()[..length], false);
+                self.queue.write(self.fd, transfer, None);
                 Ok(())
             });
     }
@@ -101,7 +69,11 @@ impl Objects {
         }
         let direct = file.direct.get_or_init(|| {
             let log = |err: &Errno| tracing::info!(%err, "the volume cannot use direct I/O");
-            DirectDescriptor::open(file).inspect_err(log).ok()
+            credentials::switch_to_root();
+            file.writable_fd()
+                .and_then(DirectDescriptor::open)
+                .inspect_err(log)
+                .ok()
         });
         let direct = direct.as_ref().filter(|direct| {
             range.start.is_multiple_of(direct.alignment)

@@ -5,9 +5,9 @@
 //! descriptor keeps them alive.
 
 use super::Kind;
-use super::direct::DirectDescriptor;
 use super::flush_state::{FlushErrors, FlushHistory};
 use crate::id::ObjectId;
+use crate::io::direct::DirectDescriptor;
 use crate::io::pattern::AccessPattern;
 use crate::limits::{OPEN_OBJECTS, ORPHAN_FORGET_DELAY};
 use crate::os::sys::{self, Sys};

@@ -208,8 +208,8 @@ impl<T> InFlight<T> {
         }
     }
 
-    /// Records that the peer waits for a direct write. That is a flush, so the shorter limit for
-    /// applying an operation must not expire.
+    /// Records that the peer waits for a direct write. It may include a flush, so the shorter limit
+    /// for applying an operation must not expire.
     pub fn record_disk_activity(&mut self) {
         self.completed_flushes += 1;
     }

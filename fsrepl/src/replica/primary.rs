@@ -638,7 +638,8 @@ impl Primary {
                 };
             }
         }
-        if early_completion.is_some() {
+        // The disks should work on a direct write at the same time, because a flush may follow.
+        if early_completion.is_some() && flags & op::DIRECT == 0 {
             urgency = Urgency::Soon;
         }
         // The operation's position in the stream is fixed, and later operations wait for the stream

@@ -1193,7 +1193,7 @@ impl Applier<'_> {
         if !(is_write && op.flags & op::DIRECT != 0 && (has_more || is_continued)) {
             return self.start_op(seq, &op);
         }
-        // Each part of a direct write would need a flush of its own.
+        // The disk should receive one request, with at most one flush.
         let mut data = std::mem::take(&mut self.partial_write);
         data.extend_from_slice(op.payload);
         if data.len() > FUSE_MAX_WRITE {

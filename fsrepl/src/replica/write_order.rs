@@ -2,19 +2,18 @@
 //!
 //! Operations start in stream order, and all but direct writes complete before the next one starts.
 //! An operation must not start before a write that the primary had acknowledged when the operation
-//! was issued. That needs a wait only with `ack = "async"`, because the other modes acknowledge a
-//! direct write after this node has completed it. This module is pure.
+//! was issued. That needs no wait for an *awaited* write, which the primary acknowledges only
+//! after this node has completed it. This module is pure.
 
 use crate::id::Seq;
 use crate::limits::POOL_JOBS;
-use crate::op::AWAITED;
 use std::collections::VecDeque;
 use std::time::Duration;
 
 /// An operation that is about to start.
 #[derive(Clone, Copy, Debug)]
 pub enum Successor {
-    /// A direct write. `concurrent` is its `aux`; see [`crate::op::DIRECT`].
+    /// A direct write. See [`crate::op::DIRECT`] for `concurrent`.
     DirectWrite { directory: usize, concurrent: u32 },
     /// Any other operation on one directory.
     Change { directory: usize },
@@ -76,12 +75,12 @@ impl WriteOrder {
         self.last_started = seq;
     }
 
-    pub fn begin_write(&mut self, seq: Seq, directory: usize, concurrent: u32) {
+    pub fn begin_write(&mut self, seq: Seq, directory: usize, is_awaited: bool) {
         self.last_started = seq;
         self.pending.push_back(PendingWrite {
             seq,
             directory,
-            is_awaited: concurrent == AWAITED,
+            is_awaited,
         });
     }
 
@@ -117,13 +116,14 @@ mod tests {
     use proptest::prelude::*;
     use std::collections::BTreeSet;
 
-    /// Runs two volumes and a directory with `ack = "async"`. Each step is an action and a choice.
+    /// Runs two volumes and a directory. Each step is an action and a choice.
     /// Returns false if the secondary starts an operation too early, or overstates its progress.
     fn keeps_order(steps: &[(u8, usize)], exaggeration: u32) -> bool {
         let mut counters = [WriteCounter::default(), WriteCounter::default()];
         let (mut local, mut stream, mut remote) = (Vec::new(), VecDeque::new(), Vec::new());
         let (mut acknowledged, mut completed) = (BTreeSet::new(), BTreeSet::new());
         let (mut order, mut last_seq) = (WriteOrder::default(), 0);
+        let is_awaited = |seq: Seq| seq.is_multiple_of(3);
         for &(action, choice) in steps {
             match action {
                 0 => {
@@ -146,7 +146,9 @@ mod tests {
                 1 if !local.is_empty() => {
                     let (seq, directory, number) = local.remove(choice % local.len());
                     counters[directory].complete_write(number);
-                    acknowledged.insert(seq);
+                    if !is_awaited(seq) || completed.contains(&seq) {
+                        acknowledged.insert(seq);
+                    }
                 }
                 2 if stream
                     .front()
@@ -156,12 +158,8 @@ mod tests {
                     if !earlier.is_subset(&completed) {
                         return false;
                     }
-                    if let Successor::DirectWrite {
-                        directory,
-                        concurrent,
-                    } = next
-                    {
-                        order.begin_write(seq, directory, concurrent);
+                    if let Successor::DirectWrite { directory, .. } = next {
+                        order.begin_write(seq, directory, is_awaited(seq));
                         remote.push(seq);
                     } else {
                         order.record_applied(seq);
@@ -200,10 +198,10 @@ mod tests {
     #[test]
     fn awaited_write_delays_only_barriers_and_other_changes_of_its_volume() {
         let mut order = WriteOrder::default();
-        order.begin_write(7, 0, AWAITED);
+        order.begin_write(7, 0, true);
         assert!(!order.must_wait(Successor::DirectWrite {
             directory: 0,
-            concurrent: AWAITED
+            concurrent: 0
         }));
         assert!(!order.must_wait(Successor::Change { directory: 1 }));
         assert!(order.must_wait(Successor::Change { directory: 0 }));

@@ -153,8 +153,8 @@ fn change_after_a_synchronous_write_needs_its_own_flush() {
     });
 }
 
-/// In a directory, all but the first writes flush only their own range. A volume receives no
-/// flushes, because all its writes are durable.
+/// In a directory, all but the first writes flush only their own range. In a volume, the flushes
+/// contend, so that the writes are flushed in their place.
 #[test]
 fn concurrent_commits_to_one_file_are_durable() {
     const SLOT: usize = 1 << 20;

@@ -1,4 +1,4 @@
-//! Every completed request of a volume is durable on both nodes, with direct I/O and without it.
+//! Every flushed request of a volume is durable on both nodes, with direct I/O and without it.
 
 use crate::LIMIT;
 use crate::image_mount::ImageMount;
@@ -15,6 +15,7 @@ use tests::hosts::Host;
 use tests::lab::{Lab, run_scenario};
 use tests::pair::Pair;
 use tests::rng::{Rng, choose_and_print_seed};
+use tests::tree::Ignore;
 
 const PAGE: usize = 4096;
 /// The part of the volume that belongs to one writer. Several share a range that is initialised
@@ -118,6 +119,10 @@ impl RawVolume {
                 expected[offset..offset + length].fill(byte);
                 self.write(SHARED_ZONE + offset, length, byte);
             }
+            // A contended flush makes the following writes durable.
+            if step == 20 {
+                self.device.sync_data().expect("flush");
+            }
             self.device
                 .read_exact_at(&mut buffer.0, start as u64)
                 .expect("read");
@@ -149,7 +154,7 @@ impl RawVolume {
 
     /// Keeps the secondary from completing writes until the returned file is removed.
     fn hold_completions(&self) -> PathBuf {
-        let hold = self.pair.b.dir.join("hold-data");
+        let hold = self.pair.b.dir.join("hold-direct-write");
         fs::write(&hold, "").expect("create the file");
         hold
     }
@@ -157,7 +162,11 @@ impl RawVolume {
     fn stop_and_compare(self) {
         drop(self.device);
         self.pair.flush_both_nodes();
-        self.pair.stop_and_compare();
+        // An allocated block that was never written counts as a hole only while it is not cached.
+        self.pair.stop_and_compare_ignoring(&Ignore {
+            holes: true,
+            ..Ignore::default()
+        });
     }
 }
 
@@ -184,10 +193,12 @@ fn check_random_requests(backing: [Backing; 2], options: &'static [&'static str]
         let mut volume = RawVolume::start(lab, backing, options);
         let mut expected = vec![0; SHARED_ZONE];
         volume.run_writers(&mut expected, &mut rng);
-        // No later write may flush this in its place.
+        // A durable write must not make the flush omit an earlier change.
         volume.write(0, ZONE, 1);
         volume.zero(0, ZONE);
         expected[..ZONE].fill(0);
+        volume.write(SHARED_ZONE, PAGE, 1);
+        volume.device.sync_data().expect("flush");
         if options.contains(&"--ack=async") {
             volume.pair.flush_both_nodes();
         }
@@ -238,6 +249,11 @@ fn overlapping_requests_keep_their_order_with_ack_async() {
 fn write_that_follows_an_acknowledged_one_waits_for_it_on_the_secondary() {
     run_scenario("async-order", LIMIT, |lab| {
         let mut volume = RawVolume::start(lab, [EXT4; 2], &["--ack=async"]);
+        // An overwrite reaches the disk without a commit of the journal.
+        for offset in [0, ZONE] {
+            volume.write(offset, PAGE, 0);
+        }
+        volume.pair.flush_both_nodes();
         let hold = volume.hold_completions();
         volume.write(0, PAGE, 1);
         volume.write(ZONE, PAGE, 2);
@@ -290,11 +306,11 @@ fn image_stays_out_of_the_page_cache() {
     });
 }
 
-/// A write includes a flush, so the limit of 5 s for applying an operation does not apply to it.
+/// A durable write includes a flush, so the limit of 5 s for other operations does not apply.
 #[test]
 fn slow_write_on_a_working_disk_does_not_disconnect_the_secondary() {
     run_scenario("slow-direct-write", LIMIT, |lab| {
-        let volume = RawVolume::start(lab, [EXT4; 2], &["--ack=fsync"]);
+        let volume = RawVolume::start(lab, [EXT4; 2], &["--ack=disk"]);
         let (hold, mark) = (
             volume.hold_completions(),
             volume.pair.primary().event_count(),

@@ -12,7 +12,7 @@ use crate::engine::mount::private::clone_mount;
 use crate::engine::mount::volume as mounts;
 use crate::engine::mount::volume_users::find_users;
 use crate::engine::mount::writable::set_superblock_flag;
-use crate::limits::{RELAXED_READ_LATENCY_TARGET, VOLUME_PENDING_NOTICES};
+use crate::limits::{RELAXED_READ_LATENCY_TARGET, VOLUME_PENDING_NOTICES, VOLUME_REQUEST_KIB};
 use crate::os::block_device::read_write_counters;
 use crate::os::free_space::{count_free_bytes, is_file_system_full};
 use crate::os::resolved_dir::ResolvedDir;
@@ -450,10 +450,8 @@ fn attach_image(spec: &VolumeSpec) -> io::Result<LoopDevice> {
         &spec.directory,
         spec.options.mount.as_deref(),
     )?;
-    // The engine makes every write durable, and a flush would stop all other requests of the
-    // device. If /sys is read-only, the flushes cost only time.
-    let _ = device.set_attribute("queue/write_cache", "write through");
-    // This affects only performance, and the kernel may have been built without it.
+    // These affect only performance, and the kernel may have been built without throttling.
+    let _ = device.set_attribute("queue/max_sectors_kb", &VOLUME_REQUEST_KIB.to_string());
     let latency = RELAXED_READ_LATENCY_TARGET.as_micros().to_string();
     let _ = device.set_attribute("queue/wbt_lat_usec", &latency);
     if !spec.options.thin {

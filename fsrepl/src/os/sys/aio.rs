@@ -6,12 +6,14 @@ use rustix::fd::{AsRawFd, BorrowedFd};
 use rustix::io::{Errno, ReadWriteFlags, pread, pwritev2, retry_on_intr};
 use std::io::IoSlice;
 use std::marker::PhantomData;
+use std::ops::Range;
 use std::time::Duration;
 
-/// A read or a durable write, with memory that is aligned for direct I/O.
+/// A read or a write, with memory that is aligned for direct I/O.
 pub struct Transfer {
     offset: u64,
     is_write: bool,
+    flags: ReadWriteFlags,
     /// The data follows `padding` unused bytes.
     memory: Vec<u8>,
     padding: usize,
@@ -24,9 +26,10 @@ impl Transfer {
         transfer
     }
 
-    /// Prepares a write with `RWF_DSYNC`.
-    pub fn write(offset: u64, data: &[u8]) -> Transfer {
+    /// Prepares a write. A durable one completes only when it is on stable storage.
+    pub fn write(offset: u64, data: &[u8], is_durable: bool) -> Transfer {
         let mut transfer = Transfer::allocate(offset, data.len(), true);
+        transfer.flags.set(ReadWriteFlags::DSYNC, is_durable);
         transfer.memory.extend_from_slice(data);
         transfer
     }
@@ -38,9 +41,14 @@ impl Transfer {
         Transfer {
             offset,
             is_write,
+            flags: ReadWriteFlags::empty(),
             memory,
             padding,
         }
+    }
+
+    pub fn range(&self) -> Range<u64> {
+        self.offset..self.offset + self.data().len() as u64
     }
 
     pub fn data(&self) -> &[u8] {
@@ -51,12 +59,7 @@ impl Transfer {
     pub fn perform(&mut self, file: BorrowedFd<'_>) -> Sys<usize> {
         let data = &mut self.memory[self.padding..];
         retry_on_intr(|| match self.is_write {
-            true => pwritev2(
-                file,
-                &[IoSlice::new(data)],
-                self.offset,
-                ReadWriteFlags::DSYNC,
-            ),
+            true => pwritev2(file, &[IoSlice::new(data)], self.offset, self.flags),
             false => pread(file, &mut *data, self.offset),
         })
     }
@@ -69,7 +72,7 @@ impl Transfer {
 struct ControlBlock {
     user_data: u64,
     key: u32,
-    rw_flags: i32,
+    rw_flags: u32,
     opcode: u16,
     priority: i16,
     fd: i32,
@@ -120,11 +123,7 @@ impl<T: Send> Context<T> {
         tag: T,
     ) -> Result<(), (Transfer, T)> {
         let mut block = ControlBlock {
-            rw_flags: if transfer.is_write {
-                libc::RWF_DSYNC
-            } else {
-                0
-            },
+            rw_flags: transfer.flags.bits(),
             // `IOCB_CMD_PREAD` is 0, and `IOCB_CMD_PWRITE` is 1.
             opcode: transfer.is_write.into(),
             fd: file.as_raw_fd(),

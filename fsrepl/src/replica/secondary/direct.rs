@@ -3,7 +3,7 @@
 use super::{Applier, Session, SessionEnd, build_ack_header};
 use crate::activity_log::LogPosition;
 use crate::apply::remote::{Incoming, with_context};
-use crate::faults::{delay_flush, inject_disk_fault_at};
+use crate::faults::{block_while_held, delay_flush, inject_disk_fault_at};
 use crate::id::Seq;
 use crate::io::direct::Callback;
 use crate::latency::Stopwatch;
@@ -14,8 +14,8 @@ use crate::replica::write_order::Successor;
 struct DirectWrite {
     seq: Seq,
     directory: usize,
-    /// The primary's log position, which must be durable before the write is acknowledged.
-    position: LogPosition,
+    /// For a durable write, the primary's log position, which must be durable too.
+    position: Option<LogPosition>,
     stopwatch: Stopwatch,
 }
 
@@ -33,10 +33,13 @@ impl Session {
     }
 
     /// Prepares the acknowledgement of `write`, or ends the session if it has failed.
-    fn finish_direct_write(&self, mut write: DirectWrite, result: Sys<()>) {
+    fn finish_direct_write(&self, mut write: DirectWrite, mut result: Sys<()>) {
         let directory = &self.directories[write.directory];
-        delay_flush(&directory.name);
-        let result = result.and_then(|()| directory.peer_position.flush_through(write.position));
+        block_while_held("direct-write");
+        if let Some(position) = write.position {
+            delay_flush(&directory.name);
+            result = result.and_then(|()| directory.peer_position.flush_through(position));
+        }
         self.flush_counters[write.directory].record_end();
         if let Err(err) = result {
             let failure = self.record_flush_failure(write.directory, err);
@@ -45,9 +48,10 @@ impl Session {
         } else {
             self.order.lock().complete_write(write.seq);
             write.stopwatch.update();
-            let (header, body) = (build_ack_header(write.stopwatch), write.seq.to_le_bytes());
+            let (header, seq) = (build_ack_header(write.stopwatch), write.seq.to_le_bytes());
+            let stable = write.position.map_or(&[][..], |_| &seq);
             if self
-                .seal_frame(&mut self.writer.lock(), header, &body)
+                .seal_frame(&mut self.writer.lock(), header, stable)
                 .is_err()
             {
                 self.close();
@@ -82,7 +86,7 @@ impl Applier<'_> {
         };
         session.wait_for_predecessors(Successor::DirectWrite {
             directory,
-            concurrent: op.aux,
+            concurrent: op.aux & !op::AWAITED,
         })?;
         with_context(
             "write",
@@ -92,9 +96,11 @@ impl Applier<'_> {
         let _guard = objects.locks.lock_for_direct_write(op.object);
         // A query may read the time as soon as the write has completed.
         objects.times.set_pending_mtime(op.object, op.mtime);
-        session.order.lock().begin_write(seq, directory, op.aux);
+        let (is_awaited, is_durable) = (op.aux & op::AWAITED != 0, op.flags & op::STABLE != 0);
+        session.order.lock().begin_write(seq, directory, is_awaited);
         session.flush_counters[directory].record_start();
-        image.write(op.offset, op.payload, self.build_write_callback(seq));
+        let callback = self.build_write_callback(seq, is_durable);
+        image.write(op.offset, op.payload, is_durable, callback);
         session.order.lock().record_submission(session.elapsed());
         if op.flags & op::INITIALIZE != 0 {
             image.initialize_ahead(range.end);
@@ -102,10 +108,10 @@ impl Applier<'_> {
         Ok(true)
     }
 
-    fn build_write_callback(&self, seq: Seq) -> Callback {
+    fn build_write_callback(&self, seq: Seq, is_durable: bool) -> Callback {
         let (session, pools, directory) =
             (self.session.clone(), self.flushes.clone(), self.directory);
-        let position = session.directories[directory].peer_position.position();
+        let position = is_durable.then(|| session.directories[directory].peer_position.position());
         let write = DirectWrite {
             seq,
             directory,
@@ -114,11 +120,8 @@ impl Applier<'_> {
         };
         Box::new(move |outcome| {
             let result = outcome.data.map(drop);
-            if result.is_ok()
-                && session.directories[directory]
-                    .peer_position
-                    .is_flushed(position)
-            {
+            let record = &session.directories[directory].peer_position;
+            if result.is_ok() && position.is_none_or(|position| record.is_flushed(position)) {
                 session.finish_direct_write(write, result);
             } else {
                 // This waits for the disk. `WriteOrder` bounds the number of these jobs.

@@ -43,10 +43,7 @@ fn directory_moves_into_a_volume_that_keeps_unflushed_writes_at_a_swap() {
 
         let attachment = Attachment::find(a, "data");
         assert_eq!(attachment.read_attribute("loop/dio"), "1");
-        assert_eq!(
-            attachment.read_attribute("queue/write_cache"),
-            "write through"
-        );
+        assert_eq!(attachment.read_attribute("queue/write_cache"), "write back");
         assert_eq!(attachment.read_attribute("queue/discard_max_bytes"), "0");
         assert!(allocated_bytes(a, "data") >= 64 * MIB);
         let refused = fs::write(b.mounted_dir().join("stray"), "").unwrap_err();
