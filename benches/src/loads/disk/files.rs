@@ -242,9 +242,12 @@ impl Workload for Appender {
 pub struct ReadDuringFlush;
 
 impl Workload for ReadDuringFlush {
-    const DESCRIPTION: &str = "one direct reader during a flush that occupies the disk for 1 s";
+    const DESCRIPTION: &str = "the longest direct read while another file is written and flushed";
     const GOALS: &[Goal] = &[
-        Goal::reported("longest read", "ms").for_volume(Reference::Itself, Bound::AtMost(200.0))
+        Goal::reported("beside 1 s of sequential writes", "ms")
+            .for_volume(Reference::Itself, Bound::AtMost(200.0)),
+        Goal::reported("beside 2,000 scattered writes", "ms")
+            .for_volume(Reference::Itself, Bound::AtMost(200.0)),
     ];
 
     fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
@@ -256,14 +259,17 @@ impl Workload for ReadDuringFlush {
 
     fn run(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Vec<f64>> {
         let reader = "filename=log0 rw=randread bs=4k direct=1 time_based";
-        let writer =
-            format!("filename={DATA_FILE} rw=write bs=1m end_fsync=1 exitall exit_what=all");
-        let (results, _) = measure_cold(rig, config, |rig| {
-            run_fio(&rig.working_dir(config), 60, &[reader, writer.as_str()])
-        })?;
-        let reads = results[0].read;
-        ensure!(reads.total_ios > 0, "no read completed during the flush");
-        Ok(vec![reads.lat_ns.max as f64 / 1e6])
+        let mut longest = Vec::new();
+        for writes in ["rw=write bs=1m", "rw=randwrite bs=4k number_ios=2000"] {
+            let writer = format!("filename={DATA_FILE} {writes} end_fsync=1 exitall exit_what=all");
+            let (results, _) = measure_cold(rig, config, |rig| {
+                run_fio(&rig.working_dir(config), 60, &[reader, writer.as_str()])
+            })?;
+            let reads = results[0].read;
+            ensure!(reads.total_ios > 0, "no read completed during the flush");
+            longest.push(reads.lat_ns.max as f64 / 1e6);
+        }
+        Ok(longest)
     }
 }
 
