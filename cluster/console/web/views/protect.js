@@ -66,7 +66,7 @@ export async function confirmProtection(choices, findings) {
   });
   if (plan.questions.length > 0) {
     return openDialog(title, h("form", { onsubmit: planAgain },
-      plan.questions.map(renderQuestion), renderPlan(plan), dialogButtons(h("button", { class: "primary" }, t("plan_again")))));
+      plan.questions.map(renderQuestion), dialogButtons(h("button", { class: "primary" }, t("plan_again"))), renderPlan(plan)));
   }
   if (plan.problems.length > 0) return openDialog(title, renderPlan(plan), dialogButtons());
   confirmAction({ title, label: t("protect") }, [renderPlan(plan), findings], async () => {
