@@ -153,12 +153,6 @@ fn print_outcome(name: &str, outcome: &Outcome, global: &Global) {
              to free the space, use --discard"
         ),
         None if outcome.is_changed => format!("{name} is restored {location}"),
-        last => {
-            let history = last.as_ref().map_or(String::new(), |last| {
-                let verb = if last.is_undo { "undid" } else { "was" };
-                format!(". The last operation {verb} the restore of {}", last.time)
-            });
-            format!("{name} is running; this command has not changed its files{history}")
-        }
+        _ => outcome.describe_unchanged(name),
     });
 }

@@ -53,6 +53,17 @@ pub struct Outcome {
     pub is_in_sync: bool,
 }
 
+impl Outcome {
+    /// Describes the result of an operation that has only started `module`.
+    pub fn describe_unchanged(&self, module: &str) -> String {
+        let history = self.last.as_ref().map_or(String::new(), |last| {
+            let verb = if last.is_undo { "undid" } else { "was" };
+            format!(". The last operation {verb} the restore of {}", last.time)
+        });
+        format!("{module} is running; this command has not changed its files{history}")
+    }
+}
+
 /// Returns the failed operation in the errors of `action`.
 pub fn format_title(module: &str, action: &RestoreAction) -> String {
     match action {
@@ -196,6 +207,7 @@ pub(crate) fn execute(
         action: &task.action,
         total_bytes: 0,
         is_changed: false,
+        has_cancelled_copy: false,
     };
     let result = if control.has_begun() {
         run.conclude()
@@ -253,12 +265,30 @@ pub(crate) fn execute(
             ..failure
         }
     })?;
-    Ok(Outcome {
+    let outcome = Outcome {
         is_changed,
         last,
         preserved,
         is_in_sync,
-    })
+    };
+    let needs_change = match task.action {
+        RestoreAction::Undo => !run.has_cancelled_copy,
+        RestoreAction::Redo => true,
+        _ => false,
+    };
+    if needs_change && !is_changed {
+        let hint = "check the files; with --dry-run, the command shows what it would reverse next";
+        return Err(control.refuse(&outcome.describe_unchanged(&task.module), hint));
+    }
+    Ok(outcome)
+}
+
+fn refuse_reversal(control: &ModuleControl<'_>, is_redo: bool) -> Failure {
+    let reason = match is_redo {
+        true => "there is no undo to reverse",
+        false => "there is no restore to undo",
+    };
+    control.refuse(reason, "")
 }
 
 /// Returns the steps of `--undo` or `--redo`. `journal` is `None` if it cannot be read
@@ -269,11 +299,7 @@ fn describe_reversal(
     is_redo: bool,
 ) -> Result<Vec<String>, Failure> {
     let mut steps = Vec::new();
-    let (noun, verb) = if is_redo {
-        ("undo", "reverse")
-    } else {
-        ("restore", "undo")
-    };
+    let noun = if is_redo { "undo" } else { "restore" };
     match journal.map(|journal| journal.find_reversible(is_redo)) {
         Some(Some(last)) => {
             for (target, preserved) in last.targets.iter().zip(last.list_preserved_paths()) {
@@ -282,7 +308,7 @@ fn describe_reversal(
                     || preserved
                         .read_dir()
                         .is_ok_and(|mut entries| entries.next().is_none());
-                let content = if is_empty {
+                let content = if is_empty && control.is_readable_here(&target.root) {
                     "NOTHING, as it was"
                 } else {
                     "its files from"
@@ -301,7 +327,7 @@ fn describe_reversal(
         None if control.initial_state == RestoreState::Undoable => {
             steps.push(format!("return to the files from before the last {noun}"))
         }
-        _ => return Err(control.refuse(&format!("there is no {noun} to {verb}"), "")),
+        _ => return Err(refuse_reversal(control, is_redo)),
     }
     steps.push("preserve the replaced files".to_owned());
     Ok(steps)
@@ -315,6 +341,8 @@ struct Run<'a> {
     total_bytes: u64,
     /// True if data was repaired or replaced without an exchange that can be undone.
     is_changed: bool,
+    /// True if the incomplete copy of an earlier restore was deleted, which undoes that restore.
+    has_cancelled_copy: bool,
 }
 
 impl Host for Run<'_> {
@@ -547,12 +575,12 @@ impl Run<'_> {
             *self.action == RestoreAction::Resume,
             *self.action == RestoreAction::Redo,
         );
-        let mut completed = None;
         match restorer.journal().pending.clone() {
             Some(pending) if pending.phase == Phase::Copying => {
                 let source = is_resume.then(|| Plan::resume(control, &pending));
                 plan = source.transpose()?.or(plan);
                 restorer.cancel_copy(self).map_err(|err| self.fail(&err))?;
+                self.has_cancelled_copy = true;
                 if plan.is_none() {
                     return Ok(None);
                 }
@@ -566,7 +594,7 @@ impl Run<'_> {
                     }
                     None => is_resume || pending.is_undo,
                 };
-                completed = self.replace_files(&mut restorer, is_requested)?;
+                let completed = self.replace_files(&mut restorer, is_requested)?;
                 if is_requested {
                     return Ok(completed);
                 }
@@ -584,7 +612,9 @@ impl Run<'_> {
                 plan.check_space(control, None)?;
                 self.copy_source(&mut restorer, &plan)?
             }
-            None if restorer.journal().find_reversible(is_redo).is_none() => return Ok(completed),
+            None if restorer.journal().find_reversible(is_redo).is_none() => {
+                return Err(refuse_reversal(control, is_redo));
+            }
             None => {
                 control.commit()?;
                 restorer

@@ -152,10 +152,14 @@ impl<'a> ModuleControl<'a> {
         self.operation.recall::<Baseline>(Baseline::NOTE).is_some()
     }
 
-    /// Returns the journal, unless there is none or it is unreadable, for example in a volume on
-    /// another node.
+    /// Returns the journal, unless no directory has a readable copy. Those in the volumes of
+    /// another node are not readable.
     pub fn peek_journal(&self) -> Option<Journal> {
-        Journal::peek(self.roots.first()?).ok()
+        Journal::select_latest(
+            self.roots
+                .iter()
+                .filter_map(|root| Journal::peek(root).ok()),
+        )
     }
 
     /// Returns the exclude patterns of the directory `root`.

@@ -1,4 +1,7 @@
 //! The record of a module's restores. `docs/formats.md` describes the file.
+//!
+//! Every directory has a copy, because any of them can be removed from the module, and new ones can
+//! be added in any position. The copy with the highest revision is the journal (ADR 154).
 
 use super::RESTORE_DIR;
 use fsrepl::os::durable;
@@ -7,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io;
 use std::path::{Component, Path, PathBuf};
+use std::time::UNIX_EPOCH;
 
 const FILE: &str = "journal.json";
 const SCHEMA: u32 = 1;
@@ -98,6 +102,9 @@ impl Operation {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Journal {
     schema: u32,
+    /// Increases with every change.
+    #[serde(default)]
+    revision: u64,
     pub(super) last_slot: u32,
     /// The operation that has not been completed.
     pub pending: Option<Operation>,
@@ -152,7 +159,24 @@ impl Journal {
         }
     }
 
-    /// Reads the journal of the module whose first directory is `root`, without locking it.
+    /// Returns the most recent of the directories' `copies`.
+    pub fn select_latest(copies: impl IntoIterator<Item = Journal>) -> Option<Journal> {
+        // A file without a revision is more recent than a missing one.
+        copies
+            .into_iter()
+            .max_by_key(|copy| (copy.revision, copy.last_slot))
+    }
+
+    /// Makes this copy supersede the stored ones. The clock only orders it after the copy of a
+    /// discarded journal, which a removed directory may bring back.
+    pub(super) fn advance_revision(&mut self) {
+        let now = UNIX_EPOCH
+            .elapsed()
+            .map_or(0, |time| time.as_micros() as u64);
+        self.revision = self.revision.saturating_add(1).max(now);
+    }
+
+    /// Reads the copy in the directory `root`, without locking it.
     pub fn peek(root: &Path) -> io::Result<Journal> {
         Journal::read_from(&super::files::open_work_area(&open_configured_dir(root)?)?)
     }
@@ -175,6 +199,7 @@ impl Journal {
             Err(err) if err.kind() == io::ErrorKind::NotFound => {
                 return Ok(Journal {
                     schema: SCHEMA,
+                    revision: 0,
                     last_slot: 0,
                     pending: None,
                     restores: Vec::new(),

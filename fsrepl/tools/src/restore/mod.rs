@@ -102,8 +102,6 @@ enum Move {
 /// Exclusive access to the work areas of a module.
 pub struct Restorer {
     areas: BTreeMap<PathBuf, Area>,
-    /// The work area of the first directory. It holds the journal, and is locked.
-    journal_dir: File,
     journal: Journal,
 }
 
@@ -131,15 +129,13 @@ impl Restorer {
             ))
         };
         let areas: BTreeMap<_, _> = roots.iter().map(open_area).collect::<io::Result<_>>()?;
-        let first = roots.first().ok_or(Errno::INVAL)?;
-        let journal_dir = areas[first].work.try_clone()?;
-        flock(&journal_dir, FlockOperation::NonBlockingLockExclusive)?;
-        let journal = Journal::read_from(&journal_dir)?;
-        Ok(Restorer {
-            areas,
-            journal_dir,
-            journal,
-        })
+        let mut copies = Vec::new();
+        for (path, area) in &areas {
+            flock(&area.work, FlockOperation::NonBlockingLockExclusive)?;
+            copies.push(Journal::read_from(&area.work).map_err(add_path_to_error("use", path))?);
+        }
+        let journal = Journal::select_latest(copies).ok_or(Errno::INVAL)?;
+        Ok(Restorer { areas, journal })
     }
 
     pub fn journal(&self) -> &Journal {
@@ -336,7 +332,9 @@ impl Restorer {
     pub fn delete_targets(&mut self, targets: &[Target], host: &mut dyn Host) -> io::Result<()> {
         // Unlike a deletion, the new journal needs space. Without a journal,
         // no slot is ever installed.
-        Journal::remove_from(&self.journal_dir)?;
+        for area in self.areas.values() {
+            Journal::remove_from(&area.work)?;
+        }
         (
             self.journal.pending,
             self.journal.restores,
@@ -403,7 +401,7 @@ impl Restorer {
     }
 
     /// Returns the number of a slot that no work area has. The journal alone cannot tell, because
-    /// the module's first directory may have changed.
+    /// an added directory may have slots.
     fn allocate_slot(&mut self) -> io::Result<u32> {
         loop {
             self.journal.last_slot = self
@@ -451,9 +449,12 @@ impl Restorer {
     }
 
     /// Flushes the work that the journal is about to declare complete, and then the journal.
-    fn store_journal(&self, host: &mut dyn Host) -> io::Result<()> {
+    fn store_journal(&mut self, host: &mut dyn Host) -> io::Result<()> {
         self.flush(host)?;
-        self.journal.write_to(&self.journal_dir)?;
+        self.journal.advance_revision();
+        for area in self.areas.values() {
+            self.journal.write_to(&area.work)?;
+        }
         self.flush(host)
     }
 

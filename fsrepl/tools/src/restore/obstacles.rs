@@ -13,6 +13,9 @@ pub enum Obstacle {
     RemovedRoot(PathBuf),
     #[error("the directory {} no longer exists", .0.display())]
     MissingParent(PathBuf),
+    /// Another directory's copy of the journal has outlived the slot.
+    #[error("the files that were stored for {} have been deleted", .0.display())]
+    MissingSlot(PathBuf),
     /// Excluded files are never installed, so the preserved one would be lost.
     #[error("the preserved {} is now excluded from replication", .0.display())]
     NewlyExcluded(PathBuf),
@@ -27,6 +30,7 @@ impl Obstacle {
         match self {
             Obstacle::RemovedRoot(_) => "add it to module.toml again",
             Obstacle::MissingParent(_) => "create it on the primary",
+            Obstacle::MissingSlot(_) => "restore a backup with --from instead",
             Obstacle::NewlyExcluded(_) => "remove the pattern from module.toml first",
             Obstacle::DirectoryWithExclusions(_) => "rename or delete it on the primary",
         }
@@ -56,6 +60,11 @@ pub fn find_obstacle(
         Err(err) if fsrepl::os::sys::is_media_error(&err) => Err(err),
         found => Ok(found.is_ok_and(|metadata| metadata.is_dir())),
     };
+    if let Some(slot) = top.parent()
+        && !slot.try_exists()?
+    {
+        return Ok(Some(Obstacle::MissingSlot(target.full_path())));
+    }
     // The restore of a backup creates the parents.
     if let Some(parent) = target.path.parent().filter(|_| is_preserved)
         && !parent.as_os_str().is_empty()

@@ -69,6 +69,10 @@ impl Fixture {
         assert!(status.unwrap().success(), "{script}");
     }
 
+    fn set_roots(&mut self, names: &[&str]) {
+        self.roots = Vec::from_iter(names.iter().map(|name| self.source.with_file_name(name)));
+    }
+
     fn find_targets(&self, paths: &[&str]) -> Vec<Target> {
         let base = self.roots[0].parent().unwrap();
         paths
@@ -341,4 +345,49 @@ fn deep_tree_that_may_contain_excluded_files_is_refused() {
         assert_abandoned(restorer.replace_files(host).map(drop), "256 levels");
         fixture.run_script("grep -q live a/dir/file; [ -f a/created ]");
     }
+}
+
+/// Regression test: the journal was only in the first directory.
+#[test]
+fn undo_survives_added_removed_and_reordered_directories() {
+    for names in [&["c", "a", "b"][..], &["b", "a"], &["b"], &["c", "b"]] {
+        // The seventh flush follows the record of the phase `Installing`.
+        for failing_flush in [RELIABLE, 7] {
+            let mut fixture = Fixture::new();
+            fixture.run_script("mkdir c; touch c/added");
+            let result = fixture.restore(&["b"], failing_flush);
+            assert_eq!(result.is_ok(), failing_flush == RELIABLE);
+            fixture.set_roots(names);
+            fixture.undo(RELIABLE).unwrap();
+            assert_eq!(fixture.diff_with("original"), [""; 0], "{names:?}");
+
+            // A directory that returns has an outdated copy of the journal.
+            fixture.set_roots(&["a", "b", "c"]);
+            fixture.undo(RELIABLE).unwrap();
+            assert_eq!(fixture.diff_with("original"), [""; 0], "{names:?}");
+            fixture.run_script("[ -e c/added ]");
+        }
+    }
+}
+
+#[test]
+fn returning_directory_does_not_revive_a_discarded_restore() {
+    let mut fixture = Fixture::new();
+    fixture.restore(&["a", "b"], RELIABLE).unwrap();
+    fixture.set_roots(&["b"]);
+    let restorer = Restorer::open(&fixture.roots, exclude_local_files).unwrap();
+    restorer
+        .discard_preserved_files(&mut FailingHost(RELIABLE))
+        .unwrap();
+    fixture.set_roots(&["a", "b"]);
+    assert_abandoned(fixture.undo(RELIABLE), "have been deleted");
+    assert_eq!(fixture.diff_with("backup$PWD"), [""; 0]);
+
+    // The new journal has fewer changes than the old one, and uses the same slots.
+    fixture.run_script(&format!("rm -r b/{RESTORE_DIR}; touch b/later"));
+    fixture.set_roots(&["b"]);
+    fixture.restore(&["b"], RELIABLE).unwrap();
+    fixture.set_roots(&["a", "b"]);
+    fixture.undo(RELIABLE).unwrap();
+    fixture.run_script("[ -e b/later ]; grep -q old a/dir/file");
 }

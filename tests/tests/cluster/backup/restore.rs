@@ -390,8 +390,8 @@ fn repeating_an_interrupted_undo_reverses_only_one_restore() {
         run(
             a,
             "understudy stop ledger; understudy start ledger | grep 'application stays stopped'
-            understudy restore ledger --undo --yes | grep 'last operation undid'; \
-                grep second $DATA/note
+            fails 3 'last operation undid' understudy restore ledger --undo --yes
+            grep second $DATA/note
             understudy restore ledger --undo --yes; grep first $DATA/note",
         );
     });

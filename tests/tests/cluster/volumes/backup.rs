@@ -51,6 +51,51 @@ fn restore_is_refused_if_the_disk_below_a_thin_volume_is_too_small() {
     });
 }
 
+/// Regression test: `--undo` and `--redo` succeeded without changing a file.
+#[test]
+fn restore_of_a_volume_is_undone_after_a_directory_was_added() {
+    run_scenario("v-undo-added", SCENARIO_TIMEOUT, |lab| {
+        let site = create_site(lab, Setup::DEFAULT);
+        let [a, b] = &site.nodes;
+        start_with_volume(
+            &site,
+            &format!("--size 32MiB --mount {}/mnt", lab.dir.display()),
+        );
+        run_script(
+            a,
+            "mkdir -p backup$LAB/mnt; echo old > backup$LAB/mnt/note; echo new > mnt/note
+            understudy restore ledger --from backup --yes; grep old mnt/note",
+        );
+        let table = format!(
+            "[[replicate]]\nname = \"added\"\ndirectory = \"{}\"\n",
+            a.data[0].display()
+        );
+        // A directory would otherwise change the default of `ack`.
+        a.edit_module(|text| format!("ack = \"fsync\"\n{text}{table}"));
+        run(a, "config apply --yes");
+        site.wait_in_sync_with_primary(0);
+
+        // The secondary cannot read the journal until it has mounted the volume.
+        run_script(
+            b,
+            "fails 3 'no undo to reverse' understudy restore ledger --redo --yes",
+        );
+        site.wait_in_sync_with_primary(1);
+        run_script(
+            b,
+            "touch $DATA/added; understudy restore ledger --undo --yes
+            grep new mnt/note; [ -e $DATA/added ]",
+        );
+        site.wait_in_sync_with_primary(1);
+        run_script(
+            a,
+            "fails 3 'no restore to undo' understudy restore ledger --undo --yes
+            understudy restore ledger --redo --dry-run | grep 'with its files from'",
+        );
+        site.stop_module_on_both_nodes();
+    });
+}
+
 /// Regression test: the manual's script reported success, and omitted the volume.
 #[test]
 fn raw_volume_is_backed_up_and_restored_as_documented() {
