@@ -543,6 +543,24 @@ fn missing_daemon_exits_with_6_and_a_hint() {
 }
 
 #[test]
+fn init_recommends_the_virtual_profile_only_in_a_virtual_machine() {
+    for (detector, is_virtual) in [("/bin/true", true), ("/bin/false", false), ("/none", false)] {
+        let dir = tempfile::tempdir().expect("a directory");
+        std::os::unix::fs::symlink(detector, dir.path().join("systemd-detect-virt"))
+            .expect("create a link");
+        let output = Command::new(env!("CARGO_BIN_EXE_understudy"))
+            .args("init --name shop --node a=203.0.113.1 --no-tiebreaker --config".split(' '))
+            .arg(dir.path())
+            .env("PATH", dir.path())
+            .output()
+            .expect("the binary runs");
+        assert!(output.status.success(), "{output:?}");
+        let text = decode_output(&output.stdout);
+        assert_eq!(text.contains("profile = \"virtual\""), is_virtual, "{text}");
+    }
+}
+
+#[test]
 fn init_and_module_create_work_without_a_daemon() {
     let dir = tempfile::tempdir().expect("a directory");
     let config = dir.path().join("config");

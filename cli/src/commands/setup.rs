@@ -14,7 +14,7 @@ use cluster::invite::guest::{self, JoinOptions, Joined};
 use cluster::invite::host::Host;
 use cluster::invite::tiebreaker::{self, TiebreakerError};
 use cluster::invite::{self, InvitedAs};
-use cluster::module::systemd::Systemd;
+use cluster::module::systemd::{Systemd, is_known_virtual_machine};
 use cluster_api::codes::FailureCode;
 use cluster_api::setup::{NewCluster, Step};
 use cluster_api::{ConsoleLink, NodeReplaceResponse, Request, ShutdownResponse};
@@ -244,6 +244,7 @@ fn print_created_cluster(
 ) -> EngineResult {
     let cluster = load_local_cluster(global)?;
     let (file, key) = (file.display().to_string(), key.display().to_string());
+    let recommended_profile = is_known_virtual_machine().then_some("virtual");
     if global.json {
         output::print_line(
             &json!({
@@ -251,6 +252,7 @@ fn print_created_cluster(
                 "file": file,
                 "key_file": key,
                 "key_made": key_created,
+                "recommended_profile": recommended_profile,
                 "tiebreaker": cluster.tiebreaker(),
                 "changed": true,
             })
@@ -268,6 +270,13 @@ fn print_created_cluster(
     } else {
         format!("{key} already exists and is reused")
     });
+    if let Some(profile) = recommended_profile {
+        output::print_line(&format!(
+            "note: this is a virtual machine, so `profile = \"{profile}\"` is recommended in \
+             {file}. It tolerates the pauses of snapshots and migrations, but detects failures \
+             later."
+        ));
+    }
     if let Some(cause) = gateway_problem {
         output::print_line(&format!(
             "warning: no gateway is used as tiebreaker: {cause}"

@@ -32,6 +32,14 @@ const UNIT_PROPERTIES: &str = "Id,LoadState,ActiveState,SubState,Result,Invocati
                                ConsistsOf,Accept,Triggers,Wants,Requires,\
                                BindsTo,Upholds,ControlGroup,ExecMainStatus,NRestarts";
 
+/// Returns true if systemd recognises a virtual machine, and false if it does not or cannot be run.
+pub fn is_known_virtual_machine() -> bool {
+    const PROGRAM: &str = "systemd-detect-virt";
+    CommandSpec::new([PROGRAM, "--vm"])
+        .run_and_require_success(PROGRAM, limits::SYSTEMD_TIMEOUT)
+        .is_ok()
+}
+
 /// The paths of the programs used to control and query systemd.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Systemd {
