@@ -203,6 +203,13 @@ fn ansible_playbook_sets_up_a_cluster_and_then_changes_nothing() {
 }
 
 #[test]
+fn ansible_playbook_patches_and_reboots_one_node_at_a_time() {
+    if SLOW.should_run() {
+        run_with_image("systemd-patch", "guides", ansible::patch_under_load);
+    }
+}
+
+#[test]
 fn video_recording_continues_after_the_loss_of_a_host() {
     if SLOW.should_run() {
         run_with_image("systemd-video", "guides", video::run_scenario);
@@ -427,10 +434,7 @@ fn configured_reboot_count() -> u32 {
 fn run_quick_start(lab: &Arc<Lab>, image: &Path) {
     let mut pair = Pair::set_up(lab, image, |_| true);
     pair.wait_in_sync(0);
-    pair.nodes[0]
-        .run_shell_command("psql -h 10.0.0.100 -U postgres -c 'CREATE TABLE numbers (n INT)'");
-    let client = Client::start(&pair.hub);
-    client.wait_for_more_acks();
+    let client = pair.start_client();
 
     // The package upgrade restarts the daemons under load. The client must not notice.
     pair.nodes
@@ -509,16 +513,7 @@ fn run_quick_start(lab: &Arc<Lab>, image: &Path) {
         poll_until_some(REACTION_TIMEOUT, ready).is_some(),
         "the database does not start without understudy"
     );
-    let found = last.run_shell_command("su postgres -c \"psql -Atc 'SELECT n FROM numbers'\"");
-    let found: BTreeSet<u32> = found
-        .lines()
-        .map(|line| line.parse().expect("a number"))
-        .collect();
-    let missing = acknowledged
-        .iter()
-        .filter(|number| !found.contains(number))
-        .count();
-    assert_eq!(missing, 0, "of {} acknowledged numbers", acknowledged.len());
+    last.assert_has_numbers(&acknowledged);
 }
 
 /// Creates the module in the console. The packaged PostgreSQL is running on one server and stopped
@@ -845,12 +840,32 @@ impl Pair {
         self.nodes[index] = self.boot_machine(lab, index);
     }
 
-    /// Boots a machine on the pair's network. Index 2 is a third one, outside the pair.
+    /// Boots a machine on the pair's network. Indexes 2 and 3 are outside the pair.
     fn boot_machine(&self, lab: &Arc<Lab>, index: usize) -> Machine {
         let mut machine = Machine::connect(lab, &self.hub, &self.nodes[0].image, index);
         machine.power_on();
         machine.wait_until_booted();
         machine
+    }
+
+    /// Boots a third machine, and makes it the witness.
+    fn add_witness(&self, lab: &Arc<Lab>) -> Machine {
+        let witness = self.boot_machine(lab, 2);
+        witness.copy_to_root(&PACKAGE, "understudy.deb");
+        witness.run_shell_command("apt install ./understudy.deb");
+        let code = self.nodes[0].start_invitation("--witness");
+        witness.run_shell_command(&format!("understudy join 10.0.0.1 {code}"));
+        self.nodes[0].wait_for_invite_exit();
+        witness
+    }
+
+    /// Creates the client's table, and returns once the client is writing.
+    fn start_client(&self) -> Client {
+        self.nodes[0]
+            .run_shell_command("psql -h 10.0.0.100 -U postgres -c 'CREATE TABLE numbers (n INT)'");
+        let client = Client::start(&self.hub);
+        client.wait_for_more_acks();
+        client
     }
 
     /// Waits until node `primary` is serving and the other node could take over.
@@ -892,6 +907,7 @@ impl Machine {
             ("node1", "10.0.0.1/24"),
             ("node2", "10.0.0.2/24"),
             ("node3", "10.0.0.3/24"),
+            ("node4", "10.0.0.4/24"),
         ][index];
         let host = lab.start_host(name);
         let [port, interface] = lab.create_veth_pair(hub, &host).map(interface_name);
@@ -1098,6 +1114,20 @@ impl Machine {
         module["state"] == "PRIM"
             && module["readiness"] == "ready"
             && module["can_fail_over"]["now"] == true
+    }
+
+    /// Asserts that this machine's database has everything that was acknowledged to a [`Client`].
+    fn assert_has_numbers(&self, acknowledged: &[u32]) {
+        let found = self.run_shell_command("su postgres -c \"psql -Atc 'SELECT n FROM numbers'\"");
+        let found: BTreeSet<u32> = found
+            .lines()
+            .map(|line| line.parse().expect("a number"))
+            .collect();
+        let missing = acknowledged
+            .iter()
+            .filter(|number| !found.contains(number))
+            .count();
+        assert_eq!(missing, 0, "of {} acknowledged numbers", acknowledged.len());
     }
 
     /// Asserts that the journal and the database log show no forced stop or crash recovery.

@@ -1,4 +1,4 @@
-//! Runs the playbook of `docs/ansible.md` over SSH. The witness is also the control node.
+//! Runs the playbooks of `docs/ansible.md` over SSH.
 
 use super::{Machine, PACKAGE, Pair};
 use std::path::Path;
@@ -6,17 +6,31 @@ use std::sync::Arc;
 use tests::lab::Lab;
 
 const COMMAND: &str = "ansible-playbook -i inventory.yml playbook.yml";
+const PATCH_COMMAND: &str = "ansible-playbook -i inventory.yml patch.yml";
 
+/// Installs the package `fix`, and offers its version 2 in the only repository. The upgrade fails
+/// while `/broken` exists, or if a node's database is running.
+const OFFER_UPGRADE: &str = r"set -e; mkdir -p /srv/apt/fix/DEBIAN; cd /srv/apt
+    build() {
+        printf '%s\n' 'Package: fix' Version:\ $1 'Architecture: all' 'Description: fix' \
+            'Maintainer: Tests <nobody@example.org>' > fix/DEBIAN/control
+        dpkg-deb --build fix
+    }
+    build 1; dpkg -i fix.deb
+    printf '#!/bin/sh\n[ ! -e /broken ] && ! pgrep -x postgres\n' > fix/DEBIAN/preinst
+    chmod 755 fix/DEBIAN/preinst; build 2
+    { cat fix/DEBIAN/control; echo Filename: ./fix.deb; stat -c 'Size: %s' fix.deb
+      echo SHA256: $(sha256sum < fix.deb | cut -c -64); } > Packages
+    echo 'deb [trusted=yes] file:/srv/apt ./' > /etc/apt/sources.list";
+
+/// The witness is also the control node.
 pub fn run_scenario(lab: &Arc<Lab>, image: &Path) {
     assert!(include_str!("../../../docs/ansible.md").contains(COMMAND));
     let mut pair = Pair::set_up(lab, image, |_| false);
     let control = pair.boot_machine(lab, 2);
     let [one, two] = &pair.nodes;
     authorize_ssh(&control, [one, two, &control]);
-    let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/ansible");
-    for name in ["inventory.yml", "playbook.yml"] {
-        control.copy_to_root(&example.join(name), name);
-    }
+    copy_examples(&control);
     control.copy_to_root(&PACKAGE, "understudy.deb");
     one.run_shell_command("runuser -u postgres -- psql -c 'CREATE TABLE answer AS SELECT 42'");
 
@@ -36,6 +50,60 @@ pub fn run_scenario(lab: &Arc<Lab>, image: &Path) {
     assert_eq!(control.run_shell_command(query), "42\n");
 }
 
+pub fn patch_under_load(lab: &Arc<Lab>, image: &Path) {
+    assert!(include_str!("../../../docs/ansible.md").contains(PATCH_COMMAND));
+    let pair = Pair::set_up(lab, image, |_| true);
+    let (witness, control) = (pair.add_witness(lab), pair.boot_machine(lab, 3));
+    let [one, two] = &pair.nodes;
+    let servers = [one, two, &witness];
+    authorize_ssh(&control, servers);
+    copy_examples(&control);
+    witness.run_shell_command("systemctl stop postgresql@15-main");
+    for server in servers {
+        server.run_shell_command(OFFER_UPGRADE);
+    }
+    let inits = servers.map(Machine::init_pid);
+    let assert_patched = |is_patched: bool| {
+        for (server, init) in servers.into_iter().zip(inits) {
+            let version = server.run_shell_command("dpkg-query -Wf '${Version}' fix");
+            assert_eq!(version == "2", is_patched, "{}", server.name);
+            assert_eq!(server.init_pid() != init, is_patched, "{}", server.name);
+        }
+    };
+    let client = pair.start_client();
+    for node in &pair.nodes {
+        node.wait_for_shell_command("understudy status --check");
+    }
+
+    // A failed upgrade ends the run, and the resulting warning prevents the next one.
+    one.run_shell_command("touch /broken");
+    for task in ["Upgrade the packages", "Require the status OK"] {
+        let output = control.run_shell_command(&format!("! {PATCH_COMMAND} 2>&1"));
+        let (_, last_task) = output.rsplit_once("TASK [").expect(&output);
+        assert!(last_task.starts_with(task), "{output}");
+        assert_patched(false);
+        client.wait_for_more_acks();
+    }
+
+    one.run_shell_command("rm /broken");
+    let options = "--skip-tags precheck --limit node1,node2,node3";
+    let output = control.run_shell_command(&format!("{PATCH_COMMAND} {options} 2>&1"));
+    eprintln!("{output}");
+    assert_patched(true);
+    pair.wait_in_sync(0);
+    client.wait_for_more_acks();
+    assert_eq!(client.stats().disconnects, 2, "one for each switchover");
+    one.assert_has_numbers(&client.stop());
+    pair.nodes.iter().for_each(Machine::assert_clean_logs);
+}
+
+fn copy_examples(control: &Machine) {
+    let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/ansible");
+    for name in ["inventory.yml", "playbook.yml", "patch.yml"] {
+        control.copy_to_root(&examples.join(name), name);
+    }
+}
+
 fn authorize_ssh(control: &Machine, servers: [&Machine; 3]) {
     let key = control.run_shell_command(
         "mkdir -p ~/.ssh && cd ~/.ssh && echo 'StrictHostKeyChecking accept-new' > config &&
@@ -43,7 +111,8 @@ fn authorize_ssh(control: &Machine, servers: [&Machine; 3]) {
     );
     for server in servers {
         server.run_shell_command(&format!(
-            "mkdir -p ~/.ssh && echo '{key}' > ~/.ssh/authorized_keys && systemctl start ssh"
+            "mkdir -p ~/.ssh && echo '{key}' > ~/.ssh/authorized_keys &&
+            systemctl enable --now ssh"
         ));
     }
 }

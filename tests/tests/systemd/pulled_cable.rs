@@ -3,7 +3,7 @@
 //! Regression test: the isolated node continued, and won the election when it returned. Everything
 //! that the clients had committed in the meantime was moved to a conflict copy.
 
-use crate::{Client, Database, Machine, PACKAGE, Pair, REACTION_TIMEOUT};
+use crate::{Client, Database, Machine, Pair, REACTION_TIMEOUT};
 use std::path::Path;
 use std::sync::Arc;
 use testbed::net::Namespace;
@@ -44,16 +44,11 @@ fn read_new_warnings(node: &Machine) -> String {
 
 pub fn run_with_witness(lab: &Arc<Lab>, image: &Path) {
     let pair = set_up_with_gateway(lab, image);
-    let witness = pair.boot_machine(lab, 2);
-    witness.copy_to_root(&PACKAGE, "understudy.deb");
-    witness.run_shell_command("apt install ./understudy.deb");
     run_sql(&pair, "CREATE TABLE numbers (n INT)");
     let client = Client::start(&pair.hub);
     client.wait_for_more_acks();
 
-    let code = pair.nodes[0].start_invitation("--witness");
-    witness.run_shell_command(&format!("understudy join 10.0.0.1 {code}"));
-    pair.nodes[0].wait_for_invite_exit();
+    let witness = pair.add_witness(lab);
     eprintln!("{}", pair.nodes[0].run_shell_command("cat /run/invite"));
     for node in &pair.nodes {
         node.run_shell_command("understudy status | grep 'quorum: the witness'");
