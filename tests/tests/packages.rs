@@ -1,6 +1,6 @@
-//! Tests the packages that `packaging/build` creates. They must have a valid signature, pass
-//! lintian, install, refuse removal while in use, and leave nothing behind when removed. The test
-//! runs in a temporary root that is based on this machine's files.
+//! Tests the files that `packaging/release` creates. They must have a valid signature. The Debian
+//! package must pass lintian, work on clean roots of Debian 12 and 13, refuse removal while in use,
+//! and leave nothing behind when removed.
 
 use std::fs;
 use std::process::Command;
@@ -20,7 +20,7 @@ fn packages_install_and_remove_cleanly() {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/packages/story");
     let mut command = Command::new("timeout");
     command.args([
-        "600",
+        "1800",
         "unshare",
         "--mount",
         "--pid",
@@ -75,10 +75,9 @@ fn release_build_refuses_a_program_that_needs_a_newer_glibc_than_rhel_9() {
         ),
     ] {
         compile(function, options);
-        let output = Command::new(format!("{packaging}/build"))
+        let output = Command::new(format!("{packaging}/release"))
             .arg(&program)
             .env("UNDERSTUDY_PACKAGES", &packages)
-            .env("UNDERSTUDY_RELEASE", "1")
             .output()
             .expect("run the build script");
         let stderr = String::from_utf8_lossy(&output.stderr);
@@ -86,4 +85,29 @@ fn release_build_refuses_a_program_that_needs_a_newer_glibc_than_rhel_9() {
         assert!(stderr.contains(cause), "{stderr}");
         assert!(!packages.exists());
     }
+}
+
+#[test]
+fn tagged_release_needs_its_version_a_date_and_a_clean_checkout() {
+    const SCRIPT: &str = r#"
+        refuses() { ! output=$(packaging/release --tag $1 2>&1) && echo "$output" | grep "$2"; }
+        mkdir -p checkout/target/dist; cd checkout; cp -r "$0/../packaging" .
+        echo 'version = "1.2.3"' > Cargo.toml; echo '## 1.2.3 (unreleased)' > CHANGELOG.md
+        refuses v1.2.4 'Cargo.toml has 1.2.3'
+        refuses v1.2.3 'has no date'
+        echo '## 1.2.3 (2030-01-02)' > CHANGELOG.md
+        git init; git add .; git -c user.name=a -c user.email=a@example.org commit -m release
+        refuses v1.2.3 'does not have that tag'
+        git tag v1.2.3; touch stray
+        refuses v1.2.3 'has changes'
+        rm stray
+        refuses v1.2.3 'dist: it exists'"#;
+    testbed::require_root();
+    let lab = Lab::new("packages-tag");
+    let mut shell = Command::new("sh");
+    shell
+        .args(["-exc", SCRIPT, env!("CARGO_MANIFEST_DIR")])
+        .current_dir(&lab.dir)
+        .env("GIT_CONFIG_GLOBAL", "/dev/null");
+    testbed::run_checked(&mut shell, "").expect("each mistake is refused");
 }
