@@ -30,6 +30,8 @@ mod ports;
 mod protect;
 #[path = "systemd/pulled_cable.rs"]
 mod pulled_cable;
+#[path = "systemd/rolling_upgrade.rs"]
+mod rolling_upgrade;
 #[path = "systemd/stale_redis.rs"]
 mod stale_redis;
 #[path = "systemd/takeover_probes.rs"]
@@ -85,6 +87,13 @@ fn readme_quick_start_cluster_survives_upgrade_and_reboots() {
 #[test]
 fn readme_quick_start_cluster_keeps_all_writes_after_a_pulled_cable() {
     run_with_image("systemd-cable", "base", pulled_cable::run_with_tiebreaker);
+}
+
+#[test]
+fn rolling_upgrade_under_load_loses_no_write() {
+    if SLOW.should_run() {
+        run_with_image("systemd-rolling", "base", rolling_upgrade::run_scenario);
+    }
 }
 
 #[test]
@@ -722,7 +731,9 @@ fn parse_readme_commands() -> Vec<(String, String)> {
     lines
 }
 
-static PACKAGE: LazyLock<PathBuf> = LazyLock::new(build_debian_package);
+static PACKAGE: LazyLock<PathBuf> = LazyLock::new(|| {
+    std::env::var_os("UNDERSTUDY_DEB").map_or_else(build_debian_package, PathBuf::from)
+});
 
 /// Each test is a process of its own, so the package is kept until one of its inputs changes.
 fn build_debian_package() -> PathBuf {

@@ -265,6 +265,16 @@ fn control_steady_growth_is_detected() {
 }
 
 #[test]
+fn control_leak_of_memory_or_disk_space_is_detected() {
+    for (rule, base, leak) in [(MEMORY_KIB, 20_000, 1024), (DISK_KIB, 100, 150)] {
+        assert!(!has_levelled_off(rule, |sample| base + leak * sample));
+        // A cache fills up, and a log is rotated.
+        assert!(has_levelled_off(rule, |sample| base + leak * sample.min(15)));
+        assert!(has_levelled_off(rule, |sample| base + leak * (sample % 12)));
+    }
+}
+
+#[test]
 fn burst_of_threads_neither_counts_as_a_leak_nor_hides_one() {
     let late_burst = |sample| if sample == 25 { 44 } else { 28 };
     assert!(has_levelled_off(THREADS, late_burst));
