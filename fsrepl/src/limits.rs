@@ -451,7 +451,7 @@ pub const INLINE_FLUSH_US: u64 = 2_000;
 /// The period over which the status averages the duration of commits.
 pub const COMMIT_WINDOW: Duration = Duration::from_secs(10);
 /// The shortest wait for a CPU that is told apart from a wait for a disk or the network.
-pub const LONG_CPU_WAIT: Duration = Duration::from_millis(10);
+pub const LONG_CPU_WAIT: Duration = Duration::from_millis(40);
 /// How long a thread counts as starved after a [`LONG_CPU_WAIT`].
 pub const STARVATION_PERIOD: Duration = Duration::from_secs(10);
 /// How often a working thread checks whether it has become starved.

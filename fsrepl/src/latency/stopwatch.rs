@@ -41,24 +41,22 @@ impl Stopwatch {
 fn take_cpu_wait(now: Instant) -> Duration {
     thread_local! {
         static TOTAL: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+        static LAST_CALL: Cell<Option<Instant>> = const { Cell::new(None) };
         static NEXT_CHECK: Cell<Option<Instant>> = const { Cell::new(None) };
         static STARVED_UNTIL: Cell<Option<Instant>> = const { Cell::new(None) };
     }
-    if Some(now) < NEXT_CHECK.get() {
+    let pause = now - LAST_CALL.replace(Some(now)).unwrap_or(now);
+    let is_suspect = pause >= LONG_CPU_WAIT && Some(now) < STARVED_UNTIL.get();
+    if !is_suspect && Some(now) < NEXT_CHECK.get() {
         return Duration::ZERO;
     }
+    NEXT_CHECK.set(Some(now + CPU_WAIT_CHECK_INTERVAL));
     let total = read_total_cpu_wait().unwrap_or(TOTAL.get());
     let wait = total.saturating_sub(TOTAL.replace(total));
-    // Unless the thread was starved already, the previous check is too old to date the wait.
-    let is_recent = Some(now) < STARVED_UNTIL.get() && wait >= LONG_CPU_WAIT;
     if wait >= LONG_CPU_WAIT {
         STARVED_UNTIL.set(Some(now + STARVATION_PERIOD));
     }
-    NEXT_CHECK.set(Some(match Some(now) < STARVED_UNTIL.get() {
-        true => now + LONG_CPU_WAIT,
-        false => now + CPU_WAIT_CHECK_INTERVAL,
-    }));
-    if is_recent { wait } else { Duration::ZERO }
+    wait.min(if is_suspect { pause } else { Duration::ZERO })
 }
 
 /// Returns this thread's time in run queues, or `None` if the kernel does not report it.

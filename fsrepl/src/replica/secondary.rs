@@ -375,7 +375,7 @@ impl Session {
     /// connection.
     pub fn last_receive_and_send_times(&self) -> (Duration, Duration) {
         if self.link.has_unread_bytes() {
-            self.record_receive_time();
+            self.record_receive_time(Instant::now());
         }
         (
             Duration::from_micros(self.last_received.load(SeqCst)),
@@ -383,9 +383,9 @@ impl Session {
         )
     }
 
-    fn record_receive_time(&self) {
+    fn record_receive_time(&self, now: Instant) {
         self.last_received
-            .store(self.start.elapsed().as_micros() as u64, SeqCst);
+            .store((now - self.start).as_micros() as u64, SeqCst);
     }
 
     /// Closes the connection because of a problem with the primary, and records the reason.
@@ -818,10 +818,10 @@ impl Session {
             self.close_after_flush_failure(job.directory, &err);
             SessionEnd::FlushFailed
         })?;
-        self.flush_us
-            .store(began.elapsed().as_micros() as u64, SeqCst);
         let mut stopwatch = job.stopwatch;
         stopwatch.update();
+        self.flush_us
+            .store((stopwatch.read_at - began).as_micros() as u64, SeqCst);
         let sent = self.acknowledge(&job.seq.to_le_bytes(), stopwatch);
         Ok(sent.inspect_err(|_| self.close())?)
     }
@@ -1053,8 +1053,8 @@ impl Applier<'_> {
             && self.session.link.has_unread_bytes()
             && reader.fill_buffer()? > 0
         {}
-        self.session.record_receive_time();
         let receipt = Stopwatch::start();
+        self.session.record_receive_time(receipt.read_at);
         if !self.is_behind {
             self.stopwatch = receipt;
         }
