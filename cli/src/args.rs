@@ -161,7 +161,7 @@ pub enum Command {
     Undrain(ModuleNodeArgs),
     /// Wait until a module reaches a state
     Wait(WaitArgs),
-    /// Show the event log of a module
+    /// Show the history of the cluster, or the event log of a module
     Log(LogArgs),
     /// Query the load balancing of a farm
     Farm(FarmArgs),

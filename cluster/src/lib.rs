@@ -12,6 +12,7 @@
 //! - [`protect`]: inspects a running application, and plans its module;
 //! - [`trace`]: the files that applications write and read;
 //! - [`io_queue`]: file I/O that must not block its caller;
+//! - [`timeline`]: this node's part of the history;
 //! - [`support`]: the files of a support bundle;
 //! - [`daemon`]: the I/O shell around all of these.
 
@@ -29,6 +30,7 @@ pub mod redaction;
 mod shared_value;
 mod state_file;
 pub mod support;
+pub mod timeline;
 pub mod trace;
 mod watchdog;
 pub mod witness;

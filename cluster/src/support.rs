@@ -47,6 +47,8 @@ pub fn collect_files(
     for (engine, path) in list_by_suffix(run, ".engine.log") {
         tails.push((format!("engine/{engine}.log"), path));
     }
+    let history = list_by_suffix(&state.join("log"), ".jsonl").into_iter();
+    tails.extend(history.map(|(name, path)| (format!("log/{name}.jsonl"), path)));
     tails.extend(SYSTEM_FILES.map(|path| (path.trim_start_matches('/').to_owned(), path.into())));
     let max_bytes = (max_total_bytes / tails.len() as u64).min(MAX_TAIL_BYTES);
     files.extend(tails.into_iter().map(|(name, path)| TextFile {

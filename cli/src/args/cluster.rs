@@ -303,14 +303,22 @@ fn parse_target_state(text: &str) -> Result<PathBuf, InvalidValue> {
 
 #[derive(Clone, Debug, Args)]
 pub struct LogArgs {
-    /// Name of the module, as shown by `understudy status`
+    /// Name of the module, as shown by `understudy status` [default: the cluster's history]
     #[arg(value_name = "MODULE")]
-    pub module: String,
+    pub module: Option<String>,
+    /// Show only the history of this past period, such as 12h or 7d
+    #[arg(long, value_name = "TIME", conflicts_with = "module")]
+    pub since: Option<humantime::Duration>,
     /// Keep printing new events as they occur
-    #[arg(long, short)]
+    #[arg(long, short, requires = "module", conflicts_with = "since")]
     pub follow: bool,
     /// Node whose log to show [default: this node]
-    #[arg(long, value_name = "NODE")]
+    #[arg(
+        long,
+        value_name = "NODE",
+        requires = "module",
+        conflicts_with = "since"
+    )]
     pub node: Option<String>,
     /// Number of recent events to show
     #[arg(

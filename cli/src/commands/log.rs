@@ -1,11 +1,13 @@
-//! `understudy log`, which prints the event log of a module, and `understudy wait`, which blocks
-//! until a module reaches a state.
+//! `understudy log`, which prints the history or the event log of a module, and `understudy wait`,
+//! which blocks until a module reaches a state.
 
 use crate::args::{Global, LogArgs, WaitArgs};
 use crate::model::ModuleOnNode;
 use crate::{node, output, render};
 use cluster::module::events::{self};
+use cluster::timeline::{self, TimelineStore};
 use cluster_api::events::Entry;
+use cluster_api::timeline::{Timeline, TimelineRequest};
 use cluster_api::{LogRequest, LogResponse, Request};
 use cluster_core::failover::State;
 use fsrepl::engine::options::EngineResult;
@@ -18,23 +20,52 @@ const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before retrying a failed request to the daemon.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-pub fn print_module_log(args: &LogArgs, global: &Global) -> EngineResult {
-    let result = node::call_daemon_unless_frozen::<LogResponse>(
-        global,
-        &build_log_request(
-            args,
-            &LogRequest {
-                count: Some(args.lines.into()),
-                ..LogRequest::default()
-            },
-        ),
-    );
-    let is_daemon_unavailable =
-        |failure: &Failure| node::is_daemon_down(failure) || node::is_daemon_unresponsive(failure);
+fn is_daemon_unavailable(failure: &Failure) -> bool {
+    node::is_daemon_down(failure) || node::is_daemon_unresponsive(failure)
+}
+
+fn print_history(args: &LogArgs, global: &Global) -> EngineResult {
+    let selection = TimelineRequest {
+        since_seconds: args.since.map(|age| age.as_secs()),
+        count: Some(args.lines.into()),
+    };
+    let request = Request::ReadTimeline(selection.clone());
+    let history: Timeline = match node::call_daemon_unless_frozen(global, &request) {
+        Err(err) if is_daemon_unavailable(&err) && global.state.join(timeline::FILE).is_file() => {
+            tracing::warn!("{}; showing only this node's records", err.operation);
+            let local = TimelineStore::load(&global.state, "this node").list();
+            Timeline::merge(vec![(local, timeline::now())], &selection)
+        }
+        result => result?,
+    };
+    if history.omitted > 0 {
+        tracing::warn!("{} older records are omitted; see --lines", history.omitted);
+    }
+    for record in &history.records {
+        output::print_line(&match global.json {
+            true => json!(record).to_string(),
+            false => render::cluster::format_record(record),
+        });
+    }
+    Ok(())
+}
+
+pub fn print_log(args: &LogArgs, global: &Global) -> EngineResult {
+    let Some(module) = &args.module else {
+        return print_history(args, global);
+    };
+    let log = LogRequest {
+        module: module.clone(),
+        node: args.node.clone(),
+        count: Some(args.lines.into()),
+        ..LogRequest::default()
+    };
+    let result =
+        node::call_daemon_unless_frozen::<LogResponse>(global, &Request::ReadLog(log.clone()));
     let response = match result {
         Ok(response) => response,
         Err(failure) if is_daemon_unavailable(&failure) && !args.follow && args.node.is_none() => {
-            return print_log_file(args, global, failure);
+            return print_log_file(module, args.lines as usize, global, failure);
         }
         Err(failure) => return Err(failure),
     };
@@ -43,31 +74,24 @@ pub fn print_module_log(args: &LogArgs, global: &Global) -> EngineResult {
         .iter()
         .for_each(|entry| print_log_entry(entry, global.json));
     if args.follow {
-        follow_log(args, response.position, global)
+        follow_log(&log, response.position, global)
     } else {
         Ok(())
     }
 }
 
-fn build_log_request(args: &LogArgs, log: &LogRequest) -> Request {
-    Request::ReadLog(LogRequest {
-        module: args.module.clone(),
-        node: args.node.clone(),
-        ..log.clone()
-    })
-}
-
 /// Reads the log file directly when the daemon is not running or does not respond. Returns
 /// `daemon_error` if there is no such file.
-fn print_log_file(args: &LogArgs, global: &Global, daemon_error: Failure) -> EngineResult {
-    let file = global
-        .state
-        .join("log")
-        .join(format!("{}.log", args.module));
-    if args.module.contains('/') || !file.is_file() {
+fn print_log_file(
+    module: &str,
+    count: usize,
+    global: &Global,
+    daemon_error: Failure,
+) -> EngineResult {
+    let file = global.state.join("log").join(format!("{module}.log"));
+    if module.contains('/') || !file.is_file() {
         return Err(daemon_error);
     }
-    let count = args.lines as usize;
     let entries = events::read_log_tail(&file, count).map_err(|err| Failure {
         reason: format!(
             "{}; failed to read the log file: {err}",
@@ -82,17 +106,17 @@ fn print_log_file(args: &LogArgs, global: &Global, daemon_error: Failure) -> Eng
 }
 
 /// Prints new events as they arrive, until the process is interrupted.
-fn follow_log(args: &LogArgs, mut after: u64, global: &Global) -> EngineResult {
+fn follow_log(log: &LogRequest, mut after: u64, global: &Global) -> EngineResult {
     loop {
         let poll = LogRequest {
             after: Some(after),
             count: Some(1000),
             wait_ms: LONG_POLL_TIMEOUT.as_millis() as u64,
-            ..LogRequest::default()
+            ..log.clone()
         };
         match node::call_daemon::<LogResponse>(
             global,
-            &build_log_request(args, &poll),
+            &Request::ReadLog(poll),
             node::REQUEST_TIMEOUT,
         ) {
             Ok(response) => {

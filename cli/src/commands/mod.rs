@@ -68,7 +68,7 @@ pub fn dispatch_command(cli: &Cli) -> Result<ExitCode, Failure> {
         Command::Drain(args) => switch::set_farm_server_drained(args, true, global),
         Command::Undrain(args) => switch::set_farm_server_drained(args, false, global),
         Command::Wait(args) => log::wait_for_module_state(args, global),
-        Command::Log(args) => log::print_module_log(args, global),
+        Command::Log(args) => log::print_log(args, global),
         Command::Farm(args) => status::print_servers_assigned_to_client(args, global),
         Command::Node(args) => setup::run_node_command(args, global),
         Command::Reload(args) => config::run_reload(args, global),

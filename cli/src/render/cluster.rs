@@ -9,6 +9,7 @@ use cluster_api::backup::BackupStatus;
 use cluster_api::events::{Entry, EventKind};
 use cluster_api::health::snapshot::CRASH_CONSISTENT;
 use cluster_api::health::{Cause, Condition, HealthSummary, Level, format_time, group_by_cause};
+use cluster_api::timeline::Record;
 use cluster_config::QuorumBackend;
 use cluster_core::failover::{Readiness, ReasonCode, State};
 use fsrepl::preserve::snapshot::SnapshotStatus;
@@ -39,8 +40,26 @@ pub fn render_cluster_status(status: &ClusterStatus, now: SystemTime, colours: b
     } else {
         lines.extend(render_module_table(&status.modules, colours));
     }
+    lines.extend(render_recent_failovers(status, now));
     lines.extend(notes.iter().flat_map(render));
     lines.join("\n") + "\n"
+}
+
+fn render_recent_failovers(
+    status: &ClusterStatus,
+    now: SystemTime,
+) -> impl Iterator<Item = String> {
+    status.modules.iter().filter_map(move |module| {
+        let record = module.recent_failover.as_ref()?;
+        let time = format_time(&String::from(record.began), now)?;
+        let text = wrap(&to_single_line(&record.text), WRAP_COLUMNS).join("\n");
+        Some(format!("\nFAILOVER at {time}\n{text}"))
+    })
+}
+
+pub fn format_record(record: &Record) -> String {
+    let time = String::from(record.began);
+    to_single_line(&format!("{time}  {:<10}  {}", record.kind, record.text))
 }
 
 fn render_operations(status: &ClusterStatus) -> impl Iterator<Item = String> {
@@ -59,6 +78,7 @@ pub fn render_module_details(status: &ClusterStatus, now: SystemTime, colours: b
             text += &render_module_block(module, summary, now, colours);
         }
     }
+    text.extend(render_recent_failovers(status, now).map(|line| line + "\n"));
     let mut others = status.conditions.clone();
     let is_in_summary = |condition: &Condition| {
         let summary = status

@@ -24,6 +24,7 @@ pub mod settings;
 pub mod setup;
 pub mod status;
 pub mod step;
+pub mod timeline;
 
 use crate::codes::SourceProblem;
 use crate::events::Entry;
@@ -107,6 +108,12 @@ pub enum Request {
     },
     /// Reads a module's event log. Returns [`LogResponse`].
     ReadLog(LogRequest),
+    /// Returns the history of all reachable nodes as [`timeline::Timeline`].
+    ReadTimeline(timeline::TimelineRequest),
+    /// Returns [`timeline::LocalTimeline`]. Sent between daemons.
+    LocalTimeline {},
+    /// Adds a command of the local command line to the history, or updates it.
+    RecordCommand(Box<timeline::Record>),
     /// Collects a node's support files. Returns [`SupportBundle`].
     Support {
         #[serde(default)]

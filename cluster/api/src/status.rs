@@ -216,6 +216,9 @@ pub struct ModuleStatus {
     pub farm: Option<FarmOnNode>,
     /// While no node is serving, the last time at which the module was known to be served.
     pub served_until: Option<String>,
+    /// The last failover, for 24 hours.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub recent_failover: Option<crate::timeline::Record>,
     /// The worst of the state and the unacknowledged conditions of the module.
     pub summary: Option<HealthSummary>,
 }
@@ -382,6 +385,19 @@ pub struct Service {
     /// The guarantee that applied to this start.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub guarantee: Option<OpenEnum<WriteGuarantee>>,
+    /// True if the previous service was on the other node.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_moved: bool,
+    /// The reason why the previous service ended, if its node has reported one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cause: Option<StopCause>,
+}
+
+/// The reason why a node has stopped serving a mirror.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct StopCause {
+    pub reason: String,
+    pub reason_code: OpenEnum<ReasonCode>,
 }
 
 /// The writes of an application that survive a failure. Stronger guarantees compare as greater.

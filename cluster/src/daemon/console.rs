@@ -125,6 +125,11 @@ impl DaemonHandle {
         operator::find_module(&self.node, name).map(|handle| handle.module)
     }
 
+    /// Adds a command to the history, or updates it.
+    pub fn record_command(&self, record: cluster_api::timeline::Record) {
+        self.node.timeline.put_command(record);
+    }
+
     /// Builds the failure for an unknown module, which lists the known ones.
     pub fn build_unknown_module_failure(&self, name: &str) -> Failure {
         operator::build_unknown_module_failure(&self.node, name)
@@ -329,7 +334,7 @@ fn list_names(request: &Request) -> Option<(Option<&String>, Vec<&Option<String>
             undo: _,
             dry_run: _,
         }) => (module.as_ref(), vec![node]),
-        Request::CancelOperation(_) => (None, Vec::new()),
+        Request::CancelOperation(_) | Request::ReadTimeline(_) => (None, Vec::new()),
         Request::Lookup { module, client: _ } => (Some(module), Vec::new()),
         Request::InspectFirstStart { module, node }
         | Request::ReadLog(LogRequest {

@@ -1,4 +1,4 @@
-//! The thread that follows the conditions and sends the notifications (ADR 126).
+//! The thread that follows the conditions, records them and sends the notifications (ADR 126).
 //!
 //! It also advertises expired reports. It never waits for a disk, because the other nodes would
 //! otherwise keep showing the last result of a monitor that hangs on the same disk.
@@ -18,6 +18,8 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval at which an unchanged history is saved. A gap begins at most this much too early.
+const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 const SCHEMA: u32 = 1;
 
 #[derive(Serialize, Deserialize)]
@@ -76,7 +78,12 @@ pub(super) fn spawn(node: &Arc<Node>) -> io::Result<()> {
     );
     let poll_loop = move || {
         let (mut tracker, mut last) = (IncidentTracker::resume(file.saved.clone()), None);
+        let mut saved_at = Instant::now();
         while let Some(node) = node.upgrade() {
+            if saved_at.elapsed() >= SAVE_INTERVAL {
+                saved_at = Instant::now();
+                node.timeline.save();
+            }
             let follow_status = || {
                 let fingerprint = compute_status_fingerprint(&node);
                 last.take_if(|(known, _)| *known != fingerprint);
@@ -102,9 +109,17 @@ fn react_to_status(node: &Node, status: &ClusterStatus, tracker: &mut IncidentTr
         node.health
             .update_acknowledgements(|all| all.forget_ended(&status.conditions, now));
     }
+    let has_changed = node.timeline.access(|records| {
+        tracker.record(status, crate::timeline::now(), records);
+        records.has_changed
+    });
+    if has_changed {
+        // The status includes the last failover.
+        node.status_store.record_change();
+    }
     if !node.notify.is_configured() {
         // A channel that is added later learns of the current problems.
-        *tracker = IncidentTracker::default();
+        tracker.reset_notifications();
         return;
     }
     for incident in tracker.update(status, now) {

@@ -199,6 +199,9 @@ pub struct ModuleSnapshot {
     pub kind: OpenEnum<ModuleKind>,
     /// True if the module is serving and ready.
     pub serves: bool,
+    /// The reason why this node has stopped serving a mirror.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stop_cause: Option<cluster_api::status::StopCause>,
     /// True if this farm server has no share because of a fault of the client network. Unlike
     /// `serves`, it does not affect dependent modules. It is known only for the local node.
     #[serde(skip)]

@@ -223,7 +223,9 @@ pub fn run(
     modules::registry::stop_module_threads(&node.modules);
     node.backups.cancel_all();
     RUNNING_COMMANDS.terminate_all();
+    node.timeline.save();
     node.status_store.flush_event_logs();
+    node.timeline.flush();
     Ok(after_exit)
 }
 
@@ -384,6 +386,7 @@ fn build_node(
     let changes = ConfigChangeState::load(&options.config, &options.state, &cluster);
     let maintenance = node::MaintenanceState::load(&options.state, &options.run);
     let node = Node {
+        timeline: crate::timeline::TimelineStore::load(&options.state, cluster.node_name(local_id)),
         config: LocalConfig {
             cluster,
             digest,

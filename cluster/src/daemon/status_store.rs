@@ -12,7 +12,7 @@ use cluster_api::health::store::{ConditionStore, Monitor};
 use cluster_api::health::takeover::TakeoverRecord;
 use cluster_api::health::{Condition, ConditionCode};
 use cluster_api::settings::Settings;
-use cluster_api::status::{ConfigStatus, Service};
+use cluster_api::status::{ConfigStatus, Service, StopCause};
 use cluster_config::Module;
 use cluster_core::NodeId;
 use cluster_core::failover::{AdvertisedState, Command, ReasonCode};
@@ -44,7 +44,7 @@ const MODULE_REPORT_LIFETIME: Duration = Duration::from_secs(30);
 const SAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The operator's settings for a module on this node. They persist across reboots.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct DesiredState {
     /// The schema version of the file.
     pub schema: u64,
@@ -79,6 +79,9 @@ pub struct DesiredState {
     /// The last run of a mirror's application, and the known obstacles on each node.
     #[serde(default, skip_serializing_if = "TakeoverRecord::is_empty")]
     pub takeover_record: TakeoverRecord,
+    /// The boot ID, the PID of the engine, and the start of the service that runs on that engine.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub service: Option<(String, u32, Service)>,
 }
 
 fn default_true() -> bool {
@@ -100,6 +103,7 @@ impl Default for DesiredState {
             restore: RestoreState::None,
             verify_record: VerifyRecord::default(),
             takeover_record: TakeoverRecord::default(),
+            service: None,
         }
     }
 }
@@ -136,6 +140,8 @@ struct ModuleEntry {
     restarts: u64,
     /// The last time at which any node was known to stop serving the module.
     served_until: Option<SystemTime>,
+    was_served_by_peer: bool,
+    stop_cause: Option<StopCause>,
     /// The last known success before a problem of the node that is serving or last served the
     /// module.
     last_success: Option<SystemTime>,
@@ -172,6 +178,8 @@ struct Inner {
     remote: BTreeMap<NodeId, Arc<RemoteStatus>>,
     /// The time since which each previously reachable node has been unreachable.
     unreachable_since: BTreeMap<NodeId, SystemTime>,
+    /// Like `unreachable_since`, but it lasts until the node reports its state again.
+    silent_since: BTreeMap<NodeId, SystemTime>,
     conditions: ConditionStore,
     version: u64,
     /// The number of status changes that `version` does not count, because they are not advertised
@@ -189,19 +197,42 @@ impl ModuleEntry {
         lost: Option<SystemTime>,
     ) -> Service {
         let now = SystemTime::now();
-        let had_all_writes = service.had_all_acked_writes;
-        let until = self.backdate_to_last_success(self.served_until.max(lost));
-        // If `had_all_writes` is `None`, the module was already serving when this daemon started,
-        // so the start time is unknown.
-        let since = had_all_writes.map_or_else(String::new, |_| format_rfc3339(now));
-        let until = until.filter(|_| had_all_writes.is_some());
-        let downtime = until
+        let stopped_at = self.served_until.max(lost);
+        // The module may already have been serving when this daemon started.
+        if service.had_all_acked_writes.is_none() && stopped_at.is_none() {
+            return service;
+        }
+        let downtime = self
+            .backdate_to_last_success(stopped_at)
             .and_then(|until| now.duration_since(until).ok())
             .map(|downtime| downtime.as_secs_f64());
         Service {
-            since,
+            since: format_rfc3339(now),
             downtime_seconds: downtime,
+            has_moved: self.was_served_by_peer,
+            cause: self.stop_cause.clone(),
             ..service
+        }
+    }
+
+    /// Saves the start of the service without waiting, or restores what an earlier daemon saved.
+    fn persist_service(&mut self, boot: &str, snapshot: &mut ModuleSnapshot) {
+        let current = match (snapshot.engine_pid, &mut snapshot.here.service) {
+            (Some(pid), Some(service)) => {
+                if let Some((saved_boot, saved_pid, saved)) = &self.desired.service
+                    && service.since.is_empty()
+                    && (saved_boot.as_str(), *saved_pid) == (boot, pid)
+                {
+                    service.clone_from(saved);
+                }
+                Some((boot.to_owned(), pid, service.clone()))
+            }
+            (_, None) if self.status.snapshot.service.is_some() => None,
+            _ => return,
+        };
+        if self.has_desired_file && self.desired.service != current {
+            self.desired.service = current;
+            self.desired_writer.push(self.desired.clone());
         }
     }
 
@@ -265,6 +296,7 @@ fn log_unsaved_desired_state(module: &str, err: &io::Error) {
 pub struct StatusStore {
     /// The name of this node.
     node: String,
+    boot: String,
     inner: Mutex<Inner>,
     changed: Condvar,
     desired_dir: PathBuf,
@@ -279,6 +311,7 @@ impl StatusStore {
         fs::create_dir_all(&log_dir)?;
         Ok(StatusStore {
             node: node.to_owned(),
+            boot: fsrepl::identity::boot_id()?,
             inner: Mutex::default(),
             changed: Condvar::new(),
             desired_dir,
@@ -352,6 +385,8 @@ impl StatusStore {
                 log,
                 restarts: 0,
                 served_until: None,
+                was_served_by_peer: false,
+                stop_cause: None,
                 peer_unreplicated_data: Vec::new(),
                 last_success: None,
                 write_confirmed_at: None,
@@ -478,7 +513,7 @@ impl StatusStore {
         snapshot.service = match (&old.service, snapshot.service.take()) {
             (_, None) => None,
             (Some(old), Some(new)) => Some(Service {
-                had_all_acked_writes: new.had_all_acked_writes,
+                had_all_acked_writes: new.had_all_acked_writes.or(old.had_all_acked_writes),
                 ..old.clone()
             }),
             (None, Some(new)) => Some(entry.build_start_time_and_downtime_record(new, lost)),
@@ -496,6 +531,10 @@ impl StatusStore {
             old.since.clone()
         };
         let previous_failure = old.failing_for_ms;
+        if old.service.is_some() {
+            (entry.was_served_by_peer, entry.stop_cause) = (false, snapshot.stop_cause.clone());
+        }
+        entry.persist_service(&self.boot, &mut snapshot);
         entry.update_last_success(previous_failure, &snapshot);
         let shown = PeerStatus {
             facts: advertised,
@@ -530,6 +569,7 @@ impl StatusStore {
         let mut inner = self.lock_and_increment_change_counter();
         if let Some(since) = since {
             inner.unreachable_since.entry(node).or_insert(since);
+            inner.silent_since.insert(node, since);
         } else {
             inner.unreachable_since.remove(&node);
         }
@@ -877,6 +917,7 @@ impl StatusStore {
     /// Stores the state that `node` has advertised.
     pub fn set_remote_status(&self, node: NodeId, other: RemoteStatus) {
         let mut inner = self.inner.lock();
+        let silent_since = inner.silent_since.remove(&node);
         let Inner { local, remote, .. } = &mut *inner;
         let served = |all: &RemoteStatus, name: &String| {
             all.modules
@@ -886,12 +927,19 @@ impl StatusStore {
         for (name, entry) in local {
             if remote.get(&node).is_some_and(|before| served(before, name)) && !served(&other, name)
             {
-                entry.served_until = Some(SystemTime::now());
+                let stopped_at = silent_since.unwrap_or_else(SystemTime::now);
+                entry.served_until = entry.served_until.max(Some(stopped_at));
             }
             if let Some(current) = other.modules.get(name) {
-                let previous = remote
-                    .get(&node)
-                    .and_then(|before| before.modules.get(name)?.snapshot.failing_for_ms);
+                let before = remote.get(&node).and_then(|all| all.modules.get(name));
+                let has_service = |status: &PeerStatus| status.snapshot.service.is_some();
+                // The report of a former primary may arrive after this node has taken over.
+                let has_stopped = entry.was_served_by_peer && before.is_some_and(has_service);
+                if has_service(current) || has_stopped {
+                    entry.was_served_by_peer = true;
+                    entry.stop_cause.clone_from(&current.snapshot.stop_cause);
+                }
+                let previous = before.and_then(|before| before.snapshot.failing_for_ms);
                 entry.update_last_success(previous, &current.snapshot);
                 if current.snapshot.runs_managed_application() {
                     let is_unreplicated = |condition: &&Condition| {
@@ -955,6 +1003,21 @@ mod tests {
 
     /// Returns the downtime after a takeover from a peer that has sent these snapshots.
     fn measure_downtime_after(peer_snapshots: &[(bool, Option<u64>)]) -> f64 {
+        measure_downtime_with_silence(peer_snapshots, None)
+    }
+
+    /// Regression test: the outage began only with the return of the lost primary.
+    #[test]
+    fn downtime_includes_the_absence_of_a_primary_that_has_returned() {
+        let lost_at = SystemTime::now() - Duration::from_secs(3600);
+        let snapshots = [(true, None), (false, None)];
+        assert!(measure_downtime_with_silence(&snapshots, Some(lost_at)) >= 3600.0);
+    }
+
+    fn measure_downtime_with_silence(
+        peer_snapshots: &[(bool, Option<u64>)],
+        lost_at: Option<SystemTime>,
+    ) -> f64 {
         let dir = tempfile::tempdir().unwrap();
         let store = StatusStore::new("a", dir.path()).unwrap();
         store.add_module("db", build_snapshot(false, None));
@@ -972,6 +1035,8 @@ mod tests {
                 config: ConfigStatus::default(),
                 conditions: Vec::new(),
             };
+            store.set_unreachable_since(NodeId(1), lost_at);
+            store.set_unreachable_since(NodeId(1), None);
             store.set_remote_status(NodeId(1), remote);
         }
         store.publish_module_status("db", build_snapshot(true, None), None);

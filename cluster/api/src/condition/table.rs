@@ -18,8 +18,10 @@ pub const SWITCH_OFF_PEER: &str =
 )]
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "UPPERCASE")] // as monitoring systems display it
+#[derive(Default)]
 pub enum Level {
     /// Everything is working.
+    #[default]
     Ok,
     /// The service is running, but one of its protections is missing or was disabled by an
     /// operator.

@@ -15,7 +15,7 @@ use fsrepl_types::report::{DataState, OpenEnum};
 use std::time::{Duration, SystemTime};
 
 /// The conditions with which a summary must not state that no data is lost.
-const DOUBTS_ABOUT_DATA: [ConditionCode; 9] = [
+pub(super) const DOUBTS_ABOUT_DATA: [ConditionCode; 9] = [
     ConditionCode::SplitBrainCopy,
     ConditionCode::DataLeftBehind,
     ConditionCode::FlushFailed,
@@ -114,6 +114,22 @@ pub(super) fn summarize_module(
         };
     }
     (state, summary)
+}
+
+/// Returns the summary's statement about the data that was lost when `primary` began to serve.
+pub(super) fn describe_loss_at_start(
+    module: &ModuleStatus,
+    quorum: &QuorumStatus,
+    primary: &ModuleOnNode,
+) -> Option<String> {
+    let renderer = MessageRenderer {
+        module,
+        quorum,
+        node: Some(primary),
+        peer: module.other_node(&primary.node),
+        now: SystemTime::UNIX_EPOCH,
+    };
+    Some(renderer.expand_placeholders("{lost}", Case::InSync)).filter(|text| !text.is_empty())
 }
 
 fn classify_state(module: &ModuleStatus) -> Classification<'_> {

@@ -85,6 +85,7 @@ pub struct Node {
     pub secrets: SecretStore,
     /// The assessment of the conditions, and their acknowledgements.
     pub health: HealthState,
+    pub timeline: crate::timeline::TimelineStore,
     /// For each module, the processes that can bypass the write protection of its directories.
     pub writable_views: Mutex<BTreeMap<String, Vec<String>>>,
     /// The time at which this daemon started.

@@ -44,6 +44,7 @@ impl Admission {
                 Err(_) => return query_cached_status(node, &request, module.as_deref()),
             },
             Request::ReadLog(_)
+            | Request::ReadTimeline(_)
             | Request::Support { .. }
             | Request::ConfigDiff { .. }
             | Request::ConfigFacts {} => self.slow_reads.try_acquire().map_err(|_| {

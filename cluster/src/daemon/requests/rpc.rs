@@ -9,6 +9,7 @@ use crate::net::heartbeats::HeartbeatEvent;
 use crate::net::{self, Caller, ErrorCode, Message};
 use cluster_api::health::Condition;
 use cluster_api::health::store::Monitor;
+use cluster_api::timeline::{Record, RecordKind};
 use cluster_core::NodeId;
 use cluster_core::failover::ReasonCode;
 use cluster_core::heartbeat::{LinkState, PeerChange, Presence};
@@ -231,7 +232,12 @@ fn handle_heartbeat_event(node: &Node, event: HeartbeatEvent) {
                         .dispatch_heartbeat_event(peer, PeerUpdate::Restarted);
                     node.changes.wake_reconciler();
                 }
-                PeerChange::Rebooted => tracing::warn!(peer = name, "the peer has rebooted"),
+                PeerChange::Rebooted => {
+                    tracing::warn!(peer = name, "the peer has rebooted");
+                    let (time, text) = (crate::timeline::now(), format!("{name} has rebooted"));
+                    node.timeline
+                        .put(Record::new(RecordKind::Reboot, name, time, &text));
+                }
                 PeerChange::StateVersion(_) => {}
             }
         }

@@ -273,19 +273,19 @@ fn truncate_text(mut text: String) -> String {
 }
 
 /// Appends lines to the log file and rotates it.
-struct LogWriter {
+pub(crate) struct LogWriter {
     path: PathBuf,
     max_bytes: u64,
     max_rotated: u32,
-    file: File,
-    size: u64,
+    pub file: File,
+    pub size: u64,
     /// True if the last line has no newline, because an earlier writer left it so or a write of
     /// ours failed.
     torn: bool,
 }
 
 impl LogWriter {
-    fn open(path: &Path, max_bytes: u64, max_rotated: u32) -> io::Result<LogWriter> {
+    pub fn open(path: &Path, max_bytes: u64, max_rotated: u32) -> io::Result<LogWriter> {
         let mut file = OpenOptions::new()
             .read(true)
             .append(true)
@@ -312,7 +312,7 @@ impl LogWriter {
         &self.path
     }
 
-    fn append(&mut self, mut line: Vec<u8>) -> io::Result<()> {
+    pub fn append(&mut self, mut line: Vec<u8>) -> io::Result<()> {
         line.push(b'\n');
         if self.torn {
             line.insert(0, b'\n');
@@ -332,7 +332,7 @@ impl LogWriter {
 
     /// Rotates the files. The oldest is renamed first, so that every name refers to a complete file
     /// at all times.
-    fn rotate(&mut self) -> io::Result<()> {
+    pub fn rotate(&mut self) -> io::Result<()> {
         for number in (1..self.max_rotated).rev() {
             rename_if_exists(
                 &rotated_path(&self.path, number),
@@ -349,7 +349,7 @@ impl LogWriter {
     }
 }
 
-fn rotated_path(path: &Path, number: u32) -> PathBuf {
+pub(crate) fn rotated_path(path: &Path, number: u32) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(format!(".{number}"));
     name.into()
@@ -370,9 +370,18 @@ fn list_files_newest_first(path: &Path) -> impl Iterator<Item = PathBuf> {
     std::iter::once(path.to_owned()).chain(older.collect::<Vec<_>>())
 }
 
-/// Calls `visit` for every event in one file, oldest first. Memory use is bounded whatever the file
-/// contains.
+/// Calls `visit` for every event in one file, oldest first.
 fn for_each_entry(path: &Path, mut visit: impl FnMut(Entry)) -> io::Result<()> {
+    for_each_line(path, |line| {
+        // Skip torn lines and anything else that is not an event.
+        if let Ok(entry) = serde_json::from_slice(line) {
+            visit(entry);
+        }
+    })
+}
+
+/// Calls `visit` for every line of a file. Memory use is bounded whatever the file contains.
+pub(crate) fn for_each_line(path: &Path, mut visit: impl FnMut(&[u8])) -> io::Result<()> {
     let file = match File::open(path) {
         // The file was rotated or removed since it was listed.
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -390,10 +399,7 @@ fn for_each_entry(path: &Path, mut visit: impl FnMut(Entry)) -> io::Result<()> {
         {
             return Ok(());
         }
-        // Skip torn lines and anything else that is not an event.
-        if let Ok(entry) = serde_json::from_slice(&line) {
-            visit(entry);
-        }
+        visit(&line);
     }
 }
 

@@ -5,6 +5,8 @@
 //! ended. Every node runs the same evaluation, and sends only the incidents for which it
 //! is responsible.
 
+mod recording;
+
 use super::{Condition, ConditionCode, HealthSummary, Level, Severity};
 use crate::condition::NotifyPolicy;
 use crate::condition::causes::{describe_cause, find_root, group_by, identify_cause};
@@ -235,6 +237,8 @@ pub struct IncidentTracker {
     open: OpenIncidents,
     /// The time of the first status.
     started_at: Option<Instant>,
+    /// The time at which each current cause appeared, by its ID.
+    first_seen: BTreeMap<String, crate::timeline::Timestamp>,
 }
 
 impl IncidentTracker {
@@ -244,6 +248,12 @@ impl IncidentTracker {
             open,
             ..IncidentTracker::default()
         }
+    }
+
+    /// Forgets what has been notified.
+    pub fn reset_notifications(&mut self) {
+        self.subjects.clear();
+        self.open.clear();
     }
 
     pub fn open_incidents(&self) -> &OpenIncidents {

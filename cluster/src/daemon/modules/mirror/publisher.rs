@@ -8,6 +8,7 @@ use crate::daemon::modules::next_attempt::NextAttempt;
 use crate::daemon::node::build_state_event;
 use crate::module::audit::DriftValues;
 use cluster_api::backup::RestoreState;
+use cluster_api::status::StopCause;
 use cluster_core::failover::{Machine, Phase, ReasonCode, Step};
 use std::io;
 
@@ -19,6 +20,7 @@ pub(super) struct StatusPublisher {
     restore: RestoreState,
     last_published: Option<(Phase, ReasonCode, String)>,
     next_attempt: NextAttempt,
+    stop_cause: Option<StopCause>,
 }
 
 impl StatusPublisher {
@@ -29,6 +31,7 @@ impl StatusPublisher {
             restore: RestoreState::None,
             last_published: None,
             next_attempt: NextAttempt::default(),
+            stop_cause: None,
         })
     }
 
@@ -46,6 +49,13 @@ impl StatusPublisher {
         // anything is stopped.
         if !serves {
             ctx.status_store.mark_not_serving(&ctx.module.name);
+        }
+        let is_serving = |phase| matches!(phase, Phase::Alone | Phase::Prim);
+        if is_serving(step.from) != is_serving(step.to) {
+            self.stop_cause = is_serving(step.from).then(|| StopCause {
+                reason: step.reason.clone(),
+                reason_code: step.reason_code.into(),
+            });
         }
         let is_retry = step.reason_code == ReasonCode::Exhausted && step.to == Phase::Restarting;
         if step.reason_code == ReasonCode::Restart || is_retry {
@@ -83,6 +93,7 @@ impl StatusPublisher {
             self.restore = ctx.status_store.desired_state(&ctx.module.name).restore;
         }
         status.restore = self.restore;
+        status.stop_cause.clone_from(&self.stop_cause);
         status.drift_values = self.drift_values.clone();
     }
 

@@ -1,9 +1,11 @@
 //! Combines the measurements that both nodes have taken of a mirror, so that its history continues
-//! across a change of the primary (ADR 104).
+//! across a change of the primary (ADR 104), and the nodes' records of incidents (ADR 151).
 
 use super::{build_usage_failure, call_node_with_timeout, find_module};
 use crate::daemon::node::{HISTORY_LENGTH, ModuleHandle, Node, SAMPLE_INTERVAL};
+use crate::timeline;
 use cluster_api::history::{History, LocalHistory, Sample, SampleValues};
+use cluster_api::timeline::{Record, RecordKind, Timeline, TimelineRequest};
 use cluster_api::{Request, SCHEMA};
 use fsrepl_types::report::Failure;
 use std::cmp::Reverse;
@@ -56,6 +58,29 @@ pub fn collect_history(node: &Node, module: &str) -> Result<History, Failure> {
         space: combined.space,
         unreachable,
     })
+}
+
+/// Returns the history of the cluster, with a gap for each node that does not respond.
+pub(super) fn collect_timeline(node: &Node, request: &TimelineRequest) -> Timeline {
+    let (mut local, mut parts) = (node.timeline.list(), Vec::new());
+    for &peer in node.peers.clients.keys() {
+        let query = || call_node_with_timeout(node, peer, &Request::LocalTimeline {}, PEER_TIMEOUT);
+        let reason = match node.is_reachable(peer).then(query) {
+            Some(Ok(part)) => {
+                parts.push((part, timeline::now()));
+                continue;
+            }
+            Some(Err(failure)) => failure.reason,
+            None => "it is unreachable".to_owned(),
+        };
+        let name = node.config.cluster.node_name(peer);
+        let text = format!("The records of {name} are missing: {reason}");
+        let gap = Record::new(RecordKind::Gap, name, timeline::now(), &text);
+        local.records.push(gap);
+    }
+    let time = local.time;
+    parts.push((local, time));
+    Timeline::merge(parts, request)
 }
 
 /// Orders samples with their ages in milliseconds, and fills the gaps between them and before `now`

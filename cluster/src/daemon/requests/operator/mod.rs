@@ -91,6 +91,11 @@ pub fn dispatch_request(node: &Arc<Node>, mut request: Request) -> Result<Value,
         Request::Acknowledge(request) => {
             to_json(acknowledge::acknowledge_warnings(node, &request)?)
         }
+        Request::ReadTimeline(request) => to_json(history::collect_timeline(node, &request)),
+        Request::RecordCommand(record) => {
+            node.timeline.put_command(*record);
+            to_json(Confirmed { schema: SCHEMA })
+        }
         Request::ConfigFacts {} => to_json(config::compare_config_with_other_nodes(node)?),
         Request::NodeReplace {
             node: name,
@@ -191,6 +196,7 @@ pub fn execute_request_locally(node: &Arc<Node>, request: Request) -> Result<Val
         Request::ModulePrepare(new) => to_json(create::prepare_module_on_node(&node.config, &new)?),
         Request::TryModule(trial) => to_json(trial::try_module(&node.config, &trial)?),
         Request::ReadLog(log_request) => to_json(read_log(node, &log_request)?),
+        Request::LocalTimeline {} => to_json(node.timeline.list()),
         Request::Reload {} => to_json(config::reload_config(node)?),
         Request::Step(request) => steps::perform_step(node, &request),
         Request::Backup(request) => backup::perform_step(node, &request),

@@ -318,6 +318,9 @@ fn build_module_status(
             .status_store
             .last_served_at(&module.name)
             .map(format_rfc3339),
+        recent_failover: node
+            .timeline
+            .access(|records| records.find_recent_failover(&module.name, crate::timeline::now())),
         checks: snapshot.checks.clone(),
         failover: snapshot.failover_on,
         checks_on: snapshot.checks_on,

@@ -1,0 +1,123 @@
+//! Turns the same statuses into records of the history, on every node and without debouncing.
+
+use super::{DEBOUNCE, IncidentTracker, is_measured};
+use crate::condition::{Cause, ConditionCode, Level, NotifyPolicy};
+use crate::health::summary::{DOUBTS_ABOUT_DATA, describe_loss_at_start};
+use crate::status::{ClusterStatus, ModuleStatus};
+use crate::timeline::{Record, RecordKind, Records, Timestamp};
+use cluster_core::failover::{ReasonCode, State};
+
+/// The seconds that a condition must last. Each change of roles passes through shorter ones.
+const MIN_SECONDS: f64 = 1.5;
+/// A condition that returns within this many seconds continues its record.
+const FLAP_SECONDS: f64 = 300.0;
+
+impl IncidentTracker {
+    /// Updates `records` from the current status.
+    pub fn record(&mut self, status: &ClusterStatus, now: Timestamp, records: &mut Records) {
+        let earlier = std::mem::take(&mut self.first_seen);
+        for cause in status.causes.iter().filter(|one| one.level != Level::Ok) {
+            let first_seen = earlier.get(&cause.id).copied().unwrap_or(now);
+            self.first_seen.insert(cause.id.clone(), first_seen);
+            // Any other start time may be that of another state, or from another node's clock.
+            let began = match Timestamp::try_from(cause.since.clone()) {
+                Ok(since) if cause.code == ConditionCode::NodeUnreachable => since,
+                _ => first_seen,
+            };
+            let min_seconds = match cause.code.known().map(|code| code.definition().policy) {
+                Some(NotifyPolicy::Prompt) | None => MIN_SECONDS,
+                Some(_) => DEBOUNCE.as_secs_f64(),
+            };
+            if now.seconds_since(began).abs() >= min_seconds {
+                records.put(build_condition_record(cause, began, records));
+            }
+        }
+        records.close(now, |record| {
+            let is_hidden = |module: &str| !is_measured(status, module, &record.node);
+            let mut modules = record.modules.iter().map(String::as_str).chain([""]);
+            (!self.first_seen.contains_key(&record.id)).then(|| modules.any(is_hidden))
+        });
+        for module in &status.modules {
+            if let Some(record) = build_start_record(status, module, now, records) {
+                records.put(record);
+            }
+        }
+    }
+}
+
+fn build_condition_record(cause: &Cause, began: Timestamp, records: &Records) -> Record {
+    // The time without a daemon does not count.
+    let is_recent = |ended: Timestamp| {
+        let is_next_gap = |gap: &&Record| gap.kind == RecordKind::Gap && gap.began == ended;
+        let resumed = records.iter().find(is_next_gap).and_then(|gap| gap.ended);
+        began.seconds_since(resumed.unwrap_or(ended)) < FLAP_SECONDS
+    };
+    let continues = |last: &&Record| last.id == cause.id && last.ended.is_none_or(is_recent);
+    let mut record = match records.iter().rfind(continues).cloned() {
+        Some(mut last) => {
+            let has_returned = last.ended.is_some() && !last.end_unknown;
+            last.occurrences = last.occurrences.saturating_add(has_returned.into());
+            last
+        }
+        None => Record {
+            id: cause.id.clone(),
+            code: Some(cause.code.to_string()),
+            ..Record::new(RecordKind::Condition, &cause.node, began, &cause.text)
+        },
+    };
+    (record.ended, record.end_unknown) = (None, false);
+    record.widen(cause.level, &cause.modules);
+    record
+}
+
+/// Returns the record of the current service of a mirror, if its start is known.
+fn build_start_record(
+    status: &ClusterStatus,
+    module: &ModuleStatus,
+    now: Timestamp,
+    records: &Records,
+) -> Option<Record> {
+    use ReasonCode::{Failback, HandingOver, NodeMaintenance, Stopping, Swap};
+    let serving = module.nodes.iter().filter(|node| node.is_serving());
+    let primary = serving.max_by_key(|node| node.node == status.node)?;
+    let (service, peer) = (primary.service.as_ref()?, module.other_node(&primary.node)?);
+    let ended = Timestamp::try_from(service.since.clone()).ok()?;
+    let began = ended.add_seconds(-service.downtime_seconds.unwrap_or(0.0));
+    let (code, cause) = match service.cause.clone() {
+        Some(cause) => (cause.reason_code, cause.reason),
+        None if service.has_moved => (ReasonCode::PeerLost.into(), peer.node.clone() + " was lost"),
+        None => (ReasonCode::Starting.into(), String::new()),
+    };
+    let (kind, level) = match code.known() {
+        _ if !service.has_moved => (RecordKind::Restart, Level::Ok),
+        Some(Swap | Failback | HandingOver | NodeMaintenance | Stopping) => {
+            (RecordKind::Switchover, Level::Ok)
+        }
+        _ => (RecordKind::Failover, Level::Warning),
+    };
+    let id = format!("start/{}/{}/{}", module.name, primary.node, service.since);
+    let known = records.iter().rfind(|record| record.id == id).cloned();
+    let mut record = known.unwrap_or_else(|| Record {
+        id,
+        ended: Some(ended),
+        level,
+        modules: vec![module.name.clone()],
+        code: Some(code.to_string()),
+        previous_node: service.has_moved.then(|| peer.node.clone()),
+        outage_seconds: service.downtime_seconds,
+        ..Record::new(kind, &primary.node, began, &cause)
+    });
+    // The resync may still reveal a loss, and only the primary's clock can time it.
+    if service.has_moved && !module.dataless && record.single_copy_seconds.is_none() {
+        let doubt = status.conditions.iter().find(|one| {
+            one.module == module.name && DOUBTS_ABOUT_DATA.iter().any(|code| one.code == *code)
+        });
+        record.possible_loss = match doubt {
+            Some(doubt) => Some(format!("Data may be missing [{}].", doubt.code)),
+            None => describe_loss_at_start(module, &status.quorum, primary),
+        };
+        let is_in_sync = primary.node == status.node && primary.state == State::Prim;
+        record.single_copy_seconds = is_in_sync.then(|| now.seconds_since(began));
+    }
+    Some(record)
+}
