@@ -2,6 +2,7 @@
 //! documented exit code.
 
 mod args;
+mod audit;
 mod commands;
 
 mod engine;
@@ -11,7 +12,7 @@ mod render;
 mod replica;
 mod stream;
 
-use clap::Parser;
+use clap::{CommandFactory, FromArgMatches};
 use cluster_api::status as model;
 use std::process::ExitCode;
 
@@ -25,10 +26,13 @@ fn main() -> ExitCode {
     {
         return code;
     }
-    let (result, json) = match args::Cli::try_parse() {
-        Ok(cli) => {
+    let parsed = args::Cli::command().try_get_matches();
+    let parsed = parsed.and_then(|matches| Ok((args::Cli::from_arg_matches(&matches)?, matches)));
+    let (result, json) = match parsed {
+        Ok((cli, matches)) => {
             stream::init_logging();
-            (commands::dispatch_command(&cli), cli.global.json)
+            let (global, run) = (&cli.global, || commands::dispatch_command(&cli));
+            (audit::run_recorded(&matches, global, run), global.json)
         }
         Err(error) => (
             output::print_help_or_return_usage_error(&error).map(|()| ExitCode::SUCCESS),

@@ -119,6 +119,7 @@ impl FakeDaemon {
                 "position": u64::from(self.commanded),
                 "events": self.build_log_events(args),
             })),
+            "record-command" => Ok(json!({ "schema": 1 })),
             "engine" => {
                 Ok(json!({ "schema": 1, "node": "b", "answer": { "schema": 1, "nodes": 2 } }))
             }

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 pub type HttpResult = Result<Response, HttpFailure>;
 
 /// A failure with its HTTP status.
-pub struct HttpFailure(StatusCode, Failure);
+pub struct HttpFailure(StatusCode, pub(crate) Failure);
 
 impl From<Failure> for HttpFailure {
     fn from(failure: Failure) -> HttpFailure {

@@ -1,7 +1,7 @@
 //! Declares each console request once, with its method, path, required role, input and output. Both
 //! the routes and the OpenAPI description are generated from these declarations.
 
-use crate::api::Credentials;
+use crate::api::{Credentials, Verb};
 use crate::blocking::ReadLimiter;
 use crate::limits;
 use crate::login::AuthenticatedUser;
@@ -15,7 +15,10 @@ use axum::extract::{ConnectInfo, Path, Query, Request, State};
 use axum::http::{Method, StatusCode, Uri};
 use axum::routing::{MethodFilter, on};
 use axum::{RequestExt, Router};
+use cluster::daemon::console::DaemonHandle;
 use cluster::daemon::http::web::protocol::{Decoded, RawBody};
+use cluster::timeline::now;
+use cluster_api::timeline::{Record, RecordKind};
 use fsrepl_types::report::{Failure, FailureKind};
 use schemars::JsonSchema;
 use serde::{Serialize, de::DeserializeOwned};
@@ -104,27 +107,76 @@ impl<S: SessionAuth> ApiRouter<S> {
             let _read = reads.as_ref().map(|reads| reads.admit(from)).transpose()?;
             let path_params = request.extract_parts::<Path<P>>().await;
             let Path(path_params) = path_params.map_err(|_| not_found_failure())?;
+            let (mut audit, daemon) = (None, console.daemon().cloned());
             let input = match session {
-                Some(_) => parse_input(&request, &known_fields)?,
+                Some(_) => {
+                    let input = parse_input(&request, &known_fields)?;
+                    if let Some(daemon) = daemon.filter(|_| role > Some(Role::Viewer))
+                        && let Some(mut record) = describe_command(&daemon, path, &request)?
+                    {
+                        let address = from.to_canonical();
+                        record.user = Some(format!("{} (console, {address})", principal.name));
+                        daemon.record_command(record.clone());
+                        audit = Some((daemon, record));
+                    }
+                    input
+                }
                 None => take_decoded_input(request)?,
             };
-            json_response(
-                &handle(Call {
-                    console,
-                    principal,
-                    session,
-                    from,
-                    path_params,
-                    input,
-                })
-                .await?,
-            )
+            let call = Call {
+                console,
+                principal,
+                session,
+                from,
+                path_params,
+                input,
+            };
+            let result = handle(call).await;
+            if let Some((daemon, mut record)) = audit {
+                (record.ended, record.end_unknown) = (Some(now()), false);
+                record.error = result.as_ref().err().map(|err| err.1.reason_code().into());
+                daemon.record_command(record);
+            }
+            json_response(&result?)
         };
         let filter = MethodFilter::try_from(method.clone())
             .expect("the route should use a standard HTTP method");
         self.routes = self.routes.route(path, on(filter, handler));
         self
     }
+}
+
+/// Returns the record of a valid request to `route`, or `None` if it changes nothing. It quotes
+/// only known names: other text may be a secret, or a guess that masking would confirm.
+fn describe_command(
+    daemon: &DaemonHandle,
+    route: &str,
+    request: &Request,
+) -> Result<Option<Record>, HttpFailure> {
+    let fields: Map<String, Value> = parse_body(require_body(request)?)?;
+    let is_preview = fields.get("dry_run") == Some(&Value::Bool(true))
+        || route.ends_with("/plan")
+        || route.ends_with("/config") && fields.get("confirm").is_none_or(Value::is_null);
+    let is_module = |word: &&str| daemon.find_module(word).is_ok();
+    let is_known = |word: &&str| {
+        is_module(word)
+            || daemon.cluster().node(word).is_some()
+            || route.split('/').any(|part| part == *word)
+            || serde_json::from_value::<Verb>((*word).into()).is_ok()
+    };
+    let parts = Vec::from_iter(request.uri().path().split('/').skip(3).filter(is_known));
+    let mut command = format!("{} {}", request.method(), parts.join("/"));
+    for (key, value) in fields.iter().filter(|(key, _)| *key != "password") {
+        if value.is_boolean() || key == "accept" || value.as_str().filter(is_known).is_some() {
+            command += &format!(" {key}={value}");
+        }
+    }
+    let record = Record {
+        modules: Vec::from_iter(parts.into_iter().find(is_module).map(str::to_owned)),
+        end_unknown: true,
+        ..Record::new(RecordKind::Command, "", now(), &command)
+    };
+    Ok((request.method() != Method::GET && !is_preview).then_some(record))
 }
 
 /// Parses the body of a POST request, or the query of any other. Input that the route would ignore

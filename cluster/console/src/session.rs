@@ -19,6 +19,11 @@ pub trait SessionAuth: Send + Sync + 'static {
     fn authenticate(&self, session: &str) -> Option<Session>;
     fn connection_slots(&self) -> &Arc<PortSlots>;
 
+    /// Returns the daemon in whose history commands are recorded, if there is one.
+    fn daemon(&self) -> Option<&cluster::daemon::console::DaemonHandle> {
+        None
+    }
+
     /// Returns the request's session if its user has at least `role`. An unauthenticated client
     /// learns nothing else.
     fn authorize(

@@ -106,6 +106,10 @@ impl SessionAuth for Console {
         )
     }
 
+    fn daemon(&self) -> Option<&DaemonHandle> {
+        Some(&self.daemon)
+    }
+
     fn connection_slots(&self) -> &Arc<PortSlots> {
         &self.slots
     }
