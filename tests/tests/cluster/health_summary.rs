@@ -329,6 +329,9 @@ fn failing_resync_is_reported_with_node_path_and_error() {
             session() >= first + 2
         });
 
+        let record = crate::timeline::wait_for_record(primary, &["[resync_failed]", "too long"]);
+        assert!(!record.to_string().contains("private"), "{record}");
+
         fs::remove_file(primary.mounted_dir().join(name)).expect("remove the symlink");
         site.wait_in_sync_with_primary(0);
         primary.wait_for_status("the failure to be cleared", WORK_TIMEOUT, |status| {

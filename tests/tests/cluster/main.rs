@@ -93,6 +93,7 @@ mod swap;
 mod swap_fails;
 mod takeover_probes;
 mod tiebreaker;
+mod timeline;
 mod unmounted;
 mod volumes;
 mod web_process;
