@@ -6,8 +6,8 @@ import { getHealth } from "./model.js";
 import { buildLink, readRoute, takeLinkToken } from "./router.js";
 import { logIn, logOut } from "./session.js";
 import { hasRole, isUnconfigured, state } from "./state.js";
-import { activityScreen } from "./views/activity.js";
 import { clusterConfigScreen } from "./views/config.js";
+import { historyScreen } from "./views/history.js";
 import { loginScreen } from "./views/login.js";
 import { moduleScreen } from "./views/module.js";
 import { firstStartScreen, newModuleScreen } from "./views/new-module.js";
@@ -33,7 +33,7 @@ function renderNavigation() {
   return [
     h("nav", { "aria-label": t("cluster") },
       link("", "overview", t("overview")),
-      link("events", "activity", t("activity")),
+      link("history", "activity", t("history")),
       hasRole("admin") && [link("setup", "add", t("add_module")), link("config", "config", t("configuration"))],
       link("settings", "user", t("settings"))),
     modules.length > 0 && h("nav", { class: "modules", "aria-label": t("modules") }, h("p", {}, t("modules")), modules.map(moduleLink)),
@@ -68,7 +68,6 @@ function renderConnectionWarning() {
 function renderScreen() {
   const { screen, name, tab } = readRoute();
   document.documentElement.lang = getLanguage();
-  state.events = null;
   state.isApplyingChange = false;
   queueMicrotask(() => {
     document.title = [state.user && document.querySelector("h1")?.textContent, "understudy"].filter(Boolean).join(" – ");
@@ -77,7 +76,7 @@ function renderScreen() {
   if (isUnconfigured()) return clusterSetupScreen(state.user);
   if (!state.status) return h("p", { class: "empty" }, t("waiting"));
   if (screen === "module") return moduleScreen(name, tab);
-  if (screen === "events") return activityScreen();
+  if (screen === "history") return historyScreen();
   if (screen === "settings") return settingsScreen(state.user);
   if (screen === "config" && hasRole("admin")) return clusterConfigScreen();
   if (screen === "setup" && hasRole("admin") && tab === "protect") return protectionProgress(name);

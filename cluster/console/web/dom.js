@@ -142,7 +142,7 @@ function pauseRefresh(milliseconds) {
 }
 
 addEventListener("pointerdown", ({ target }) => {
-  if (target instanceof Element && target.closest("a, button, summary")) pauseRefresh(MAX_PRESS_PAUSE_MS);
+  if (target instanceof Element && target.closest("a, button, summary, .mark")) pauseRefresh(MAX_PRESS_PAUSE_MS);
 });
 for (const name of ["click", "auxclick", "contextmenu", "pointercancel"]) addEventListener(name, () => pauseTimer && pauseRefresh(0));
 

@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import test from "node:test";
 import { formatTime } from "./format.js";
 import { findNodeInMaintenance, isValidCommand, rateMember, rateQuorumLink, rateReplication } from "./model.js";
-import { groupEvents } from "./tasks.js";
+import { layOutTimeline } from "./timeline.js";
 
 const member = (state, fields) => ({ node: state, state, reachable: true, readiness: "ready", data: "uptodate", ...fields });
 const listCommands = (...nodes) =>
@@ -60,42 +60,29 @@ test("a node's line to the quorum is up only on evidence", () => {
   assert.equal(rate({ responds: null }), "unknown unknown");
 });
 
-const SWITCHOVER = [
-  "a PRIM swap", "a PRIM quiescing", "a WAIT offered", "b WAIT promoting", "b ALONE starting_application", "b ALONE alone",
-  "a SECOND joining", "b PRIM in_sync", "a SECOND in_sync",
-];
+const atHour = (hour) => (hour === null ? null : new Date(Date.UTC(2020, 0, 2, hour)).toISOString());
 
-function summarize(lines, now = 0) {
-  const events = lines.map((line) => line.split(" ")).map(([node, state, reason_code]) =>
-    ({ module: "db", kind: state ? "state" : "check", node, state, reason_code, time: new Date(0).toISOString() }));
-  return groupEvents(events, now).map((item) => (item.events ? `${item.state} ${item.step} ${item.target}` : item.reason_code));
+function layOut(spans, nowHour, maxSeconds = null) {
+  const records = spans.map(([id, began, ended]) => ({ id, began: atHour(began), ended: atHour(ended) }));
+  const { lanes, ticks } = layOutTimeline(records, ({ id }) => id, Date.parse(atHour(nowHour)), maxSeconds);
+  return {
+    lanes: [...lanes].map(([id, marks]) => `${id} ${marks.map(({ left, width }) => `${left}+${width}`)}`),
+    ticks: ticks.map(({ label }) => label),
+  };
 }
 
-test("a switchover is one task", () => {
-  assert.deepEqual(summarize([...SWITCHOVER, "b PRIM restart"]), ["restart", "done 4 b"]);
-  assert.deepEqual(summarize(SWITCHOVER.slice(0, 5)), ["running 3 b"]);
-  assert.deepEqual(summarize([...SWITCHOVER, "b  check_passed"]), ["done 4 b"]);
+test("the timeline has a lane for each subject, and an open record lasts until now", () => {
+  assert.deepEqual(layOut([["a", -2, -1], ["b", 0, null], ["a", 3, 3]], 8), {
+    lanes: ["a 0+10,50+0", "b 20+80"],
+    ticks: ["22:00", "Jan 2", "02:00", "04:00", "06:00", "08:00"],
+  });
 });
 
-test("a task hides no later failover if the events of one node are missing", () => {
-  const local = SWITCHOVER.filter((line) => line.startsWith("a "));
-  assert.deepEqual(summarize([...local, "a WAIT awaiting_grant"]), ["awaiting_grant", "done 2 undefined"]);
-  assert.deepEqual(summarize([...local.slice(0, 3), "a WAIT promoting", "a ALONE alone"]), ["alone", "incomplete 2 undefined"]);
-});
-
-test("a switchover that fails or stalls is never shown as done", () => {
-  const aborted = [...SWITCHOVER.slice(0, 3), "a WAIT handover_aborted", "a PRIM in_sync", "b SECOND in_sync"];
-  assert.deepEqual(summarize(aborted), ["in_sync", "in_sync", "incomplete 2 undefined"]);
-  assert.deepEqual(summarize(SWITCHOVER.slice(0, 6), 3600 * 1000), ["incomplete 4 b"]);
-  assert.deepEqual(summarize([...SWITCHOVER.slice(0, 6), "b  check_failed"]), ["check_failed", "running 4 b"]);
-});
-
-test("a handover for maintenance is one task", () => {
-  const handover = ["a PRIM handing_over", ...SWITCHOVER.slice(1, 3), "a STOP stopped", ...SWITCHOVER.slice(3, 6)];
-  assert.deepEqual(summarize(handover), ["done 4 b"]);
-  assert.deepEqual(summarize(handover.slice(0, 6), 60 * 1000), ["running 3 b"]);
-  assert.deepEqual(summarize(handover.slice(0, 4), 60 * 1000), ["incomplete 2 undefined"]);
-  assert.deepEqual(summarize([...handover.slice(0, 6), "b ALONE start_failed"]), ["incomplete 3 b"]);
+test("marks stay on the axis, and the ticks are bounded", () => {
+  assert.deepEqual(layOut([["old", -100, 1]], 2, 7200).lanes, ["old 0+50"]);
+  assert.deepEqual(layOut([["future", 3, 4]], 0).lanes, ["future 0+100"]);
+  assert.deepEqual(layOut([["instant", 0, 0]], 0).lanes, ["instant 100+0"]);
+  assert.ok(layOut([["ancient", -400000, 0]], 0).ticks.length <= 7);
 });
 
 test("times have the format of the daemon's messages", () => {

@@ -19,8 +19,6 @@ export function createInitialState() {
     isDisconnected: false,
     /** True while a configuration change that may restart the daemon is known to be running. */
     isApplyingChange: false,
-    /** @type {Api.EventList | null} The events of the current page. */
-    events: null,
     /** @type {Map<string, ModuleDetails>} */
     details: new Map(),
   };

@@ -85,7 +85,9 @@ fn planted_secrets_reach_neither_viewers_nor_support_bundles() {
             node.run_cli(["support", &file]);
             for (text, message) in [
                 (
-                    get(&format!("{base}/status")) + &get(&format!("{base}/events")),
+                    ["status", "events", "timeline"]
+                        .map(|path| get(&format!("{base}/{path}")))
+                        .concat(),
                     to_viewer,
                 ),
                 (get("http://127.0.0.1:7480/api/v1/status"), to_viewer),

@@ -79,6 +79,7 @@ fn user_roles_are_enforced_and_anonymous_requests_rejected() {
             "/me",
             "/certificate",
             "/events",
+            "/timeline",
             "/users",
             "/support",
             "/templates",
@@ -139,6 +140,7 @@ fn user_roles_are_enforced_and_anonymous_requests_rejected() {
         let vera = bearer(&vera["token"]);
         let swap = url_for(&format!("/modules/{MODULE}/swap"));
         assert_eq!(run_curl(host, &["-H", &vera, &url_for("/status")]).0, 200);
+        assert_eq!(run_curl(host, &["-H", &vera, &url_for("/timeline")]).0, 200);
         assert_eq!(run_curl(host, &["-H", &vera, "-d", "{}", &swap]).0, 403);
         let otto = log_in(&base, json!({ "name": "otto", "password": "long enough" })).1;
         let otto = bearer(&otto["token"]);
@@ -437,6 +439,43 @@ fn switchover_works_in_a_browser() {
         browser.expect_text("last known, may be outdated");
         browser.expect_no_element("//main//button[not(@class='copy')]");
         browser.assert_accessible_and_fits_phone("stale");
+    });
+}
+
+#[test]
+fn failover_is_shown_in_the_overview_and_on_the_timeline() {
+    run_scenario("c-console-history", SCENARIO_TIMEOUT, |lab| {
+        let setup = Setup {
+            witness: true,
+            ..Setup::default()
+        };
+        let mut site = Site::start_in_sync(lab, setup);
+        site.power_off(0);
+        site.nodes[1].wait_phase("Alone", WORK_TIMEOUT);
+        let browser = Browser::open_as_root(&site, 1);
+        // Regression test: the line from the dead node to the witness stayed green.
+        browser.expect_element("//*[@class='quorum-link neutral'][.='a: unknown']");
+        browser.expect_element("//*[@class='quorum-link ok'][.='b: up']");
+        browser.expect_element("//*[@id='recent-failover'][contains(., 'Failover')]");
+        browser.assert_accessible_and_fits_phone("overview-failover");
+        browser.click("//*[@id='recent-failover']/a");
+        browser.expect_element("//*[@class='lane']/*[@data-kind='gap']");
+        browser.click("//*[@class='lane']/*[@data-kind='failover']");
+        let row = browser.focused_element_label().to_string();
+        assert!(row.contains("Failover"), "{row}");
+        browser.assert_accessible_and_fits_phone("history");
+
+        browser.click("//option[.='All records']");
+        let matches_command_line = || {
+            let log = site.nodes[1].run_cli(["--json", "log"]).replace('`', "");
+            let texts = browser.execute_script(
+                "return [...document.querySelectorAll('.event [lang]')].map((e) => e.textContent)",
+            );
+            let texts: Vec<String> = serde_json::from_value(texts).expect("strings");
+            (texts.len() > 1 && texts.iter().all(|text| log.contains(text))).then_some(())
+        };
+        let matched = poll_until_some(WORK_TIMEOUT, matches_command_line);
+        assert!(matched.is_some(), "{}", browser.page_text());
     });
 }
 

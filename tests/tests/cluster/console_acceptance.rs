@@ -56,16 +56,12 @@ fn switch_over_to_a(site: &Site, browser: &Browser<'_>) {
     browser.confirm("Switch over");
     site.wait_in_sync_with_primary(0);
     run_sql(site, "INSERT INTO proof VALUES (43)");
-    let task = "//summary[.//strong='Switchover from b to a'][.//span='Done']";
-    browser.expect_element(task);
+    browser.expect_element("//li[span='Switchover'][contains(., 'from b to a')]");
     browser.assert_accessible_and_fits_phone("module-healthy");
-    browser.click("//header//a[.='Activity']");
+    browser.click("//main//a[.='Log']");
     browser.expect_text("Show application output");
-    let step = "primary role offered to a";
-    assert!(!browser.page_text().contains(step));
-    browser.click(task);
-    browser.expect_text(step);
-    browser.assert_accessible_and_fits_phone("activity");
+    browser.expect_text("primary role offered to a");
+    browser.assert_accessible_and_fits_phone("log");
 }
 
 fn maintain_a(site: &Site, browser: &Browser<'_>) {
@@ -90,7 +86,7 @@ fn maintain_a(site: &Site, browser: &Browser<'_>) {
     browser.expect_element("//*[@id='node-a']//span[.='Maintenance']");
     browser.expect_element("//*[@id='modules']//tr[.//*[@class='serving']='b'][.//span='Warning']");
     browser.expect_no_element(SWITCHOVER_BUTTON);
-    browser.expect_element("//summary[.//strong='Switchover from a to b'][.//span='Done']");
+    browser.expect_element("(//li[span='Switchover'])[1][contains(., 'from a to b')]");
     site.nodes[1].wait_phase("Alone", WORK_TIMEOUT);
     run_sql(site, "INSERT INTO proof VALUES (44)");
     browser.assert_accessible_and_fits_phone("maintenance");
@@ -114,6 +110,9 @@ fn find_cause_of_degradation(site: &Site, browser: &Browser<'_>) {
     browser.expect_text("b has been unreachable since");
     browser.expect_no_element(SWITCHOVER_BUTTON);
     browser.assert_accessible_and_fits_phone("module-degraded");
+    browser.click("//a[.='Show the history']");
+    browser.expect_element("//ul[count(li[span='Switchover'])=3][count(li[span='Failover'])=1]");
+    browser.assert_accessible_and_fits_phone("history-of-session");
 }
 
 #[test]

@@ -14,6 +14,7 @@ use cluster::daemon::console::DaemonHandle;
 use cluster::redaction::hide_program_output;
 use cluster_api::events::{Entry, EventKind};
 use cluster_api::quote::{HIDDEN, hide_quoted_output};
+use cluster_api::timeline::{Timeline, TimelineRequest};
 use cluster_api::{self as api, Request, SCHEMA};
 use cluster_core::NodeId;
 use fsrepl_types::report::FailureKind;
@@ -41,6 +42,13 @@ pub async fn poll_status(
         *status = Arc::new(serde_json::from_value(visible).unwrap_or_default());
     }
     Ok(update)
+}
+
+/// All roles see the same records, which contain neither file names nor the output of programs.
+pub async fn get_timeline(
+    Call { console, input, .. }: ConsoleCall<NoParams, TimelineRequest>,
+) -> Result<Timeline, HttpFailure> {
+    console.execute_read(Request::ReadTimeline(input)).await
 }
 
 pub async fn list_events(

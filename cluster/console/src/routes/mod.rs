@@ -82,6 +82,13 @@ pub fn build_api_routes() -> ApiRouter<Console> {
         )
         .add_route(
             &Method::GET,
+            "/api/v1/timeline",
+            viewer,
+            "Returns the cluster's history, oldest first, as `understudy log` does",
+            diagnostics::get_timeline,
+        )
+        .add_route(
+            &Method::GET,
             "/api/v1/modules/{module}/first-start",
             viewer,
             "Describes each node's data before the first start",

@@ -7,11 +7,11 @@ import { t, translateCode } from "../i18n.js";
 import { isInMaintenance, isUninitialized, rateReplication } from "../model.js";
 import { buildLink } from "../router.js";
 import { findModule, getDetails, hasRole } from "../state.js";
-import { activityLog, recentActivity, runningTasks, withEvents } from "./activity.js";
 import { HISTORY_PAUSE_MS, historyCharts, loadHistory } from "./chart.js";
 import { conditionBanners } from "./conditions.js";
 import { configEditor } from "./config.js";
 import { farmShares } from "./farm.js";
+import { moduleLog, recentHistory } from "./history.js";
 import { storageTab } from "./storage.js";
 import { commandButton, healthSummary, isOffered, moduleBadges, moduleFacts, moduleRegion } from "./summary.js";
 import { badge, card, icon, prose, stateBadge, table, time } from "./widgets.js";
@@ -98,16 +98,15 @@ function summaryTab(name) {
     }
     await loadHistory(name);
   };
-  return withPolling(HISTORY_PAUSE_MS, load, withEvents(name, [
+  return withPolling(HISTORY_PAUSE_MS, load, [
     moduleRegion(name, healthSummary),
-    runningTasks(name),
     moduleRegion(name, conditionBanners),
     card(t("nodes"), moduleRegion(name, members), moduleRegion(name, moduleFacts), region(() => historyCharts(name))),
     moduleRegion(name, farmShares),
     moduleRegion(name, checks),
     moduleRegion(name, automation),
-    recentActivity(name),
-  ]));
+    recentHistory(name),
+  ]);
 }
 
 /**
@@ -120,7 +119,7 @@ export const moduleScreen = (name, selected) => keyedRegion(() => findModule(nam
     { path: "", label: t("summary"), render: summaryTab },
     ...(kind === "mirror" ? [{ path: "storage", label: t("storage"), render: storageTab }] : []),
     ...(hasRole("admin") ? [{ path: "config", label: t("configuration"), render: configEditor }] : []),
-    { path: "events", label: t("activity"), render: activityLog },
+    { path: "events", label: t("log"), render: moduleLog },
   ];
   const current = tabs.find(({ path }) => path === selected) ?? tabs[0];
   return [

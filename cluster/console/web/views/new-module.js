@@ -6,7 +6,6 @@ import { t, translateCode } from "../i18n.js";
 import { isUninitialized } from "../model.js";
 import { buildLink } from "../router.js";
 import { findModule, listConditions, state } from "../state.js";
-import { runningTasks, withEvents } from "./activity.js";
 import { conditionBanners, needsAttention } from "./conditions.js";
 import { members } from "./module.js";
 import { confirmProtection, protectionForm } from "./protect.js";
@@ -154,8 +153,8 @@ export function firstStartScreen(name) {
       step === "side"
         ? h("section", { class: "card" }, h("p", {}, t("side_how")),
           moduleRegion(name, (module) => remedyButton(module, "first_start") || healthSummary(module)))
-        : withEvents(name, [moduleRegion(name, renderTest), moduleRegion(name, healthSummary), runningTasks(name),
-          moduleRegion(name, conditionBanners), card(t("nodes"), moduleRegion(name, members))]),
+        : [moduleRegion(name, renderTest), moduleRegion(name, healthSummary),
+          moduleRegion(name, conditionBanners), card(t("nodes"), moduleRegion(name, members))],
     ];
   });
 }

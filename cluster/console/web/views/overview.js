@@ -5,9 +5,9 @@ import { t, translateCode } from "../i18n.js";
 import { findSwitchoverTarget, getHealth, isServing, selectWorstLevel } from "../model.js";
 import { buildLink } from "../router.js";
 import { hasRole, state } from "../state.js";
-import { recentActivity, runningTasks, withEvents } from "./activity.js";
 import { HISTORY_PAUSE_MS, loadHistory } from "./chart.js";
 import { causeBanner, needsAttention, operationBanner } from "./conditions.js";
+import { failoverNotice, recentHistory } from "./history.js";
 import { commandButton, fullestSpace, moduleRegion, resyncGauge } from "./summary.js";
 import { topology } from "./topology.js";
 import { icon, levelBadge, stateBadge, table } from "./widgets.js";
@@ -52,8 +52,7 @@ function moduleTable(names) {
     ["", (module) => commandButton(module, "swap", { label: t("switch_to", { node: findSwitchoverTarget(module) }) })],
   ];
   return h("section", { class: "card", id: "modules", "aria-label": t("modules") },
-    table(columns.map(([heading]) => heading), names.map((name) => columns.map(([, render]) => moduleRegion(name, render)))),
-    names.map(runningTasks));
+    table(columns.map(([heading]) => heading), names.map((name) => columns.map(([, render]) => moduleRegion(name, render)))));
 }
 
 /** @param {Api.Cluster} status */
@@ -74,13 +73,14 @@ async function loadHistories() {
 }
 
 /** @param {string} cluster */
-export const overviewScreen = (cluster) => withPolling(HISTORY_PAUSE_MS, loadHistories, withEvents(undefined, [
+export const overviewScreen = (cluster) => withPolling(HISTORY_PAUSE_MS, loadHistories, [
   h("header", {}, h("h1", {}, cluster), statusRegion((status) => levelBadge(rateCluster(status)))),
   statusRegion(({ operations }) => operations.map(operationBanner)),
   statusRegion(({ causes }) => causes.filter(needsAttention).map(causeBanner)),
   keyedRegion(() => (state.status?.modules ?? []).map(({ name }) => name), (names) => (names.length > 0 ? moduleTable(names) : statusRegion(noModules))),
   h("section", { class: "card", "aria-label": t("topology") }, statusRegion(topology)),
+  statusRegion(({ modules }) => failoverNotice(modules)),
   statusRegion(({ causes }) => causes.filter((cause) => !needsAttention(cause)).map(causeBanner)),
   hasRole("admin") && missingUserWarning(),
-  recentActivity(),
-]));
+  recentHistory(),
+]);
