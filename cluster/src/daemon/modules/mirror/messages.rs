@@ -199,6 +199,8 @@ impl Mirror {
         if *health.get(component) == condition {
             return;
         }
+        // A suspect component may fail for the same reason.
+        let is_new_reason = health.get(component).reason() != condition.reason();
         if component == Component::Disk && !condition.is_healthy() {
             self.disk.probe_state_directory();
         }
@@ -215,7 +217,9 @@ impl Mirror {
         if condition.is_healthy() {
             self.ctx.log_notice(text, ReasonCode::NodeRecovered);
         } else {
-            self.ctx.log_notice(text, ReasonCode::NodeHealth);
+            if is_new_reason {
+                self.ctx.log_notice(text, ReasonCode::NodeHealth);
+            }
             self.evidence.record_component_failure(component);
         }
         self.feed_event_to_controller(Event::Health(component, condition));
