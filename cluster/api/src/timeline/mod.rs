@@ -119,7 +119,7 @@ impl Record {
             _ if self.is_service_start() => self.describe_service_start(summary),
             (Some(user), _) => format!("{user} on {node}: `{summary}` ({outcome})."),
             (_, Some(code)) => format!("[{code}] {summary} ({outcome})."),
-            _ if duration == Some(0.0) => format!("{summary}."),
+            _ if duration.is_some_and(|seconds| seconds < 0.05) => format!("{summary}."),
             _ => format!("{summary} ({outcome})."),
         }
     }

@@ -35,7 +35,9 @@ impl IncidentTracker {
         records.close(now, |record| {
             let is_hidden = |module: &str| !is_measured(status, module, &record.node);
             let mut modules = record.modules.iter().map(String::as_str).chain([""]);
-            (!self.first_seen.contains_key(&record.id)).then(|| modules.any(is_hidden))
+            let is_return = record.code.as_deref() == Some(ConditionCode::NodeUnreachable.into());
+            let has_ended = !self.first_seen.contains_key(&record.id);
+            has_ended.then(|| !is_return && modules.any(is_hidden))
         });
         for module in &status.modules {
             if let Some(record) = build_start_record(status, module, now, records) {
