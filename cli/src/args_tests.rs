@@ -29,6 +29,22 @@ fn default_directories_are_stable() {
     assert!(!cli.global.json);
 }
 
+/// Regression test: `--since` showed only the last 50 records of the period.
+#[test]
+fn since_lifts_the_default_number_of_lines() {
+    for (line, expected) in [
+        ("log", 50),
+        ("log --since 1d", 500),
+        ("log --since 1d -n 3", 3),
+    ] {
+        let cli = parse_valid_args(&Vec::from_iter(line.split(' ')));
+        assert!(
+            matches!(cli.command, Command::Log(args) if args.lines == expected),
+            "{line}"
+        );
+    }
+}
+
 #[test]
 fn global_options_may_follow_the_command() {
     let cli = parse_valid_args(&["status", "data", "--json", "--run", "/tmp/run"]);

@@ -326,6 +326,7 @@ pub struct LogArgs {
         short = 'n',
         value_name = "COUNT",
         default_value_t = 50,
+        default_value_if("since", clap::builder::ArgPredicate::IsPresent, "500"),
         value_parser = clap::value_parser!(u32).range(0..=1000)
     )]
     pub lines: u32,
