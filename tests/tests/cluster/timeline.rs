@@ -83,7 +83,7 @@ fn five_incidents_are_listed_on_either_node_after_both_have_rebooted() {
                 boot_with_new_id(&mut site, 0);
                 wait_for_record(&site.nodes[1], &["a was lost", "One copy"]);
                 wait_for_record(&site.nodes[1], &["a has rebooted"]);
-                let absence = wait_for_record(&site.nodes[1], &["a is unreachable (for"]);
+                let absence = wait_for_record(&site.nodes[1], &["] a is unreachable (for"]);
                 assert_eq!(absence["end_unknown"], false, "{absence}");
             }
             site.wait_in_sync_with_primary(primary);

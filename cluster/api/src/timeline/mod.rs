@@ -118,6 +118,10 @@ impl Record {
         match (&self.user, &self.code) {
             _ if self.is_service_start() => self.describe_service_start(summary),
             (Some(user), _) => format!("{user} on {node}: `{summary}` ({outcome})."),
+            (_, Some(code)) if self.modules.len() > 1 => {
+                let modules = self.modules.join(", ");
+                format!("[{code}] {summary} ({outcome}). Modules: {modules}.")
+            }
             (_, Some(code)) => format!("[{code}] {summary} ({outcome})."),
             _ if duration.is_some_and(|seconds| seconds < 0.05) => format!("{summary}."),
             _ => format!("{summary} ({outcome})."),
@@ -232,8 +236,9 @@ impl Records {
 
     pub fn find_recent_failover(&self, module: &str, now: Timestamp) -> Option<Record> {
         let is_match = |one: &&Record| one.kind == RecordKind::Failover && one.modules == [module];
-        let last = self.iter().rfind(is_match)?;
-        (now.seconds_since(last.ended?) < RECENT_SECONDS).then(|| last.clone().with_text())
+        let is_recent = |ended| now.seconds_since(ended).abs() < RECENT_SECONDS;
+        let mut recent = self.iter().filter(|one| one.ended.is_some_and(is_recent));
+        recent.rfind(is_match).cloned().map(Record::with_text)
     }
 }
 

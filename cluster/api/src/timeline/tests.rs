@@ -2,6 +2,7 @@ use super::*;
 use crate::health::incidents::IncidentTracker;
 use crate::health::{Condition, ConditionCode, group_by_cause};
 use crate::status::ClusterStatus;
+use serde_json::json;
 use std::ops::Range;
 
 fn at(second: u32) -> Timestamp {
@@ -98,4 +99,91 @@ fn observations_are_merged_although_the_clocks_differ() {
             expected
         );
     }
+}
+
+/// Returns the texts of the records after each status has been observed for five seconds.
+fn describe_statuses(statuses: &[ClusterStatus]) -> Vec<String> {
+    let (mut tracker, mut records) = (IncidentTracker::default(), Records::default());
+    let seconds = statuses.iter().flat_map(|status| [status; 5]);
+    for (second, status) in (0..).zip(seconds) {
+        tracker.record(status, at(second), &mut records);
+    }
+    describe(&records)
+}
+
+/// Returns a status in which `a` serves a mirror, either in sync or after a forced promotion.
+fn build_mirror_status(observer: &str, is_in_sync: bool, has_moved: bool) -> ClusterStatus {
+    let state = if is_in_sync { "PRIM" } else { "ALONE" };
+    let primary = json!({
+        "node": "a", "reachable": true, "state": state, "readiness": "ready", "since": at(2),
+        "service": { "since": at(0), "has_moved": has_moved, "had_all_acked_writes": is_in_sync },
+    });
+    let peer = json!({ "node": "b", "reachable": is_in_sync, "state": "SECOND" });
+    let module = json!({ "name": "db", "kind": "mirror", "nodes": [primary, peer] });
+    serde_json::from_value(json!({ "node": observer, "modules": [module] })).unwrap()
+}
+
+/// Regression test: the history said only that the node was unreachable.
+#[test]
+fn outage_due_to_a_lost_node_is_recorded_with_all_its_modules() {
+    let lost = Condition::new(ConditionCode::NodeUnreachable, "", "a", "Lost.");
+    let down = |module: &str| Condition {
+        cause_node: "a".into(),
+        ..Condition::new(ConditionCode::Down, module, "", "Down.")
+    };
+    let conditions = vec![lost, down("db"), down("web")];
+    let status = ClusterStatus {
+        causes: group_by_cause(&conditions),
+        conditions,
+        ..ClusterStatus::default()
+    };
+    let texts = describe_statuses(&[status, ClusterStatus::default()]);
+    assert_eq!(texts[0], "[down] Down (for 5.0 s). Modules: db, web.");
+}
+
+/// Regression test: the record said only that the module had started.
+#[test]
+fn forced_promotion_after_a_reboot_states_the_possible_loss() {
+    let texts = describe_statuses(&[build_mirror_status("a", false, false)]);
+    assert!(texts[0].contains("Changes may be missing"), "{texts:?}");
+}
+
+/// Regression test: the secondary never completed its record.
+#[test]
+fn later_doubt_does_not_change_a_completed_failover() {
+    for observer in ["a", "b"] {
+        let status = build_mirror_status(observer, true, true);
+        let mut later = status.clone();
+        later.conditions = vec![Condition::new(ConditionCode::CopiesDiffer, "db", "", "")];
+        let texts = describe_statuses(&[status, later]);
+        assert!(texts[0].ends_with("One copy: 2.0 s."), "{texts:?}");
+    }
+}
+
+#[test]
+fn pause_or_step_of_the_clock_is_a_gap() {
+    for seconds in [[0, 1, 61], [60, 61, 1]] {
+        let (mut tracker, mut records) = (IncidentTracker::default(), Records::default());
+        for second in seconds {
+            tracker.record(&ClusterStatus::default(), at(second), &mut records);
+        }
+        let periods = Vec::from_iter(records.iter().map(|gap| (gap.began, gap.ended)));
+        assert_eq!(periods, [(at(1), Some(at(61)))]);
+    }
+}
+
+/// Regression test: a clock that was once ahead hid the incidents after its correction.
+#[test]
+fn records_from_the_future_do_not_hide_new_ones() {
+    let mut records = Records::default();
+    for start in [1_000_000, 0] {
+        observe(&mut records, start..start + 10, |second| second % 10 < 5);
+        records.put(Record {
+            modules: vec!["db".into()],
+            ..Record::new(RecordKind::Failover, "a", at(start), "")
+        });
+    }
+    assert_eq!(records.iter().count(), 4);
+    let failover = records.find_recent_failover("db", at(10)).unwrap();
+    assert_eq!(failover.began, at(0));
 }

@@ -239,6 +239,7 @@ pub struct IncidentTracker {
     started_at: Option<Instant>,
     /// The time at which each current cause appeared, by its ID.
     first_seen: BTreeMap<String, crate::timeline::Timestamp>,
+    recorded_at: Option<crate::timeline::Timestamp>,
 }
 
 impl IncidentTracker {

@@ -1,7 +1,7 @@
 //! Turns the same statuses into records of the history, on every node and without debouncing.
 
 use super::{DEBOUNCE, IncidentTracker, is_measured};
-use crate::condition::{Cause, ConditionCode, Level, NotifyPolicy};
+use crate::condition::{Cause, ConditionCode, Level, NotifyPolicy, group_by_cause};
 use crate::health::summary::{DOUBTS_ABOUT_DATA, describe_loss_at_start};
 use crate::status::{ClusterStatus, ModuleStatus};
 use crate::timeline::{Record, RecordKind, Records, Timestamp};
@@ -15,8 +15,19 @@ const FLAP_SECONDS: f64 = 300.0;
 impl IncidentTracker {
     /// Updates `records` from the current status.
     pub fn record(&mut self, status: &ClusterStatus, now: Timestamp, records: &mut Records) {
+        let (node, last) = (&status.node, self.recorded_at.replace(now).unwrap_or(now));
+        if now.seconds_since(last).abs() > DEBOUNCE.as_secs_f64() {
+            let text = format!("The daemon of {node} was paused, or its clock was changed");
+            let mut gap = Record::new(RecordKind::Gap, node, last.min(now), &text);
+            gap.ended = Some(last.max(now));
+            records.put(gap);
+        }
+        // The record of a lost node does not tell whether, or for how long, a module was down.
+        let mut outages = status.conditions.clone();
+        outages.retain(|one| one.level == Level::Critical && !one.cause_node.is_empty());
+        let causes = [status.causes.clone(), group_by_cause(&outages)].concat();
         let earlier = std::mem::take(&mut self.first_seen);
-        for cause in status.causes.iter().filter(|one| one.level != Level::Ok) {
+        for cause in causes.iter().filter(|one| one.level != Level::Ok) {
             let first_seen = earlier.get(&cause.id).copied().unwrap_or(now);
             self.first_seen.insert(cause.id.clone(), first_seen);
             // Any other start time may be that of another state, or from another node's clock.
@@ -36,11 +47,11 @@ impl IncidentTracker {
             let is_hidden = |module: &str| !is_measured(status, module, &record.node);
             let mut modules = record.modules.iter().map(String::as_str).chain([""]);
             let is_return = record.code.as_deref() == Some(ConditionCode::NodeUnreachable.into());
-            let has_ended = !self.first_seen.contains_key(&record.id);
-            has_ended.then(|| !is_return && modules.any(is_hidden))
+            (!self.first_seen.contains_key(&record.id))
+                .then(|| !is_return && modules.any(is_hidden))
         });
         for module in &status.modules {
-            if let Some(record) = build_start_record(status, module, now, records) {
+            if let Some(record) = build_start_record(status, module, records) {
                 records.put(record);
             }
         }
@@ -52,7 +63,7 @@ fn build_condition_record(cause: &Cause, began: Timestamp, records: &Records) ->
     let is_recent = |ended: Timestamp| {
         let is_next_gap = |gap: &&Record| gap.kind == RecordKind::Gap && gap.began == ended;
         let resumed = records.iter().find(is_next_gap).and_then(|gap| gap.ended);
-        began.seconds_since(resumed.unwrap_or(ended)) < FLAP_SECONDS
+        began.seconds_since(resumed.unwrap_or(ended)).abs() < FLAP_SECONDS
     };
     let continues = |last: &&Record| last.id == cause.id && last.ended.is_none_or(is_recent);
     let mut record = match records.iter().rfind(continues).cloned() {
@@ -76,7 +87,6 @@ fn build_condition_record(cause: &Cause, began: Timestamp, records: &Records) ->
 fn build_start_record(
     status: &ClusterStatus,
     module: &ModuleStatus,
-    now: Timestamp,
     records: &Records,
 ) -> Option<Record> {
     use ReasonCode::{Failback, HandingOver, NodeMaintenance, Stopping, Swap};
@@ -99,6 +109,8 @@ fn build_start_record(
     };
     let id = format!("start/{}/{}/{}", module.name, primary.node, service.since);
     let known = records.iter().rfind(|record| record.id == id).cloned();
+    // After its own restart, a daemon cannot know whether an absent peer has served meanwhile.
+    let may_have_moved = known.is_none() && service.cause.is_none() && !peer.reachable;
     let mut record = known.unwrap_or_else(|| Record {
         id,
         ended: Some(ended),
@@ -109,8 +121,9 @@ fn build_start_record(
         outage_seconds: service.downtime_seconds,
         ..Record::new(kind, &primary.node, began, &cause)
     });
+    let may_lack_data = service.has_moved || may_have_moved || record.possible_loss.is_some();
     // The resync may still reveal a loss, and only the primary's clock can time it.
-    if service.has_moved && !module.dataless && record.single_copy_seconds.is_none() {
+    if may_lack_data && !module.dataless && record.single_copy_seconds.is_none() {
         let doubt = status.conditions.iter().find(|one| {
             one.module == module.name && DOUBTS_ABOUT_DATA.iter().any(|code| one.code == *code)
         });
@@ -118,8 +131,9 @@ fn build_start_record(
             Some(doubt) => Some(format!("Data may be missing [{}].", doubt.code)),
             None => describe_loss_at_start(module, &status.quorum, primary),
         };
-        let is_in_sync = primary.node == status.node && primary.state == State::Prim;
-        record.single_copy_seconds = is_in_sync.then(|| now.seconds_since(began));
+        let in_sync_at = (primary.state == State::Prim).then_some(&primary.since);
+        let in_sync_at = in_sync_at.and_then(|time| Timestamp::try_from(time.clone()?).ok());
+        record.single_copy_seconds = in_sync_at.map(|time| time.seconds_since(began));
     }
     Some(record)
 }
