@@ -205,10 +205,14 @@ pub fn write_log_line(text: &str) {
     write_to_stderr_log(LOG_INFO, format!("{text}\n").as_bytes());
 }
 
-/// Returns the text of a journal entry. Messages quote other programs, and journald would begin a
-/// new entry, with its own priority, after a newline, a NUL or 48 KiB.
+/// Returns the text of a journal entry, without the time. Messages quote other programs, and
+/// journald would begin a new entry, with its own priority, after a newline, a NUL or 48 KiB.
 fn format_journal_text(lines: &[u8]) -> String {
-    to_single_line(String::from_utf8_lossy(&lines[..lines.len().min(CHUNK_LEN)]).trim())
+    let text = String::from_utf8_lossy(&lines[..lines.len().min(CHUNK_LEN)]);
+    match text.split_once(' ') {
+        Some((time, rest)) if humantime::parse_rfc3339(time).is_ok() => to_single_line(rest.trim()),
+        _ => to_single_line(text.trim()),
+    }
 }
 
 /// Writes to the log. An engine, whose log is a file, also sends its warnings to the journal.
@@ -320,6 +324,12 @@ mod tests {
             output.ends_with("\nthe last\n"),
             "the truncated line must be terminated"
         );
+    }
+
+    #[test]
+    fn journal_entry_does_not_repeat_the_time() {
+        let entry = format_journal_text(b"2027-01-03T01:41:22.847522Z  WARN a is lost\n");
+        assert_eq!(entry, "WARN a is lost");
     }
 
     #[test]

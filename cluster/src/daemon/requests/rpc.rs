@@ -217,13 +217,8 @@ fn handle_heartbeat_event(node: &Node, event: HeartbeatEvent) {
                     }
                 }
                 PeerChange::Link(network, state) => {
-                    fsrepl::warn_or_inform!(
-                        state == LinkState::Down,
-                        peer = name,
-                        network,
-                        "the state of a heartbeat link to the peer changed: {}",
-                        state.description()
-                    )
+                    let (is_down, text) = (state == LinkState::Down, state.description());
+                    fsrepl::warn_or_inform!(is_down, peer = name, network, "{text}")
                 }
                 PeerChange::Restarted => {
                     tracing::info!(peer = name, "the peer's daemon has restarted");
