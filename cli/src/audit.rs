@@ -12,7 +12,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 /// The arguments whose values are recorded. Any other may be a secret or the name of a file.
-const PUBLIC: [&str; 7] = ["module", "name", "node", "to", "accept", "source", "code"];
+const PUBLIC: [&str; 10] = [
+    "module", "name", "node", "to", "accept", "source", "code", "units", "size", "timeout",
+];
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the record of a command line, or `None` if it changes nothing.
@@ -87,6 +89,7 @@ mod tests {
         for (line, expected) in [
             ("failover off db --json", Some("failover off db")),
             ("swap db --to b --yes", Some("swap db --to b --yes")),
+            ("protect nginx", Some("protect nginx")),
             ("config apply", Some("config apply")),
             ("verify db --repair", Some("verify db --repair")),
             ("conflicts db remove 7", Some("conflicts db remove *")),

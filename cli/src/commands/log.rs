@@ -3,7 +3,7 @@
 
 use crate::args::{Global, LogArgs, WaitArgs};
 use crate::model::ModuleOnNode;
-use crate::{node, output, render};
+use crate::{node, output, render, stream};
 use cluster::module::events::{self};
 use cluster::timeline::{self, TimelineStore};
 use cluster_api::events::Entry;
@@ -32,14 +32,15 @@ fn print_history(args: &LogArgs, global: &Global) -> EngineResult {
     let request = Request::ReadTimeline(selection.clone());
     let history: Timeline = match node::call_daemon_unless_frozen(global, &request) {
         Err(err) if is_daemon_unavailable(&err) && global.state.join(timeline::FILE).is_file() => {
-            tracing::warn!("{}; showing only this node's records", err.operation);
+            let note = format!("({}; showing only this node's records)", err.operation);
+            stream::write_log_line(&note);
             let local = TimelineStore::load(&global.state, "this node").list();
             Timeline::merge(vec![(local, timeline::now())], &selection)
         }
         result => result?,
     };
-    if history.omitted > 0 {
-        tracing::warn!("{} older records are omitted; see --lines", history.omitted);
+    if let count @ 1.. = history.omitted {
+        stream::write_log_line(&format!("(older records omitted: {count}; see --lines)"));
     }
     for record in &history.records {
         output::print_line(&match global.json {
@@ -69,10 +70,9 @@ pub fn print_log(args: &LogArgs, global: &Global) -> EngineResult {
         }
         Err(failure) => return Err(failure),
     };
-    response
-        .events
-        .iter()
-        .for_each(|entry| print_log_entry(entry, global.json));
+    for entry in &response.events {
+        print_log_entry(entry, global.json);
+    }
     if args.follow {
         follow_log(&log, response.position, global)
     } else {
@@ -161,11 +161,7 @@ pub fn wait_for_module_state(args: &WaitArgs, global: &Global) -> EngineResult {
     let mut module = node::fetch_module_status(global, &args.module)?;
     let name = args.node.clone().unwrap_or_else(|| module.node.clone());
     if module.state_on_node(&name).is_none() {
-        let node_names: Vec<&str> = module
-            .nodes
-            .iter()
-            .map(|node_status| node_status.node.as_str())
-            .collect();
+        let node_names = Vec::from_iter(module.nodes.iter().map(|node| node.node.as_str()));
         let reason = format!("{} is not configured on {name}", args.module);
         return Err(Failure::new(
             FailureKind::Usage,

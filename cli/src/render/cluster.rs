@@ -40,15 +40,12 @@ pub fn render_cluster_status(status: &ClusterStatus, now: SystemTime, colours: b
     } else {
         lines.extend(render_module_table(&status.modules, colours));
     }
-    lines.extend(render_recent_failovers(status, now));
+    lines.extend(render_failovers(status, now));
     lines.extend(notes.iter().flat_map(render));
     lines.join("\n") + "\n"
 }
 
-fn render_recent_failovers(
-    status: &ClusterStatus,
-    now: SystemTime,
-) -> impl Iterator<Item = String> {
+fn render_failovers(status: &ClusterStatus, now: SystemTime) -> impl Iterator<Item = String> {
     status.modules.iter().filter_map(move |module| {
         let record = module.recent_failover.as_ref()?;
         let time = format_time(&String::from(record.began), now)?;
@@ -78,7 +75,7 @@ pub fn render_module_details(status: &ClusterStatus, now: SystemTime, colours: b
             text += &render_module_block(module, summary, now, colours);
         }
     }
-    text.extend(render_recent_failovers(status, now).map(|line| line + "\n"));
+    text.extend(render_failovers(status, now).map(|line| line + "\n"));
     let mut others = status.conditions.clone();
     let is_in_summary = |condition: &Condition| {
         let summary = status

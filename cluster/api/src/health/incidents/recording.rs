@@ -36,6 +36,7 @@ impl IncidentTracker {
                 _ => first_seen,
             };
             let min_seconds = match cause.code.known().map(|code| code.definition().policy) {
+                _ if cause.code == ConditionCode::StatusUnknown => DEBOUNCE.as_secs_f64(),
                 Some(NotifyPolicy::Prompt) | None => MIN_SECONDS,
                 Some(_) => DEBOUNCE.as_secs_f64(),
             };
@@ -66,6 +67,10 @@ fn build_condition_record(cause: &Cause, began: Timestamp, records: &Records) ->
         began.seconds_since(resumed.unwrap_or(ended)).abs() < FLAP_SECONDS
     };
     let continues = |last: &&Record| last.id == cause.id && last.ended.is_none_or(is_recent);
+    // The start of the service and the outage before it have their own record.
+    let text = cause.text.as_str();
+    let (state, rest) = text.split_once(" (since ").unwrap_or((text, ""));
+    let text = state.to_owned() + rest.trim_start_matches(|next: char| !".,".contains(next));
     let mut record = match records.iter().rfind(continues).cloned() {
         Some(mut last) => {
             let has_returned = last.ended.is_some() && !last.end_unknown;
@@ -75,7 +80,7 @@ fn build_condition_record(cause: &Cause, began: Timestamp, records: &Records) ->
         None => Record {
             id: cause.id.clone(),
             code: Some(cause.code.to_string()),
-            ..Record::new(RecordKind::Condition, &cause.node, began, &cause.text)
+            ..Record::new(RecordKind::Condition, &cause.node, began, &text)
         },
     };
     (record.ended, record.end_unknown) = (None, false);
@@ -96,6 +101,7 @@ fn build_start_record(
     let ended = Timestamp::try_from(service.since.clone()).ok()?;
     let began = ended.add_seconds(-service.downtime_seconds.unwrap_or(0.0));
     let (code, cause) = match service.cause.clone() {
+        Some(cause) if cause.reason_code == Swap => (Swap.into(), "a swap was requested".into()),
         Some(cause) => (cause.reason_code, cause.reason),
         None if service.has_moved => (ReasonCode::PeerLost.into(), peer.node.clone() + " was lost"),
         None => (ReasonCode::Starting.into(), String::new()),
