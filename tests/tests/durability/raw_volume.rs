@@ -267,6 +267,42 @@ fn write_that_follows_an_acknowledged_one_waits_for_it_on_the_secondary() {
     });
 }
 
+/// Regression test: a slow disk received these writes one at a time, which delayed a takeover.
+#[test]
+fn backlog_of_a_closed_session_goes_to_the_page_cache() {
+    run_scenario("closed-backlog", LIMIT, |lab| {
+        let volume = RawVolume::start(lab, [EXT4, XFS], &["--ack=async"]);
+        let (primary, secondary) = (volume.pair.primary(), volume.pair.secondary());
+        let count_cached_bytes = || -> usize {
+            let output = Command::new("fincore")
+                .args(["-bnro", "RES"])
+                .arg(volume.pair.replica_path().join("image"))
+                .output();
+            let text = String::from_utf8(output.expect("run fincore").stdout).expect("UTF-8");
+            text.trim().parse().expect("a number")
+        };
+        let (primary_mark, secondary_mark) = (primary.event_count(), secondary.event_count());
+        let hold = volume.hold_completions();
+        for zone in 0..WRITERS {
+            volume.write(zone * ZONE, PAGE, 1);
+        }
+        // The secondary closes the session, because its disk appears to hang.
+        volume.pair.wait_degraded_since(primary_mark);
+        // A resync would also fill the cache.
+        primary.freeze();
+        let before = count_cached_bytes();
+        fs::remove_file(hold).expect("release the write");
+        secondary.wait_for_event_since(secondary_mark, "WAIT", DEFAULT_TIMEOUT, |event| {
+            event.is_state("WAIT")
+        });
+        let after = count_cached_bytes();
+        primary.thaw();
+        assert!(after > before, "the backlog was written directly");
+        volume.pair.wait_in_sync();
+        volume.stop_and_compare();
+    });
+}
+
 #[test]
 fn image_stays_out_of_the_page_cache() {
     run_scenario("uncached-image", LIMIT, |lab| {

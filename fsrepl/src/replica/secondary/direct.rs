@@ -76,7 +76,10 @@ impl Applier<'_> {
     ) -> Result<bool, SessionEnd> {
         let (session, directory) = (self.session, self.directory);
         let objects = &session.directories[directory].objects;
-        if !session.has_been_in_sync() || objects.provisioning().is_none() {
+        // A takeover waits for the writes that a closed session has already received, and thousands
+        // of them may depend on each other.
+        let is_closing = session.cause.lock().is_some();
+        if is_closing || !session.has_been_in_sync() || objects.provisioning().is_none() {
             return Ok(false);
         }
         let file = with_context("write", objects.get_or_open(op.object))?;
