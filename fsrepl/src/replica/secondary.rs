@@ -559,14 +559,19 @@ impl Session {
         // last frame, which proves that small packets pass in both directions.
         let nothing_received = self.last_sent.load(SeqCst) > self.last_received.load(SeqCst)
             && self.is_sent_data_tcp_acked();
-        let disk_wait = self.order.lock().measure_disk_wait(self.elapsed());
-        let report = match disk_wait {
-            Some(wait) if wait < FLUSH_STALL_TIMEOUT => op::WRITING,
-            _ => u32::from(nothing_received) * op::NOTHING_RECEIVED,
+        let report = match self.is_disk_writing() {
+            true => op::WRITING,
+            false => u32::from(nothing_received) * op::NOTHING_RECEIVED,
         };
         let header = Header::new(kind::ACK).with_kind_specific_fields(report, 0);
         // The receiving thread detects any connection failure.
         let _ = self.send_frame_locked(writer, header, &[]);
+    }
+
+    /// Returns true if a direct write is in flight, and does not count as stalled yet.
+    fn is_disk_writing(&self) -> bool {
+        let disk_wait = self.order.lock().measure_disk_wait(self.elapsed());
+        disk_wait.is_some_and(|wait| wait < FLUSH_STALL_TIMEOUT)
     }
 
     /// Returns true if the primary's TCP stack has acknowledged all data sent.
@@ -1089,7 +1094,8 @@ impl Applier<'_> {
         } else {
             self.pending_flushes.len() as Seq + self.no_waiter_ops
         };
-        if applied > acked_by_flush || got_ping && applied == 0 {
+        // An acknowledgement would postpone the keepalive that reports a slow direct write.
+        if applied > acked_by_flush || got_ping && applied == 0 && !self.session.is_disk_writing() {
             self.session.acknowledge(&[], self.stopwatch)?;
         }
         self.dispatch_flushes()
