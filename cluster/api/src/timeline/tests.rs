@@ -188,17 +188,16 @@ fn records_from_the_future_do_not_hide_new_ones() {
     assert_eq!(failover.began, at(0));
 }
 
-/// Regression test: a condition repeated an unrelated outage, and a start left `status_unknown`.
+/// Regression test: each start left a record of `status_unknown`.
 #[test]
-fn conditions_omit_the_traces_of_a_start() {
-    let text = "Up (since 01:41:46 UTC); before that it was unavailable for up to 6 s. Off.";
+fn short_lack_of_evidence_is_no_incident() {
     let status = ClusterStatus {
         causes: group_by_cause(&[
-            Condition::new(ConditionCode::PeerStopped, "db", "", text),
+            Condition::new(ConditionCode::PeerStopped, "db", "", "Off."),
             Condition::new(ConditionCode::StatusUnknown, "db", "a", "No audit."),
         ]),
         ..ClusterStatus::default()
     };
     let texts = describe_statuses(&[status]);
-    assert_eq!(texts, ["[peer_stopped] Up. Off (ongoing)."]);
+    assert_eq!(texts, ["[peer_stopped] Off (ongoing)."]);
 }

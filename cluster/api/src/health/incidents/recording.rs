@@ -67,10 +67,6 @@ fn build_condition_record(cause: &Cause, began: Timestamp, records: &Records) ->
         began.seconds_since(resumed.unwrap_or(ended)).abs() < FLAP_SECONDS
     };
     let continues = |last: &&Record| last.id == cause.id && last.ended.is_none_or(is_recent);
-    // The start of the service and the outage before it have their own record.
-    let text = cause.text.as_str();
-    let (state, rest) = text.split_once(" (since ").unwrap_or((text, ""));
-    let text = state.to_owned() + rest.trim_start_matches(|next: char| !".,".contains(next));
     let mut record = match records.iter().rfind(continues).cloned() {
         Some(mut last) => {
             let has_returned = last.ended.is_some() && !last.end_unknown;
@@ -80,7 +76,7 @@ fn build_condition_record(cause: &Cause, began: Timestamp, records: &Records) ->
         None => Record {
             id: cause.id.clone(),
             code: Some(cause.code.to_string()),
-            ..Record::new(RecordKind::Condition, &cause.node, began, &text)
+            ..Record::new(RecordKind::Condition, &cause.node, began, &cause.text)
         },
     };
     (record.ended, record.end_unknown) = (None, false);
