@@ -39,6 +39,8 @@ fn build_record(mut command: &clap::Command, mut matches: &ArgMatches) -> Option
     }
     let has = |names: &[&str]| words.iter().any(|word| names.contains(&word.as_str()));
     let changes_state = match words.first()?.as_str() {
+        // Its `code` is a secret.
+        "join" => false,
         "reload" | "invite" => true,
         "verify" => has(&["--repair", "--stop"]),
         "conflicts" => has(&["remove", "restore", "waive"]),

@@ -84,6 +84,8 @@ impl Record {
     pub fn new(kind: RecordKind, node: &str, time: Timestamp, summary: &str) -> Record {
         let mut summary = crate::quote::hide_quoted_output(summary);
         if let Some((end, _)) = summary.char_indices().nth(MAX_SUMMARY_CHARS) {
+            // The beginning of a secret would not be masked.
+            let end = summary[..end].rfind(' ').unwrap_or(0);
             summary.replace_range(end.., "…");
         }
         Record {
@@ -251,6 +253,24 @@ pub struct LocalTimeline {
     pub records: Vec<Record>,
 }
 
+impl LocalTimeline {
+    /// Adds a gap before the oldest record of each kind that has reached its limit.
+    fn mark_discarded_records(&mut self) {
+        let (node, mut gaps) = (&self.node, Vec::new());
+        let mut counts = BTreeMap::<&str, usize>::new();
+        for record in self.records.iter().rev().filter(|one| one.ended.is_some()) {
+            let kind = record.kind.as_str();
+            let count = counts.entry(kind).or_default();
+            *count += 1;
+            if *count == MAX_PER_KIND {
+                let text = format!("{node} keeps no older {kind} records");
+                gaps.push(Record::new(RecordKind::Gap, node, record.began, &text));
+            }
+        }
+        self.records.splice(..0, gaps);
+    }
+}
+
 /// Selects records of the history.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
@@ -275,7 +295,8 @@ impl Timeline {
     /// Merges the records of several nodes. Each part has the local time at which it was received.
     pub fn merge(parts: Vec<(LocalTimeline, Timestamp)>, request: &TimelineRequest) -> Timeline {
         let (mut all, mut now) = (Vec::new(), Timestamp::default());
-        for (part, received) in parts {
+        for (mut part, received) in parts {
+            part.mark_discarded_records();
             // Rounding keeps the delay of the response out of the times.
             let offset = received.seconds_since(part.time).round();
             now = now.max(received);

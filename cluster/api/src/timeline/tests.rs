@@ -66,6 +66,16 @@ fn conditions_do_not_displace_a_failover() {
     assert_eq!(records.iter().count(), MAX_PER_KIND + 1);
     assert!(records.find_recent_failover("db", at(500)).is_some());
     assert!(records.find_recent_failover("db", at(90_000)).is_none());
+    let part = LocalTimeline {
+        node: "a".into(),
+        time: at(500),
+        records: records.iter().cloned().collect(),
+    };
+    let merged = Timeline::merge(vec![(part, at(500))], &TimelineRequest::default());
+    assert_eq!(
+        merged.records[1].text,
+        "a keeps no older condition records."
+    );
 }
 
 #[test]
@@ -200,4 +210,11 @@ fn short_lack_of_evidence_is_no_incident() {
     };
     let texts = describe_statuses(&[status]);
     assert_eq!(texts, ["[peer_stopped] Off (ongoing)."]);
+}
+
+#[test]
+fn long_summary_is_cut_between_words() {
+    let text = "x".repeat(MAX_SUMMARY_CHARS - 4) + " secret";
+    let record = Record::new(RecordKind::Condition, "a", at(0), &text);
+    assert!(record.summary.ends_with("x…"), "{}", record.summary);
 }
