@@ -95,7 +95,9 @@ impl Objects {
         file: &'a OpenObject,
         range: &Range<u64>,
     ) -> Option<DirectImage<'a>> {
-        self.select_direct_read(file, range)
-            .filter(|_| measure_free_bytes(file).is_ok_and(|free| free >= DIRECT_FREE_BYTES))
+        let image = self.select_direct_read(file, range)?;
+        // XFS reports a project quota only for a directory.
+        let has_space = measure_free_bytes(self.root()).is_ok_and(|free| free >= DIRECT_FREE_BYTES);
+        has_space.then_some(image)
     }
 }
