@@ -149,6 +149,8 @@ pub const OVERLAP_GROWTH: usize = 3;
 /// Maximum frames for which the secondary reads and saves old data at once. It applies nothing
 /// meanwhile, and a hard disk needs about a tenth of [`APPLY_STALL_TIMEOUT`] for them.
 pub const PREPARED_FRAMES: usize = 128;
+/// During a resync, further groups of [`PREPARED_FRAMES`] follow until this time has passed.
+pub const PREPARATION_TIME: Duration = Duration::from_millis(100);
 /// Maximum jobs that are queued or running in a pool. A write holds up to [`FUSE_MAX_WRITE`] bytes.
 pub const POOL_JOBS: usize = 2 * IO_THREADS;
 /// The time after which an idle thread of a pool exits, unless it is the last one.

@@ -13,4 +13,4 @@ mod pool;
 mod throttling;
 
 pub(crate) use pool::Pool;
-pub use throttling::flush_file_system;
+pub use throttling::{flush_file_system, with_relaxed_throttling};

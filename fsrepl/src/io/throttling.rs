@@ -3,13 +3,13 @@
 //!
 //! While the reads of a disk take more than 2 ms, Linux sends it one buffered write at a time.
 //! Under a database's load, syncfs(2) then takes many minutes, and so does every checkpoint or
-//! resync that needs it.
+//! resync that needs it. The undo log of a resync is delayed likewise (ADR 149).
 
 use crate::limits::{RELAXED_READ_LATENCY_TARGET, THROTTLED_FLUSH_DELAY};
 use crate::os::block_device::list_request_queues;
 use crate::os::sys::{self, Sys};
 use crossbeam::channel::{RecvTimeoutError, bounded};
-use rustix::fd::AsFd;
+use rustix::fd::{AsFd, BorrowedFd};
 use std::cell::LazyCell;
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -20,17 +20,22 @@ const DEFAULT_THRESHOLD: u128 = 2000;
 /// The extra microsecond identifies the value as temporary, even after the engine has been killed.
 const TEMPORARY_THRESHOLD: u128 = RELAXED_READ_LATENCY_TARGET.as_micros() + 1;
 
-/// Flushes the file system that contains `directory`. If that takes longer than
-/// [`THROTTLED_FLUSH_DELAY`], the throttling of its disks is relaxed until the flush ends.
+/// Flushes the file system that contains `directory`, with relaxed throttling if that is slow.
 pub fn flush_file_system(directory: impl AsFd) -> Sys<()> {
     let directory = directory.as_fd();
+    with_relaxed_throttling(&[directory], || sys::syncfs(directory))
+}
+
+/// Runs `work`. If that takes longer than [`THROTTLED_FLUSH_DELAY`], the throttling of the disks
+/// that store `directories` is relaxed until it ends.
+pub fn with_relaxed_throttling<T>(directories: &[BorrowedFd<'_>], work: impl FnOnce() -> T) -> T {
     std::thread::scope(|scope| {
         let (_running, ended) = bounded::<()>(0);
         let relax_if_slow = move || {
             let is_slow =
                 || ended.recv_timeout(THROTTLED_FLUSH_DELAY) == Err(RecvTimeoutError::Timeout);
             let queues = LazyCell::new(|| {
-                let queues = list_request_queues(directory).into_iter();
+                let queues = directories.iter().copied().flat_map(list_request_queues);
                 Vec::from_iter(queues.filter_map(RelaxedQueue::open))
             });
             // Another engine may have restored the setting just before this one took the lock.
@@ -38,10 +43,10 @@ pub fn flush_file_system(directory: impl AsFd) -> Sys<()> {
                 queues.iter().for_each(RelaxedQueue::relax);
             }
         };
-        // Without the thread, the flush only takes longer.
+        // Without the thread, the work only takes longer.
         let thread = std::thread::Builder::new().name("disk".into());
         let _ = thread.spawn_scoped(scope, relax_if_slow);
-        sys::syncfs(directory)
+        work()
     })
 }
 

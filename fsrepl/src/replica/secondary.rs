@@ -26,8 +26,8 @@ use crate::io::Pool;
 use crate::latency::Stopwatch;
 use crate::limits::{
     FLUSH_STALL_TIMEOUT, FUSE_MAX_WRITE, INLINE_FLUSH_PAUSE, INLINE_FLUSH_US, IO_THREADS,
-    POOL_JOBS, PREPARED_FRAMES, RECEIVE_BUFFER, RESYNC_BATCH, RESYNC_WRITEBACK_BYTES, SLOW_BATCH,
-    VIEW_CHECK_INTERVAL, VIEW_RELEASE_TIMEOUT,
+    POOL_JOBS, PREPARATION_TIME, PREPARED_FRAMES, RECEIVE_BUFFER, RESYNC_BATCH,
+    RESYNC_WRITEBACK_BYTES, SLOW_BATCH, VIEW_CHECK_INTERVAL, VIEW_RELEASE_TIMEOUT,
 };
 use crate::objects::{FlushKind, FlushTarget, Objects, OpenObject};
 use crate::op::{self, CreatedRange, kind};
@@ -1034,9 +1034,14 @@ impl Applier<'_> {
         }
         // The operations that arrive during one flush of the snapshot share the next one.
         reader.set_buffer_size(RESYNC_BATCH);
-        while self.is_resyncing() {
-            self.receive_and_apply_batch(reader)?;
-        }
+        let directories = self.session.directories.iter();
+        let roots = Vec::from_iter(directories.map(|directory| directory.objects.root()));
+        crate::io::with_relaxed_throttling(&roots, || {
+            while self.is_resyncing() {
+                self.receive_and_apply_batch(reader)?;
+            }
+            Ok::<_, SessionEnd>(())
+        })?;
         reader.set_buffer_size(RECEIVE_BUFFER);
         loop {
             self.receive_and_apply_batch(reader)?;
@@ -1068,14 +1073,13 @@ impl Applier<'_> {
         let frames = reader.frames().collect::<Result<Vec<_>, _>>()?;
         let mut is_between_operations = self.session.is_between_operations.lock();
         *is_between_operations = false;
-        for frames in frames.chunks(PREPARED_FRAMES) {
-            if frames.len() > 1 {
-                self.prepare_frames(frames);
+        let mut prepared = 0;
+        for (index, frame) in frames.iter().enumerate() {
+            if index == prepared {
+                prepared += self.prepare_leading_frames(&frames[index..]);
             }
-            for frame in frames {
-                got_ping |= frame.header.kind == kind::PING;
-                self.process_frame(frame)?;
-            }
+            got_ping |= frame.header.kind == kind::PING;
+            self.process_frame(frame)?;
         }
         *is_between_operations = self.open.is_none();
         drop(is_between_operations);
@@ -1124,6 +1128,22 @@ impl Applier<'_> {
             pool.wait_and_submit(POOL_JOBS, move || session.run_queued_flush(&flush));
         }
         Ok(())
+    }
+
+    /// Prepares the first frames, and returns their number. They share one flush of the undo log.
+    fn prepare_leading_frames(&self, frames: &[Frame<'_>]) -> usize {
+        if frames.len() == 1 {
+            return 1;
+        }
+        let (began, mut count) = (Instant::now(), 0);
+        for frames in frames.chunks(PREPARED_FRAMES) {
+            self.prepare_frames(frames);
+            count += frames.len();
+            if !self.is_resyncing() || began.elapsed() >= PREPARATION_TIME {
+                break;
+            }
+        }
+        count
     }
 
     /// Reads and saves the old data that applying `frames` will need.

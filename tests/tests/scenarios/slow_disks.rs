@@ -126,6 +126,19 @@ impl Rig {
         sizes.map(|size| size.expect("a size")).sum()
     }
 
+    fn locate_throttling_threshold(&self) -> PathBuf {
+        let name = self.disk.device_path().file_name().expect("a name");
+        Path::new("/sys/block")
+            .join(name)
+            .join("queue/wbt_lat_usec")
+    }
+
+    fn wait_for_threshold(&self, expected: &str) {
+        let setting = self.locate_throttling_threshold();
+        let matches = || (fs::read_to_string(&setting).ok()?.trim() == expected).then_some(());
+        poll_until_some(DEFAULT_TIMEOUT, matches).expect(expected);
+    }
+
     /// Returns the numbers of reads and of writes that the disk has not completed.
     fn count_requests_in_flight(&self) -> (usize, usize) {
         let name = self.disk.device_path().file_name().expect("a name");
@@ -499,17 +512,9 @@ fn saturated_disk_does_not_disconnect_a_volume() {
 fn slow_flush_relaxes_writeback_throttling_until_it_ends() {
     run_scenario("throttled-flush", LIMIT, |lab| {
         let mut rig = Rig::start(lab, &generate_content(64 * MIB));
-        let name = rig.disk.device_path().file_name().expect("a name");
-        let setting = Path::new("/sys/block")
-            .join(name)
-            .join("queue/wbt_lat_usec");
-        if fs::write(&setting, "2000").is_err() {
+        if fs::write(rig.locate_throttling_threshold(), "2000").is_err() {
             return testbed::skip("the kernel has no writeback throttling");
         }
-        let wait_for_threshold = |expected: &str| {
-            let matches = || (fs::read_to_string(&setting).ok()?.trim() == expected).then_some(());
-            poll_until_some(DEFAULT_TIMEOUT, matches).expect(expected);
-        };
         let profile = Profile {
             latency: Duration::from_millis(50),
             queue_depth: 1,
@@ -518,11 +523,38 @@ fn slow_flush_relaxes_writeback_throttling_until_it_ends() {
         rig.disk.set_profile(Some(profile)).expect("set");
         overwrite_sparsely(&rig.pair.mount_path().join("cold"), 0);
         rig.pair.secondary.take().expect("it is running").stop();
-        wait_for_threshold("75001");
+        rig.wait_for_threshold("75001");
         rig.disk.set_profile(None).expect("set");
-        wait_for_threshold("2000");
+        rig.wait_for_threshold("2000");
         rig.pair.secondary = Some(rig.pair.secondary_engine_command().spawn());
         rig.pair.wait_in_sync();
+        rig.pair.stop_and_compare();
+    });
+}
+
+/// Regression test: each flush of the undo log waited behind the throttled writeback of the replica.
+#[test]
+fn secondary_relaxes_writeback_throttling_until_its_resync_ends() {
+    run_scenario("throttled-resync", LIMIT, |lab| {
+        let mut rig = Rig::create(lab, "b");
+        if fs::write(rig.locate_throttling_threshold(), "2000").is_err() {
+            return testbed::skip("the kernel has no writeback throttling");
+        }
+        fs::write(
+            rig.pair.mount_path().join("cold"),
+            generate_content(64 * MIB),
+        )
+        .expect("write");
+        let slowly = ["--alone", "--resync-max-rate", "100KiB/s"];
+        rig.pair.secondary = Some(rig.pair.secondary_engine_command().spawn());
+        rig.pair.primary = Some(rig.pair.primary_engine_command().args(slowly).spawn());
+        rig.pair.primary().wait_ready();
+        rig.wait_for_threshold("75001");
+        rig.pair.primary.take().expect("it is running").stop();
+        rig.wait_for_threshold("2000");
+        rig.start_alone();
+        rig.pair.wait_in_sync();
+        rig.wait_for_threshold("2000");
         rig.pair.stop_and_compare();
     });
 }
