@@ -12,13 +12,14 @@ list_source_files() {
         find . \( -path ./target -o -path ./.git \) -prune -o ! -type d -printf '%P\0'
 }
 
-# Prints a digest of the source files, except documentation and logs, and of the variables that
-# change what the tests do.
+# Prints a digest of the source files, except documentation, benchmark results and logs, and of the
+# variables that change what the tests do.
 identify_code() {
     local file files=()
     {
         while IFS= read -r -d '' file; do
             case $file in *.md | docs/pictures/* | docs/book.toml | *.log | nohup.out) continue ;; esac
+            case $file in benches/results/*) continue ;; esac
             # Failing tests write these, and a new digest would take the failure off the record.
             case $file in *.snap.new | *.pending-snap | *proptest-regressions* | *.profraw) continue ;; esac
             [ ! -f "$file" ] || files+=("$file")

@@ -347,6 +347,7 @@ fn shards_complete_a_record_that_only_code_invalidates() {
         .assert_contains("sample/controls::b: not run");
 
     workspace.write_executable("docs/page.md", "Documentation");
+    workspace.write_executable("benches/results/run.json", "{}");
     let second = ["--full", "--shard", "2/2", "--resume"];
     run(&second).assert_result(0, "2 passed, 0 failed, 0 skipped");
     run(&second).assert_result(0, "0 passed, 0 failed, 0 skipped");
