@@ -49,7 +49,7 @@ find_server() {
     # The server never falls back to PATH, where the same name may belong to another product or version.
     # shellcheck disable=SC2086
     [ -z "$MYSQL_BIN" ] || in_program_directory $SERVER_PROGRAMS > /dev/null ||
-        fail "cannot find $PRODUCT's server ($SERVER_PROGRAMS) in $MYSQL_BIN: install it there, or correct MYSQL_BIN in module.toml"
+        fail "cannot find $PRODUCT's server ($SERVER_PROGRAMS) in $MYSQL_BIN: install it there, or correct MYSQL_BIN in module.toml (for a new module: --set program_directory=DIR)"
     # These variables are space-separated lists.
     # shellcheck disable=SC2086
     my_server=$(first_of $SERVER_PROGRAMS) || exit 1

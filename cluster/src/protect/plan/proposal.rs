@@ -32,7 +32,7 @@ pub fn propose_module(facts: &Facts, options: &Options) -> Result<ProtectionPlan
     }
     let template = find_matching_template(&facts.units);
     let mut module = match template {
-        Some(template) => render_from_template(template, options)?,
+        Some(template) => render_from_template(template, facts, options)?,
         None if options.values.is_empty() => build_generic_module(options),
         None => return Err(Refusal::NoTemplate),
     };
@@ -117,6 +117,7 @@ fn is_container(unit: &Unit) -> bool {
 
 fn render_from_template(
     template: &'static Template,
+    facts: &Facts,
     options: &Options,
 ) -> Result<DocumentMut, Refusal> {
     if !template.proven {
@@ -126,6 +127,13 @@ fn render_from_template(
     values.insert("nodes".into(), options.nodes.join(","));
     if let Some(address) = &options.address {
         values.insert("address".into(), address.clone());
+    }
+    // The unit is trusted, whereas the application could choose the program of a process.
+    let mut programs = facts.units.iter().flat_map(Unit::list_programs);
+    let server = programs.find(|program| template.name == "mysql" && program.ends_with("mysqld"));
+    if let Some(dir) = server.and_then(Path::parent).filter(|dir| dir.has_root()) {
+        let entry = values.entry("program_directory".into());
+        entry.or_insert_with(|| dir.display().to_string());
     }
     let mut keys = template.keys.iter();
     let needs_directory = keys.any(|key| key.required && key.name == "directory");

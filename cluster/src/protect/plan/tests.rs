@@ -354,6 +354,26 @@ fn effects_name_the_setting_that_only_mysql_receives() {
     }
 }
 
+/// Regression test: MySQL was stopped, and the template then failed to find it in `/usr/sbin`.
+#[test]
+fn program_directory_of_mysql_defaults_to_that_of_its_unit() {
+    for (program, chosen, expected) in [
+        ("/opt/mysql/bin/mysqld", None, "/opt/mysql/bin"),
+        ("/opt/mysql/bin/mysqld", Some("/opt/other"), "/opt/other"),
+        ("/usr/bin/mysqld_safe", None, "/usr/sbin"),
+        ("mysqld", None, "/usr/sbin"),
+    ] {
+        let (mut facts, mut options) = (make_facts("", &[]), make_options());
+        let start = format!("ExecStart={{ path={program} ; argv[]={program} ; }}");
+        facts.units.insert(0, make_unit("mysql.service", &start));
+        options
+            .values
+            .extend(chosen.map(|dir| ("program_directory".to_owned(), dir.to_owned())));
+        let module = load(&propose_module(&facts, &options).unwrap());
+        assert_eq!(module.variables["MYSQL_BIN"], expected);
+    }
+}
+
 #[test]
 fn template_is_combined_with_the_other_units() {
     let mut facts = make_facts(
