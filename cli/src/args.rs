@@ -224,9 +224,9 @@ pub enum Command {
     Unprotect(UnprotectArgs),
     /// Run a command with the host name of a module
     Exec(ExecArgs),
-    /// Create modules from templates
+    /// Create modules from templates, and move or remove them
     Module(ModuleCommandArgs),
-    /// Create, list and grow replicated block devices
+    /// Create, list, grow and check replicated block devices
     Volume(VolumeArgs),
     /// Import a SafeKit or keepalived configuration (experimental)
     Import(ImportArgs),

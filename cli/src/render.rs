@@ -159,20 +159,14 @@ pub fn format_resync_estimate(estimate: &Estimate) -> String {
              are sent"
             .into();
     }
-    let Estimate {
-        directories,
-        files,
-        attributes,
-        ..
-    } = estimate;
-    let directories = format_count(*directories, "directory");
-    let files = format_count(*files, "file");
-    let attributes = format_count(*attributes, "other object");
+    let directories = format_count(estimate.directories, "directory");
+    let files = format_count(estimate.files, "file");
+    let attributes = format_count(estimate.attributes, "other object");
     let more = if estimate.more { ", and more" } else { "" };
     let max_bytes = format_bytes(estimate.bytes_at_most);
     format!(
-        "to compare: the entries of {directories}, the content of {files} (at most {max_bytes}) \
-         and the attributes of {attributes}{more}; only the differences are sent"
+        "to examine: the entries of {directories}, the content of {files} (at most {max_bytes}) \
+         and the attributes of {attributes}{more}"
     )
 }
 

@@ -21,7 +21,6 @@ use fsrepl::identity::Location;
 use fsrepl_types::report::{DataState, Failure, FailureKind, State};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
-use std::io::IsTerminal;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -110,7 +109,7 @@ fn wait_until_in_sync(
     global: &Global,
     start: Instant,
 ) -> EngineResult {
-    let bar = std::io::stderr().is_terminal().then(new_progress_bar);
+    let bar = new_progress_bar();
     // With `--full`, the caller has already waited for the resync to end, so the state `PRIM` (in
     // sync) can be trusted immediately.
     let mut has_started = args.full;
@@ -119,28 +118,25 @@ fn wait_until_in_sync(
         let status: Status = replica.send_request(Request::Status {}, RESPONSE_TIMEOUT, global)?;
         has_started |= status.state != State::Prim || start.elapsed() > Duration::from_secs(2);
         if has_started && status.state == State::Prim {
-            if let Some(bar) = &bar {
-                bar.finish_and_clear();
-            }
+            bar.finish_and_clear();
             return Ok(());
         }
         declines.fail_if_resync_blocked(replica.name(), &status)?;
-        if let Some(bar) = &bar {
-            update_progress_bar(bar, &status);
-        }
+        update_progress_bar(&bar, &status);
         if start.elapsed() > args.timeout {
             let summary = format!("{} is not in sync yet", replica.name());
             return Err(Failure::new(
                 FailureKind::TimedOut,
                 summary,
                 status.reason,
-                "check its progress with `understudy status`",
+                "start the secondary if it is stopped; `understudy status` shows the progress",
             ));
         }
         std::thread::sleep(POLL_INTERVAL);
     }
 }
 
+/// Returns a bar that is drawn only if standard error is a terminal.
 fn new_progress_bar() -> ProgressBar {
     let style = ProgressStyle::with_template("{bar:30} {msg}")
         .unwrap_or_else(|_| ProgressStyle::default_bar());
