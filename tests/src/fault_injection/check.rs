@@ -69,6 +69,8 @@ pub struct Exposure {
     cache_loss: Option<Duration>,
     /// Like `cache_loss`, but ignoring losses in which only one node of an in-sync pair failed.
     unprotected_cache_loss: Option<Duration>,
+    /// Like `cache_loss`, but only if a later fault may have made the other node unreachable.
+    compounded_cache_loss: Option<Duration>,
     /// The index from which the application's directories are volumes, or may become volumes.
     pub first_volume: Option<usize>,
 }
@@ -79,6 +81,7 @@ impl Default for Exposure {
             worst: Impact::Harmless,
             cache_loss: None,
             unprotected_cache_loss: None,
+            compounded_cache_loss: None,
             first_volume: None,
         }
     }
@@ -89,6 +92,9 @@ impl Exposure {
     /// nodes reported just before it. A report can be out of date, so it counts only if no earlier
     /// event of the round could have interrupted replication.
     pub fn record_fault(&mut self, impact: Impact, at: Duration, was_in_sync: bool) {
+        if impact >= Impact::Abrupt {
+            self.compounded_cache_loss = self.cache_loss;
+        }
         if impact >= Impact::CacheLoss {
             self.cache_loss = Some(at);
             if impact > Impact::CacheLoss || !was_in_sync || self.worst > Impact::Harmless {
@@ -103,6 +109,17 @@ impl Exposure {
         self.first_volume
             .is_some_and(|first| ack.record.directory >= first)
             && !ack.record.flush
+    }
+
+    /// Returns true if the record's node may have lost its cache, and has then served again before
+    /// the other one. With `fsync`, it may do so without its unflushed data (`docs/guarantees.md`).
+    fn may_have_resumed_alone(&self, ack: &Ack, acks: &[Ack]) -> bool {
+        let loss = self.compounded_cache_loss.filter(|at| ack.sent < *at);
+        let successors = acks
+            .iter()
+            .filter(|other| other.instance != ack.instance && other.received > ack.received);
+        let next = successors.min_by_key(|other| other.received);
+        loss.is_some() && next.is_some_and(|next| next.instance.node == ack.instance.node)
     }
 
     /// Returns true if the only copy of an unflushed record may have been in a page cache that was
@@ -179,7 +196,9 @@ pub fn check_durability(
             .filter(|other| other.instance == ack.instance && other.sent > ack.received);
         let is_flushed =
             ack.record.flush || later.clone().any(|other| is_flush_of_same_file(other, ack));
-        if !is_flushed && exposure.may_have_lost_record(mode, ack) {
+        let is_exposed = exposure.may_have_lost_record(mode, ack)
+            || mode == AckMode::Fsync && exposure.may_have_resumed_alone(ack, acks);
+        if !is_flushed && is_exposed {
             None
         } else if mode.waits_for_secondary(is_flushed) || exposure.worst < Impact::Abrupt {
             Some(Violation::Lost(*ack))

@@ -314,3 +314,20 @@ fn only_a_later_complete_restore_excuses_a_record() {
         [Some(2), Some(3), None]
     );
 }
+
+#[test]
+fn gap_is_permitted_only_if_the_primary_resumes_after_a_second_fault_with_ack_fsync() {
+    let is_permitted = |mode, missing: Ack, impacts: &[Impact], successor| {
+        let mut next = unflushed_ack(20, successor);
+        next.instance.nonce = 1;
+        let acks = [missing, unflushed_ack(2, 'a'), next];
+        check_durability_after_faults(mode, &acks, impacts, &[2, 20]).is_empty()
+    };
+    let (missing, faults) = (unflushed_ack(1, 'a'), [Impact::CacheLoss, Impact::Abrupt]);
+    assert!(is_permitted(Fsync, missing, &faults, 'a'));
+    assert!(!is_permitted(Fsync, missing, &faults, 'b'));
+    assert!(!is_permitted(Fsync, missing, &faults[..1], 'a'));
+    assert!(!is_permitted(Fsync, missing, &faults[1..], 'a'));
+    assert!(!is_permitted(Fsync, mark_flushed(missing), &faults, 'a'));
+    assert!(!is_permitted(Memory, missing, &faults, 'a'));
+}
