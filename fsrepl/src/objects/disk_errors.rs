@@ -130,6 +130,7 @@ impl Objects {
         file.flush_errors.poll(|| {
             sys::take_writeback_error(file)
                 .inspect_err(|err| self.disk_errors.record_failed_flush(*err))
+                .inspect_err(|_| file.discard_direct_writeback_error())
         });
     }
 }

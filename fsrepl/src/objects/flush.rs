@@ -30,16 +30,29 @@ impl OpenObject {
             let flags = libc::O_RDWR | libc::O_NOATIME | libc::O_NONBLOCK;
             if let Ok(private) = sys::reopen(self.as_fd(), flags) {
                 let flushed = flush_descriptor(private.as_fd(), target);
-                let take_error = || sys::take_writeback_error(self).and(flushed);
-                return self.flush_errors.check(ticket, take_error);
+                return self.check_flush(ticket, || sys::take_writeback_error(self).and(flushed));
             }
         }
         let whole = match target {
             FlushTarget::Range(_) => &FlushTarget::Object(FlushKind::Data),
             whole => whole,
         };
-        self.flush_errors
-            .check(ticket, || flush_descriptor(self.as_fd(), whole))
+        self.check_flush(ticket, || flush_descriptor(self.as_fd(), whole))
+    }
+
+    fn check_flush(&self, ticket: FlushTicket, take_error: impl FnOnce() -> Sys<()>) -> Sys<()> {
+        self.flush_errors.check(ticket, || {
+            take_error().inspect_err(|_| self.discard_direct_writeback_error())
+        })
+    }
+
+    /// Call this when the shared descriptor has reported a writeback error. The kernel would report
+    /// it again on the direct one, and so fail a good write long after the disk has been repaired.
+    pub(super) fn discard_direct_writeback_error(&self) {
+        if let Some(Some(direct)) = self.direct.get() {
+            // The shared descriptor also receives any newer error.
+            let _ = sys::take_writeback_error(&direct.fd);
+        }
     }
 }
 
