@@ -579,6 +579,11 @@ impl Session {
         self.link.send_stats().is_some_and(|flow| !flow.has_unacked)
     }
 
+    /// Returns the ordered connection.
+    pub fn link(&self) -> &Link {
+        &self.link
+    }
+
     /// Acknowledges everything applied so far, and the flushes that `body` lists.
     fn acknowledge(&self, body: &[u8], stopwatch: Stopwatch) -> Result<(), WireError> {
         self.send_frame_locked(self.writer.lock(), build_ack_header(stopwatch), body)

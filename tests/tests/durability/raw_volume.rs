@@ -10,11 +10,12 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tests::disk::Disk;
-use tests::engine::{DEFAULT_TIMEOUT, poll_until_some};
+use tests::engine::{DEFAULT_TIMEOUT, OutputEvent, poll_until_some, understudy_command};
 use tests::hosts::Host;
 use tests::lab::{Lab, run_scenario};
 use tests::pair::Pair;
 use tests::rng::{Rng, choose_and_print_seed};
+use tests::slow_disk::{Defect, SlowDisk, blocks};
 use tests::tree::Ignore;
 
 const PAGE: usize = 4096;
@@ -159,6 +160,12 @@ impl RawVolume {
         hold
     }
 
+    /// Creates an unreplicated file on the secondary's disk.
+    fn create_other_file(&self) -> File {
+        let disk = self.disks[1].mount_point();
+        File::create(self.pair.b.path_from_test_process(disk).join("other")).expect("create")
+    }
+
     fn stop_and_compare(self) {
         drop(self.device);
         self.pair.flush_both_nodes();
@@ -168,6 +175,11 @@ impl RawVolume {
             ..Ignore::default()
         });
     }
+}
+
+fn keep_disk_busy(file: &File) {
+    file.write_all_at(b"busy", 0).expect("write");
+    file.sync_data().expect("flush");
 }
 
 fn open_device(host: &Host) -> File {
@@ -303,6 +315,85 @@ fn backlog_of_a_closed_session_goes_to_the_page_cache() {
     });
 }
 
+/// Regression test: the unread writes counted as signs of life, so a takeover waited for all.
+#[test]
+fn backlog_does_not_hide_the_loss_of_the_primary() {
+    run_scenario("silent-backlog", LIMIT, |lab| {
+        let volume = RawVolume::start(lab, [EXT4; 2], &["--ack=async"]);
+        let (pair, mark) = (&volume.pair, volume.pair.secondary().event_count());
+        let other = volume.create_other_file();
+        let list_sockets = || {
+            // A disk that completes nothing would end the session too.
+            keep_disk_busy(&other);
+            pair.b.run(["ss", "-Htn", "state", "established"])
+        };
+        let hold = volume.hold_completions();
+        volume.write(0, PAGE, 1);
+        volume.write(0, PAGE, 2);
+        // The second write waits for the first, so the primary's keepalives remain unread.
+        let count_if_unread = || {
+            let sockets = list_sockets();
+            let has_unread = sockets.lines().any(|line| !line.starts_with('0'));
+            has_unread.then(|| sockets.lines().count())
+        };
+        let connections = poll_until_some(DEFAULT_TIMEOUT, count_if_unread).expect("a backlog");
+        pair.b.block_incoming(pair.link.second.0);
+        let has_closed = || (list_sockets().lines().count() < connections).then_some(());
+        poll_until_some(DEFAULT_TIMEOUT, has_closed).expect("the secondary ends the session");
+        fs::remove_file(hold).expect("release the write");
+        let event = pair
+            .secondary()
+            .wait_for_event_since(mark, "WAIT", DEFAULT_TIMEOUT, |event| {
+                event.is_state("WAIT")
+            });
+        let OutputEvent::State { reason_code, .. } = event else {
+            panic!("{event:?} is not a state");
+        };
+        assert_eq!(reason_code, "primary_timeout");
+        pair.b.unblock_incoming(pair.link.second.0);
+        pair.wait_in_sync();
+        volume.stop_and_compare();
+    });
+}
+
+/// Regression test: the kernel reported the old error again to the first durable direct write.
+#[test]
+fn write_succeeds_after_the_repair_of_a_failed_writeback() {
+    run_scenario("stale-error", LIMIT, |lab| {
+        let [a, b] = ["a", "b"].map(|name| lab.start_host(name));
+        a.isolate_volume_devices();
+        let disk = SlowDisk::create_with_ext4(2).expect("create a disk");
+        let [mounted, alias] = ["disk", "alias"].map(|name| a.dir.join(name));
+        for path in [&mounted, &alias] {
+            let (mount, device) = (Path::new("mount"), disk.device_path());
+            a.run([mount, "--mkdir".as_ref(), device, path]);
+        }
+        let image = a.path_from_test_process(&alias).join("data/image");
+        let dir_b = b.dir.join("data");
+        let mut pair = Pair::create_on_hosts(lab, a, b, mounted.join("data"), dir_b);
+        pair.start_with_mount_options(&["--volume=16MiB", "--ack=disk"]);
+        let device = open_device(&pair.a);
+        let write = || device.write_all_at(&Buffer([1; ZONE]).0[..PAGE], 0);
+        write().expect("write to the healthy disk");
+
+        let sector = blocks::locate_data(&image, 0).expect("locate the page");
+        disk.add_bad_sector(sector, Defect::Unwritable)
+            .expect("damage the disk");
+        // The first write is direct, and its failure makes the second use the page cache.
+        for _ in 0..2 {
+            write().expect_err("write to the bad sector");
+        }
+        disk.heal().expect("heal the disk");
+        let is_verified = || {
+            let mut verify = understudy_command(&pair.a);
+            let output = verify.args(["verify", "pair"]).output();
+            output.expect("run nsenter").status.success().then_some(())
+        };
+        poll_until_some(DEFAULT_TIMEOUT, is_verified).expect("a verify is clean");
+        write().expect("write to the healed disk");
+    });
+}
+
 #[test]
 fn image_stays_out_of_the_page_cache() {
     run_scenario("uncached-image", LIMIT, |lab| {
@@ -351,18 +442,11 @@ fn slow_write_on_a_working_disk_does_not_disconnect_the_secondary() {
             volume.hold_completions(),
             volume.pair.primary().event_count(),
         );
-        let disk = volume
-            .pair
-            .b
-            .path_from_test_process(volume.disks[1].mount_point());
-        let other = File::create(disk.join("other")).expect("create");
+        let other = volume.create_other_file();
         std::thread::scope(|scope| {
             let (writer, began) = (scope.spawn(|| volume.write(0, PAGE, 1)), Instant::now());
             while began.elapsed() < Duration::from_secs(7) {
-                other
-                    .write_all_at(b"busy", 0)
-                    .and_then(|()| other.sync_data())
-                    .expect("write");
+                keep_disk_busy(&other);
                 std::thread::sleep(Duration::from_millis(200));
             }
             assert!(

@@ -35,15 +35,16 @@ fn monitor_session(
     let start_timers = |timeout| {
         let keepalive = Keepalive::new_responder(timeout, session.elapsed());
         crate::os::sys::set_timer_slack(keepalive.timer_slack());
-        (keepalive, StallDetector::new(timeout))
+        let stall = || StallDetector::new(timeout);
+        (keepalive, stall(), stall())
     };
     let mut timeout = secondary.options.session_timeout(primary_timeout);
-    let (mut keepalive, mut bulk_stall) = start_timers(timeout);
+    let (mut keepalive, mut ordered_stall, mut bulk_stall) = start_timers(timeout);
     loop {
         let current = secondary.options.session_timeout(primary_timeout);
         if current != timeout {
             timeout = current;
-            (keepalive, bulk_stall) = start_timers(timeout);
+            (keepalive, ordered_stall, bulk_stall) = start_timers(timeout);
         }
         let (last_received, last_sent) = session.last_receive_and_send_times();
         let now = session.elapsed();
@@ -51,6 +52,7 @@ fn monitor_session(
             keepalive.schedule_next_check(now, last_received, last_sent),
             |delay, monitor| monitor.cap_delay_to_stall_deadline(now, delay),
         );
+        let delay = ordered_stall.cap_delay_to_stall_deadline(now, delay);
         if session.wait_for_end(bulk_stall.cap_delay_to_stall_deadline(now, delay)) {
             return;
         }
@@ -60,7 +62,15 @@ fn monitor_session(
         }
         let (last_received, last_sent) = session.last_receive_and_send_times();
         let now = session.elapsed();
-        match keepalive.check_peer_health(now, last_received, last_sent) {
+        let health = keepalive.check_peer_health(now, last_received, last_sent);
+        let grace_start = keepalive.last_resume_after_process_pause();
+        // Unread operations count as received now, so a slow disk would delay a takeover until it
+        // has written them all. A lost host also stops acknowledging what this node sends.
+        let stalled_for = session.link().send_stats().and_then(|stats| {
+            let is_pending = stats.has_unacked && session.link().has_unread_bytes();
+            ordered_stall.check_for_stall(now, grace_start, is_pending, stats.bytes_acked)
+        });
+        match stalled_for.map_or(health, PeerHealth::Lost) {
             PeerHealth::Healthy => {}
             PeerHealth::KeepaliveDue => session.send_keepalive(),
             PeerHealth::Lost(silence) => {
@@ -71,7 +81,6 @@ fn monitor_session(
                 return session.close_with_reason(reason, EngineReason::PrimaryTimeout);
             }
         }
-        let grace_start = keepalive.last_resume_after_process_pause();
         for (monitor, directory) in flushes.iter_mut().zip(session.directories()) {
             if let Some(stalled_for) = monitor.check_for_stall(now, grace_start) {
                 return session.close_after_flush_stall(format!(
@@ -96,12 +105,7 @@ fn monitor_session(
         // Report an MTU black hole only if the bulk connection has stalled while the session's
         // small packets still arrive. If those are lost too, the primary ends the session.
         if bulk_stall
-            .check_for_stall(
-                now,
-                keepalive.last_resume_after_process_pause(),
-                stats.has_unacked,
-                stats.bytes_acked,
-            )
+            .check_for_stall(now, grace_start, stats.has_unacked, stats.bytes_acked)
             .is_none()
             || !session.is_sent_data_tcp_acked()
         {
