@@ -152,7 +152,7 @@ pub fn format_role_and_data_state(status: &Status) -> String {
     format!("{}  {}", status.state, status.data)
 }
 
-/// Describes the estimated work of a resync in one line.
+/// Describes the estimated work of a resync.
 pub fn format_resync_estimate(estimate: &Estimate) -> String {
     if estimate.everything {
         return "full resync: all directories and file contents are compared, and the differences \
@@ -165,8 +165,9 @@ pub fn format_resync_estimate(estimate: &Estimate) -> String {
     let more = if estimate.more { ", and more" } else { "" };
     let max_bytes = format_bytes(estimate.bytes_at_most);
     format!(
-        "to examine: the entries of {directories}, the content of {files} (at most {max_bytes}) \
-         and the attributes of {attributes}{more}"
+        "a resync would read at most {max_bytes} in {files}, the entries of {directories} and the \
+         attributes of {attributes}{more}\nThis includes recent writes that the secondary has, \
+         which are skipped if it was stopped cleanly."
     )
 }
 

@@ -305,7 +305,10 @@ fn list_volumes(args: &VolumeListArgs, global: &Global) -> EngineResult {
         return Ok(());
     }
     if entries.is_empty() {
-        output::print_line("no volume is configured or active on this node");
+        output::print_line(
+            "no volume is configured or active on this node; without a cluster, run this \
+             command on the primary",
+        );
     } else {
         render_table(&entries)
             .iter()
