@@ -532,7 +532,7 @@ fn slow_flush_relaxes_writeback_throttling_until_it_ends() {
     });
 }
 
-/// Regression test: each flush of the undo log waited behind the throttled writeback of the replica.
+/// Regression test: each flush of the undo log waited behind the replica's throttled writeback.
 #[test]
 fn secondary_relaxes_writeback_throttling_until_its_resync_ends() {
     run_scenario("throttled-resync", LIMIT, |lab| {
