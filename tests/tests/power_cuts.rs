@@ -137,6 +137,28 @@ fn checker_detects_a_damaged_volume() {
     });
 }
 
+/// Regression test: a state that any crash of XFS can leave was reported as damage.
+#[test]
+fn incomplete_xfs_attribute_is_no_damage_and_hides_none() {
+    run_scenario("fsck-attr", SETUP_TIMEOUT, |lab| {
+        let host = lab.start_host("a");
+        let image = host.dir.join("image");
+        let run = |command: &str| host.run(["sh", "-c", &format!("{command} {}", image.display())]);
+        run("truncate -s 320M");
+        run("mkfs.xfs");
+        Filesystem::Xfs.inspect_image(&host, &image, |root| {
+            let file = std::fs::File::create(root.join("file")).expect("create a file");
+            let flags = rustix::fs::XattrFlags::empty();
+            rustix::fs::fsetxattr(file, "user.large", &[1; 1000], flags).expect("set an attribute");
+        });
+        run("xfs_db -x -c 'path /file' -c 'ablock 0' -c 'write entries[0].incomplete 1'");
+        run("! xfs_repair -fn");
+        assert_eq!(Filesystem::Xfs.find_damage(&host, &image), None);
+        run("xfs_db -x -c 'path /file' -c 'write core.nlinkv2 9'");
+        assert!(Filesystem::Xfs.find_damage(&host, &image).is_some());
+    });
+}
+
 /// Negative control: the checker must report missing data if the disks ignore flushes.
 fn run_with_ignored_flushes(setup: PowerCutSetup) {
     if !GUESTS.should_run() {

@@ -86,7 +86,7 @@ impl Filesystem {
         result
     }
 
-    /// Runs a full, read-only fsck. Returns its output if it reports an error.
+    /// Runs a full, read-only fsck. Returns its output if it reports damage.
     pub fn find_damage(self, host: &Host, image: &Path) -> Option<String> {
         let program = match self {
             Filesystem::Ext4 => "e2fsck",
@@ -94,6 +94,43 @@ impl Filesystem {
         };
         let output = host.try_run([Path::new(program), Path::new("-fn"), image]);
         let report = [output.stdout, output.stderr].concat();
-        (!output.status.success()).then(|| String::from_utf8_lossy(&report).into_owned())
+        let report = String::from_utf8_lossy(&report).into_owned();
+        (!output.status.success() && !has_only_incomplete_attributes(&report)).then_some(report)
     }
+}
+
+/// Returns true if `xfs_repair -n` has finished, and has found nothing but incomplete extended
+/// attributes. XFS replaces a large attribute in several transactions, so a crash leaves such an
+/// entry on a local disk too. The kernel ignores it.
+fn has_only_incomplete_attributes(report: &str) -> bool {
+    const ROUTINE: [&str; 7] = [
+        "Phase ",
+        "        - ",
+        "No modify flag set",
+        "Cannot get host filesystem geometry",
+        "Repair may fail if there is a sector size mismatch",
+        "the image and the host filesystem",
+        "would clear attr fork",
+    ];
+    const CONSEQUENCES: [&str; 4] = [
+        "attribute entry ",
+        "problem with attribute contents ",
+        "bad nblocks ",
+        "bad anextents ",
+    ];
+    let parse_inode = |line: &str| -> Option<u64> {
+        let (_, rest) = line.split_once(" inode ")?;
+        rest.split([' ', ',']).next()?.parse().ok()
+    };
+    let incomplete = report
+        .lines()
+        .filter(|line| line.ends_with(" is INCOMPLETE"));
+    let inodes = Vec::from_iter(incomplete.filter_map(parse_inode));
+    let is_expected = |line: &str| {
+        let starts_with = |prefix: &&str| line.starts_with(prefix);
+        ROUTINE.iter().any(starts_with)
+            || CONSEQUENCES.iter().any(starts_with)
+                && parse_inode(line).is_some_and(|inode| inodes.contains(&inode))
+    };
+    !inodes.is_empty() && report.contains("Phase 7") && report.lines().all(is_expected)
 }
