@@ -238,7 +238,11 @@ fn unreadable_desired_state_is_reported_and_prevents_a_start() {
         node.start_daemon();
         rig.wait_until_reported(B, "record_unreadable");
         rig.wait_in_sync(A);
-        assert_output(rig.try_cli(A, "status ledger --check"), 1, &["record"]);
+        // The check prints only one problem, and a restarted daemon has yet to hear from its peer.
+        wait_until("the check warns about the record", || {
+            let (code, output) = rig.try_cli(A, "status ledger --check");
+            code == Some(1) && output.contains("record")
+        });
         assert_eq!(rig.site.nodes[A].application_pid(), application);
 
         // A restore leaves the engine without its application, and without a record of one.
