@@ -280,6 +280,16 @@ impl Host {
         let _ = fs::remove_dir(self.path_from_test_process(&mount_point).join("lost+found"));
         mount_point
     }
+
+    /// Mounts the file system on `device` at `disk` in this host's directory. Returns the path at
+    /// which the test process sees a second mount of it, which no engine covers.
+    pub fn mount_disk_with_alias(&self, device: &Path) -> PathBuf {
+        let [mount_point, alias] = ["disk", "alias"].map(|name| self.dir.join(name));
+        for path in [&mount_point, &alias] {
+            self.run([Path::new("mount"), "--mkdir".as_ref(), device, path]);
+        }
+        self.path_from_test_process(&alias)
+    }
 }
 
 impl Drop for Host {

@@ -363,14 +363,10 @@ fn write_succeeds_after_the_repair_of_a_failed_writeback() {
         let [a, b] = ["a", "b"].map(|name| lab.start_host(name));
         a.isolate_volume_devices();
         let disk = SlowDisk::create_with_ext4(2).expect("create a disk");
-        let [mounted, alias] = ["disk", "alias"].map(|name| a.dir.join(name));
-        for path in [&mounted, &alias] {
-            let (mount, device) = (Path::new("mount"), disk.device_path());
-            a.run([mount, "--mkdir".as_ref(), device, path]);
-        }
-        let image = a.path_from_test_process(&alias).join("data/image");
-        let dir_b = b.dir.join("data");
-        let mut pair = Pair::create_on_hosts(lab, a, b, mounted.join("data"), dir_b);
+        let alias = a.mount_disk_with_alias(disk.device_path());
+        let image = alias.join("data/image");
+        let (dir_a, dir_b) = (a.dir.join("disk/data"), b.dir.join("data"));
+        let mut pair = Pair::create_on_hosts(lab, a, b, dir_a, dir_b);
         pair.start_with_mount_options(&["--volume=16MiB", "--ack=disk"]);
         let device = open_device(&pair.a);
         let write = || device.write_all_at(&Buffer([1; ZONE]).0[..PAGE], 0);

@@ -46,17 +46,8 @@ impl Rig {
         let [a, b] = ["a", "b"].map(|name| lab.start_host(name));
         let host = if slow == "a" { &a } else { &b };
         let disk = SlowDisk::create_with_ext4(2).expect("create a disk");
-        let [mounted, alias] = ["disk", "alias"].map(|name| host.dir.join(name));
-        for path in [&mounted, &alias] {
-            host.run([
-                Path::new("mount"),
-                "--mkdir".as_ref(),
-                disk.device_path(),
-                path,
-            ]);
-        }
+        let backing = host.mount_disk_with_alias(disk.device_path()).join("data");
         let [dir_a, dir_b] = [&a, &b].map(|host| host.dir.join("disk/data"));
-        let backing = host.path_from_test_process(&alias).join("data");
         Rig {
             pair: Pair::create_on_hosts(lab, a, b, dir_a, dir_b),
             backing,
