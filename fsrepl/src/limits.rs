@@ -311,6 +311,9 @@ pub const WRITEBACK_MIN_WRITE: u64 = 64 * 1024;
 pub const WRITE_THROUGH_WRITES: u32 = 128;
 /// The size limit for a request of a loop device. A read may wait behind a full queue of writes.
 pub const VOLUME_REQUEST_KIB: u32 = 256;
+/// The readahead of a loop device. With direct I/O, nothing below it reads ahead. A larger value
+/// would waste more of the disk's bandwidth on each random fault in a mapped file.
+pub const VOLUME_READ_AHEAD_KIB: u32 = 1024;
 /// The bytes of one volume's direct writes that may be in flight.
 pub const DIRECT_WRITE_BYTES: u64 = (IO_THREADS * FUSE_MAX_WRITE) as u64;
 /// With less free space on the backing file system, a volume writes through the page cache.

@@ -110,11 +110,7 @@ impl Rig {
     }
 
     fn measure_cached_bytes(&self) -> usize {
-        let mut fincore = Command::new("fincore");
-        let output = fincore.args(["-bno", "RES"]).args(self.list_copies());
-        let text = String::from_utf8(output.output().expect("run fincore").stdout).expect("UTF-8");
-        let sizes = text.split_whitespace().map(str::parse::<usize>);
-        sizes.map(|size| size.expect("a size")).sum()
+        sum_cached_bytes(&self.list_copies())
     }
 
     fn locate_throttling_threshold(&self) -> PathBuf {
@@ -160,6 +156,14 @@ impl Drop for PausedDisk {
 
 fn generate_content(length: usize) -> Vec<u8> {
     (0..length).map(|index| (index % 251) as u8).collect()
+}
+
+fn sum_cached_bytes(files: &[PathBuf]) -> usize {
+    let mut fincore = Command::new("fincore");
+    let output = fincore.args(["-bno", "RES"]).args(files);
+    let text = String::from_utf8(output.output().expect("run fincore").stdout).expect("UTF-8");
+    let sizes = text.split_whitespace().map(str::parse::<usize>);
+    sizes.map(|size| size.expect("a size")).sum()
 }
 
 fn open_direct(path: &Path) -> File {
@@ -305,6 +309,32 @@ fn data_is_cached_once_and_not_at_all_with_direct_io() {
 
 /// Regression test: each newly dirty region of a file took a write of the activity log, under the
 /// file's lock.
+/// Regression test: with direct I/O, the loop device's default readahead of 128 KiB almost halved
+/// the speed of sequential reads.
+#[test]
+fn volume_reads_far_ahead_of_a_sequential_reader() {
+    const READ: usize = 4 * MIB;
+    run_scenario("volume-readahead", LIMIT, |lab| {
+        let mut rig = Rig::create(lab, "a");
+        let (volume, options) = rig.prepare_volume("64MiB");
+        let options = options.each_ref().map(String::as_str);
+        rig.pair.start_with_mount_options(&options);
+        let paths = [volume.join("cold")];
+        fs::write(&paths[0], generate_content(4 * READ)).expect("write");
+        let file = File::open(&paths[0]).expect("open");
+        file.sync_all().expect("flush");
+        fadvise(&file, 0, None, Advice::DontNeed).expect("evict");
+        assert_eq!(sum_cached_bytes(&paths), 0);
+
+        let mut page = [0; 4096];
+        for offset in (0..READ as u64).step_by(page.len()) {
+            file.read_exact_at(&mut page, offset).expect("read");
+        }
+        let is_ahead = || (sum_cached_bytes(&paths) > READ + MIB / 2).then_some(());
+        poll_until_some(DEFAULT_TIMEOUT, is_ahead).expect("more than 512 KiB are read ahead");
+    });
+}
+
 #[test]
 fn writers_of_one_file_share_writes_of_the_activity_log() {
     const REGIONS: u64 = 256;

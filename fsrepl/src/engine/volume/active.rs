@@ -12,7 +12,9 @@ use crate::engine::mount::private::clone_mount;
 use crate::engine::mount::volume as mounts;
 use crate::engine::mount::volume_users::find_users;
 use crate::engine::mount::writable::set_superblock_flag;
-use crate::limits::{RELAXED_READ_LATENCY_TARGET, VOLUME_PENDING_NOTICES, VOLUME_REQUEST_KIB};
+use crate::limits::{
+    RELAXED_READ_LATENCY_TARGET, VOLUME_PENDING_NOTICES, VOLUME_READ_AHEAD_KIB, VOLUME_REQUEST_KIB,
+};
 use crate::os::block_device::read_write_counters;
 use crate::os::free_space::{count_free_bytes, is_file_system_full};
 use crate::os::resolved_dir::ResolvedDir;
@@ -458,5 +460,7 @@ fn attach_image(spec: &VolumeSpec) -> io::Result<LoopDevice> {
         // If /sys is read-only, discards reach the engine, which keeps the space reserved.
         let _ = device.set_attribute("queue/discard_max_bytes", "0");
     }
+    // This comes last, because some kernels reset it whenever a limit of the queue changes.
+    let _ = device.set_attribute("queue/read_ahead_kb", &VOLUME_READ_AHEAD_KIB.to_string());
     Ok(device)
 }
