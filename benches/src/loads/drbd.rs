@@ -8,18 +8,19 @@ use crate::hosts::run_and_capture_stdout;
 use crate::options::{BenchConfig, DiskKind, Options};
 use crate::rig::{Needs, Rig};
 use crate::stats::{Bound, Metric, Readings, Reference, Target};
-use anyhow::{Context, Result, ensure};
+use ::tests::lab::Lab;
+use ::tests::machines::guest_agent::GLOBAL_OPTIONS;
+use ::tests::machines::initrd::{build_boot_image, locate_guest_file};
+use ::tests::machines::{
+    Clock, Filesystem, GUESTS, Hardware, Kernel, Machine, Storage, VOLUME_MOUNT, Volume,
+};
+use ::tests::slow_disk::{Profile, SlowDisk};
+use anyhow::{Context, Result, anyhow, ensure};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Instant;
-use tests::lab::Lab;
-use tests::machines::guest_agent::GLOBAL_OPTIONS;
-use tests::machines::initrd::{build_boot_image, locate_guest_file};
-use tests::machines::{
-    Clock, Filesystem, GUESTS, Hardware, Kernel, Machine, Storage, VOLUME_MOUNT, Volume,
-};
-use tests::slow_disk::{Profile, SlowDisk};
+use testbed::SlowSuite;
 
 const UNTAR: &str = "untar";
 const REMOVE: &str = "rm -rf";
@@ -267,12 +268,14 @@ struct Guests {
     file_count: u64,
 }
 
+fn require_tools(suite: &SlowSuite) -> Result<()> {
+    let result = suite.check_files();
+    result.map_err(|reason| anyhow!("cannot start the guests: {reason}"))
+}
+
 impl Guests {
     fn boot(kernel: Kernel, file_count: u64, has_slow_disks: bool) -> Result<Guests> {
-        ensure!(
-            GUESTS.should_run(),
-            "cannot start the guests; run tests/setup --full"
-        );
+        require_tools(&GUESTS)?;
         let lab = Lab::new("drbd");
         let mut tools = VOLUME.filesystem.required_tools();
         tools.extend(["drbdmeta", "drbdsetup-84"].map(locate_guest_file));
@@ -471,4 +474,18 @@ fn copy_archive_to_disk(dir: &Path, file_count: u64, image: &str) -> Result<()> 
         run_and_capture_stdout(Command::new(program).args(args).current_dir(dir))?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{SlowSuite, require_tools};
+
+    /// Regression test: the benchmark refused to run unless `UNDERSTUDY_TIER` was `full`.
+    #[test]
+    fn guests_need_their_tools_but_no_test_tier() {
+        let check = |files| require_tools(&SlowSuite { name: "", files });
+        check(&["Cargo.toml"]).expect("the file exists");
+        let error = check(&["absent"]).expect_err("the file is missing");
+        assert!(error.to_string().contains("absent is missing"), "{error}");
+    }
 }

@@ -89,15 +89,24 @@ impl SlowSuite {
             record_skip("returned", &reason);
             return false;
         }
-        let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-        let missing = self
-            .files
-            .iter()
-            .find(|file| !workspace.join(file).exists());
-        if let Some(file) = missing {
-            skip(&format!("{file} is missing; run tests/setup --full"));
+        let result = self.check_files();
+        if let Err(reason) = &result {
+            skip(reason);
         }
-        missing.is_none()
+        result.is_ok()
+    }
+
+    /// Checks that the suite's files are installed, whichever tier is selected.
+    ///
+    /// # Errors
+    /// A message that names the first missing file, and the remedy.
+    pub fn check_files(&self) -> Result<(), String> {
+        let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+        let mut files = self.files.iter();
+        match files.find(|file| !workspace.join(file).exists()) {
+            Some(file) => Err(format!("{file} is missing; run tests/setup --full")),
+            None => Ok(()),
+        }
     }
 }
 
