@@ -101,12 +101,7 @@ impl Rig {
     }
 
     fn evict(&self) {
-        for path in self.list_copies() {
-            let file = File::open(path).expect("open");
-            file.sync_all().expect("flush");
-            fadvise(file, 0, None, Advice::DontNeed).expect("evict");
-        }
-        assert_eq!(self.measure_cached_bytes(), 0);
+        evict_files(&self.list_copies());
     }
 
     fn measure_cached_bytes(&self) -> usize {
@@ -156,6 +151,15 @@ impl Drop for PausedDisk {
 
 fn generate_content(length: usize) -> Vec<u8> {
     (0..length).map(|index| (index % 251) as u8).collect()
+}
+
+fn evict_files(files: &[PathBuf]) {
+    for path in files {
+        let file = File::open(path).expect("open");
+        file.sync_all().expect("flush");
+        fadvise(file, 0, None, Advice::DontNeed).expect("evict");
+    }
+    assert_eq!(sum_cached_bytes(files), 0);
 }
 
 fn sum_cached_bytes(files: &[PathBuf]) -> usize {
@@ -307,8 +311,6 @@ fn data_is_cached_once_and_not_at_all_with_direct_io() {
     });
 }
 
-/// Regression test: each newly dirty region of a file took a write of the activity log, under the
-/// file's lock.
 /// Regression test: with direct I/O, the loop device's default readahead of 128 KiB almost halved
 /// the speed of sequential reads.
 #[test]
@@ -321,11 +323,9 @@ fn volume_reads_far_ahead_of_a_sequential_reader() {
         rig.pair.start_with_mount_options(&options);
         let paths = [volume.join("cold")];
         fs::write(&paths[0], generate_content(4 * READ)).expect("write");
-        let file = File::open(&paths[0]).expect("open");
-        file.sync_all().expect("flush");
-        fadvise(&file, 0, None, Advice::DontNeed).expect("evict");
-        assert_eq!(sum_cached_bytes(&paths), 0);
+        evict_files(&paths);
 
+        let file = File::open(&paths[0]).expect("open");
         let mut page = [0; 4096];
         for offset in (0..READ as u64).step_by(page.len()) {
             file.read_exact_at(&mut page, offset).expect("read");
@@ -335,6 +335,8 @@ fn volume_reads_far_ahead_of_a_sequential_reader() {
     });
 }
 
+/// Regression test: each newly dirty region of a file took a write of the activity log, under the
+/// file's lock.
 #[test]
 fn writers_of_one_file_share_writes_of_the_activity_log() {
     const REGIONS: u64 = 256;
