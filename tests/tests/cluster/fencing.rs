@@ -36,7 +36,8 @@ impl PowerSwitch {
         let script = format!(
             "#!/bin/sh
 cd {} || exit
-[ \"$UNDERSTUDY_MODULE\" = ledger ] || exit
+# One run serves all modules, and any of them may start it.
+case $UNDERSTUDY_MODULE in ledger | ledger1) ;; *) exit 1 ;; esac
 echo \"$UNDERSTUDY_NODE\" >> fence-calls
 if mv fence-hangs-once fence-hung 2> /dev/null; then sleep 600; fi
 if [ -e fence-fails ]; then exec {FENCE_DUMMY} --type=fail --power-timeout=1 --action=off; fi
