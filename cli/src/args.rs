@@ -116,14 +116,44 @@ impl Global {
     }
 }
 
+// The manual page lists the commands in this order, which is that of `--help`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Replicate a directory as the primary, without a cluster
-    Mount(MountArgs),
-    /// Receive a directory as the secondary, without a cluster
-    Receive(ReceiveArgs),
+    /// Create a new cluster configuration on this node
+    Init(InitArgs),
+    /// Print a one-time code with which another machine can join
+    Invite(InviteArgs),
+    /// Join a cluster with an invitation code
+    Join(JoinArgs),
+    /// Make an application that runs under systemd highly available
+    Protect(ProtectArgs),
+    /// Give an application back to systemd on this node
+    Unprotect(UnprotectArgs),
+    /// Create modules from templates, and move or remove them
+    Module(ModuleCommandArgs),
+    /// Create, list, grow and check replicated block devices
+    Volume(VolumeArgs),
+    /// Import a SafeKit or keepalived configuration (experimental)
+    Import(ImportArgs),
+    /// Check the configuration, compare it between nodes, or apply it
+    Config(ConfigArgs),
+    /// Apply changes in the configuration files
+    Reload(ReloadArgs),
+    /// Print a one-time login link for the web console
+    Console(ConsoleArgs),
+    /// Send a test notification
+    Notify(NotifyArgs),
+    /// Demonstrate failover on this machine and check for lost data
+    #[cfg(feature = "demo")]
+    Demo(cli_demo::DemoArgs),
     /// Show the state of modules and replicas, and the reason for it
     Status(StatusArgs),
+    /// Acknowledge a warning until it changes or ends
+    Acknowledge(AcknowledgeArgs),
+    /// Show the history of the cluster, or the event log of a module
+    Log(LogArgs),
+    /// Wait until a module reaches a state
+    Wait(WaitArgs),
     /// Start a module on all its nodes
     Start(StartArgs),
     /// Stop a module on all nodes or on one node
@@ -133,63 +163,71 @@ pub enum Command {
     /// Exchange the primary and secondary roles (alias: switchover)
     #[command(alias = "switchover")]
     Swap(SwapArgs),
-    /// Make a node primary when it is not promoted automatically
-    Promote(PromoteArgs),
+    /// Cancel a running operation, such as a restore
+    Cancel(CancelArgs),
     /// Enable or disable automatic failover for a module
     Failover(SwitchArgs),
     /// Enable or disable the health checks of a module
     Checks(SwitchArgs),
     /// Begin or end the maintenance of a node or a module
     Maintenance(MaintenanceArgs),
+    /// Run a command with the host name of a module
+    Exec(ExecArgs),
     /// Run a backup command against a frozen view of the secondary
     Backup(BackupArgs),
-    /// Restore the files of a module from a backup, or undo that
-    Restore(RestoreArgs),
-    /// Reset the failure counters of a module
-    Reset(ModuleNodeArgs),
-    /// Cancel a running operation, such as a restore
-    Cancel(CancelArgs),
-    /// Acknowledge a warning until it changes or ends
-    Acknowledge(AcknowledgeArgs),
-    /// Make the directories of a stopped module read-only again
-    Guard(ModuleNodeArgs),
-    /// Make a stopped module's directories writable for offline edits
-    Unguard(ModuleNodeArgs),
-    /// Stop sending new connections to a server of a farm
-    Drain(ModuleNodeArgs),
-    /// Resume sending new connections to a server of a farm
-    Undrain(ModuleNodeArgs),
-    /// Wait until a module reaches a state
-    Wait(WaitArgs),
-    /// Show the history of the cluster, or the event log of a module
-    Log(LogArgs),
-    /// Query the load balancing of a farm
-    Farm(FarmArgs),
-    /// Replace a server that has failed permanently
-    Node(NodeArgs),
-    /// Apply changes in the configuration files
-    Reload(ReloadArgs),
-    /// Replace the cluster key
-    Key(KeyArgs),
-    /// Stop all modules on this node before the machine shuts down
-    Shutdown(ShutdownArgs),
-    /// Create a support bundle that contains no secrets
-    Support(SupportArgs),
     /// Flush all writes to the disks of both nodes
     ///
     /// This includes stores to memory-mapped files. If no secondary is in sync, only the primary is
     /// flushed.
     Sync(SyncArgs),
+    /// Stop sending new connections to a server of a farm
+    Drain(ModuleNodeArgs),
+    /// Resume sending new connections to a server of a farm
+    Undrain(ModuleNodeArgs),
+    /// Query the load balancing of a farm
+    Farm(FarmArgs),
+    /// Replace the cluster key or the witness key
+    Key(KeyArgs),
+    /// Stop all modules on this node before the machine shuts down
+    Shutdown(ShutdownArgs),
+    /// Restore the files of a module from a backup, or undo that
+    Restore(RestoreArgs),
+    /// Make a node primary when it is not promoted automatically
+    Promote(PromoteArgs),
+    /// Reset the failure counters of a module
+    Reset(ModuleNodeArgs),
     /// Resynchronise the secondary now, or estimate the work required
     Resync(ResyncArgs),
     /// Compare both copies while the application runs, or repair them
     Verify(VerifyArgs),
     /// List, export or restore data that was saved before a resync
     Conflicts(ConflictsArgs),
+    /// Confirm that a node is powered off when the fence agent cannot
+    Fence(FenceArgs),
+    /// Replace a failed server, or remove a node
+    Node(NodeArgs),
+    /// Create a support bundle that contains no secrets
+    Support(SupportArgs),
+    /// Make the directories of a stopped module read-only again
+    Guard(ModuleNodeArgs),
+    /// Make a stopped module's directories writable for offline edits
+    Unguard(ModuleNodeArgs),
     /// Turn this node's replicas into plain directories, permanently
     Release(ReleaseArgs),
     /// Run the cluster daemon on this node
     Daemon(DaemonArgs),
+    /// Run a witness, which prevents split brain, on a third host
+    Witness(WitnessArgs),
+    /// Replicate a directory as the primary, without a cluster
+    Mount(MountArgs),
+    /// Receive a directory as the secondary, without a cluster
+    Receive(ReceiveArgs),
+    /// Generate a key file for a pair of servers
+    Keygen(KeygenArgs),
+    /// Print a shell completion script
+    Completions(CompletionsArgs),
+    /// Print a manual page
+    Man(ManArgs),
     /// Run a module's replication engine (started by the daemon)
     #[command(hide = true)]
     Engine(EngineArgs),
@@ -202,43 +240,6 @@ pub enum Command {
     /// Keep the ports of understudy.socket from other users (started by systemd)
     #[command(hide = true)]
     HoldPorts,
-    /// Run a witness, which prevents split brain, on a third host
-    Witness(WitnessArgs),
-    /// Create a new cluster configuration on this node
-    Init(InitArgs),
-    /// Print a one-time code with which another machine can join
-    Invite(InviteArgs),
-    /// Join a cluster with an invitation code
-    Join(JoinArgs),
-    /// Check the configuration, compare it between nodes, or apply it
-    Config(ConfigArgs),
-    /// Print a one-time login link for the web console
-    Console(ConsoleArgs),
-    /// Confirm that a node is powered off when the fence agent cannot
-    Fence(FenceArgs),
-    /// Send a test notification
-    Notify(NotifyArgs),
-    /// Make an application that runs under systemd highly available
-    Protect(ProtectArgs),
-    /// Give an application back to systemd on this node
-    Unprotect(UnprotectArgs),
-    /// Run a command with the host name of a module
-    Exec(ExecArgs),
-    /// Create modules from templates, and move or remove them
-    Module(ModuleCommandArgs),
-    /// Create, list, grow and check replicated block devices
-    Volume(VolumeArgs),
-    /// Import a SafeKit or keepalived configuration (experimental)
-    Import(ImportArgs),
-    /// Generate a key file for a pair of servers
-    Keygen(KeygenArgs),
-    /// Demonstrate failover on this machine and check for lost data
-    #[cfg(feature = "demo")]
-    Demo(cli_demo::DemoArgs),
-    /// Print a shell completion script
-    Completions(CompletionsArgs),
-    /// Print a manual page
-    Man(ManArgs),
     /// Run a helper process inside one of the demo's hosts
     #[command(subcommand, hide = true)]
     #[cfg(feature = "demo")]
@@ -266,11 +267,12 @@ Examples:
   Serve all clusters whose witness keys are in /etc/understudy/witness:
     understudy witness --listen 10.0.0.9:7409 --keys /etc/understudy/witness
 
-Create a cluster's witness key with `understudy keygen`, and copy the file to both nodes and the
-witness. To add or remove a cluster, add or remove its key file; no restart is needed. Grants are
-recorded in the subdirectory `witness` of the state directory.
+Create a cluster's witness key with `understudy keygen`, and copy the file to both nodes and the \
+witness. To add or remove a cluster, add or remove its key file; no restart is needed. Grants \
+are recorded in the subdirectory `witness` of the state directory.
 
-The witness prints `ready` on standard output once the port is open. On SIGTERM, it exits with 0.";
+The witness prints `ready` on standard output once the port is open. On SIGTERM, it exits with \
+0.";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = WITNESS_EXAMPLES)]

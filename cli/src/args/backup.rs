@@ -7,14 +7,17 @@ use std::time::Duration;
 
 const BACKUP_EXAMPLES: &str = "\
 Examples:
-  Back up with restic:           understudy backup db -- restic backup /var/lib/postgresql
-  Write an archive:              understudy backup db -- tar -c /var/lib/postgresql > db.tar
-  Run the command of [backup]:   understudy backup db
+  Back up with restic:
+    understudy backup db -- restic backup /var/lib/postgresql
+  Write an archive:
+    understudy backup db -- tar -c /var/lib/postgresql > db.tar
+  Run the command of [backup]:
+    understudy backup db
 
-The command runs on the secondary, with your environment and working directory. It sees the module's
-directories and volumes at their usual paths, read-only and frozen at one instant. \
-Its output and exit
-status are passed on. If the view is lost, the command is terminated and the backup fails.";
+The command runs on the secondary, with your environment and working directory. It sees the \
+module's directories and volumes at their usual paths, read-only and frozen at one instant. Its \
+output and exit status are passed on. If the view is lost, the command is terminated and the \
+backup fails.";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = BACKUP_EXAMPLES)]
@@ -41,13 +44,16 @@ pub struct BackupArgs {
 
 const RESTORE_EXAMPLES: &str = "\
 Examples:
-  Restore everything:       restic restore latest --target /var/tmp/restore
-                            understudy restore db --from /var/tmp/restore
-  Restore one directory:    understudy restore share --from /var/tmp/restore --path /srv/share/sales
-  Undo the last restore:    understudy restore db --undo
+  Restore everything:
+    restic restore latest --target /var/tmp/restore
+    understudy restore db --from /var/tmp/restore
+  Restore one directory:
+    understudy restore share --from /var/tmp/restore --path /srv/share/sales
+  Undo the last restore:
+    understudy restore db --undo
 
-The application is stopped during the restore, and this node becomes primary. The replaced files are
-preserved on both nodes until you run the command with --discard.";
+The application is stopped during the restore, and this node becomes primary. The replaced files \
+are preserved on both nodes until you run the command with --discard.";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = RESTORE_EXAMPLES)]

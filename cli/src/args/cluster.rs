@@ -13,8 +13,8 @@ Examples:
   Check from a monitoring system:      understudy status --check
   Read from a script:                  understudy status --json
 
-With --check, the exit code follows the convention of monitoring plugins: 0 OK, 1 warning,
-2 critical, 3 unknown.";
+With --check, the exit code follows the convention of monitoring plugins: 0 OK, 1 warning, 2 \
+critical, 3 unknown.";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = STATUS_EXAMPLES)]
@@ -76,7 +76,7 @@ pub struct SwapArgs {
     /// Make this node primary, and do nothing if it already is
     #[arg(long, value_name = "NODE")]
     pub to: Option<String>,
-    /// Switch over even if unreplicated data stays behind
+    /// Switch over despite unreplicated data or a known obstacle
     #[arg(long, short)]
     pub yes: bool,
     #[command(flatten)]
@@ -88,7 +88,7 @@ Examples:
   understudy acknowledge space_low db --node node2
   understudy acknowledge network_failed --undo
 
-An acknowledged warning stays listed, but no longer affects any level or notification.
+An acknowledged warning stays listed, but no longer affects any level or notification. \
 Conditions that concern the protection of data cannot be acknowledged.";
 
 /// The arguments of `acknowledge`.
@@ -141,16 +141,22 @@ impl From<Accept> for cluster_core::failover::Accept {
 
 const PROMOTE_EXAMPLES: &str = "\
 Examples:
-  First start, with the data on this node:     understudy promote db --accept first
-  First start, with the data on node2:         understudy promote db --node node2 --accept first
-  The primary is lost, and this copy is older: understudy promote db --accept outdated
+  First start, with the data on this node:
+    understudy promote db --accept first
+  First start, with the data on node2:
+    understudy promote db --node node2 --accept first
+  The primary is lost, and this copy is older:
+    understudy promote db --accept outdated
 
-Without --accept, a node is promoted only if it is up to date. Otherwise the command is refused
-and shows the --accept value that is required. The possible loss is printed before it is accepted.
+Without --accept, a node is promoted only if it is up to date. Otherwise the command is refused \
+and shows the --accept value that is required. The possible loss is printed before it is \
+accepted.
 
-At the first start, the content of both nodes is shown. A node whose directories are empty, smaller
-or older is refused as the source, unless --replace names the node whose files are to be replaced:
+At the first start, the content of both nodes is shown. A node whose directories are empty, \
+smaller or older is refused as the source, unless --replace names the node whose files are to be \
+replaced:
     understudy promote db --accept first --replace node2
+
 Replaced files are always saved as a conflict copy on their node; see `understudy conflicts db`.";
 
 #[derive(Clone, Debug, Args)]
@@ -163,7 +169,7 @@ pub struct PromoteArgs {
     #[arg(long, value_name = "NODE")]
     pub node: Option<String>,
     /// Confirm the possible data loss
-    #[arg(long, value_name = "WORD")]
+    #[arg(long, value_name = "RISK")]
     pub accept: Option<Accept>,
     /// With `--accept first`: replace the files on NODE, the other node, although they appear newer
     /// or more complete
@@ -176,9 +182,7 @@ pub struct PromoteArgs {
 /// The value of an on/off setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Switch {
-    /// Enable
     On,
-    /// Disable
     Off,
 }
 
@@ -197,11 +201,14 @@ pub struct SwitchArgs {
 
 const MAINTENANCE_EXAMPLES: &str = "\
 Examples:
-  Move all modules away from this node:      understudy maintenance on
-  Return node2 to service:                   understudy maintenance off --node node2
-  Stop managing the application of db:       understudy maintenance on db
+  Move all modules away from this node:
+    understudy maintenance on
+  Return node2 to service:
+    understudy maintenance off --node node2
+  Stop managing the application of db:
+    understudy maintenance on db
 
-A node in maintenance runs no modules and is never promoted. A module in maintenance keeps its
+A node in maintenance runs no modules and is never promoted. A module in maintenance keeps its \
 replication and its virtual IPs, but its application is neither started nor checked.";
 
 /// The arguments of `maintenance`.
@@ -229,8 +236,8 @@ Examples:
   Cancel the operation that `understudy status` shows:   understudy cancel
   Cancel the restore or repair of one module:            understudy cancel db
 
-The operation ends at its next safe point. A change of the configuration is rolled back. A restore
-leaves the files as they were, unless it is already replacing them.";
+The operation ends at its next safe point. A change of the configuration is rolled back. A \
+restore leaves the files as they were, unless it is already replacing them.";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = CANCEL_EXAMPLES)]
@@ -262,11 +269,13 @@ pub struct PackageHookArgs {
 
 const WAIT_EXAMPLES: &str = "\
 Examples:
-  Wait until this node is an in-sync primary:   understudy wait db --state PRIM
-  Wait until node2 is an in-sync secondary:     understudy wait db --node node2 --state SECOND
+  Wait until this node is an in-sync primary:
+    understudy wait db --state PRIM
+  Wait until node2 is an in-sync secondary:
+    understudy wait db --node node2 --state SECOND
 
-For ALONE, PRIM, SECOND and UP, the command also waits until the node is ready in that state: the
-application is running, or the replica is in sync.";
+For ALONE, PRIM, SECOND and UP, the command also waits until the node is ready in that state: \
+the application is running, or the replica is in sync.";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = WAIT_EXAMPLES)]
@@ -334,8 +343,10 @@ pub struct LogArgs {
 
 const FARM_EXAMPLES: &str = "\
 Examples:
-  Show which server handles a client:       understudy farm lookup 192.0.2.7 web
-  For a rule with client-port affinity:     understudy farm lookup 192.0.2.7:50123 web";
+  Show which server handles a client:
+    understudy farm lookup 192.0.2.7 web
+  For a rule with client-port affinity:
+    understudy farm lookup 192.0.2.7:50123 web";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = FARM_EXAMPLES)]
@@ -388,8 +399,8 @@ Examples:
   Then invite the new server:                      understudy invite
   On the new server, with the printed code:        understudy join 10.0.0.1 CODE
 
-Use this if a server's disk is lost or cannot be trusted. A server that was only powered off needs
-no replacement: it is resynchronised when it returns.";
+Use this if a server's disk is lost or cannot be trusted. A server that was only powered off \
+needs no replacement: it is resynchronised when it returns.";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = NODE_REPLACE_EXAMPLES)]
@@ -435,8 +446,8 @@ Examples:
   Replace it on all nodes:                  understudy key rotate
   Replace the witness key:                  understudy key rotate --witness
 
-All nodes must be reachable, and every mirror must be in sync or stopped. No service is interrupted.
-If the command fails, run it again.";
+All nodes must be reachable, and every mirror must be in sync or stopped. No service is \
+interrupted, but a new cluster key aborts a running backup. If the command fails, run it again.";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = KEY_EXAMPLES)]
@@ -463,7 +474,8 @@ pub enum KeyCommand {
 
 const FENCE_EXAMPLES: &str = "\
 Examples:
-  understudy fence confirm node2    on node1, after verifying that node2 has no power";
+  On node1, after verifying that node2 has no power:
+    understudy fence confirm node2";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = FENCE_EXAMPLES)]
@@ -485,8 +497,8 @@ pub enum FenceCommand {
 }
 
 const NOTIFY_EXAMPLES: &str = "\
-Notifications are configured in [notify] in cluster.toml. They can be sent to a program, to a
-webhook (Slack, Teams, ntfy, Gotify, PagerDuty, ...) or by email. A notification is sent when a
+Notifications are configured in [notify] in cluster.toml. They can be sent to a program, to a \
+webhook (Slack, Teams, ntfy, Gotify, PagerDuty, ...) or by email. A notification is sent when a \
 module moves to another node, is unprotected or is down, and when it recovers.";
 
 #[derive(Clone, Debug, Args)]

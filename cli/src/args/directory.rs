@@ -13,29 +13,31 @@ use std::time::Duration;
 
 const MOUNT_EXAMPLES: &str = "\
 Examples:
-  Replicate a directory to the node at 10.0.0.2, where `understudy receive` is running:
+  Replicate a directory to 10.0.0.2, where `understudy receive` is running:
     understudy mount /srv/data --to 10.0.0.2:7400 --key /etc/understudy/pair.key
 
   Start while the secondary is down, and resynchronise it when it returns:
-    understudy mount /srv/data --to 10.0.0.2:7400 --key /etc/understudy/pair.key --alone
+    understudy mount /srv/data --to 10.0.0.2:7400 \\
+      --key /etc/understudy/pair.key --alone
 
   Exclude temporary files, and give the replica a short name for `status`:
-    understudy mount /srv/data --to 10.0.0.2:7400 --key /etc/understudy/pair.key \\
-      --exclude '/tmp/**' --name data
+    understudy mount /srv/data --to 10.0.0.2:7400 \\
+      --key /etc/understudy/pair.key --exclude '/tmp/**' --name data
 
-The command prints `ready` on standard output once the application may use DIR, and then one line
-for each change of state. On SIGTERM, it flushes all writes, unmounts and exits with 0.";
+The command prints `ready` on standard output once the application may use DIR, and then one \
+line for each change of state. On SIGTERM, it flushes all writes, unmounts and exits with 0.";
 
 const RECEIVE_EXAMPLES: &str = "\
 Examples:
   Receive the replica of a directory on this node's address 10.0.0.2:
-    understudy receive /srv/data --listen 10.0.0.2:7400 --key /etc/understudy/pair.key
+    understudy receive /srv/data --listen 10.0.0.2:7400 \\
+      --key /etc/understudy/pair.key
 
   Replace the existing content of DIR with the primary's data:
-    understudy receive /srv/data --listen 10.0.0.2:7400 --key /etc/understudy/pair.key \
-        --discard-local
+    understudy receive /srv/data --listen 10.0.0.2:7400 \\
+      --key /etc/understudy/pair.key --discard-local
 
-The command prints `ready` on standard output once the port is open. On SIGTERM, it shuts down
+The command prints `ready` on standard output once the port is open. On SIGTERM, it shuts down \
 cleanly and exits with 0.";
 
 /// How the connection between the two servers is protected.
@@ -191,18 +193,22 @@ pub struct ResyncArgs {
 
 const VERIFY_EXAMPLES: &str = "\
 Examples:
-  Compare everything:                          understudy verify data
-  Compare at a limited rate:                   understudy verify data --max-rate 50MiB/s
-  Save both versions of whatever differs:      understudy verify data --preserve
-  Repair, if node2 has the correct data:       understudy verify data --repair --source node2
+  Compare everything:
+    understudy verify data
+  Compare at a limited rate:
+    understudy verify data --max-rate 50MiB/s
+  Save both versions of whatever differs:
+    understudy verify data --preserve
+  Repair, if node2 has the correct data:
+    understudy verify data --repair --source node2
 
-verify reads both disks, and rewrites data that only one of them can read. If readable data differs,
-verify cannot determine which copy is correct. Inspect both versions before you repair: the
-directory is readable on both nodes. Without --source, --repair copies from the primary. A repair
-first saves everything that it overwrites as a conflict copy; see `understudy conflicts`.
+verify reads both disks, and rewrites data that only one of them can read. If readable data \
+differs, verify cannot determine which copy is correct. Inspect both versions before you repair: \
+the directory is readable on both nodes. Without --source, --repair copies from the primary. A \
+repair first saves everything that it overwrites as a conflict copy; see `understudy conflicts`.
 
-The exit code is 5 if anything differed, even if it was repaired, or is still unreadable. Without a
-cluster, run the command where the directory is mounted. Ctrl-C stops the comparison.";
+The exit code is 5 if anything differed, even if it was repaired, or is still unreadable. \
+Without a cluster, run the command where the directory is mounted. Ctrl-C stops the comparison.";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = VERIFY_EXAMPLES)]
@@ -254,12 +260,14 @@ impl VerifyArgs {
 
 const RELEASE_EXAMPLES: &str = "\
 Examples:
-  Release all directories before uninstalling:    systemctl stop understudy; understudy release
-  Release a module that is no longer configured:  understudy release db
+  Release all directories before uninstalling:
+    systemctl stop understudy; understudy release
+  Release a module that is no longer configured:
+    understudy release db
 
-Your files are not changed. The command removes the read-only mount and understudy's metadata about
-the directory. The modules must be stopped on this node, and so must the daemon if they are still in
-its configuration. Removing the package runs this command automatically.";
+Your files are not changed. The command removes the read-only mount and understudy's metadata \
+about the directory. The modules must be stopped on this node, and so must the daemon if they \
+are still in its configuration. Removing the package runs this command automatically.";
 
 /// The losses that an operator can accept when releasing a directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -286,29 +294,35 @@ pub struct ReleaseArgs {
 
 const CONFLICTS_EXAMPLES: &str = "\
 Examples:
-  List all conflict copies:         understudy conflicts
-  List those of one module:         understudy conflicts data
-  Export a conflict copy:           understudy conflicts data export \
-      20260102T030405Z-0a1b2c3d /srv/old
-  Delete a conflict copy:           understudy conflicts data remove 20260102T030405Z-0a1b2c3d
+  List all conflict copies:
+    understudy conflicts
+  List those of one module:
+    understudy conflicts data
+  Export a conflict copy:
+    understudy conflicts data export 20260102T030405Z-0a1b2c3d /srv/old
+  Delete a conflict copy:
+    understudy conflicts data remove 20260102T030405Z-0a1b2c3d
 
-A conflict copy holds data that was replaced by the other node's: changes made during a split
-brain, or files that were in the directory before replication began. It is stored in the replicated
-directory's file system on that node, and uses space until it is removed. `export` copies it to a
-directory on the same node, preserving owners and times. If it is a complete copy, an application
-can be started on the exported directory. If the module has several directories, each is exported to
-DIR/NAME.
+A conflict copy holds data that was replaced by the other node's: changes made during a split \
+brain, or files that were in the directory before replication began. It is stored in the \
+replicated directory's file system on that node, and uses space until it is removed. `export` \
+copies it to a directory on the same node, preserving owners and times. If it is a complete \
+copy, an application can be started on the exported directory. If the module has several \
+directories, each is exported to DIR/NAME.
 
-  Restore the pre-resync snapshot:  understudy conflicts data restore
+  Restore the pre-resync snapshot:
+    understudy conflicts data restore
 
-While a resync updates a consistent copy, the old data is saved in a snapshot. If the primary is
-lost before the resync completes, `restore` returns the copy to that outdated but consistent state.
+While a resync updates a consistent copy, the old data is saved in a snapshot. If the primary is \
+lost before the resync completes, `restore` returns the copy to that outdated but consistent \
+state.
 
-  Skip a copy that does not fit:    understudy conflicts data waive
+  Skip a copy that does not fit:
+    understudy conflicts data waive
 
-A resync waits until the data that only the secondary has is saved as a conflict copy. `waive`
-discards that data permanently instead. First copy what you need from the secondary's directory.
-If the resync is instead waiting until the primary's data fits, `waive` starts it without a
+A resync waits until the data that only the secondary has is saved as a conflict copy. `waive` \
+discards that data permanently instead. First copy what you need from the secondary's directory. \
+If the resync is instead waiting until the primary's data fits, `waive` starts it without a \
 snapshot. --dry-run shows which of the two applies.";
 
 #[derive(Clone, Debug, Args)]

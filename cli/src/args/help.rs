@@ -116,7 +116,10 @@ pub(super) fn top_level_help_template() -> String {
 
 pub(super) fn list_everyday_commands() -> String {
     let list = list_commands(|name| EVERYDAY_COMMANDS.contains(&name));
-    format!("{list}\n\nTo list all commands: understudy --help")
+    format!(
+        "{list}\n\nA module is an application with its data and its virtual IP.\n\
+         To list all commands: understudy --help"
+    )
 }
 
 pub(super) fn list_all_commands() -> String {
@@ -151,18 +154,16 @@ mod tests {
     use clap::builder::StyledStr;
 
     #[test]
-    fn every_visible_command_is_in_exactly_one_group() {
+    fn groups_list_every_visible_command_in_the_order_of_the_manual_page() {
         let commands = build_command_tree();
         let visible = commands
             .get_subcommands()
             .filter(|command| !command.is_hide_set());
-        let mut expected: Vec<_> = visible.map(clap::Command::get_name).collect();
-        let mut listed: Vec<_> = GROUPS
+        let expected: Vec<_> = visible.map(clap::Command::get_name).collect();
+        let listed: Vec<_> = GROUPS
             .iter()
             .flat_map(|(_, names)| names.iter().copied())
             .collect();
-        expected.sort_unstable();
-        listed.sort_unstable();
         assert_eq!(listed, expected);
     }
 
@@ -171,6 +172,22 @@ mod tests {
     fn command_list_fits_in_80_columns() {
         for line in StyledStr::from(list_all_commands()).to_string().lines() {
             assert!(line.len() <= 80, "{line}");
+        }
+    }
+
+    /// Clap wraps each line by itself, which would split an example or leave a paragraph ragged.
+    #[test]
+    fn examples_fit_in_80_columns_and_paragraphs_have_no_line_breaks() {
+        let mut pending = vec![build_command_tree()];
+        while let Some(command) = pending.pop() {
+            let text = command.get_after_help().unwrap_or_default().to_string();
+            for paragraph in text.split("\n\n") {
+                let (examples, prose): (Vec<_>, Vec<_>) =
+                    paragraph.lines().partition(|line| line.starts_with(' '));
+                assert!(examples.iter().all(|line| line.len() <= 80), "{paragraph}");
+                assert!(prose.len() <= 1, "{paragraph}");
+            }
+            pending.extend(command.get_subcommands().cloned());
         }
     }
 

@@ -26,15 +26,17 @@ pub enum ConfigCommand {
 
 const CONFIG_APPLY_EXAMPLES: &str = "\
 Examples:
-  Show the plan and the expected interruption:   understudy config apply --dry-run
-  Apply the edited files:                        understudy config apply
-  In a script, allow an interruption:            understudy config apply --yes
+  Show the plan and the expected interruption:
+    understudy config apply --dry-run
+  Apply the edited files:
+    understudy config apply
+  In a script, allow an interruption:
+    understudy config apply --yes
 
-The files are validated on every node before anything changes. If a step fails, or if a module works
-less well than before, the previous configuration is restored. An unreachable node \
-catches up when it
-returns. The daemon performs the change, so it continues if the terminal is lost. Ctrl-C or
-`understudy cancel` rolls it back.";
+The files are validated on every node before anything changes. If a step fails, or if a module \
+works less well than before, the previous configuration is restored. An unreachable node catches \
+up when it returns. The daemon performs the change, so it continues if the terminal is lost. \
+Ctrl-C or `understudy cancel` rolls it back.";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = CONFIG_APPLY_EXAMPLES)]
@@ -62,11 +64,13 @@ pub struct ApplyOptions {
 
 const CONFIG_CHECK_EXAMPLES: &str = "\
 Examples:
-  Check /etc/understudy and this node:      understudy config check
-  Check one module's file:                  understudy config check modules/db/module.toml
+  Check /etc/understudy and this node:
+    understudy config check
+  Check one module's file:
+    understudy config check modules/db/module.toml
 
-Each error is reported on its own line, with the file, line and key. If the daemon is running and no
-files are given, the settings that must be equal on all nodes are compared too.";
+Each error is reported on its own line, with the file, line and key. If the daemon is running \
+and no files are given, the settings that must be equal on all nodes are compared too.";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = CONFIG_CHECK_EXAMPLES)]
@@ -106,12 +110,12 @@ pub enum ModuleCommand {
 
 const MODULE_MOVE_EXAMPLES: &str = "\
 Examples:
-  Replace node2 with the new server node3:   understudy module move db --from node2 --to node3
+  Replace node2 with the new server node3:
+    understudy module move db --from node2 --to node3
 
-The application of a mirror restarts once, after a switchover if it runs on the node \
-that leaves. The
-module is unprotected until the new node has a full copy. The old node keeps its data until you run
-`understudy release` there.";
+The application of a mirror restarts once, after a switchover if it runs on the node that \
+leaves. The module is unprotected until the new node has a full copy. The old node keeps its \
+data until you run `understudy release` there.";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = MODULE_MOVE_EXAMPLES)]
@@ -157,10 +161,10 @@ Examples:
   Print the files without writing them:
     understudy module create db --from mirror --set directory=/srv/db --dry-run
 
-The files are written to modules/NAME in the configuration directory; existing files are never
-overwritten. Copy them to the other nodes with `understudy config apply`. Settings that you omit are
-detected where possible, such as the nodes and a database's data directory. For an application that
-already runs under systemd, `understudy protect` does all the steps.";
+The files are written to modules/NAME in the configuration directory; existing files are never \
+overwritten. Copy them to the other nodes with `understudy config apply`. Settings that you omit \
+are detected where possible, such as the nodes and a database's data directory. For an \
+application that already runs under systemd, `understudy protect` does all the steps.";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = CREATE_EXAMPLES)]
@@ -181,14 +185,17 @@ pub struct CreateArgs {
 
 const PROTECT_EXAMPLES: &str = "\
 Examples:
-  Show the plan:                    understudy protect mosquitto --address 10.0.0.100 --dry-run
-  An application of several units:  understudy protect mariadb php8.2-fpm nginx --name blog
-  Add a directory:                  understudy protect postfix dovecot --directory /var/mail
+  Show the plan:
+    understudy protect mosquitto --address 10.0.0.100 --dry-run
+  An application of several units:
+    understudy protect mariadb php8.2-fpm nginx --name blog
+  Add a directory:
+    understudy protect postfix dovecot --directory /var/mail
 
-Run this on the node where the application is running; it must be installed on the other node too.
-The command finds the application's data, stops and disables its units on both nodes, starts it as
-a module, copies the data, and tests a switchover. If the application does not start, systemd runs
-it as before. `understudy unprotect` gives it back later.";
+Run this on the node where the application is running; it must be installed on the other node \
+too. The command finds the application's data, stops and disables its units on both nodes, \
+starts it as a module, copies the data, and tests a switchover. If the application does not \
+start, systemd runs it as before. `understudy unprotect` gives it back later.";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = PROTECT_EXAMPLES)]
@@ -229,9 +236,9 @@ pub struct ProtectArgs {
 }
 
 const UNPROTECT_EXAMPLES: &str = "\
-Run this on the primary, while the other node is reachable. The module is stopped and removed, the
-directories of this node become ordinary ones, and the units are enabled and started. The other node
-keeps a read-only copy until you run `understudy release` there.";
+Run this on the primary, while the other node is reachable. The module is stopped and removed, \
+the directories of this node become ordinary ones, and the units are enabled and started. The \
+other node keeps a read-only copy until you run `understudy release` there.";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = UNPROTECT_EXAMPLES)]
@@ -245,7 +252,8 @@ pub struct UnprotectArgs {
 
 const EXEC_EXAMPLES: &str = "\
 Examples:
-  Query a broker whose module has a host name:   understudy exec mq -- rabbitmqctl list_queues";
+  Query a broker whose module has a host name:
+    understudy exec mq -- rabbitmqctl list_queues";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = EXEC_EXAMPLES)]
@@ -274,8 +282,8 @@ Examples:
   Choose the node name, and use two networks:
     understudy init --name shop --node alpha=10.0.0.1,10.1.0.1
 
-Run this on one machine only. To add others, run `understudy invite` here and \
-`understudy join` there.";
+Run this on one machine only. To add others, run `understudy invite` here and `understudy join` \
+there.";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = INIT_EXAMPLES)]
@@ -316,9 +324,9 @@ Examples:
   Invite a second node:                   understudy invite
   Invite a witness on a third machine:    understudy invite --witness
 
-This prints the command to run on the other machine, and waits. The code is valid for one machine
-and ten minutes. It is safe to read it out, because it is useless once it has been used. Five wrong
-codes cancel the invitation.";
+This prints the command to run on the other machine, and waits. The code is valid for one \
+machine and ten minutes. It is safe to read it out, because it is useless once it has been used. \
+Five wrong codes cancel the invitation.";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = INVITE_EXAMPLES)]
@@ -334,9 +342,10 @@ pub struct InviteArgs {
 
 const JOIN_EXAMPLES: &str = "\
 Examples:
-  As printed by `understudy invite`:   understudy join 10.0.0.1 4821-7093
-  With several networks:               understudy join 10.0.0.1 4821-7093 --address \
-      10.0.0.2,10.1.0.2";
+  As printed by `understudy invite`:
+    understudy join 10.0.0.1 4821-7093
+  With several networks:
+    understudy join 10.0.0.1 4821-7093 --address 10.0.0.2,10.1.0.2";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = JOIN_EXAMPLES)]
@@ -392,14 +401,17 @@ fn parse_new_node(text: &str) -> Result<NewNode, InvalidValue> {
 
 const IMPORT_EXAMPLES: &str = "\
 Examples:
-  Import a SafeKit module with its scripts:   understudy import safekit /opt/safekit/modules/crm
-  Also import its nodes and addresses:        understudy import safekit crm --cluster cluster.xml
-  Print the files without writing them:       understudy import safekit crm --dry-run
+  Import a SafeKit module with its scripts:
+    understudy import safekit /opt/safekit/modules/crm
+  Also import its nodes and addresses:
+    understudy import safekit crm --cluster cluster.xml
+  Print the files without writing them:
+    understudy import safekit crm --dry-run
   Import a keepalived address, and add a replicated directory:
     understudy import keepalived keepalived.conf --directory /srv/a
 
-The other product's files are only read. Items that need manual work are listed on lines that begin
-with `to do`, both in the output and in the module's README.md.";
+The other product's files are only read. Items that need manual work are listed on lines that \
+begin with `to do`, both in the output and in the module's README.md.";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = IMPORT_EXAMPLES)]

@@ -8,8 +8,9 @@ use std::path::PathBuf;
 
 const VOLUME_EXAMPLES: &str = "\
 Examples:
-  Create the module `files` with one volume, which the primary mounts on /srv/files:
-    understudy volume create files data --size 100GiB --mount /srv/files --nodes node1,node2
+  Create the module `files` with one volume, mounted on /srv/files:
+    understudy volume create files data --size 100GiB --mount /srv/files \\
+      --nodes node1,node2
 
   Move the replicated directory of the module `app` into a volume:
     understudy volume create app data --size 100GiB --from /srv/app
