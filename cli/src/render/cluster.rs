@@ -45,13 +45,19 @@ pub fn render_cluster_status(status: &ClusterStatus, now: SystemTime, colours: b
     lines.join("\n") + "\n"
 }
 
-fn render_failovers(status: &ClusterStatus, now: SystemTime) -> impl Iterator<Item = String> {
-    status.modules.iter().filter_map(move |module| {
-        let record = module.recent_failover.as_ref()?;
-        let time = format_time(&String::from(record.began), now)?;
-        let text = wrap(&to_single_line(&record.text), WRAP_COLUMNS).join("\n");
-        Some(format!("\nFAILOVER at {time}\n{text}"))
-    })
+/// Describes only the latest failover, because the loss of a node moves all its modules.
+fn render_failovers(status: &ClusterStatus, now: SystemTime) -> Option<String> {
+    let records = Vec::from_iter(status.modules.iter().flat_map(|one| &one.recent_failover));
+    let latest = records.iter().max_by_key(|record| record.began)?;
+    let time = format_time(&String::from(latest.began), now)?;
+    let mut lines = wrap(&to_single_line(&latest.text), WRAP_COLUMNS);
+    if records.len() > 1 {
+        let others = format_count(records.len() - 1, "other module");
+        lines.push(format!(
+            "  {others} also failed over; see `understudy log`."
+        ));
+    }
+    Some(format!("\nFAILOVER at {time}\n{}", lines.join("\n")))
 }
 
 pub fn format_record(record: &Record) -> String {

@@ -453,7 +453,11 @@ fn dead_node_is_one_cause_for_ten_modules() {
 
         site.power_off(0);
         log.wait_for("b moved node_unreachable");
-        let status = site.nodes[1].try_run_cli(["status"]).1;
+        let has_all_failovers = || {
+            let status = site.nodes[1].try_run_cli(["status"]).1;
+            status.contains("7 other modules").then_some(status)
+        };
+        let status = poll_until_some(WORK_TIMEOUT, has_all_failovers).expect("eight failovers");
         eprintln!("{status}");
         assert!(status.lines().count() <= 25 && status.lines().all(|line| line.len() <= 100));
         assert_eq!(status.matches("[node_unreachable]").count(), 1);
