@@ -291,6 +291,19 @@ fn refuse_reversal(control: &ModuleControl<'_>, is_redo: bool) -> Failure {
     control.refuse(reason, "")
 }
 
+/// A reversal copies nothing, but it writes its journal to every directory after the commit point.
+fn require_room_for_journal(control: &ModuleControl<'_>) -> EngineResult {
+    const MIN_FREE_BYTES: u64 = 256 << 10;
+    let is_full = |root: &&PathBuf| {
+        let disk = control.measure_local_disk(root);
+        disk.is_some_and(|(_, free)| free < MIN_FREE_BYTES)
+    };
+    control.roots.iter().find(is_full).map_or(Ok(()), |root| {
+        let reason = format!("the file system of {} is full", root.display());
+        Err(control.refuse(&reason, "free 1 MiB there"))
+    })
+}
+
 /// Returns the steps of `--undo` or `--redo`. `journal` is `None` if it cannot be read
 /// on this node.
 fn describe_reversal(
@@ -298,6 +311,7 @@ fn describe_reversal(
     journal: Option<&Journal>,
     is_redo: bool,
 ) -> Result<Vec<String>, Failure> {
+    require_room_for_journal(control)?;
     let mut steps = Vec::new();
     let noun = if is_redo { "undo" } else { "restore" };
     match journal.map(|journal| journal.find_reversible(is_redo)) {
@@ -616,6 +630,8 @@ impl Run<'_> {
                 return Err(refuse_reversal(control, is_redo));
             }
             None => {
+                // A volume may have been mounted on the other node when the plan was made.
+                require_room_for_journal(control)?;
                 control.commit()?;
                 restorer
                     .stage_reversal(is_redo, self)

@@ -7,6 +7,7 @@ use super::RESTORE_DIR;
 use fsrepl::os::durable;
 use fsrepl::os::resolved_dir::open_configured_dir;
 use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::path::{Component, Path, PathBuf};
@@ -84,6 +85,10 @@ pub struct Operation {
     /// The slot that receives the replaced files.
     pub outgoing: u32,
     pub phase: Phase,
+    /// The exclude patterns of each directory. The matching files are not preserved, so a reversal
+    /// must leave them in place even if a pattern has since been removed.
+    #[serde(default)]
+    pub exclude: BTreeMap<PathBuf, BTreeSet<String>>,
 }
 
 impl Operation {

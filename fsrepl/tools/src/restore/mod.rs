@@ -30,10 +30,10 @@ pub use source::{SourceSize, locate_in_source, measure_source, open_file_in_sour
 use files::{Mover, add_path_to_error};
 use fsrepl::apply::Exclude;
 use fsrepl::os::resolved_dir::open_configured_dir;
-use fsrepl::os::sys::fd_path;
+use fsrepl::os::sys::{fd_path, stat_if_present};
 use fsrepl::preserve::copy::{Choice, CopyHooks, Original, TreeCopier, copy_attributes};
 use rustix::fd::AsFd;
-use rustix::fs::{FlockOperation, flock};
+use rustix::fs::{CWD, FlockOperation, flock};
 use rustix::io::Errno;
 use std::collections::BTreeMap;
 use std::ffi::{CString, OsString};
@@ -44,6 +44,8 @@ use std::time::SystemTime;
 
 /// The entries of a directory's root that are never restored or preserved.
 const RESERVED_NAMES: [&str; 3] = [fsrepl::objects::META_DIR, RESTORE_DIR, "lost+found"];
+/// The extension of the empty directory that a slot holds for a target that did not exist.
+const ABSENT: &str = "absent";
 
 /// The caller's part of a restore.
 pub trait Host {
@@ -158,6 +160,7 @@ impl Restorer {
             incoming: self.allocate_slot()?,
             outgoing: self.allocate_slot()?,
             phase: Phase::Copying,
+            exclude: BTreeMap::new(),
         };
         self.set_pending(operation.clone(), host)?;
         let mut progress = Progress { host, bytes: 0 };
@@ -245,6 +248,10 @@ impl Restorer {
         let is_reversal = self.journal.is_reversal(&operation);
         if operation.phase != Phase::Installing {
             operation.phase = Phase::Preserving;
+            for (root, area) in &self.areas {
+                let patterns = operation.exclude.entry(root.clone()).or_default();
+                patterns.extend(area.exclude.patterns().iter().cloned());
+            }
             self.set_pending(operation.clone(), host)?;
             if let Err(err) = self.preserve_targets(&operation, is_reversal) {
                 return Err(match self.abandon(&operation, is_reversal, host) {
@@ -279,9 +286,8 @@ impl Restorer {
             } else {
                 Incoming::Backup(&stored)
             };
-            if let Some(obstacle) =
-                find_obstacle(&fd_path(&area.root), target, &area.exclude, incoming)?
-            {
+            let (root, exclude) = (fd_path(&area.root), self.find_exclusions(target)?);
+            if let Some(obstacle) = find_obstacle(&root, target, &exclude, incoming)? {
                 return Err(io::Error::other(obstacle));
             }
         }
@@ -306,7 +312,7 @@ impl Restorer {
         for (index, target) in operation.targets.iter().enumerate() {
             let stored = format!("{}/{index}", operation.outgoing);
             if let Some(area) = self.areas.get(&target.root)
-                && fsrepl::os::sys::stat_if_present(&area.work, stored)?.is_some()
+                && stat_if_present(&area.work, stored)?.is_some()
             {
                 self.move_target(target, index, Move::Back(operation.outgoing))?;
             }
@@ -330,17 +336,7 @@ impl Restorer {
     /// Makes room for a restore: deletes `targets` except for their excluded files, and everything
     /// that earlier operations have copied or preserved. It can be repeated after an interruption.
     pub fn delete_targets(&mut self, targets: &[Target], host: &mut dyn Host) -> io::Result<()> {
-        // Unlike a deletion, the new journal needs space. Without a journal,
-        // no slot is ever installed.
-        for area in self.areas.values() {
-            Journal::remove_from(&area.work)?;
-        }
-        (
-            self.journal.pending,
-            self.journal.restores,
-            self.journal.undos,
-        ) = Default::default();
-        self.flush(host)?;
+        self.remove_journal(host)?;
         for area in self.areas.values() {
             fs::read_dir(fd_path(&area.work))?
                 .try_for_each(|entry| files::remove_if_present(&entry?.path()))?;
@@ -356,34 +352,56 @@ impl Restorer {
 
     /// Deletes the work areas, after which no restore can be undone.
     pub fn discard_preserved_files(mut self, host: &mut dyn Host) -> io::Result<()> {
-        // A partly deleted slot must never be installed.
-        self.forget_operations(host)?;
+        self.remove_journal(host)?;
         self.areas
             .values()
             .try_for_each(|area| files::remove_if_present(&fd_path(&area.root).join(RESTORE_DIR)))
+    }
+
+    /// Ensures that a partly deleted slot is never installed. Unlike a new journal, this needs no
+    /// free space.
+    fn remove_journal(&mut self, host: &mut dyn Host) -> io::Result<()> {
+        for area in self.areas.values() {
+            Journal::remove_from(&area.work)?;
+        }
+        let journal = &mut self.journal;
+        (journal.pending, journal.restores, journal.undos) = Default::default();
+        self.flush(host)
+    }
+
+    /// Returns the patterns of the files that stay in place during the pending operation.
+    fn find_exclusions(&self, target: &Target) -> io::Result<Exclude> {
+        let pending = self.journal.pending.as_ref();
+        let recorded = pending.and_then(|operation| operation.exclude.get(&target.root));
+        let mut patterns = self.area(target)?.exclude.patterns().to_vec();
+        patterns.extend(recorded.into_iter().flatten().cloned());
+        Exclude::new(&patterns).map_err(io::Error::other)
     }
 
     /// Moves the target with number `index` between the application's tree and a slot.
     fn move_target(&self, target: &Target, index: usize, direction: Move) -> io::Result<()> {
         let (area, name) = (self.area(target)?, OsString::from(index.to_string()));
         let mover = Mover {
-            exclude: &area.exclude,
+            exclude: &self.find_exclusions(target)?,
             copies_attributes: !matches!(direction, Move::Back(_)),
         };
         let (Move::Into(slot) | Move::OutOf(slot) | Move::Back(slot)) = direction;
         let slot = self.create_slot(target, slot)?;
         let is_installing = !matches!(direction, Move::Into(_));
+        let stored = slot.join(&name);
         if !target.is_whole_directory() {
             let (parent, live_name) = files::open_parent(&area.root, &target.path)?;
-            let (live, stored) = ((&parent, live_name), (&File::open(slot)?, &*name));
-            let (from, to) = if is_installing {
-                (stored, live)
-            } else {
-                (live, stored)
-            };
-            return mover.move_entry(from, to, &target.path);
+            let (live, in_slot) = ((&parent, live_name), (&File::open(slot)?, &*name));
+            if is_installing {
+                return mover.move_entry(in_slot, live, &target.path);
+            }
+            mover.move_entry(live, in_slot, &target.path)?;
+            if stat_if_present(CWD, &stored)?.is_none() {
+                fs::create_dir_all(stored.with_extension(ABSENT))?;
+            }
+            return Ok(());
         }
-        let (stored, attributes) = (slot.join(&name), slot.join(&name).with_extension("root"));
+        let attributes = stored.with_extension("root");
         if is_installing {
             mover.move_entries(&File::open(stored)?, &area.root, &target.path)?;
             Ok(copy_attributes(File::open(attributes)?, &area.root)?)
@@ -452,8 +470,9 @@ impl Restorer {
     fn store_journal(&mut self, host: &mut dyn Host) -> io::Result<()> {
         self.flush(host)?;
         self.journal.advance_revision();
-        for area in self.areas.values() {
-            self.journal.write_to(&area.work)?;
+        for (root, area) in &self.areas {
+            let written = self.journal.write_to(&area.work);
+            written.map_err(add_path_to_error("write to", root))?;
         }
         self.flush(host)
     }

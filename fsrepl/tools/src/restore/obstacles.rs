@@ -1,7 +1,9 @@
 //! Finds the reasons why a target cannot be replaced without losing files.
 
-use super::{RESERVED_NAMES, Target};
+use super::{ABSENT, RESERVED_NAMES, Target};
 use fsrepl::apply::Exclude;
+use fsrepl::os::sys::stat_if_present;
+use rustix::fs::CWD;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -13,7 +15,7 @@ pub enum Obstacle {
     RemovedRoot(PathBuf),
     #[error("the directory {} no longer exists", .0.display())]
     MissingParent(PathBuf),
-    /// Another directory's copy of the journal has outlived the slot.
+    /// They were deleted by hand, or another directory's copy of the journal has outlived them.
     #[error("the files that were stored for {} have been deleted", .0.display())]
     MissingSlot(PathBuf),
     /// Excluded files are never installed, so the preserved one would be lost.
@@ -60,9 +62,8 @@ pub fn find_obstacle(
         Err(err) if fsrepl::os::sys::is_media_error(&err) => Err(err),
         found => Ok(found.is_ok_and(|metadata| metadata.is_dir())),
     };
-    if let Some(slot) = top.parent()
-        && !slot.try_exists()?
-    {
+    let is_absent = is_preserved && top.with_extension(ABSENT).try_exists()?;
+    if !is_absent && stat_if_present(CWD, top)?.is_none() {
         return Ok(Some(Obstacle::MissingSlot(target.full_path())));
     }
     // The restore of a backup creates the parents.

@@ -248,6 +248,46 @@ fn undo_is_abandoned_if_the_configuration_no_longer_admits_the_preserved_files()
     assert_eq!(fixture.diff_with("original"), [""; 0]);
 }
 
+/// Regression test: the undo removed the files, which the restore had not preserved.
+#[test]
+fn files_that_are_no_longer_excluded_stay_in_place() {
+    for paths in [&["a", "b"][..], &["a/dir"]] {
+        let fixture = Fixture::new();
+        fixture.run_script("echo mine > a/dir/local");
+        fixture.restore(paths, RELIABLE).unwrap();
+        for (is_redo, content) in [(false, "live"), (true, "old"), (false, "live")] {
+            let mut restorer = Restorer::open(&fixture.roots, |_| Exclude::default()).unwrap();
+            let host = &mut FailingHost(RELIABLE);
+            assert!(restorer.stage_reversal(is_redo, host).unwrap());
+            restorer.replace_files(host).unwrap();
+            fixture.run_script(&format!(
+                "grep -q mine a/dir/local; grep -q {content} a/dir/file"
+            ));
+        }
+    }
+}
+
+/// Regression tests: the undo removed the current files, and then succeeded or could not be ended.
+#[test]
+fn undo_is_abandoned_if_the_preserved_files_were_deleted() {
+    for path in ["a", "a/dir", "a/dir/file"] {
+        let fixture = Fixture::new();
+        fixture.restore(&[path], RELIABLE).unwrap();
+        fixture.run_script(&format!("rm -r a/{RESTORE_DIR}/2/0"));
+        assert_abandoned(fixture.undo(RELIABLE), "have been deleted");
+        fixture.run_script("grep -q old a/dir/file");
+    }
+}
+
+#[test]
+fn undo_removes_a_target_that_did_not_exist_and_returns_a_dangling_link() {
+    let fixture = Fixture::new();
+    fixture.run_script("ln -s nowhere a/link");
+    fixture.restore(&["a/link", "a/symlink"], RELIABLE).unwrap();
+    fixture.undo(RELIABLE).unwrap();
+    fixture.run_script("[ -L a/link ]; [ ! -L a/symlink ]");
+}
+
 #[test]
 fn abandoned_restore_returns_the_files_of_an_incomplete_move() {
     let (fixture, host) = (Fixture::new(), &mut FailingHost(RELIABLE));

@@ -96,6 +96,37 @@ fn restore_of_a_volume_is_undone_after_a_directory_was_added() {
     });
 }
 
+/// Regression test: `--undo` left the application stopped, and `--discard` freed nothing.
+#[test]
+fn full_volume_refuses_an_undo_and_permits_a_discard() {
+    run_scenario("v-undo-full", SCENARIO_TIMEOUT, |lab| {
+        let site = create_site(lab, Setup::DEFAULT);
+        let [a, b] = &site.nodes;
+        start_with_volume(
+            &site,
+            &format!("--size 32MiB --mount {}/mnt", lab.dir.display()),
+        );
+        run_script(
+            a,
+            "mkdir -p backup$LAB/mnt; echo old > backup$LAB/mnt/note
+            head -c 4M /dev/urandom > mnt/note; understudy restore ledger --from backup --yes
+            cat /dev/zero > mnt/filler || sync -f mnt
+            n=0; while echo >> mnt/rest.$((n += 1)); do :; done",
+        );
+        let undo = "fails 3 'is full' understudy restore ledger --undo --yes";
+        run_script(a, undo);
+        // The secondary cannot measure the volume until it has mounted it.
+        run_script(b, undo);
+        site.wait_in_sync_with_primary(1);
+        run_script(
+            b,
+            "understudy restore ledger --discard --yes; sync -f mnt
+            grep old mnt/note; head -c 1M /dev/zero > mnt/more",
+        );
+        site.stop_module_on_both_nodes();
+    });
+}
+
 /// Regression test: the manual's script reported success, and omitted the volume.
 #[test]
 fn raw_volume_is_backed_up_and_restored_as_documented() {
