@@ -8,7 +8,7 @@ Version: %{version}
 Release: 1
 Summary: File replication and failover for two-node clusters
 License: Apache-2.0
-Suggests: ca-certificates, nftables
+Suggests: ca-certificates, e2fsprogs, nftables, xfsprogs
 
 %description
 %(cat %{about})
@@ -41,6 +41,7 @@ cp -a %{symbols}/. %{buildroot}
 /usr/share/understudy
 %doc /usr/share/man/man?/*
 %doc /usr/share/doc/understudy
+%license /usr/share/licenses/understudy
 
 %files debuginfo
 /usr/lib/debug/.build-id
