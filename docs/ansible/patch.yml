@@ -22,10 +22,20 @@
       ansible.builtin.apt:
         update_cache: true
 
-    # This is refused unless another node is ready to serve each module.
-    - name: Move the modules away
-      ansible.builtin.command: understudy maintenance on
+    - name: Begin the maintenance
       when: "'nodes' in group_names"
+      block:
+        # This is refused unless another node is ready to serve each module.
+        - name: Move the modules away
+          ansible.builtin.command: understudy maintenance on --timeout {{ move_timeout | default('5m') }}
+      # The application may not start on the other node, and a node in maintenance never takes over.
+      rescue:
+        - name: Make the node available again
+          ansible.builtin.command: understudy maintenance off
+
+        - name: Report the failed move
+          ansible.builtin.fail:
+            msg: The modules did not move, so this node was not patched.
 
     - name: Upgrade the packages
       ansible.builtin.apt:

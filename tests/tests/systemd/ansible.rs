@@ -23,6 +23,11 @@ const OFFER_UPGRADE: &str = r"set -e; mkdir -p /srv/apt/fix/DEBIAN; cd /srv/apt
       echo SHA256: $(sha256sum < fix.deb | cut -c -64); } > Packages
     echo 'deb [trusted=yes] file:/srv/apt ./' > /etc/apt/sources.list";
 
+/// Makes every start fail, in a way that the status cannot predict.
+const BREAK_DATABASE: &str = r"set -e; cd /etc/systemd/system; mkdir -p postgresql@15-main.service.d
+    printf '[Service]\nExecStartPre=/bin/false\n' > postgresql@15-main.service.d/broken.conf
+    systemctl daemon-reload";
+
 /// The witness is also the control node.
 pub fn run_scenario(lab: &Arc<Lab>, image: &Path) {
     assert!(include_str!("../../../docs/ansible.md").contains(COMMAND));
@@ -93,6 +98,14 @@ pub fn patch_under_load(lab: &Arc<Lab>, image: &Path) {
     pair.wait_in_sync(0);
     client.wait_for_more_acks();
     assert_eq!(client.stats().disconnects, 2, "one for each switchover");
+
+    // Regression test: if the application did not start on the other node, it stayed down.
+    two.run_shell_command(BREAK_DATABASE);
+    let (init, options) = (one.init_pid(), "--limit node1 -e move_timeout=10s");
+    let output = control.run_shell_command(&format!("! {PATCH_COMMAND} {options} 2>&1"));
+    assert!(output.contains("this node was not patched"), "{output}");
+    assert_eq!(one.init_pid(), init);
+    client.wait_for_more_acks();
     one.assert_has_numbers(&client.stop());
     pair.nodes.iter().for_each(Machine::assert_clean_logs);
 }

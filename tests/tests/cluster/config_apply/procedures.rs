@@ -365,6 +365,10 @@ fn dependent_module_is_interrupted_only_together_with_its_dependency() {
             poll_until_some(REACTION_TIMEOUT, || (count_starts() == 1).then_some(())).is_some()
         );
 
+        // Regression test: the advice was to wait for a node that could never exist.
+        let (code, output) = a.try_run_cli(["maintenance", "on"]);
+        assert!(code == Some(3) && output.contains("stop app"), "{output}");
+
         a.edit_module(|text| text.replace("max_restarts = 3", "max_restarts = 4"));
         bench.apply("change a module with a dependent", 0);
         assert_eq!(count_starts(), 1);

@@ -118,7 +118,12 @@ pub(super) fn handle_node_request(
             .find(|module| module.impact == Impact::Outage);
         if let Some(one) = outage.filter(|_| is_on && !request.accepts_outage) {
             let name = &one.module;
+            let kind = node.modules.get(name).map(|handle| handle.module.kind);
             let (reason, remedy) = match node.status_store.desired_state(name).maintenance {
+                _ if kind == Some(ModuleKind::Service) => (
+                    format!("the service {name} runs on no other node"),
+                    format!("run `understudy stop {name}` first"),
+                ),
                 true => (
                     format!("{name} is in maintenance, so no other node would start it"),
                     format!("run `understudy maintenance off {name}` first"),
