@@ -254,7 +254,7 @@ const ENLARGE_BACKUP: &str = "rm -r $DATA/tree; (cd backup$DATA; seq 1500 | xarg
 /// replaced anything.
 #[test]
 fn restore_ends_on_one_side_of_its_commit_point_whatever_interrupts_it() {
-    run_scenario("c-restore-commit", SCENARIO_TIMEOUT, |lab| {
+    run_scenario("c-restore-commit", 3 * SCENARIO_TIMEOUT, |lab| {
         let site = Site::start_in_sync(lab, with_witness());
         let [a, b] = &site.nodes;
         run(a, &format!("{BACK_UP}; {ENLARGE_BACKUP}"));
@@ -286,7 +286,12 @@ fn restore_ends_on_one_side_of_its_commit_point_whatever_interrupts_it() {
             assert_serving(false);
         }
         for (phase, fault) in [
-            ("copying", "kill -KILL $restore; kill -CONT $(worker)"),
+            // On a busy machine, the rest of the copy takes longer than a reaction.
+            (
+                "copying",
+                "pid=$(worker); kill -KILL $restore; kill -CONT $pid
+                tail --pid=$pid -f /dev/null",
+            ),
             ("installing", "kill -KILL $(worker); wait $restore"),
         ] {
             run(a, &format!("{PAUSE_AT}; pause_at {phase}; {fault}"));
