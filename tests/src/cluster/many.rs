@@ -56,32 +56,25 @@ impl Site {
         predicate: impl Fn(&Value) -> bool,
     ) -> Duration {
         let started = Instant::now();
-        let count_matching = |status: &Value| {
-            let modules = status["modules"].as_array().cloned().unwrap_or_default();
-            modules
-                .iter()
-                .filter(|&module_status| {
-                    matches!(module_status["state"].as_str(), Some("PRIM" | "ALONE"))
-                        && predicate(module_status)
-                })
-                .count()
+        let list_primaries = |node: &super::Node| {
+            let status = node.send_daemon_request("status", &json!({}));
+            let modules = status.unwrap_or_default()["modules"].as_array().cloned();
+            let is_primary =
+                |module: &Value| matches!(module["state"].as_str(), Some("PRIM" | "ALONE"));
+            modules.into_iter().flatten().filter(is_primary)
         };
         loop {
-            let done: usize = self
-                .nodes
-                .iter()
-                .map(|node| {
-                    node.send_daemon_request("status", &json!({}))
-                        .map_or(0, |status| count_matching(&status))
-                })
-                .sum();
-            if done == self.setup.modules {
+            let primaries = self.nodes.iter().flat_map(list_primaries);
+            let (done, others): (Vec<_>, Vec<_>) = primaries.partition(&predicate);
+            if done.len() == self.setup.modules {
                 return started.elapsed();
             }
             assert!(
                 started.elapsed() < limit,
-                "only {done} of {} modules are {description} after {limit:?}",
-                self.setup.modules
+                "only {} of {} modules are {description} after {limit:?}; other primaries: {}",
+                done.len(),
+                self.setup.modules,
+                Value::from_iter(others.iter().map(|module| module["can_fail_over"].clone()))
             );
             std::thread::sleep(Duration::from_millis(100));
         }

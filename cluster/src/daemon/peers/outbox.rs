@@ -9,6 +9,7 @@ use crate::shared_value::SharedValue;
 use cluster_api::status::ConfigStatus;
 use cluster_core::NodeId;
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender, bounded};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
@@ -29,9 +30,12 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 pub const RESEND_INTERVAL: Duration = Duration::from_secs(10);
 
 type Job = Box<dyn FnOnce() + Send>;
+/// The latest unsent message of each module. Each has exactly one entry in the queue.
+type Unsent = Arc<Mutex<BTreeMap<String, Message>>>;
 
 enum Outgoing {
-    Message(Box<Message>),
+    /// The module with this name has an [`Unsent`] message.
+    Message(String),
     StateChanged,
     /// The files have changed, which the version of the state does not reflect.
     DigestsChanged,
@@ -39,6 +43,7 @@ enum Outgoing {
 
 struct Route {
     queue: Sender<Outgoing>,
+    unsent: Unsent,
     acked_version: Arc<AtomicU64>,
 }
 
@@ -72,12 +77,13 @@ impl Outboxes {
         let mut routes = BTreeMap::new();
         for (&node, client) in clients {
             let (queue, receiver) = bounded(MESSAGE_QUEUE_LEN);
-            let acked_version = Arc::new(AtomicU64::new(0));
+            let (unsent, acked_version) = (Unsent::default(), Arc::new(AtomicU64::new(0)));
             let worker = OutboxWorker {
                 client: client.clone(),
                 status_store: status_store.clone(),
                 node_info: node_info.clone(),
                 digests: digests.clone(),
+                unsent: unsent.clone(),
                 acked_version: acked_version.clone(),
             };
             std::thread::Builder::new()
@@ -87,6 +93,7 @@ impl Outboxes {
                 node,
                 Route {
                     queue,
+                    unsent,
                     acked_version,
                 },
             );
@@ -105,11 +112,18 @@ impl Outboxes {
         })
     }
 
-    /// Queues `message` for `node`. Messages are sent in order and at most once, and are lost if
-    /// the node does not respond.
-    pub fn send(&self, node: NodeId, message: Message) {
+    /// Queues a message of `module` for `node`. It is sent at most once, and is lost if the node
+    /// does not respond.
+    ///
+    /// It replaces the module's previous message if that is still queued. Many modules repeat their
+    /// messages faster than these can be sent, and a backlog would cause further repetitions.
+    pub fn send(&self, node: NodeId, module: &str, message: Message) {
         if let Some(route) = self.routes.get(&node) {
-            let _ = route.queue.try_send(Outgoing::Message(Box::new(message)));
+            let mut unsent = route.unsent.lock();
+            let enqueue = || route.queue.try_send(Outgoing::Message(module.into()));
+            if unsent.contains_key(module) || enqueue().is_ok() {
+                unsent.insert(module.into(), message);
+            }
         }
     }
 
@@ -147,6 +161,7 @@ struct OutboxWorker {
     status_store: Arc<StatusStore>,
     node_info: NodeInfo,
     digests: Arc<ModuleDigests>,
+    unsent: Unsent,
     acked_version: Arc<AtomicU64>,
 }
 
@@ -159,10 +174,7 @@ impl OutboxWorker {
             } else {
                 RESEND_INTERVAL.saturating_sub(sent_at.elapsed())
             }) {
-                Ok(Outgoing::Message(message)) => drop(
-                    self.client
-                        .send_raw_request(&message.encode(), SEND_TIMEOUT),
-                ),
+                Ok(Outgoing::Message(module)) => self.send_message(&module),
                 Ok(Outgoing::StateChanged) => {}
                 Ok(Outgoing::DigestsChanged) => self.acked_version.store(0, SeqCst),
                 Err(RecvTimeoutError::Timeout) if !self.has_unacknowledged_state() => {
@@ -176,6 +188,15 @@ impl OutboxWorker {
                 sent_at = Instant::now();
             }
         }
+    }
+
+    fn send_message(&self, module: &str) {
+        let Some(message) = self.unsent.lock().remove(module) else {
+            return;
+        };
+        let _ = self
+            .client
+            .send_raw_request(&message.encode(), SEND_TIMEOUT);
     }
 
     fn has_unacknowledged_state(&self) -> bool {
@@ -216,5 +237,55 @@ impl OutboxWorker {
         {
             self.acked_version.store(version.max(1), SeqCst);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PEER: NodeId = NodeId(2);
+
+    fn create_outboxes_without_threads() -> (Outboxes, Receiver<Outgoing>) {
+        let (queue, receiver) = bounded(MESSAGE_QUEUE_LEN);
+        let route = Route {
+            queue,
+            unsent: Unsent::default(),
+            acked_version: Arc::default(),
+        };
+        let outboxes = Outboxes {
+            routes: BTreeMap::from([(PEER, route)]),
+            jobs: bounded(0).0,
+            digests: Arc::new(ModuleDigests::new("/nonexistent".as_ref())),
+        };
+        (outboxes, receiver)
+    }
+
+    /// Regression test: repetitions filled the queue, so 32 modules on a busy machine could not
+    /// fail over for minutes.
+    #[test]
+    fn repeated_messages_do_not_delay_those_of_other_modules() {
+        let (outboxes, queue) = create_outboxes_without_threads();
+        for _ in 0..MESSAGE_QUEUE_LEN {
+            outboxes.send(PEER, "one", Message::Done);
+        }
+        let latest = Message::Result("latest".into());
+        outboxes.send(PEER, "two", Message::Done);
+        outboxes.send(PEER, "one", latest.clone());
+        let messages = Vec::from_iter(queue.try_iter().map(|entry| match entry {
+            Outgoing::Message(module) => outboxes.routes[&PEER].unsent.lock().remove(&module),
+            _ => None,
+        }));
+        assert_eq!(messages, [Some(latest), Some(Message::Done)]);
+    }
+
+    #[test]
+    fn message_that_finds_the_queue_full_does_not_suppress_its_repetition() {
+        let (outboxes, queue) = create_outboxes_without_threads();
+        (0..MESSAGE_QUEUE_LEN).for_each(|_| outboxes.broadcast_state());
+        outboxes.send(PEER, "one", Message::Done);
+        assert_eq!(queue.try_iter().count(), MESSAGE_QUEUE_LEN);
+        outboxes.send(PEER, "one", Message::Done);
+        assert!(matches!(queue.try_recv(), Ok(Outgoing::Message(_))));
     }
 }

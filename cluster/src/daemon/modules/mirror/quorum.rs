@@ -120,5 +120,6 @@ pub(super) fn send_lease_message(
         session,
         message: lease_message,
     };
-    ctx.node.peers.outboxes.send(ctx.peer, message);
+    let outboxes = &ctx.node.peers.outboxes;
+    outboxes.send(ctx.peer, &ctx.module.name, message);
 }
