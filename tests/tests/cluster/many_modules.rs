@@ -5,16 +5,22 @@ use std::time::Duration;
 use tests::cluster::{Setup, Site};
 use tests::lab::run_scenario;
 
-/// The number of modules in the full tier.
-const MODULES: u64 = 32;
 const CLIENT_TIMEOUT: Duration = Duration::from_millis(400);
 /// The pause between client requests. Without it, 32 clients would saturate two CPUs.
 const CLIENT_PAUSE: Duration = Duration::from_millis(50);
 
 #[test]
+fn several_modules_fail_over_together() {
+    fail_over_together(11);
+}
+
+#[test]
 fn many_modules_fail_over_together() {
-    run_scenario("c-many", Duration::from_secs(400), |lab| {
-        let modules = testbed::scale_case_count_to_test_tier(MODULES) as usize;
+    fail_over_together(32);
+}
+
+fn fail_over_together(modules: usize) {
+    run_scenario("c-many", Duration::from_secs(400), move |lab| {
         let mut site = Site::create_without_starting(
             lab,
             Setup {
