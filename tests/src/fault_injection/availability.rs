@@ -10,8 +10,9 @@ pub const OUTAGE_LIMIT: Duration = Duration::from_secs(10);
 /// The time after the last fault was healed at which the status must be OK.
 pub const LIVENESS_LIMIT: Duration = Duration::from_secs(60);
 /// The reason codes with which the product waits for an operator in order to protect data.
-pub const OPERATOR_DECISION_CODES: [&str; 7] = [
+pub const OPERATOR_DECISION_CODES: [&str; 8] = [
     "disk_damaged",
+    "disk_errors",
     "flush_failed",
     "conflict_copies",
     "peer_split",

@@ -199,6 +199,7 @@ fn checker_requires_status_ok_after_healing_unless_an_operator_must_decide() {
     }));
     assert!(!is_rejected(sample_at(64, &["gave_up"])));
     assert!(!is_rejected(sample_at(65, &["conflict_copies"])));
+    assert!(!is_rejected(sample_at(65, &["disk_errors"])));
     assert!(!is_rejected(sample_at(65, &[])));
 }
 
