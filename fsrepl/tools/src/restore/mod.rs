@@ -101,6 +101,9 @@ enum Move {
     Back(u32),
 }
 
+/// The patterns of the files that an operation leaves in place, for every directory with an area.
+type Exclusions = BTreeMap<PathBuf, Exclude>;
+
 /// Exclusive access to the work areas of a module.
 pub struct Restorer {
     areas: BTreeMap<PathBuf, Area>,
@@ -246,6 +249,7 @@ impl Restorer {
             return Ok(None);
         };
         let is_reversal = self.journal.is_reversal(&operation);
+        let exclusions = self.compile_exclusions()?;
         if operation.phase != Phase::Installing {
             operation.phase = Phase::Preserving;
             for (root, area) in &self.areas {
@@ -253,17 +257,19 @@ impl Restorer {
                 patterns.extend(area.exclude.patterns().iter().cloned());
             }
             self.set_pending(operation.clone(), host)?;
-            if let Err(err) = self.preserve_targets(&operation, is_reversal) {
-                return Err(match self.abandon(&operation, is_reversal, host) {
-                    Ok(()) => ReplaceError::Abandoned(err),
-                    Err(_) => ReplaceError::Interrupted(err),
-                });
+            if let Err(err) = self.preserve_targets(&operation, is_reversal, &exclusions) {
+                return Err(
+                    match self.abandon(&operation, is_reversal, &exclusions, host) {
+                        Ok(()) => ReplaceError::Abandoned(err),
+                        Err(_) => ReplaceError::Interrupted(err),
+                    },
+                );
             }
             operation.phase = Phase::Installing;
             self.set_pending(operation.clone(), host)?;
         }
         for (index, target) in operation.targets.iter().enumerate() {
-            self.move_target(target, index, Move::OutOf(operation.incoming))
+            self.move_target(target, index, Move::OutOf(operation.incoming), &exclusions)
                 .map_err(add_path_to_error("replace", &target.full_path()))?;
         }
         self.journal.record_completion(operation.clone());
@@ -277,7 +283,12 @@ impl Restorer {
     }
 
     /// Moves the targets into the outgoing slot, unless something prevents their replacement.
-    fn preserve_targets(&self, operation: &Operation, is_reversal: bool) -> io::Result<()> {
+    fn preserve_targets(
+        &self,
+        operation: &Operation,
+        is_reversal: bool,
+        exclusions: &Exclusions,
+    ) -> io::Result<()> {
         for (index, target) in operation.targets.iter().enumerate() {
             let area = self.area(target)?;
             let stored = fd_path(&area.work).join(format!("{}/{index}", operation.incoming));
@@ -286,8 +297,8 @@ impl Restorer {
             } else {
                 Incoming::Backup(&stored)
             };
-            let (root, exclude) = (fd_path(&area.root), self.find_exclusions(target)?);
-            if let Some(obstacle) = find_obstacle(&root, target, &exclude, incoming)? {
+            let (root, exclude) = (fd_path(&area.root), &exclusions[&target.root]);
+            if let Some(obstacle) = find_obstacle(&root, target, exclude, incoming)? {
                 return Err(io::Error::other(obstacle));
             }
         }
@@ -296,7 +307,7 @@ impl Restorer {
             .iter()
             .enumerate()
             .try_for_each(|(index, target)| {
-                self.move_target(target, index, Move::Into(operation.outgoing))
+                self.move_target(target, index, Move::Into(operation.outgoing), exclusions)
                     .map_err(add_path_to_error("preserve", &target.full_path()))
             })
     }
@@ -307,6 +318,7 @@ impl Restorer {
         &mut self,
         operation: &Operation,
         is_reversal: bool,
+        exclusions: &Exclusions,
         host: &mut dyn Host,
     ) -> io::Result<()> {
         for (index, target) in operation.targets.iter().enumerate() {
@@ -314,7 +326,7 @@ impl Restorer {
             if let Some(area) = self.areas.get(&target.root)
                 && stat_if_present(&area.work, stored)?.is_some()
             {
-                self.move_target(target, index, Move::Back(operation.outgoing))?;
+                self.move_target(target, index, Move::Back(operation.outgoing), exclusions)?;
             }
         }
         self.journal.pending = None;
@@ -341,9 +353,9 @@ impl Restorer {
             fs::read_dir(fd_path(&area.work))?
                 .try_for_each(|entry| files::remove_if_present(&entry?.path()))?;
         }
-        let slot = self.allocate_slot()?;
+        let (slot, exclusions) = (self.allocate_slot()?, self.compile_exclusions()?);
         for (index, target) in targets.iter().enumerate() {
-            self.move_target(target, index, Move::Into(slot))
+            self.move_target(target, index, Move::Into(slot), &exclusions)
                 .map_err(add_path_to_error("delete", &target.full_path()))?;
         }
         self.remove_slot(slot)?;
@@ -369,20 +381,30 @@ impl Restorer {
         self.flush(host)
     }
 
-    /// Returns the patterns of the files that stay in place during the pending operation.
-    fn find_exclusions(&self, target: &Target) -> io::Result<Exclude> {
+    /// Combines the configured patterns with those that the pending operation has recorded.
+    fn compile_exclusions(&self) -> io::Result<Exclusions> {
         let pending = self.journal.pending.as_ref();
-        let recorded = pending.and_then(|operation| operation.exclude.get(&target.root));
-        let mut patterns = self.area(target)?.exclude.patterns().to_vec();
-        patterns.extend(recorded.into_iter().flatten().cloned());
-        Exclude::new(&patterns).map_err(io::Error::other)
+        let compile = |(root, area): (&PathBuf, &Area)| {
+            let recorded = pending.and_then(|operation| operation.exclude.get(root));
+            let mut patterns = area.exclude.patterns().to_vec();
+            patterns.extend(recorded.into_iter().flatten().cloned());
+            let exclude = Exclude::new(&patterns).map_err(io::Error::other)?;
+            Ok((root.clone(), exclude))
+        };
+        self.areas.iter().map(compile).collect()
     }
 
     /// Moves the target with number `index` between the application's tree and a slot.
-    fn move_target(&self, target: &Target, index: usize, direction: Move) -> io::Result<()> {
+    fn move_target(
+        &self,
+        target: &Target,
+        index: usize,
+        direction: Move,
+        exclusions: &Exclusions,
+    ) -> io::Result<()> {
         let (area, name) = (self.area(target)?, OsString::from(index.to_string()));
         let mover = Mover {
-            exclude: &self.find_exclusions(target)?,
+            exclude: &exclusions[&target.root],
             copies_attributes: !matches!(direction, Move::Back(_)),
         };
         let (Move::Into(slot) | Move::OutOf(slot) | Move::Back(slot)) = direction;
