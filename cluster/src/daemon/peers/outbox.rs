@@ -262,7 +262,7 @@ mod tests {
     }
 
     /// Regression test: repetitions filled the queue, so 32 modules on a busy machine could not
-    /// fail over for minutes.
+    /// fail over for more than 90 s.
     #[test]
     fn repeated_messages_do_not_delay_those_of_other_modules() {
         let (outboxes, queue) = create_outboxes_without_threads();
