@@ -115,9 +115,11 @@ fn edits_that_replace_or_delete_the_metadata_are_replicated() {
         );
         let [a, b] = &site.nodes;
         run(a, "echo yesterday > $DATA/note; understudy sync ledger");
+        // The engine keeps writing its metadata, and tar exits with 1 if a file changes meanwhile.
         run(
             b,
-            "tar -C $DATA -cf archive.tar .; mkdir base; cp -a $DATA/* base; echo base > base/note",
+            "tar -C $DATA -cf archive.tar . || [ $? = 1 ]
+            mkdir base; cp -a $DATA/* base; echo base > base/note",
         );
         run(
             a,
