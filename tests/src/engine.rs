@@ -154,6 +154,7 @@ impl EngineBuilder {
 
     /// Like [`EngineBuilder::new`], under a wrapper, for example one that sets resource limits.
     pub fn with_wrapper(host: &Host, wrapper: &[String], verb: &str, dir: &Path) -> EngineBuilder {
+        host.keep_inode_cached(dir);
         let mut command = wrapped_understudy_command(host, wrapper);
         command.arg(verb).arg(dir).arg("--json");
         let name = format!("{}-{verb}", host.name);

@@ -7,13 +7,20 @@
 pub use testbed::host::send_signal;
 
 use crate::lab::{Lab, helper_binary};
+use rustix::fs::{Mode, OFlags};
+use std::collections::VecDeque;
 use std::ffi::OsStr;
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::{Arc, Mutex};
+
+/// The number of directories that [`Host::keep_inode_cached`] holds at once.
+const MAX_CACHED_DIRECTORIES: usize = 16;
 
 /// A simulated machine.
 #[derive(Debug)]
@@ -25,6 +32,7 @@ pub struct Host {
     lab: Arc<Lab>,
     pub(crate) inner: testbed::host::Host,
     nics: AtomicU8,
+    cached_directories: Mutex<VecDeque<OwnedFd>>,
 }
 
 /// A point-to-point link between two hosts.
@@ -58,6 +66,7 @@ impl Lab {
             lab: self.clone(),
             inner,
             nics: AtomicU8::new(0),
+            cached_directories: Mutex::default(),
         }
     }
 
@@ -121,6 +130,25 @@ pub fn allocate_network_number() -> u8 {
 }
 
 impl Host {
+    /// Keeps the inode of `directory` in memory, if it exists on the disk of [`Host::dir`].
+    ///
+    /// An engine takes the eviction of its directory for a power cut (ADR 61), and other tests
+    /// evict the inodes of the whole machine. Other disks are left out, because a descriptor would
+    /// prevent their unmounting.
+    pub(crate) fn keep_inode_cached(&self, directory: &Path) {
+        let device = |path: &Path| fs::metadata(path).map(|metadata| metadata.dev()).ok();
+        if device(directory) != device(&self.dir) {
+            return;
+        }
+        if let Ok(handle) =
+            rustix::fs::open(directory, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())
+        {
+            let mut cached = self.cached_directories.lock().unwrap();
+            cached.push_front(handle);
+            cached.truncate(MAX_CACHED_DIRECTORIES);
+        }
+    }
+
     /// Returns the PID, as seen by the test process, and the command line of every process in the
     /// host except init.
     pub fn processes(&self) -> Vec<(i32, String)> {

@@ -14,7 +14,8 @@ use tests::engine::poll_until_some;
 use tests::hosts::{Host, find_only_child_pid, send_signal};
 use tests::lab::run_scenario;
 use tests::machines::{Kernel, run_volume_scenario_in_guest};
-use tests::slow_disk::{Profile, SlowDisk};
+use tests::pair::Pair;
+use tests::slow_disk::{Profile, SlowDisk, blocks};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -272,4 +273,21 @@ fn guest_with_linux_6_1_has_loop_devices_xfs_and_nftables() {
 #[test]
 fn guest_with_linux_6_12_has_loop_devices_xfs_and_nftables() {
     check_volume_guest(Kernel::Linux6_12, "6.12.");
+}
+
+/// Regression test: the sweep of bad sectors evicted the directory of another test's dead primary,
+/// which was then refused as if it had lost power.
+#[test]
+fn eviction_of_inodes_is_no_power_cut_for_a_dead_engine() {
+    run_scenario("h-eviction", LIMIT, |lab| {
+        let mut pair = Pair::start_in_sync(lab);
+        pair.primary.take().unwrap().kill();
+        // An engine that exits with an error removes its mounts too.
+        let script = "while umount --lazy $0; do :; done; sync --file-system $0";
+        pair.a
+            .run(["sh", "-c", script, pair.dir_a.to_str().unwrap()]);
+        blocks::evict_all_inodes().unwrap();
+        pair.primary = Some(pair.primary_engine_command().spawn());
+        pair.primary().wait_ready();
+    });
 }
