@@ -143,7 +143,7 @@ impl Host {
         if let Ok(handle) =
             rustix::fs::open(directory, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())
         {
-            let mut cached = self.cached_directories.lock().unwrap();
+            let mut cached = self.cached_directories.lock().expect("no holder panics");
             cached.push_front(handle);
             cached.truncate(MAX_CACHED_DIRECTORIES);
         }
