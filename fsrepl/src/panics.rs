@@ -21,13 +21,31 @@ const MAX_MESSAGE_BYTES: usize = 4096;
 
 thread_local! {
     static CONTAINED: Cell<bool> = const { Cell::new(false) };
+    static RECOVERY: Cell<Option<Recovery>> = const { Cell::new(None) };
+}
+
+/// The state of the innermost [`catch_panic_or_restart`] on a thread.
+struct Recovery {
+    prepare_restart: Box<dyn FnOnce()>,
+    is_unwinding: bool,
+}
+
+/// The effect of a panic on the process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Consequence {
+    /// The panic will be caught.
+    Continue,
+    /// The process must exit.
+    Exit,
+    /// The process must exit, and its next start will not meet the same cause.
+    Restart,
 }
 
 /// Installs a hook that makes a panic on any thread print one line to standard error and exit the
 /// process with code 1, unless the panic is contained.
 pub fn install_exit_on_panic_hook() {
     std::panic::set_hook(Box::new(|panic| {
-        let contained = are_thread_panics_nonfatal();
+        let contained = handle_panic() == Consequence::Continue;
         write_message(format_message(
             panic,
             std::thread::current().name(),
@@ -51,15 +69,44 @@ pub fn catch_panic<T>(work: impl FnOnce() -> T) -> Option<T> {
     outcome.ok()
 }
 
+/// Like [`catch_panic`], for a library whose destructors may panic during the unwinding.
+///
+/// Rust cannot catch that second panic. The process then calls `prepare_restart`, which must
+/// remove the cause, and exits.
+pub fn catch_panic_or_restart<T>(
+    prepare_restart: impl FnOnce() + 'static,
+    work: impl FnOnce() -> T,
+) -> Option<T> {
+    let before = RECOVERY.replace(Some(Recovery {
+        prepare_restart: Box::new(prepare_restart),
+        is_unwinding: false,
+    }));
+    let outcome = catch_panic(work);
+    RECOVERY.set(before);
+    outcome
+}
+
 /// Prevents panics on this thread from terminating the process. The caller must catch them, as an
 /// executor does for each task.
 pub fn make_thread_panics_nonfatal() {
     CONTAINED.set(true);
 }
 
-/// Returns whether a panic on this thread would be contained instead of terminating the process.
-pub fn are_thread_panics_nonfatal() -> bool {
-    CONTAINED.get()
+/// Applies the policy to a panic on this thread. A panic hook must call it once for each panic.
+pub fn handle_panic() -> Consequence {
+    if let Some(mut recovery) = RECOVERY.take() {
+        if recovery.is_unwinding {
+            (recovery.prepare_restart)();
+            return Consequence::Restart;
+        }
+        recovery.is_unwinding = true;
+        RECOVERY.set(Some(recovery));
+    }
+    if CONTAINED.get() {
+        Consequence::Continue
+    } else {
+        Consequence::Exit
+    }
 }
 
 fn format_message(panic: &PanicHookInfo<'_>, thread: Option<&str>, contained: bool) -> Vec<u8> {
@@ -107,5 +154,22 @@ mod tests {
         assert_eq!(catch_panic(|| 7), Some(7));
         assert!(catch_panic(|| panic!("contained, on purpose")).is_none_or(|()| false));
         assert!(!CONTAINED.get(), "containment must end with the closure");
+    }
+
+    #[test]
+    fn only_a_second_panic_within_one_call_prepares_a_restart() {
+        let is_prepared = std::rc::Rc::new(Cell::new(false));
+        let handle_panics = |count: usize| {
+            let is_prepared = is_prepared.clone();
+            let work = || std::iter::repeat_with(handle_panic).take(count).last();
+            catch_panic_or_restart(move || is_prepared.set(true), work).flatten()
+        };
+        for _ in 0..2 {
+            assert_eq!(handle_panics(1), Some(Consequence::Continue));
+        }
+        assert_eq!(handle_panic(), Consequence::Exit);
+        assert!(!is_prepared.get());
+        assert_eq!(handle_panics(2), Some(Consequence::Restart));
+        assert!(is_prepared.get());
     }
 }

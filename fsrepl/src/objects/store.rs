@@ -9,7 +9,7 @@ use crate::id::ObjectId;
 use crate::limits::{OBJECTS_CACHE, OBJECTS_PREALLOCATION};
 use crate::os::reserve::{disable_copy_on_write, retry_with_reserve};
 use crate::os::sys::{Handle, is_media_error, stat_if_present};
-use crate::panics::catch_panic;
+use crate::panics::catch_panic_or_restart;
 use parking_lot::RwLock;
 use redb::backends::FileBackend;
 use redb::{
@@ -22,6 +22,7 @@ use rustix::io::Errno;
 use std::fs::File;
 use std::io;
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use uuid::Uuid;
@@ -62,7 +63,7 @@ impl Default for Meta {
 
 /// The database. An error of kind `InvalidData` means that it is corrupt.
 pub struct Store {
-    dir: OwnedFd,
+    dir: Arc<OwnedFd>,
     root: Handle,
     /// The open database, or `None` if reopening it failed.
     open: RwLock<Option<OpenDatabase>>,
@@ -133,7 +134,7 @@ fn to_io_error(err: impl Into<redb::Error>) -> io::Error {
 impl Drop for Store {
     fn drop(&mut self) {
         // Closing commits the allocator state, which can panic if the file is damaged.
-        catch_panic(|| *self.open.get_mut() = None);
+        catch_database_panic(&self.dir, || *self.open.get_mut() = None);
     }
 }
 
@@ -142,7 +143,7 @@ impl Store {
     /// replicated directory. It is stored to detect a copy of the whole directory, in which the
     /// handles would be invalid.
     pub fn open(dir: impl AsFd, root: &Handle) -> io::Result<(Store, Meta)> {
-        let dir = rustix::io::fcntl_dupfd_cloexec(dir, 0)?;
+        let dir = Arc::new(rustix::io::fcntl_dupfd_cloexec(dir, 0)?);
         let (open, meta) = retry_with_reserve(&dir, || open_or_recreate(&dir, root))?;
         Ok((
             Store {
@@ -163,8 +164,7 @@ impl Store {
     /// Gives up the database, and durably records that it must be replaced.
     pub fn invalidate(&self) -> io::Result<()> {
         self.is_damaged.store(true, SeqCst);
-        credentials::switch_to_root();
-        crate::os::durable::replace_file_at(&self.dir, INVALID_MARKER, &[], 0o600)
+        mark_invalid(&self.dir)
     }
 
     fn check_for_damage(&self, err: &io::Error) {
@@ -180,15 +180,15 @@ impl Store {
     /// Reopens the database, which rejects all reads and writes after an I/O error. Changes that
     /// were not durable are lost.
     pub fn reopen(&self) -> io::Result<Meta> {
-        self.reopen_with(|dir, root| catch_panic_as_corruption(|| open_database(dir, root)))
+        self.reopen_with(|dir, root| catch_panic_as_corruption(dir, || open_database(dir, root)))
     }
 
     fn reopen_with(
         &self,
-        open_file: fn(&OwnedFd, &Handle) -> io::Result<(OpenDatabase, Meta)>,
+        open_file: impl Fn(&Arc<OwnedFd>, &Handle) -> io::Result<(OpenDatabase, Meta)>,
     ) -> io::Result<Meta> {
         let mut open = self.open.write();
-        catch_panic_as_corruption(|| {
+        catch_panic_as_corruption(&self.dir, || {
             *open = None;
             Ok(())
         })?;
@@ -209,7 +209,7 @@ impl Store {
                  error; check the disk",
             )
         })?;
-        catch_panic_as_corruption(|| {
+        catch_panic_as_corruption(&self.dir, || {
             read(&open.database.begin_read().map_err(to_io_error)?).map_err(to_io_error)
         })
         .inspect_err(|err| self.check_for_damage(err))
@@ -282,7 +282,7 @@ impl Store {
                  error; check the disk",
             )
         })?;
-        let outcome = catch_panic_as_corruption(|| {
+        let outcome = catch_panic_as_corruption(&self.dir, || {
             let mut write = open.database.begin_write().map_err(to_io_error)?;
             write
                 .set_durability(if durable {
@@ -401,10 +401,25 @@ fn unmap_inode(inodes: &mut Inodes<'_>, inode: u64, id: ObjectId) -> Result<(), 
     Ok(())
 }
 
-/// Runs `work` and converts a panic into an `InvalidData` error. redb panics on some kinds of
-/// corruption, and such a panic affects no state outside the database.
-fn catch_panic_as_corruption<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-    catch_panic(work).unwrap_or_else(|| {
+fn mark_invalid(dir: &OwnedFd) -> io::Result<()> {
+    credentials::switch_to_root();
+    crate::os::durable::replace_file_at(dir, INVALID_MARKER, &[], 0o600)
+}
+
+/// Runs `work` on the database in `dir`, and returns `None` if it panics. redb panics on some kinds
+/// of corruption, and such a panic affects no state outside the database.
+fn catch_database_panic<T>(dir: &Arc<OwnedFd>, work: impl FnOnce() -> T) -> Option<T> {
+    let dir = dir.clone();
+    // If the marker cannot be written, the next start meets the same panic and tries again.
+    catch_panic_or_restart(move || drop(mark_invalid(&dir)), work)
+}
+
+/// Like [`catch_database_panic`], but converts a panic into an `InvalidData` error.
+fn catch_panic_as_corruption<T>(
+    dir: &Arc<OwnedFd>,
+    work: impl FnOnce() -> io::Result<T>,
+) -> io::Result<T> {
+    catch_database_panic(dir, work).unwrap_or_else(|| {
         Err(io::Error::new(
             io::ErrorKind::InvalidData,
             "the object table is corrupt",
@@ -424,7 +439,7 @@ fn is_damage(dir: &OwnedFd, err: &io::Error) -> bool {
         || is_media_error(err) && read_file().is_err_and(|err| is_media_error(&err))
 }
 
-fn open_or_recreate(dir: &OwnedFd, root: &Handle) -> io::Result<(OpenDatabase, Meta)> {
+fn open_or_recreate(dir: &Arc<OwnedFd>, root: &Handle) -> io::Result<(OpenDatabase, Meta)> {
     credentials::switch_to_root();
     if stat_if_present(dir, INVALID_MARKER)?.is_some() {
         match renameat(dir, FILE, dir, DAMAGED_FILE) {
@@ -434,7 +449,7 @@ fn open_or_recreate(dir: &OwnedFd, root: &Handle) -> io::Result<(OpenDatabase, M
         unlinkat(dir, INVALID_MARKER, AtFlags::empty())?;
     }
     // redb can panic on a damaged page in any call, including the first read and closing the file.
-    match catch_panic_as_corruption(|| open_database(dir, root)) {
+    match catch_panic_as_corruption(dir, || open_database(dir, root)) {
         Err(err) if is_damage(dir, &err) => {
             tracing::warn!(
                 %err,

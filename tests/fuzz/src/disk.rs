@@ -8,7 +8,7 @@ use crate::input::{
     ID, check_json_round_trip, check_msgpack_round_trip, from_json, join_records,
     serialize_json_seeds, split_records,
 };
-use crate::sandbox::{Scratch, open_dir, run_in_chroot};
+use crate::sandbox::{Scratch, open_dir, run_in_chroot, simulate_process};
 use cluster::daemon::status_store::DesiredState;
 use cluster::engine::EngineSpec;
 use cluster::module::application::StartRecord;
@@ -210,8 +210,7 @@ fn build_rollback_log_seeds() -> Vec<Vec<u8>> {
 fn fuzz_object_table(input: &[u8]) -> bool {
     const FILE: &str = "/replica/.understudy/objects.redb";
     run_in_chroot(|| {
-        let meta_dir = open_dir("/replica/.understudy");
-        let open = || Objects::open(open_dir("/replica"), &meta_dir);
+        let open = || Objects::open(open_dir("/replica"), open_dir("/replica/.understudy"));
         let objects = open().expect("create the table");
         let mut entry = objects.table.get(ObjectId::ROOT).expect("the root entry");
         for id in 16..20 {
@@ -224,15 +223,25 @@ fn fuzz_object_table(input: &[u8]) -> bool {
         let mut image = fs::read(FILE).expect("read the table");
         apply_block_patches(&mut image, input);
         fs::write(FILE, image).expect("damage the table");
-        let Ok(objects) = open() else {
-            return false;
+        let use_table = move || {
+            let Ok(objects) = open() else {
+                return false;
+            };
+            let known = objects
+                .table
+                .objects_in_range(ObjectId::FIRST, ObjectId(20));
+            objects.table.find_by_inode(1016);
+            objects.table.insert(ObjectId(21), entry);
+            objects.table.commit(ObjectId(21)).is_ok() && known.len() == 4
         };
-        let known = objects
-            .table
-            .objects_in_range(ObjectId::FIRST, ObjectId(20));
-        objects.table.find_by_inode(1016);
-        objects.table.insert(ObjectId(21), entry);
-        objects.table.commit(ObjectId(21)).is_ok() && known.len() == 4
+        simulate_process(use_table).unwrap_or_else(|| {
+            // Damage may end one engine, but not its successor.
+            let table = open().expect("open the table after a restart").table;
+            let known = table.objects_in_range(ObjectId::FIRST, ObjectId(20));
+            assert!(known.is_empty(), "the damaged table was not replaced");
+            table.commit(ObjectId(21)).expect("write after a restart");
+            false
+        })
     })
 }
 

@@ -13,6 +13,7 @@ mod replication;
 mod sandbox;
 mod sockets;
 
+use fsrepl::panics::Consequence;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Mutex, Once, PoisonError};
 
@@ -82,7 +83,11 @@ impl Target {
         HOOK.call_once(|| {
             let print = std::panic::take_hook();
             std::panic::set_hook(Box::new(move |panic| {
-                if !fsrepl::panics::are_thread_panics_nonfatal() {
+                let consequence = fsrepl::panics::handle_panic();
+                if consequence == Consequence::Restart {
+                    sandbox::exit_simulated_process();
+                }
+                if consequence != Consequence::Continue {
                     PANICKED.store(true, SeqCst);
                     print(panic);
                 }
