@@ -113,10 +113,15 @@ pub struct Batch<'a> {
 
 fn to_io_error(err: impl Into<redb::Error>) -> io::Error {
     match err.into() {
+        redb::Error::Io(err) if err.kind() == io::ErrorKind::UnexpectedEof => io::Error::new(
+            io::ErrorKind::InvalidData,
+            "the object table refers to a page beyond its end",
+        ),
         redb::Error::Io(err) => err,
         err @ (redb::Error::Corrupted(_)
         | redb::Error::UpgradeRequired(_)
         | redb::Error::RepairAborted
+        | redb::Error::TableDoesNotExist(_)
         | redb::Error::TableTypeMismatch { .. }
         | redb::Error::TableIsMultimap(_)
         | redb::Error::TypeDefinitionChanged { .. }) => {
@@ -169,7 +174,9 @@ impl Store {
 
     fn check_for_damage(&self, err: &io::Error) {
         if !self.is_damaged() && is_damage(&self.dir, err) {
-            self.is_damaged.store(true, SeqCst);
+            // The error may end this run before its next commit, which otherwise repeats this
+            // call and reports a failure.
+            let _ = self.invalidate();
             tracing::error!(
                 %err,
                 "the object table is damaged, so the next resync compares all files; check the disk"
@@ -401,9 +408,12 @@ fn unmap_inode(inodes: &mut Inodes<'_>, inode: u64, id: ObjectId) -> Result<(), 
     Ok(())
 }
 
+/// Durably creates [`INVALID_MARKER`]. Several threads may do so at once.
 fn mark_invalid(dir: &OwnedFd) -> io::Result<()> {
     credentials::switch_to_root();
-    crate::os::durable::replace_file_at(dir, INVALID_MARKER, &[], 0o600)
+    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    File::from(openat(dir, INVALID_MARKER, flags, Mode::RUSR | Mode::WUSR)?).sync_all()?;
+    Ok(rustix::fs::fsync(dir)?)
 }
 
 /// Runs `work` on the database in `dir`, and returns `None` if it panics. redb panics on some kinds
@@ -531,17 +541,10 @@ fn encode_handle(handle: &Handle) -> Vec<u8> {
 
 fn read_meta(database: &Database, root: &Handle) -> io::Result<Meta> {
     let damaged = |reason: &str| io::Error::new(io::ErrorKind::InvalidData, reason.to_owned());
-    // A missing table also counts as corruption.
-    let missing = |err: redb::TableError| match err {
-        redb::TableError::TableDoesNotExist(name) => damaged(&format!(
-            "the object table's database lacks the `{name}` table"
-        )),
-        err => to_io_error(err),
-    };
     let read = database.begin_read().map_err(to_io_error)?;
-    read.open_table(OBJECTS).map_err(missing)?;
-    read.open_table(INODES).map_err(missing)?;
-    let table = read.open_table(META).map_err(missing)?;
+    read.open_table(OBJECTS).map_err(to_io_error)?;
+    read.open_table(INODES).map_err(to_io_error)?;
+    let table = read.open_table(META).map_err(to_io_error)?;
     let get = |key: &str| {
         table
             .get(key)

@@ -38,7 +38,10 @@ use std::sync::LazyLock;
 pub const TARGETS: &[Target] = &[
     Target::new("activity-log", fuzz_activity_log, build_activity_log_seeds),
     Target::new("rollback-log", fuzz_rollback_log, build_rollback_log_seeds),
-    Target::new("object-table", fuzz_object_table, build_object_table_seeds).requiring_root(),
+    // redb allocates the stated size of a page, at most 4 GiB, before it reads the page.
+    Target::new("object-table", fuzz_object_table, build_object_table_seeds)
+        .requiring_root()
+        .with_allocation_limit((4 << 30) + BLOCK),
     Target::new(
         "identity",
         fuzz_replica_metadata_file,
@@ -206,7 +209,7 @@ fn build_rollback_log_seeds() -> Vec<Vec<u8>> {
 }
 
 /// Damages the database of object IDs with [`apply_block_patches`], then opens, reads and writes
-/// it.
+/// it three times. At most one of these runs may fail.
 fn fuzz_object_table(input: &[u8]) -> bool {
     const FILE: &str = "/replica/.understudy/objects.redb";
     run_in_chroot(|| {
@@ -223,25 +226,21 @@ fn fuzz_object_table(input: &[u8]) -> bool {
         let mut image = fs::read(FILE).expect("read the table");
         apply_block_patches(&mut image, input);
         fs::write(FILE, image).expect("damage the table");
-        let use_table = move || {
-            let Ok(objects) = open() else {
-                return false;
-            };
-            let known = objects
-                .table
-                .objects_in_range(ObjectId::FIRST, ObjectId(20));
-            objects.table.find_by_inode(1016);
-            objects.table.insert(ObjectId(21), entry);
-            objects.table.commit(ObjectId(21)).is_ok() && known.len() == 4
+        // Returns the number of objects that a run of the engine finds, unless it fails.
+        let run_engine = |id| {
+            let entry = entry.clone();
+            simulate_process(move || {
+                let table = open().ok()?.table;
+                let known = table.objects_in_range(ObjectId::FIRST, ObjectId(20));
+                table.find_by_inode(1016);
+                table.insert(ObjectId(id), entry);
+                table.commit(ObjectId(id)).ok().map(|()| known.len())
+            })
         };
-        simulate_process(use_table).unwrap_or_else(|| {
-            // Damage may end one engine, but not its successor.
-            let table = open().expect("open the table after a restart").table;
-            let known = table.objects_in_range(ObjectId::FIRST, ObjectId(20));
-            assert!(known.is_empty(), "the damaged table was not replaced");
-            table.commit(ObjectId(21)).expect("write after a restart");
-            false
-        })
+        let outcomes = [21, 22, 23].map(run_engine);
+        let failures = outcomes.iter().filter(|known| known.is_none()).count();
+        assert!(failures <= 1, "the damage outlasts a restart: {outcomes:?}");
+        outcomes[0] == Some(4)
     })
 }
 

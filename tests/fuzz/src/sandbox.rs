@@ -72,16 +72,16 @@ pub fn run_in_chroot<T: Send>(work: impl FnOnce() -> T + Send) -> T {
 
 thread_local! {
     /// Receives the outcome of the simulated process that runs on this thread.
-    static PARENT: Cell<Option<mpsc::Sender<Option<bool>>>> = const { Cell::new(None) };
+    static PARENT: Cell<Option<mpsc::Sender<Option<usize>>>> = const { Cell::new(None) };
 }
 
-/// Runs `work` on a thread that represents a process. Returns `None` if the product exits in order
-/// to be restarted.
-pub fn simulate_process(work: impl FnOnce() -> bool + Send + 'static) -> Option<bool> {
+/// Runs `work` on a thread that represents a process. Returns its result, or `None` if the product
+/// exits in order to be restarted.
+pub fn simulate_process(work: impl FnOnce() -> Option<usize> + Send + 'static) -> Option<usize> {
     let (parent, outcome) = mpsc::channel();
     std::thread::spawn(move || {
         PARENT.set(Some(parent.clone()));
-        parent.send(Some(work()))
+        parent.send(work())
     });
     outcome.recv().expect("the process does not panic")
 }

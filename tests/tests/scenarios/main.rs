@@ -43,6 +43,7 @@ mod model;
 mod mount_inside;
 mod mtu_black_hole;
 mod mysql;
+mod object_table;
 mod older_image;
 mod out_of_band;
 mod overlay;
