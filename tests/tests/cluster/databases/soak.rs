@@ -7,8 +7,9 @@
 use super::products::postgresql_product;
 use super::{DatabaseCluster, ROUND_TIMEOUT, WAIT_TIMEOUT, WITH_WITNESS};
 use std::collections::BTreeMap;
-use std::fs;
-use std::path::Path;
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use testbed::SlowSuite;
@@ -28,6 +29,8 @@ const BASE_DURATION: Duration = Duration::from_secs(180);
 const TRANSACTIONS_PER_BACKUP: u32 = 1000;
 /// The number of samples below which a trend cannot be judged.
 const MIN_SAMPLES: usize = 6;
+/// The documented size in bytes above which an engine's log is rotated.
+const MAX_LOG_SIZE: u64 = 1 << 20;
 
 /// The way in which the samples of a resource are compared.
 #[derive(Clone, Copy)]
@@ -45,6 +48,11 @@ const MEMORY_KIB: Rule = Rule {
 const DISK_KIB: Rule = Rule {
     percentile: 100,
     slack: 1024,
+};
+/// The run directory is in memory. Apart from the engine's logs, it holds a fixed set of files.
+const RUN_KIB: Rule = Rule {
+    percentile: 100,
+    slack: 16,
 };
 const DESCRIPTORS: Rule = Rule {
     percentile: 100,
@@ -119,23 +127,14 @@ impl Resources {
         if has_lasting_engine {
             self.sample_process(&format!("engine of {name}"), node.engine_pid());
         }
-        for dir in ["disk/db/.understudy", "state", "run"] {
-            // A file may disappear meanwhile, which makes `du` fail after it has printed the total.
-            let path = node.host.dir.join(dir);
-            let output = node
-                .host
-                .try_run([Path::new("du"), Path::new("-sk"), &path]);
-            let text = String::from_utf8_lossy(&output.stdout);
-            let size = text
-                .split_whitespace()
-                .next()
-                .and_then(|kib| kib.parse().ok());
-            self.record(
-                format!("{dir} of {name}, KiB"),
-                DISK_KIB,
-                size.expect(&text),
-            );
+        for dir in ["disk/db/.understudy", "state"] {
+            let size = measure_kib(node, dir, &[]);
+            self.record(format!("{dir} of {name}, KiB"), DISK_KIB, size);
         }
+        let total = measure_kib(node, "run", &[]);
+        let rest = measure_kib(node, "run", &["--exclude=*.engine.log*"]);
+        self.record(format!("run of {name}, KiB"), DISK_KIB, total);
+        self.record(format!("run of {name} without logs, KiB"), RUN_KIB, rest);
     }
 
     fn assert_levelled_off(&self) {
@@ -154,6 +153,28 @@ impl Resources {
             );
         }
     }
+}
+
+/// Returns the size of `dir`, which is relative to the node's directory. `options` are for `du`.
+fn measure_kib(node: &Node, dir: &str, options: &[&str]) -> u64 {
+    let path = node.host.dir.join(dir).display().to_string();
+    // A file may disappear meanwhile, which makes `du` fail after it has printed the total.
+    let output = node.host.try_run([&["du", "-sk", &path], options].concat());
+    let text = String::from_utf8_lossy(&output.stdout);
+    let size = text.split_whitespace().next();
+    size.and_then(|kib| kib.parse().ok()).expect(&text)
+}
+
+/// Extends the engine's log to the size above which it is rotated, which this load would
+/// take half a day to reach. Returns its path.
+fn fill_engine_log(node: &Node) -> PathBuf {
+    let path = node.host.dir.join("run/ledger.engine.log");
+    let log = File::options().append(true).open(&path);
+    let mut log = log.expect("open the engine's log");
+    let length = log.metadata().expect("stat the log").len();
+    let padding = vec![b'\n'; MAX_LOG_SIZE.saturating_sub(length) as usize];
+    log.write_all(&padding).expect("fill the log");
+    path
 }
 
 /// Creates hosts whose database and state directories are on their `disks`.
@@ -212,6 +233,7 @@ fn backups_and_switchovers_on_cloud_disks_cause_no_failover_and_no_leak() {
             disk.set_profile(Some(Profile::CLOUD)).expect("add latency");
         }
 
+        let logs = cluster.site.nodes.each_ref().map(fill_engine_log);
         let (start, mut resources) = (Instant::now(), Resources::default());
         let (mut primary, mut swaps, mut backups, mut transactions) = (0, 0, 0, 0);
         let mut longest_gap = Duration::ZERO;
@@ -245,6 +267,10 @@ fn backups_and_switchovers_on_cloud_disks_cause_no_failover_and_no_leak() {
             start.elapsed()
         );
         resources.assert_levelled_off();
+        for log in logs {
+            let length = fs::metadata(&log).expect("stat the log").len();
+            assert!(length < MAX_LOG_SIZE, "{} was not rotated", log.display());
+        }
         (product.check_integrity)(&cluster.site.hub, cluster.address);
         cluster.stop_and_compare_copies(primary);
     });
