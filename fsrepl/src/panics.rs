@@ -18,6 +18,9 @@ use std::time::Duration;
 const MESSAGE_TIMEOUT: Duration = Duration::from_millis(200);
 /// Maximum bytes of the panic message. A pipe accepts this many atomically.
 const MAX_MESSAGE_BYTES: usize = 4096;
+/// Maximum bytes of a new allocation within [`catch_panic_or_restart`]. The object table needs this
+/// much only in a transaction that discards tens of millions of objects.
+const MAX_CONTAINED_ALLOCATION: usize = 16 << 20;
 
 thread_local! {
     static CONTAINED: Cell<bool> = const { Cell::new(false) };
@@ -46,7 +49,7 @@ pub enum Consequence {
 pub fn install_exit_on_panic_hook() {
     std::panic::set_hook(Box::new(|panic| {
         let contained = handle_panic() == Consequence::Continue;
-        write_message(format_message(
+        write_message(&format_message(
             panic,
             std::thread::current().name(),
             contained,
@@ -69,10 +72,11 @@ pub fn catch_panic<T>(work: impl FnOnce() -> T) -> Option<T> {
     outcome.ok()
 }
 
-/// Like [`catch_panic`], for a library whose destructors may panic during the unwinding.
+/// Like [`catch_panic`], for a library that corrupt data can also make panic in a destructor during
+/// the unwinding, or request a huge allocation.
 ///
-/// Rust cannot catch that second panic. The process then calls `prepare_restart`, which must
-/// remove the cause, and exits.
+/// Rust can catch neither. The process then calls `prepare_restart`, which must remove the cause,
+/// and exits.
 pub fn catch_panic_or_restart<T>(
     prepare_restart: impl FnOnce() + 'static,
     work: impl FnOnce() -> T,
@@ -109,31 +113,57 @@ pub fn handle_panic() -> Consequence {
     }
 }
 
-fn format_message(panic: &PanicHookInfo<'_>, thread: Option<&str>, contained: bool) -> Vec<u8> {
+/// Applies the policy to a request for `bytes` of new memory, before an allocator serves it. Never
+/// unwinds.
+///
+/// The engine is exempt from the OOM killer, so serving a corrupt size could end the application.
+#[inline]
+pub fn handle_allocation(bytes: usize) -> Consequence {
+    if bytes > MAX_CONTAINED_ALLOCATION
+        && let Ok(Some(recovery)) = RECOVERY.try_with(Cell::take)
+    {
+        catch_panic(recovery.prepare_restart);
+        return Consequence::Restart;
+    }
+    Consequence::Continue
+}
+
+/// Exits the process with code 1 unless [`handle_allocation`] permits the request.
+#[inline]
+pub(crate) fn exit_on_corrupt_size(bytes: usize) {
+    if handle_allocation(bytes) != Consequence::Continue {
+        write_message(&format!(
+            "the object table is corrupt (it requires {bytes} bytes of memory at once), so the \
+             process exits and its next start replaces the table; check the disk"
+        ));
+        crate::os::sys::exit_now(1);
+    }
+}
+
+fn format_message(panic: &PanicHookInfo<'_>, thread: Option<&str>, contained: bool) -> String {
     let consequence = if contained {
         "continues without the failed task"
     } else {
         "exits so that the other node can react"
     };
     let thread = thread.unwrap_or("(unnamed)");
-    let text = format!(
-        "understudy: internal error in thread {thread}: the process {consequence}; please report \
-         this bug: {panic}"
-    );
-    let is_journal = crate::log::is_stderr_journal();
-    let mut line = Vec::from(if is_journal { "<3>" } else { "" });
-    line.extend(fsrepl_types::report::to_single_line(&text).bytes());
-    line.truncate(MAX_MESSAGE_BYTES - 1);
-    line.push(b'\n');
-    line
+    format!(
+        "internal error in thread {thread}: the process {consequence}; please report this bug: \
+         {panic}"
+    )
 }
 
-/// Writes `message` directly to the descriptor, because the panicking thread may hold the lock of
+/// Writes `text` directly to the descriptor, because the panicking thread may hold the lock of
 /// `stderr`. The write runs on a detached thread so that it cannot block the exit.
-fn write_message(message: Vec<u8>) {
+fn write_message(text: &str) {
+    let is_journal = crate::log::is_stderr_journal();
+    let mut line = Vec::from(if is_journal { "<3>" } else { "" });
+    line.extend(fsrepl_types::report::to_single_line(&format!("understudy: {text}")).bytes());
+    line.truncate(MAX_MESSAGE_BYTES - 1);
+    line.push(b'\n');
     let (done_tx, done_rx) = crossbeam::channel::bounded(1);
     let write = move || {
-        let _ = rustix::io::write(std::io::stderr(), &message);
+        let _ = rustix::io::write(std::io::stderr(), &line);
         let _ = done_tx.try_send(());
     };
     if std::thread::Builder::new()
@@ -170,6 +200,21 @@ mod tests {
         assert_eq!(handle_panic(), Consequence::Exit);
         assert!(!is_prepared.get());
         assert_eq!(handle_panics(2), Some(Consequence::Restart));
+        assert!(is_prepared.get());
+    }
+
+    #[test]
+    fn only_a_huge_allocation_within_a_call_prepares_a_restart() {
+        let is_prepared = std::rc::Rc::new(Cell::new(false));
+        let allocate = |bytes| {
+            let is_prepared = is_prepared.clone();
+            catch_panic_or_restart(move || is_prepared.set(true), || handle_allocation(bytes))
+        };
+        let limit = MAX_CONTAINED_ALLOCATION;
+        assert_eq!(allocate(limit), Some(Consequence::Continue));
+        assert_eq!(handle_allocation(limit + 1), Consequence::Continue);
+        assert!(!is_prepared.get());
+        assert_eq!(allocate(limit + 1), Some(Consequence::Restart));
         assert!(is_prepared.get());
     }
 }

@@ -5,8 +5,10 @@
 #![allow(unsafe_code)]
 
 pub(crate) mod aio;
+mod allocator;
 mod eviction;
 
+pub use allocator::Allocator;
 use eviction::open_leased_file;
 use rustix::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use rustix::fs::{AtFlags, Mode, OFlags, Stat};

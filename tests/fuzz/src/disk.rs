@@ -38,10 +38,7 @@ use std::sync::LazyLock;
 pub const TARGETS: &[Target] = &[
     Target::new("activity-log", fuzz_activity_log, build_activity_log_seeds),
     Target::new("rollback-log", fuzz_rollback_log, build_rollback_log_seeds),
-    // redb allocates the stated size of a page, at most 4 GiB, before it reads the page.
-    Target::new("object-table", fuzz_object_table, build_object_table_seeds)
-        .requiring_root()
-        .with_allocation_limit((4 << 30) + BLOCK),
+    Target::new("object-table", fuzz_object_table, build_object_table_seeds).requiring_root(),
     Target::new(
         "identity",
         fuzz_replica_metadata_file,

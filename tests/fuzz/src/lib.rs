@@ -17,9 +17,9 @@ use fsrepl::panics::Consequence;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Mutex, Once, PoisonError};
 
-/// The default of [`Target::allocation_limit`], in bytes. Inputs are a few kilobytes long, so a
-/// larger allocation means that a length field was trusted. The largest legitimate one is the
-/// buffer for a record of the rollback log (8 MiB).
+/// The largest single allocation that an input may cause, in bytes. Inputs are a few kilobytes
+/// long, so a larger allocation means that a length field was trusted. The largest legitimate one
+/// is the buffer for a record of the rollback log (8 MiB).
 const ALLOCATION_LIMIT: usize = 16 << 20;
 
 /// A parser, together with the checks of its results.
@@ -32,8 +32,6 @@ pub struct Target {
     pub seeds: fn() -> Vec<Vec<u8>>,
     /// Returns whether the parser accepted the input. Panics if an invariant is violated.
     parse: fn(&[u8]) -> bool,
-    /// The largest single allocation that an input may cause, in bytes.
-    allocation_limit: usize,
 }
 
 /// Returns all targets.
@@ -64,17 +62,11 @@ impl Target {
             needs_root: false,
             seeds,
             parse,
-            allocation_limit: ALLOCATION_LIMIT,
         }
     }
 
     const fn requiring_root(mut self) -> Self {
         self.needs_root = true;
-        self
-    }
-
-    const fn with_allocation_limit(mut self, bytes: usize) -> Self {
-        self.allocation_limit = bytes;
         self
     }
 
@@ -107,7 +99,7 @@ impl Target {
         let largest = allocation::take_largest_allocation_size();
         assert!(!PANICKED.load(SeqCst), "a background thread panicked");
         assert!(
-            largest <= self.allocation_limit,
+            largest <= ALLOCATION_LIMIT,
             "an input of {} bytes caused an allocation of {largest} bytes",
             input.len()
         );
