@@ -18,18 +18,25 @@ use std::time::Duration;
 const MESSAGE_TIMEOUT: Duration = Duration::from_millis(200);
 /// Maximum bytes of the panic message. A pipe accepts this many atomically.
 const MAX_MESSAGE_BYTES: usize = 4096;
-/// Maximum bytes of a new allocation within [`catch_panic_or_restart`]. The object table needs this
-/// much only in a transaction that discards tens of millions of objects.
-const MAX_CONTAINED_ALLOCATION: usize = 16 << 20;
+/// The size in bytes up to which an allocation is always served.
+const MAX_UNCHECKED_ALLOCATION: usize = 16 << 20;
 
 thread_local! {
     static CONTAINED: Cell<bool> = const { Cell::new(false) };
     static RECOVERY: Cell<Option<Recovery>> = const { Cell::new(None) };
 }
 
+/// The data of a library that trusts it, although it may be corrupt.
+pub trait Recoverable {
+    /// Returns true if the library can need `bytes` of new memory at once for intact data.
+    fn can_need_memory(&self, bytes: usize) -> bool;
+    /// Keeps the next start of the process from using the data.
+    fn prepare_restart(&self);
+}
+
 /// The state of the innermost [`catch_panic_or_restart`] on a thread.
 struct Recovery {
-    prepare_restart: Box<dyn FnOnce()>,
+    data: Box<dyn Recoverable>,
     is_unwinding: bool,
 }
 
@@ -75,14 +82,13 @@ pub fn catch_panic<T>(work: impl FnOnce() -> T) -> Option<T> {
 /// Like [`catch_panic`], for a library that corrupt data can also make panic in a destructor during
 /// the unwinding, or request a huge allocation.
 ///
-/// Rust can catch neither. The process then calls `prepare_restart`, which must remove the cause,
-/// and exits.
+/// Rust can catch neither. The process then calls [`Recoverable::prepare_restart`] and exits.
 pub fn catch_panic_or_restart<T>(
-    prepare_restart: impl FnOnce() + 'static,
+    data: impl Recoverable + 'static,
     work: impl FnOnce() -> T,
 ) -> Option<T> {
     let before = RECOVERY.replace(Some(Recovery {
-        prepare_restart: Box::new(prepare_restart),
+        data: Box::new(data),
         is_unwinding: false,
     }));
     let outcome = catch_panic(work);
@@ -100,7 +106,7 @@ pub fn make_thread_panics_nonfatal() {
 pub fn handle_panic() -> Consequence {
     if let Some(mut recovery) = RECOVERY.take() {
         if recovery.is_unwinding {
-            (recovery.prepare_restart)();
+            recovery.data.prepare_restart();
             return Consequence::Restart;
         }
         recovery.is_unwinding = true;
@@ -119,11 +125,14 @@ pub fn handle_panic() -> Consequence {
 /// The engine is exempt from the OOM killer, so serving a corrupt size could end the application.
 #[inline]
 pub fn handle_allocation(bytes: usize) -> Consequence {
-    if bytes > MAX_CONTAINED_ALLOCATION
+    if bytes > MAX_UNCHECKED_ALLOCATION
         && let Ok(Some(recovery)) = RECOVERY.try_with(Cell::take)
     {
-        catch_panic(recovery.prepare_restart);
-        return Consequence::Restart;
+        if catch_panic(|| recovery.data.can_need_memory(bytes)) != Some(true) {
+            catch_panic(|| recovery.data.prepare_restart());
+            return Consequence::Restart;
+        }
+        RECOVERY.set(Some(recovery));
     }
     Consequence::Continue
 }
@@ -134,7 +143,7 @@ pub(crate) fn exit_on_corrupt_size(bytes: usize) {
     if handle_allocation(bytes) != Consequence::Continue {
         write_message(&format!(
             "the object table is corrupt (it requires {bytes} bytes of memory at once), so the \
-             process exits and its next start replaces the table; check the disk"
+             process exits in order to replace it; check the disk"
         ));
         crate::os::sys::exit_now(1);
     }
@@ -178,6 +187,20 @@ fn write_message(text: &str) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::rc::Rc;
+
+    const LARGEST_NEED: usize = 2 * MAX_UNCHECKED_ALLOCATION;
+
+    /// Becomes true when a restart is prepared.
+    impl Recoverable for Rc<Cell<bool>> {
+        fn can_need_memory(&self, bytes: usize) -> bool {
+            bytes <= LARGEST_NEED
+        }
+
+        fn prepare_restart(&self) {
+            self.set(true);
+        }
+    }
 
     #[test]
     fn caught_panic_does_not_exit_process() {
@@ -188,11 +211,10 @@ mod tests {
 
     #[test]
     fn only_a_second_panic_within_one_call_prepares_a_restart() {
-        let is_prepared = std::rc::Rc::new(Cell::new(false));
+        let is_prepared = Rc::new(Cell::new(false));
         let handle_panics = |count: usize| {
-            let is_prepared = is_prepared.clone();
             let work = || std::iter::repeat_with(handle_panic).take(count).last();
-            catch_panic_or_restart(move || is_prepared.set(true), work).flatten()
+            catch_panic_or_restart(is_prepared.clone(), work).flatten()
         };
         for _ in 0..2 {
             assert_eq!(handle_panics(1), Some(Consequence::Continue));
@@ -205,16 +227,15 @@ mod tests {
 
     #[test]
     fn only_a_huge_allocation_within_a_call_prepares_a_restart() {
-        let is_prepared = std::rc::Rc::new(Cell::new(false));
-        let allocate = |bytes| {
-            let is_prepared = is_prepared.clone();
-            catch_panic_or_restart(move || is_prepared.set(true), || handle_allocation(bytes))
+        let is_prepared = Rc::new(Cell::new(false));
+        let allocate = |sizes: [usize; 2]| {
+            catch_panic_or_restart(is_prepared.clone(), || sizes.map(handle_allocation)[1])
         };
-        let limit = MAX_CONTAINED_ALLOCATION;
-        assert_eq!(allocate(limit), Some(Consequence::Continue));
-        assert_eq!(handle_allocation(limit + 1), Consequence::Continue);
+        assert_eq!(allocate([1, LARGEST_NEED]), Some(Consequence::Continue));
+        assert_eq!(handle_allocation(usize::MAX), Consequence::Continue);
         assert!(!is_prepared.get());
-        assert_eq!(allocate(limit + 1), Some(Consequence::Restart));
+        let outcome = allocate([LARGEST_NEED, LARGEST_NEED + 1]);
+        assert_eq!(outcome, Some(Consequence::Restart));
         assert!(is_prepared.get());
     }
 }

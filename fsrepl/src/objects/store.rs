@@ -3,13 +3,16 @@
 //! Its content can be rebuilt at the cost of a full comparison of both replicas. A corrupt database
 //! is therefore renamed and replaced with an empty one. If the damage is found while it is in use,
 //! the table continues in memory until it is cleared or opened again.
+//!
+//! redb does not verify its checksums on reads. A wrong handle would refer to another file, and a
+//! resync takes a missing object for a removed one, so this module detects corruption itself.
 
 use super::{Entry, Kind, credentials};
 use crate::id::ObjectId;
 use crate::limits::{OBJECTS_CACHE, OBJECTS_PREALLOCATION};
 use crate::os::reserve::{disable_copy_on_write, retry_with_reserve};
 use crate::os::sys::{Handle, is_media_error, stat_if_present};
-use crate::panics::catch_panic_or_restart;
+use crate::panics::{Recoverable, catch_panic_or_restart};
 use parking_lot::RwLock;
 use redb::backends::FileBackend;
 use redb::{
@@ -17,7 +20,9 @@ use redb::{
     TableDefinition, WriteTransaction,
 };
 use rustix::fd::{AsFd, OwnedFd};
-use rustix::fs::{AtFlags, FallocateFlags, Mode, OFlags, fallocate, openat, renameat, unlinkat};
+use rustix::fs::{
+    AtFlags, FallocateFlags, Mode, OFlags, fallocate, linkat, openat, renameat, unlinkat,
+};
 use rustix::io::Errno;
 use std::fs::File;
 use std::io;
@@ -29,7 +34,7 @@ use uuid::Uuid;
 
 const FILE: &str = "objects.redb";
 const DAMAGED_FILE: &str = "objects.redb.damaged";
-/// An empty file whose presence makes the next start replace the database.
+/// A file whose presence makes the next start replace the database.
 const INVALID_MARKER: &str = "objects.redb.invalid";
 /// The version of the table layout and value encoding.
 const SCHEMA: u64 = 1;
@@ -222,13 +227,15 @@ impl Store {
         .inspect_err(|err| self.check_for_damage(err))
     }
 
-    /// Returns the object's entry, or `None` if it is missing or corrupt.
+    /// Returns the object's entry, or `None` if it is missing.
     pub fn get(&self, id: ObjectId) -> io::Result<Option<Entry>> {
         self.with_read_transaction(|read| {
-            Ok(read
-                .open_table(OBJECTS)?
-                .get(id.0)?
-                .and_then(|value| decode_entry(id, value.value())))
+            let objects = read.open_table(OBJECTS)?;
+            if let Some(value) = objects.get(id.0)? {
+                return decode_entry(id, value.value()).map(Some);
+            }
+            // This fails if corruption hides the record.
+            list_checked(&objects, id.0..=id.0).map(|_| None)
         })
     }
 
@@ -250,12 +257,10 @@ impl Store {
     /// Returns the lowest stored ID that is at least `id`.
     pub fn first_id_from(&self, id: ObjectId) -> io::Result<Option<ObjectId>> {
         self.with_read_transaction(|read| {
-            Ok(read
-                .open_table(OBJECTS)?
-                .range(id.0..)?
-                .next()
-                .transpose()?
-                .map(|(id, _)| ObjectId(id.value())))
+            let objects = read.open_table(OBJECTS)?;
+            list_checked(&objects, id.0..=id.0)?;
+            let first = objects.range(id.0..)?.next().transpose()?;
+            Ok(first.map(|(id, _)| ObjectId(id.value())))
         })
     }
 
@@ -264,15 +269,7 @@ impl Store {
         &self,
         range: RangeInclusive<u64>,
     ) -> io::Result<Vec<(ObjectId, Kind)>> {
-        self.with_read_transaction(|read| {
-            let mut found = Vec::new();
-            for pair in read.open_table(OBJECTS)?.range(range)? {
-                let (id, value) = pair?;
-                let id = ObjectId(id.value());
-                found.extend(decode_entry(id, value.value()).map(|entry| (id, entry.kind)));
-            }
-            Ok(found)
-        })
+        self.with_read_transaction(|read| list_checked(&read.open_table(OBJECTS)?, range))
     }
 
     fn with_write_transaction<T>(
@@ -301,7 +298,7 @@ impl Store {
             // Avoid a full scan of the database when it is opened after a crash.
             write.set_quick_repair(durable);
             let outcome = apply(&write).map_err(to_io_error)?;
-            write.commit().map_err(to_io_error)?;
+            commit_with_checksum(write).map_err(to_io_error)?;
             Ok(outcome)
         })
         .inspect_err(|err| self.check_for_damage(err))?;
@@ -323,7 +320,8 @@ impl Store {
             for (id, entry) in batch.put {
                 let before = objects
                     .insert(id.0, &*encode_entry(*id, entry))?
-                    .and_then(|value| decode_entry(*id, value.value()));
+                    .map(|value| decode_entry(*id, value.value()))
+                    .transpose()?;
                 if let Some(before) = before.filter(|before| before.inode != entry.inode) {
                     unmap_inode(&mut inodes, before.inode, *id)?;
                 }
@@ -334,7 +332,8 @@ impl Store {
                     let inode_of = |entry: Entry| entry.inode;
                     let inode = objects
                         .get(other.0)?
-                        .and_then(|value| decode_entry(other, value.value()))
+                        .map(|value| decode_entry(other, value.value()))
+                        .transpose()?
                         .map(inode_of);
                     if inode == Some(entry.inode) {
                         objects.remove(other.0)?;
@@ -354,16 +353,9 @@ impl Store {
         };
         self.with_write_transaction(false, |write| {
             let (mut objects, mut inodes) = (write.open_table(OBJECTS)?, write.open_table(INODES)?);
-            let mut removed = Vec::new();
-            objects.retain_in(first.., |id, value| {
-                removed.extend(
-                    decode_entry(ObjectId(id), value).map(|entry| (ObjectId(id), entry.inode)),
-                );
-                false
-            })?;
-            removed
+            list_checked(&objects, first..=u64::MAX)?
                 .into_iter()
-                .try_for_each(|(id, inode)| unmap_inode(&mut inodes, inode, id))
+                .try_for_each(|(id, _)| remove_object(&mut objects, &mut inodes, id))
         })
     }
 
@@ -385,6 +377,39 @@ impl Store {
 type ObjectRows<'a> = Table<'a, u64, &'static [u8]>;
 type Inodes<'a> = Table<'a, u64, u64>;
 
+/// Returns the ID and kind of every object in `range`, or an error if corruption may hide one.
+///
+/// A search that a corrupt key misleads ends next to that key, or in the wrong place. The records
+/// on both sides of the range must therefore be intact, and all IDs must ascend.
+fn list_checked(
+    objects: &impl ReadableTable<u64, &'static [u8]>,
+    range: RangeInclusive<u64>,
+) -> Result<Vec<(ObjectId, Kind)>, redb::Error> {
+    let (mut lowest, last) = range.into_inner();
+    let disorder = || redb::Error::Corrupted("the object IDs are out of order".into());
+    if let Some((id, value)) = objects.range(..lowest)?.next_back().transpose()? {
+        decode_entry(ObjectId(id.value()), value.value())?;
+        if id.value() >= lowest {
+            return Err(disorder());
+        }
+    }
+    let mut found = Vec::new();
+    for pair in objects.range(lowest..)? {
+        let (id, value) = pair?;
+        let id = ObjectId(id.value());
+        let entry = decode_entry(id, value.value())?;
+        if id.0 < lowest {
+            return Err(disorder());
+        }
+        if id.0 > last {
+            break;
+        }
+        found.push((id, entry.kind));
+        lowest = id.0.saturating_add(1);
+    }
+    Ok(found)
+}
+
 fn remove_object(
     objects: &mut ObjectRows<'_>,
     inodes: &mut Inodes<'_>,
@@ -392,7 +417,8 @@ fn remove_object(
 ) -> Result<(), redb::Error> {
     let inode = objects
         .remove(id.0)?
-        .and_then(|value| decode_entry(id, value.value()))
+        .map(|value| decode_entry(id, value.value()))
+        .transpose()?
         .map(|entry| entry.inode);
     inode.map_or(Ok(()), |inode| unmap_inode(inodes, inode, id))
 }
@@ -412,16 +438,36 @@ fn unmap_inode(inodes: &mut Inodes<'_>, inode: u64, id: ObjectId) -> Result<(), 
 fn mark_invalid(dir: &OwnedFd) -> io::Result<()> {
     credentials::switch_to_root();
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    File::from(openat(dir, INVALID_MARKER, flags, Mode::RUSR | Mode::WUSR)?).sync_all()?;
+    match openat(dir, INVALID_MARKER, flags, Mode::RUSR | Mode::WUSR) {
+        // A link needs no inode. The reserve is unavailable, because the caller may be using it.
+        Err(Errno::NOSPC | Errno::DQUOT) => {
+            linkat(dir, FILE, dir, INVALID_MARKER, AtFlags::empty())?
+        }
+        marker => File::from(marker?).sync_all()?,
+    }
     Ok(rustix::fs::fsync(dir)?)
+}
+
+/// The database in this directory.
+struct DatabaseIn(Arc<OwnedFd>);
+
+impl Recoverable for DatabaseIn {
+    fn can_need_memory(&self, bytes: usize) -> bool {
+        // redb's largest collections need less than 64 bytes for each page of 4 KiB.
+        rustix::fs::statat(&self.0, FILE, AtFlags::SYMLINK_NOFOLLOW)
+            .is_ok_and(|stat| bytes as u64 <= stat.st_size as u64 / 16)
+    }
+
+    fn prepare_restart(&self) {
+        // If the marker cannot be written, the next start meets the same damage and tries again.
+        let _ = mark_invalid(&self.0);
+    }
 }
 
 /// Runs `work` on the database in `dir`, and returns `None` if it panics. redb panics on some kinds
 /// of corruption, and such a panic affects no state outside the database.
 fn catch_database_panic<T>(dir: &Arc<OwnedFd>, work: impl FnOnce() -> T) -> Option<T> {
-    let dir = dir.clone();
-    // If the marker cannot be written, the next start meets the same panic and tries again.
-    catch_panic_or_restart(move || drop(mark_invalid(&dir)), work)
+    catch_panic_or_restart(DatabaseIn(dir.clone()), work)
 }
 
 /// Like [`catch_database_panic`], but converts a panic into an `InvalidData` error.
@@ -495,7 +541,7 @@ fn open_database(dir: &OwnedFd, root: &Handle) -> io::Result<(OpenDatabase, Meta
         write.set_quick_repair(true);
         create_tables(&write, &Meta::default()).map_err(to_io_error)?;
         write_root_handle(&write, root).map_err(to_io_error)?;
-        write.commit().map_err(to_io_error)?;
+        commit_with_checksum(write).map_err(to_io_error)?;
         rustix::fs::fsync(dir)?;
     }
     let meta = read_meta(&database, root)?;
@@ -527,6 +573,30 @@ fn write_meta(write: &WriteTransaction, meta: &Meta) -> Result<(), redb::Error> 
     Ok(())
 }
 
+/// Returns the checksum of the metadata and of the lowest and highest object ID. Those IDs reveal a
+/// corrupt pointer to the root page of the objects, which would hide records but damage none.
+fn compute_table_checksum(
+    meta: &impl ReadableTable<&'static str, &'static [u8]>,
+    objects: &impl ReadableTable<u64, &'static [u8]>,
+) -> Result<[u8; 32], redb::Error> {
+    let mut hash = blake3::Hasher::new();
+    for key in ["floor", "next", "incarnation"] {
+        if let Some(value) = meta.get(key)? {
+            hash.update(value.value());
+        }
+    }
+    for (id, _) in objects.first()?.into_iter().chain(objects.last()?) {
+        hash.update(&id.value().to_le_bytes());
+    }
+    Ok(hash.finalize().into())
+}
+
+fn commit_with_checksum(write: WriteTransaction) -> Result<(), redb::Error> {
+    let checksum = compute_table_checksum(&write.open_table(META)?, &write.open_table(OBJECTS)?)?;
+    write.open_table(META)?.insert("digest", &checksum[..])?;
+    Ok(write.commit()?)
+}
+
 fn write_root_handle(write: &WriteTransaction, root: &Handle) -> Result<(), redb::Error> {
     write
         .open_table(META)?
@@ -542,7 +612,7 @@ fn encode_handle(handle: &Handle) -> Vec<u8> {
 fn read_meta(database: &Database, root: &Handle) -> io::Result<Meta> {
     let damaged = |reason: &str| io::Error::new(io::ErrorKind::InvalidData, reason.to_owned());
     let read = database.begin_read().map_err(to_io_error)?;
-    read.open_table(OBJECTS).map_err(to_io_error)?;
+    let objects = read.open_table(OBJECTS).map_err(to_io_error)?;
     read.open_table(INODES).map_err(to_io_error)?;
     let table = read.open_table(META).map_err(to_io_error)?;
     let get = |key: &str| {
@@ -567,6 +637,9 @@ fn read_meta(database: &Database, root: &Handle) -> io::Result<Meta> {
             "the object table was created for another directory",
         ));
     }
+    if get("digest")? != compute_table_checksum(&table, &objects).map_err(to_io_error)? {
+        return Err(damaged("the object table has a wrong checksum"));
+    }
     let id = |key: &str| {
         ObjectId::try_from_raw(number(key)?)
             .ok_or_else(|| damaged("the object table contains an ID that is out of range"))
@@ -584,8 +657,6 @@ fn read_meta(database: &Database, root: &Handle) -> io::Result<Meta> {
 /// handle type.
 const HEADER_LEN: usize = 4 + 1 + 8 + 8 + 4;
 
-/// Returns the checksum of a record. redb does not detect corrupted data on reads, and a wrong
-/// handle would refer to a different file.
 fn compute_record_checksum(id: ObjectId, rest: &[u8]) -> [u8; 4] {
     let mut hash = blake3::Hasher::new();
     hash.update(&id.0.to_le_bytes()).update(rest);
@@ -613,11 +684,14 @@ fn encode_entry(id: ObjectId, entry: &Entry) -> Vec<u8> {
     value
 }
 
-/// Decodes a record. Returns `None` if it is corrupt, so that it is treated as missing.
-fn decode_entry(id: ObjectId, value: &[u8]) -> Option<Entry> {
+fn decode_entry(id: ObjectId, value: &[u8]) -> Result<Entry, redb::Error> {
+    parse_record(id, value)
+        .ok_or_else(|| redb::Error::Corrupted(format!("the record of object {id} is invalid")))
+}
+
+fn parse_record(id: ObjectId, value: &[u8]) -> Option<Entry> {
     let (stored_digest, rest) = value.split_first_chunk::<4>()?;
     if *stored_digest != compute_record_checksum(id, rest) {
-        tracing::warn!(object_id = %id, "a record in the object table is corrupt");
         return None;
     }
     let (kind, rest) = rest.split_first()?;

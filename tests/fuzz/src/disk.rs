@@ -206,7 +206,7 @@ fn build_rollback_log_seeds() -> Vec<Vec<u8>> {
 }
 
 /// Damages the database of object IDs with [`apply_block_patches`], then opens, reads and writes
-/// it three times. At most one of these runs may fail.
+/// it three times. At most one of these runs may fail, and no object may vanish unnoticed.
 fn fuzz_object_table(input: &[u8]) -> bool {
     const FILE: &str = "/replica/.understudy/objects.redb";
     run_in_chroot(|| {
@@ -229,6 +229,8 @@ fn fuzz_object_table(input: &[u8]) -> bool {
             simulate_process(move || {
                 let table = open().ok()?.table;
                 let known = table.objects_in_range(ObjectId::FIRST, ObjectId(20));
+                let is_original = id == 21 && table.id_high_water() != ObjectId(0);
+                assert!(known.len() == 4 || !is_original, "objects are hidden");
                 table.find_by_inode(1016);
                 table.insert(ObjectId(id), entry);
                 table.commit(ObjectId(id)).ok().map(|()| known.len())

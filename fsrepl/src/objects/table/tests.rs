@@ -450,6 +450,74 @@ fn corrupt_table_is_renamed_and_recreated() {
     }
 }
 
+/// A resync skips an object that the table does not list, so no flipped bit may hide or change one
+/// unnoticed.
+#[test]
+fn flipped_bit_is_harmless_or_detected() {
+    const PAGE: usize = 4096;
+    let fixture = Fixture::new();
+    let objects = fixture.open();
+    // The gaps leave room for a changed ID.
+    let ids: Vec<_> = (0..400).map(|index| ObjectId(100 + 3 * index)).collect();
+    let floor = ids[ids.len() - 1];
+    for id in &ids {
+        objects.table.insert(*id, fake_entry(id.0));
+    }
+    objects.table.commit(floor).unwrap();
+    drop(objects);
+    let path = fixture.path("hidden/objects.redb");
+    let intact = std::fs::read(&path).unwrap();
+    let is_correct = |table: &Table, probe: usize| {
+        // Each question is asked alone, so that no other one detects the damage for it.
+        let listed = |first: ObjectId, last| table.objects_in_range(first, last).into_iter();
+        match probe % 3 {
+            0 => listed(ObjectId::FIRST, floor)
+                .map(|(id, _)| id)
+                .eq(ids.clone()),
+            1 => ids
+                .iter()
+                .all(|id| listed(*id, *id).count() == 1 || table.is_damaged()),
+            _ => ids.iter().all(|id| {
+                table.get(*id).is_some_and(|entry| entry.inode == id.0) || table.is_damaged()
+            }),
+        }
+    };
+    // Corruption of redb's own tables can end the process, so the fuzz target covers that.
+    let contains = |page: &[u8], text: &[u8]| page.windows(text.len()).any(|part| part == text);
+    let is_ours = |page: &[u8]| {
+        let is_branch = page[0] == 2;
+        let has_records = ids
+            .iter()
+            .any(|id| contains(page, &[&id.0.to_le_bytes()[..], &[1, 0, 0, 0]].concat()));
+        is_branch || has_records || contains(page, b"objects") || contains(page, b"incarnation")
+    };
+    let pages = intact
+        .chunks(PAGE)
+        .enumerate()
+        .filter(|(_, page)| is_ours(page));
+    let positions = pages.flat_map(|(index, page)| {
+        let used = page.iter().rposition(|byte| *byte != 0).unwrap();
+        let stride = if used < PAGE / 8 { 1 } else { 61 };
+        (0..=used)
+            .step_by(stride)
+            .map(move |offset| index * PAGE + offset)
+    });
+    let mut detected = 0;
+    for (case, position) in positions.enumerate() {
+        let mut bytes = intact.clone();
+        bytes[position] ^= 1 << (case / 3 % 3);
+        std::fs::write(&path, bytes).unwrap();
+        let _ = std::fs::remove_file(fixture.path("hidden/objects.redb.invalid"));
+        let objects = fixture.open();
+        let is_correct = is_correct(&objects.table, case);
+        match objects.table.id_high_water() {
+            ObjectId(0) => detected += 1,
+            found => assert!(is_correct && found == floor, "byte {position}, case {case}"),
+        }
+    }
+    assert!(detected > 100, "only {detected} cases had an effect");
+}
+
 /// In a copy of the directory, the same handles refer to different files.
 #[test]
 fn table_of_another_directory_is_discarded() {
