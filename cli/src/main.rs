@@ -16,9 +16,6 @@ use clap::{CommandFactory, FromArgMatches};
 use cluster_api::status as model;
 use std::process::ExitCode;
 
-#[global_allocator]
-static ALLOCATOR: fsrepl::os::sys::Allocator = fsrepl::os::sys::Allocator;
-
 fn main() -> ExitCode {
     fsrepl::panics::install_exit_on_panic_hook();
     if let Some(code) = fsrepl::engine::mount::writeback::helper::run_if_requested()

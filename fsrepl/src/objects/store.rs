@@ -3,38 +3,34 @@
 //! Its content can be rebuilt at the cost of a full comparison of both replicas. A corrupt database
 //! is therefore renamed and replaced with an empty one. If the damage is found while it is in use,
 //! the table continues in memory until it is cleared or opened again.
-//!
-//! redb does not verify its checksums on reads. A wrong handle would refer to another file, and a
-//! resync takes a missing object for a removed one, so this module detects corruption itself.
+
+mod pages;
 
 use super::{Entry, Kind, credentials};
 use crate::id::ObjectId;
 use crate::limits::{OBJECTS_CACHE, OBJECTS_PREALLOCATION};
 use crate::os::reserve::{disable_copy_on_write, retry_with_reserve};
 use crate::os::sys::{Handle, is_media_error, stat_if_present};
-use crate::panics::{Recoverable, catch_panic_or_restart};
+use crate::panics::catch_panic;
+use pages::PageFile;
 use parking_lot::RwLock;
-use redb::backends::FileBackend;
 use redb::{
     Database, Durability, ReadableDatabase, ReadableTable, ReadableTableMetadata, Table,
     TableDefinition, WriteTransaction,
 };
 use rustix::fd::{AsFd, OwnedFd};
-use rustix::fs::{
-    AtFlags, FallocateFlags, Mode, OFlags, fallocate, linkat, openat, renameat, unlinkat,
-};
+use rustix::fs::{AtFlags, FallocateFlags, Mode, OFlags, fallocate, openat, renameat, unlinkat};
 use rustix::io::Errno;
 use std::fs::File;
 use std::io;
 use std::ops::RangeInclusive;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use uuid::Uuid;
 
 const FILE: &str = "objects.redb";
 const DAMAGED_FILE: &str = "objects.redb.damaged";
-/// A file whose presence makes the next start replace the database.
+/// An empty file whose presence makes the next start replace the database.
 const INVALID_MARKER: &str = "objects.redb.invalid";
 /// The version of the table layout and value encoding.
 const SCHEMA: u64 = 1;
@@ -68,7 +64,7 @@ impl Default for Meta {
 
 /// The database. An error of kind `InvalidData` means that it is corrupt.
 pub struct Store {
-    dir: Arc<OwnedFd>,
+    dir: OwnedFd,
     root: Handle,
     /// The open database, or `None` if reopening it failed.
     open: RwLock<Option<OpenDatabase>>,
@@ -118,10 +114,6 @@ pub struct Batch<'a> {
 
 fn to_io_error(err: impl Into<redb::Error>) -> io::Error {
     match err.into() {
-        redb::Error::Io(err) if err.kind() == io::ErrorKind::UnexpectedEof => io::Error::new(
-            io::ErrorKind::InvalidData,
-            "the object table refers to a page beyond its end",
-        ),
         redb::Error::Io(err) => err,
         err @ (redb::Error::Corrupted(_)
         | redb::Error::UpgradeRequired(_)
@@ -132,11 +124,6 @@ fn to_io_error(err: impl Into<redb::Error>) -> io::Error {
         | redb::Error::TypeDefinitionChanged { .. }) => {
             io::Error::new(io::ErrorKind::InvalidData, err.to_string())
         }
-        redb::Error::DatabaseAlreadyOpen => io::Error::new(
-            io::ErrorKind::ResourceBusy,
-            "another understudy process is already replicating this directory (its object table \
-             is locked)",
-        ),
         err => io::Error::other(err.to_string()),
     }
 }
@@ -144,7 +131,7 @@ fn to_io_error(err: impl Into<redb::Error>) -> io::Error {
 impl Drop for Store {
     fn drop(&mut self) {
         // Closing commits the allocator state, which can panic if the file is damaged.
-        catch_database_panic(&self.dir, || *self.open.get_mut() = None);
+        catch_panic(|| *self.open.get_mut() = None);
     }
 }
 
@@ -153,7 +140,7 @@ impl Store {
     /// replicated directory. It is stored to detect a copy of the whole directory, in which the
     /// handles would be invalid.
     pub fn open(dir: impl AsFd, root: &Handle) -> io::Result<(Store, Meta)> {
-        let dir = Arc::new(rustix::io::fcntl_dupfd_cloexec(dir, 0)?);
+        let dir = rustix::io::fcntl_dupfd_cloexec(dir, 0)?;
         let (open, meta) = retry_with_reserve(&dir, || open_or_recreate(&dir, root))?;
         Ok((
             Store {
@@ -174,7 +161,12 @@ impl Store {
     /// Gives up the database, and durably records that it must be replaced.
     pub fn invalidate(&self) -> io::Result<()> {
         self.is_damaged.store(true, SeqCst);
-        mark_invalid(&self.dir)
+        credentials::switch_to_root();
+        // Several threads may create the marker at once.
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let marker = openat(&self.dir, INVALID_MARKER, flags, Mode::RUSR | Mode::WUSR)?;
+        File::from(marker).sync_all()?;
+        Ok(rustix::fs::fsync(&self.dir)?)
     }
 
     fn check_for_damage(&self, err: &io::Error) {
@@ -192,15 +184,15 @@ impl Store {
     /// Reopens the database, which rejects all reads and writes after an I/O error. Changes that
     /// were not durable are lost.
     pub fn reopen(&self) -> io::Result<Meta> {
-        self.reopen_with(|dir, root| catch_panic_as_corruption(dir, || open_database(dir, root)))
+        self.reopen_with(|dir, root| catch_panic_as_corruption(|| open_database(dir, root)))
     }
 
     fn reopen_with(
         &self,
-        open_file: impl Fn(&Arc<OwnedFd>, &Handle) -> io::Result<(OpenDatabase, Meta)>,
+        open_file: fn(&OwnedFd, &Handle) -> io::Result<(OpenDatabase, Meta)>,
     ) -> io::Result<Meta> {
         let mut open = self.open.write();
-        catch_panic_as_corruption(&self.dir, || {
+        catch_panic_as_corruption(|| {
             *open = None;
             Ok(())
         })?;
@@ -221,7 +213,7 @@ impl Store {
                  error; check the disk",
             )
         })?;
-        catch_panic_as_corruption(&self.dir, || {
+        catch_panic_as_corruption(|| {
             read(&open.database.begin_read().map_err(to_io_error)?).map_err(to_io_error)
         })
         .inspect_err(|err| self.check_for_damage(err))
@@ -230,12 +222,8 @@ impl Store {
     /// Returns the object's entry, or `None` if it is missing.
     pub fn get(&self, id: ObjectId) -> io::Result<Option<Entry>> {
         self.with_read_transaction(|read| {
-            let objects = read.open_table(OBJECTS)?;
-            if let Some(value) = objects.get(id.0)? {
-                return decode_entry(id, value.value()).map(Some);
-            }
-            // This fails if corruption hides the record.
-            list_checked(&objects, id.0..=id.0).map(|_| None)
+            let value = read.open_table(OBJECTS)?.get(id.0)?;
+            value.map(|value| decode_entry(value.value())).transpose()
         })
     }
 
@@ -257,10 +245,12 @@ impl Store {
     /// Returns the lowest stored ID that is at least `id`.
     pub fn first_id_from(&self, id: ObjectId) -> io::Result<Option<ObjectId>> {
         self.with_read_transaction(|read| {
-            let objects = read.open_table(OBJECTS)?;
-            list_checked(&objects, id.0..=id.0)?;
-            let first = objects.range(id.0..)?.next().transpose()?;
-            Ok(first.map(|(id, _)| ObjectId(id.value())))
+            Ok(read
+                .open_table(OBJECTS)?
+                .range(id.0..)?
+                .next()
+                .transpose()?
+                .map(|(id, _)| ObjectId(id.value())))
         })
     }
 
@@ -269,7 +259,14 @@ impl Store {
         &self,
         range: RangeInclusive<u64>,
     ) -> io::Result<Vec<(ObjectId, Kind)>> {
-        self.with_read_transaction(|read| list_checked(&read.open_table(OBJECTS)?, range))
+        self.with_read_transaction(|read| {
+            let mut found = Vec::new();
+            for pair in read.open_table(OBJECTS)?.range(range)? {
+                let (id, value) = pair?;
+                found.push((ObjectId(id.value()), decode_entry(value.value())?.kind));
+            }
+            Ok(found)
+        })
     }
 
     fn with_write_transaction<T>(
@@ -286,7 +283,7 @@ impl Store {
                  error; check the disk",
             )
         })?;
-        let outcome = catch_panic_as_corruption(&self.dir, || {
+        let outcome = catch_panic_as_corruption(|| {
             let mut write = open.database.begin_write().map_err(to_io_error)?;
             write
                 .set_durability(if durable {
@@ -298,7 +295,7 @@ impl Store {
             // Avoid a full scan of the database when it is opened after a crash.
             write.set_quick_repair(durable);
             let outcome = apply(&write).map_err(to_io_error)?;
-            commit_with_checksum(write).map_err(to_io_error)?;
+            write.commit().map_err(to_io_error)?;
             Ok(outcome)
         })
         .inspect_err(|err| self.check_for_damage(err))?;
@@ -319,8 +316,8 @@ impl Store {
             let mut replaced = Vec::new();
             for (id, entry) in batch.put {
                 let before = objects
-                    .insert(id.0, &*encode_entry(*id, entry))?
-                    .map(|value| decode_entry(*id, value.value()))
+                    .insert(id.0, &*encode_entry(entry))?
+                    .map(|value| decode_entry(value.value()))
                     .transpose()?;
                 if let Some(before) = before.filter(|before| before.inode != entry.inode) {
                     unmap_inode(&mut inodes, before.inode, *id)?;
@@ -332,7 +329,7 @@ impl Store {
                     let inode_of = |entry: Entry| entry.inode;
                     let inode = objects
                         .get(other.0)?
-                        .map(|value| decode_entry(other, value.value()))
+                        .map(|value| decode_entry(value.value()))
                         .transpose()?
                         .map(inode_of);
                     if inode == Some(entry.inode) {
@@ -353,9 +350,14 @@ impl Store {
         };
         self.with_write_transaction(false, |write| {
             let (mut objects, mut inodes) = (write.open_table(OBJECTS)?, write.open_table(INODES)?);
-            list_checked(&objects, first..=u64::MAX)?
+            let mut removed = Vec::new();
+            objects.retain_in(first.., |id, value| {
+                removed.extend(parse_record(value).map(|entry| (ObjectId(id), entry.inode)));
+                false
+            })?;
+            removed
                 .into_iter()
-                .try_for_each(|(id, _)| remove_object(&mut objects, &mut inodes, id))
+                .try_for_each(|(id, inode)| unmap_inode(&mut inodes, inode, id))
         })
     }
 
@@ -377,39 +379,6 @@ impl Store {
 type ObjectRows<'a> = Table<'a, u64, &'static [u8]>;
 type Inodes<'a> = Table<'a, u64, u64>;
 
-/// Returns the ID and kind of every object in `range`, or an error if corruption may hide one.
-///
-/// A search that a corrupt key misleads ends next to that key, or in the wrong place. The records
-/// on both sides of the range must therefore be intact, and all IDs must ascend.
-fn list_checked(
-    objects: &impl ReadableTable<u64, &'static [u8]>,
-    range: RangeInclusive<u64>,
-) -> Result<Vec<(ObjectId, Kind)>, redb::Error> {
-    let (mut lowest, last) = range.into_inner();
-    let disorder = || redb::Error::Corrupted("the object IDs are out of order".into());
-    if let Some((id, value)) = objects.range(..lowest)?.next_back().transpose()? {
-        decode_entry(ObjectId(id.value()), value.value())?;
-        if id.value() >= lowest {
-            return Err(disorder());
-        }
-    }
-    let mut found = Vec::new();
-    for pair in objects.range(lowest..)? {
-        let (id, value) = pair?;
-        let id = ObjectId(id.value());
-        let entry = decode_entry(id, value.value())?;
-        if id.0 < lowest {
-            return Err(disorder());
-        }
-        if id.0 > last {
-            break;
-        }
-        found.push((id, entry.kind));
-        lowest = id.0.saturating_add(1);
-    }
-    Ok(found)
-}
-
 fn remove_object(
     objects: &mut ObjectRows<'_>,
     inodes: &mut Inodes<'_>,
@@ -417,7 +386,7 @@ fn remove_object(
 ) -> Result<(), redb::Error> {
     let inode = objects
         .remove(id.0)?
-        .map(|value| decode_entry(id, value.value()))
+        .map(|value| decode_entry(value.value()))
         .transpose()?
         .map(|entry| entry.inode);
     inode.map_or(Ok(()), |inode| unmap_inode(inodes, inode, id))
@@ -434,48 +403,10 @@ fn unmap_inode(inodes: &mut Inodes<'_>, inode: u64, id: ObjectId) -> Result<(), 
     Ok(())
 }
 
-/// Durably creates [`INVALID_MARKER`]. Several threads may do so at once.
-fn mark_invalid(dir: &OwnedFd) -> io::Result<()> {
-    credentials::switch_to_root();
-    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    match openat(dir, INVALID_MARKER, flags, Mode::RUSR | Mode::WUSR) {
-        // A link needs no inode. The reserve is unavailable, because the caller may be using it.
-        Err(Errno::NOSPC | Errno::DQUOT) => {
-            linkat(dir, FILE, dir, INVALID_MARKER, AtFlags::empty())?
-        }
-        marker => File::from(marker?).sync_all()?,
-    }
-    Ok(rustix::fs::fsync(dir)?)
-}
-
-/// The database in this directory.
-struct DatabaseIn(Arc<OwnedFd>);
-
-impl Recoverable for DatabaseIn {
-    fn can_need_memory(&self, bytes: usize) -> bool {
-        // redb's largest collections need less than 64 bytes for each page of 4 KiB.
-        rustix::fs::statat(&self.0, FILE, AtFlags::SYMLINK_NOFOLLOW)
-            .is_ok_and(|stat| bytes as u64 <= stat.st_size as u64 / 16)
-    }
-
-    fn prepare_restart(&self) {
-        // If the marker cannot be written, the next start meets the same damage and tries again.
-        let _ = mark_invalid(&self.0);
-    }
-}
-
-/// Runs `work` on the database in `dir`, and returns `None` if it panics. redb panics on some kinds
-/// of corruption, and such a panic affects no state outside the database.
-fn catch_database_panic<T>(dir: &Arc<OwnedFd>, work: impl FnOnce() -> T) -> Option<T> {
-    catch_panic_or_restart(DatabaseIn(dir.clone()), work)
-}
-
-/// Like [`catch_database_panic`], but converts a panic into an `InvalidData` error.
-fn catch_panic_as_corruption<T>(
-    dir: &Arc<OwnedFd>,
-    work: impl FnOnce() -> io::Result<T>,
-) -> io::Result<T> {
-    catch_database_panic(dir, work).unwrap_or_else(|| {
+/// Runs `work` and converts a panic into an `InvalidData` error. redb can panic on an outdated
+/// page, whose checksum is valid. Such a panic affects no state outside the database.
+fn catch_panic_as_corruption<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    catch_panic(work).unwrap_or_else(|| {
         Err(io::Error::new(
             io::ErrorKind::InvalidData,
             "the object table is corrupt",
@@ -495,7 +426,7 @@ fn is_damage(dir: &OwnedFd, err: &io::Error) -> bool {
         || is_media_error(err) && read_file().is_err_and(|err| is_media_error(&err))
 }
 
-fn open_or_recreate(dir: &Arc<OwnedFd>, root: &Handle) -> io::Result<(OpenDatabase, Meta)> {
+fn open_or_recreate(dir: &OwnedFd, root: &Handle) -> io::Result<(OpenDatabase, Meta)> {
     credentials::switch_to_root();
     if stat_if_present(dir, INVALID_MARKER)?.is_some() {
         match renameat(dir, FILE, dir, DAMAGED_FILE) {
@@ -505,7 +436,7 @@ fn open_or_recreate(dir: &Arc<OwnedFd>, root: &Handle) -> io::Result<(OpenDataba
         unlinkat(dir, INVALID_MARKER, AtFlags::empty())?;
     }
     // redb can panic on a damaged page in any call, including the first read and closing the file.
-    match catch_panic_as_corruption(dir, || open_database(dir, root)) {
+    match catch_panic_as_corruption(|| open_database(dir, root)) {
         Err(err) if is_damage(dir, &err) => {
             tracing::warn!(
                 %err,
@@ -534,14 +465,14 @@ fn open_database(dir: &OwnedFd, root: &Handle) -> io::Result<(OpenDatabase, Meta
     let mut builder = Database::builder();
     builder.set_cache_size(OBJECTS_CACHE);
     let database = builder
-        .create_with_backend(FileBackend::new(file).map_err(to_io_error)?)
+        .create_with_backend(PageFile::lock(file)?)
         .map_err(to_io_error)?;
     if is_new {
         let mut write = database.begin_write().map_err(to_io_error)?;
         write.set_quick_repair(true);
         create_tables(&write, &Meta::default()).map_err(to_io_error)?;
         write_root_handle(&write, root).map_err(to_io_error)?;
-        commit_with_checksum(write).map_err(to_io_error)?;
+        write.commit().map_err(to_io_error)?;
         rustix::fs::fsync(dir)?;
     }
     let meta = read_meta(&database, root)?;
@@ -573,30 +504,6 @@ fn write_meta(write: &WriteTransaction, meta: &Meta) -> Result<(), redb::Error> 
     Ok(())
 }
 
-/// Returns the checksum of the metadata and of the lowest and highest object ID. Those IDs reveal a
-/// corrupt pointer to the root page of the objects, which would hide records but damage none.
-fn compute_table_checksum(
-    meta: &impl ReadableTable<&'static str, &'static [u8]>,
-    objects: &impl ReadableTable<u64, &'static [u8]>,
-) -> Result<[u8; 32], redb::Error> {
-    let mut hash = blake3::Hasher::new();
-    for key in ["floor", "next", "incarnation"] {
-        if let Some(value) = meta.get(key)? {
-            hash.update(value.value());
-        }
-    }
-    for (id, _) in objects.first()?.into_iter().chain(objects.last()?) {
-        hash.update(&id.value().to_le_bytes());
-    }
-    Ok(hash.finalize().into())
-}
-
-fn commit_with_checksum(write: WriteTransaction) -> Result<(), redb::Error> {
-    let checksum = compute_table_checksum(&write.open_table(META)?, &write.open_table(OBJECTS)?)?;
-    write.open_table(META)?.insert("digest", &checksum[..])?;
-    Ok(write.commit()?)
-}
-
 fn write_root_handle(write: &WriteTransaction, root: &Handle) -> Result<(), redb::Error> {
     write
         .open_table(META)?
@@ -612,7 +519,7 @@ fn encode_handle(handle: &Handle) -> Vec<u8> {
 fn read_meta(database: &Database, root: &Handle) -> io::Result<Meta> {
     let damaged = |reason: &str| io::Error::new(io::ErrorKind::InvalidData, reason.to_owned());
     let read = database.begin_read().map_err(to_io_error)?;
-    let objects = read.open_table(OBJECTS).map_err(to_io_error)?;
+    read.open_table(OBJECTS).map_err(to_io_error)?;
     read.open_table(INODES).map_err(to_io_error)?;
     let table = read.open_table(META).map_err(to_io_error)?;
     let get = |key: &str| {
@@ -637,9 +544,6 @@ fn read_meta(database: &Database, root: &Handle) -> io::Result<Meta> {
             "the object table was created for another directory",
         ));
     }
-    if get("digest")? != compute_table_checksum(&table, &objects).map_err(to_io_error)? {
-        return Err(damaged("the object table has a wrong checksum"));
-    }
     let id = |key: &str| {
         ObjectId::try_from_raw(number(key)?)
             .ok_or_else(|| damaged("the object table contains an ID that is out of range"))
@@ -653,22 +557,12 @@ fn read_meta(database: &Database, root: &Handle) -> io::Result<Meta> {
     })
 }
 
-/// The size in bytes of the fields that precede the handle: checksum, kind, parent, inode and
-/// handle type.
-const HEADER_LEN: usize = 4 + 1 + 8 + 8 + 4;
+/// The size in bytes of the fields that precede the handle: kind, parent, inode and handle type.
+const HEADER_LEN: usize = 1 + 8 + 8 + 4;
 
-fn compute_record_checksum(id: ObjectId, rest: &[u8]) -> [u8; 4] {
-    let mut hash = blake3::Hasher::new();
-    hash.update(&id.0.to_le_bytes()).update(rest);
-    let mut digest = [0; 4];
-    digest.copy_from_slice(&hash.finalize().as_bytes()[..4]);
-    digest
-}
-
-fn encode_entry(id: ObjectId, entry: &Entry) -> Vec<u8> {
+fn encode_entry(entry: &Entry) -> Vec<u8> {
     let (kind, handle) = entry.handle.parts();
     let mut value = Vec::with_capacity(HEADER_LEN + handle.len());
-    value.extend([0; 4]);
     value.push(match entry.kind {
         Kind::File => 1,
         Kind::Directory => 2,
@@ -679,22 +573,15 @@ fn encode_entry(id: ObjectId, entry: &Entry) -> Vec<u8> {
     value.extend(entry.inode.to_le_bytes());
     value.extend(kind.to_le_bytes());
     value.extend(handle);
-    let digest = compute_record_checksum(id, &value[4..]);
-    value[..4].copy_from_slice(&digest);
     value
 }
 
-fn decode_entry(id: ObjectId, value: &[u8]) -> Result<Entry, redb::Error> {
-    parse_record(id, value)
-        .ok_or_else(|| redb::Error::Corrupted(format!("the record of object {id} is invalid")))
+fn decode_entry(value: &[u8]) -> Result<Entry, redb::Error> {
+    parse_record(value).ok_or_else(|| redb::Error::Corrupted("invalid record".into()))
 }
 
-fn parse_record(id: ObjectId, value: &[u8]) -> Option<Entry> {
-    let (stored_digest, rest) = value.split_first_chunk::<4>()?;
-    if *stored_digest != compute_record_checksum(id, rest) {
-        return None;
-    }
-    let (kind, rest) = rest.split_first()?;
+fn parse_record(value: &[u8]) -> Option<Entry> {
+    let (kind, rest) = value.split_first()?;
     let (parent, rest) = rest.split_first_chunk::<8>()?;
     let (inode, rest) = rest.split_first_chunk::<8>()?;
     let (handle_type, handle) = rest.split_first_chunk::<4>()?;

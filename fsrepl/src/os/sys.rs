@@ -5,10 +5,8 @@
 #![allow(unsafe_code)]
 
 pub(crate) mod aio;
-mod allocator;
 mod eviction;
 
-pub use allocator::Allocator;
 use eviction::open_leased_file;
 use rustix::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use rustix::fs::{AtFlags, Mode, OFlags, Stat};

@@ -2,7 +2,6 @@
 //! sanitizer, which the stable toolchain does not provide.
 #![expect(unsafe_code, reason = "GlobalAlloc is an unsafe trait")]
 
-use fsrepl::panics::{Consequence, handle_allocation};
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
@@ -13,14 +12,6 @@ pub fn take_largest_allocation_size() -> usize {
     LARGEST.swap(0, Relaxed)
 }
 
-/// Records a new allocation, unless the product's allocator would exit instead of serving it.
-fn record_new_allocation(bytes: usize) {
-    if handle_allocation(bytes) == Consequence::Restart {
-        crate::sandbox::exit_simulated_process();
-    }
-    LARGEST.fetch_max(bytes, Relaxed);
-}
-
 struct Recorder;
 
 #[global_allocator]
@@ -29,13 +20,13 @@ static ALLOCATOR: Recorder = Recorder;
 // SAFETY: every method forwards its arguments unchanged to the system allocator.
 unsafe impl GlobalAlloc for Recorder {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        record_new_allocation(layout.size());
+        LARGEST.fetch_max(layout.size(), Relaxed);
         // SAFETY: the caller meets the same contract.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        record_new_allocation(layout.size());
+        LARGEST.fetch_max(layout.size(), Relaxed);
         // SAFETY: the caller meets the same contract.
         unsafe { System.alloc_zeroed(layout) }
     }

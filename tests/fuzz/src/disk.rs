@@ -8,7 +8,7 @@ use crate::input::{
     ID, check_json_round_trip, check_msgpack_round_trip, from_json, join_records,
     serialize_json_seeds, split_records,
 };
-use crate::sandbox::{Scratch, open_dir, run_in_chroot, simulate_process};
+use crate::sandbox::{Scratch, open_dir, run_in_chroot};
 use cluster::daemon::status_store::DesiredState;
 use cluster::engine::EngineSpec;
 use cluster::module::application::StartRecord;
@@ -206,11 +206,12 @@ fn build_rollback_log_seeds() -> Vec<Vec<u8>> {
 }
 
 /// Damages the database of object IDs with [`apply_block_patches`], then opens, reads and writes
-/// it three times. At most one of these runs may fail, and no object may vanish unnoticed.
+/// it.
 fn fuzz_object_table(input: &[u8]) -> bool {
     const FILE: &str = "/replica/.understudy/objects.redb";
     run_in_chroot(|| {
-        let open = || Objects::open(open_dir("/replica"), open_dir("/replica/.understudy"));
+        let meta_dir = open_dir("/replica/.understudy");
+        let open = || Objects::open(open_dir("/replica"), &meta_dir);
         let objects = open().expect("create the table");
         let mut entry = objects.table.get(ObjectId::ROOT).expect("the root entry");
         for id in 16..20 {
@@ -223,29 +224,31 @@ fn fuzz_object_table(input: &[u8]) -> bool {
         let mut image = fs::read(FILE).expect("read the table");
         apply_block_patches(&mut image, input);
         fs::write(FILE, image).expect("damage the table");
-        // Returns the number of objects that a run of the engine finds, unless it fails.
-        let run_engine = |id| {
-            let entry = entry.clone();
-            simulate_process(move || {
-                let table = open().ok()?.table;
-                let known = table.objects_in_range(ObjectId::FIRST, ObjectId(20));
-                let is_original = id == 21 && table.id_high_water() != ObjectId(0);
-                assert!(known.len() == 4 || !is_original, "objects are hidden");
-                table.find_by_inode(1016);
-                table.insert(ObjectId(id), entry);
-                table.commit(ObjectId(id)).ok().map(|()| known.len())
-            })
-        };
-        let outcomes = [21, 22, 23].map(run_engine);
-        let failures = outcomes.iter().filter(|known| known.is_none()).count();
-        assert!(failures <= 1, "the damage outlasts a restart: {outcomes:?}");
-        outcomes[0] == Some(4)
+        let table = open().expect("open or replace the table").table;
+        let known = table.objects_in_range(ObjectId::FIRST, ObjectId(20));
+        let is_intact = known.len() == 4 && table.find_by_inode(1016) == Some(ObjectId(16));
+        let floor = table.id_high_water();
+        assert!(
+            floor == ObjectId(0) || is_intact && floor == ObjectId(20),
+            "undetected damage"
+        );
+        table.insert(ObjectId(21), entry);
+        let is_written = table.commit(ObjectId(21)).is_ok();
+        drop(table);
+
+        let table = open().expect("open the table after a restart").table;
+        let is_written_again = table.commit(ObjectId(21)).is_ok();
+        assert!(
+            is_written || is_written_again,
+            "the damage outlasts a restart"
+        );
+        is_intact && is_written
     })
 }
 
 fn build_object_table_seeds() -> Vec<Vec<u8>> {
-    // The seed patches only the unused end of the first block, so that the table stays valid.
-    vec![vec![0, 0xf0, 0x0f, 1, 2, 3, 4]]
+    // The seed writes zeros into the padding of the header, so that the table stays valid.
+    vec![vec![0, 0xf0, 0x0f, 0, 0, 0, 0]]
 }
 
 /// Appends the checksum line that ends a replica's metadata file (`Identity`) and a witness record.

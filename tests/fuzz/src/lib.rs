@@ -13,7 +13,6 @@ mod replication;
 mod sandbox;
 mod sockets;
 
-use fsrepl::panics::Consequence;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Mutex, Once, PoisonError};
 
@@ -83,11 +82,7 @@ impl Target {
         HOOK.call_once(|| {
             let print = std::panic::take_hook();
             std::panic::set_hook(Box::new(move |panic| {
-                let consequence = fsrepl::panics::handle_panic();
-                if consequence == Consequence::Restart {
-                    sandbox::exit_simulated_process();
-                }
-                if consequence != Consequence::Continue {
+                if !fsrepl::panics::are_thread_panics_nonfatal() {
                     PANICKED.store(true, SeqCst);
                     print(panic);
                 }

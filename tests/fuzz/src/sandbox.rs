@@ -2,12 +2,10 @@
 
 use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_bind_recursive, mount_change};
 use rustix::thread::UnshareFlags;
-use std::cell::Cell;
 use std::fs::{self, File, Permissions};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc;
 
 /// A temporary directory that is removed when it is dropped.
 pub struct Scratch(tempfile::TempDir);
@@ -68,31 +66,4 @@ pub fn run_in_chroot<T: Send>(work: impl FnOnce() -> T + Send) -> T {
         });
         thread.join().expect("the confined thread does not panic")
     })
-}
-
-thread_local! {
-    /// Receives the outcome of the simulated process that runs on this thread.
-    static PARENT: Cell<Option<mpsc::Sender<Option<usize>>>> = const { Cell::new(None) };
-}
-
-/// Runs `work` on a thread that represents a process. Returns its result, or `None` if the product
-/// exits in order to be restarted.
-pub fn simulate_process(work: impl FnOnce() -> Option<usize> + Send + 'static) -> Option<usize> {
-    let (parent, outcome) = mpsc::channel();
-    std::thread::spawn(move || {
-        PARENT.set(Some(parent.clone()));
-        parent.send(work())
-    });
-    outcome.recv().expect("the process does not panic")
-}
-
-/// Stops this thread forever if it belongs to [`simulate_process`]. It cannot unwind, so its
-/// descriptors stay open.
-pub fn exit_simulated_process() {
-    if let Some(parent) = PARENT.take() {
-        let _ = parent.send(None);
-        loop {
-            std::thread::park();
-        }
-    }
 }

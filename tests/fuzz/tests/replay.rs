@@ -1,10 +1,9 @@
 //! Runs the seeds and the past crashes of every fuzz target, without libFuzzer.
 
 use fuzz::Target;
+use std::fs;
 use std::panic::catch_unwind;
 use std::path::{Path, PathBuf};
-use std::process::{self, Command};
-use std::{env, fs};
 
 fn regressions_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("regressions")
@@ -43,25 +42,10 @@ fn unprivileged_targets_pass_seeds_and_regressions() {
     replay_seeds_and_regressions(fuzz::all_targets().filter(|target| !target.needs_root));
 }
 
-/// A simulated exit leaves a thread in the panic hook, for which libtest would wait at its end.
-/// The inputs therefore run in a child process that exits directly.
 #[test]
 fn fuzz_targets_needing_root_pass_seeds_and_regressions() {
-    const CHILD_VARIABLE: &str = "UNDERSTUDY_REPLAY_CHILD";
-    /// Differs from the status of a child that has run no test.
-    const PASSED: i32 = 42;
     testbed::require_root();
-    if env::var_os(CHILD_VARIABLE).is_some() {
-        let targets = fuzz::all_targets().filter(|target| target.needs_root);
-        let outcome = catch_unwind(|| replay_seeds_and_regressions(targets));
-        process::exit(if outcome.is_ok() { PASSED } else { 1 });
-    }
-    let status = Command::new(env::current_exe().expect("find the test executable"))
-        .args(["--nocapture", "fuzz_targets_needing_root"])
-        .env(CHILD_VARIABLE, "1")
-        .status()
-        .expect("start the child");
-    assert_eq!(status.code(), Some(PASSED));
+    replay_seeds_and_regressions(fuzz::all_targets().filter(|target| target.needs_root));
 }
 
 #[test]

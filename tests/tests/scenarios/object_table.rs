@@ -9,11 +9,12 @@ use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use tests::engine::{DEFAULT_TIMEOUT, OutputEvent, poll_until_some};
-use tests::hostile::exhaust_metadata;
 use tests::lab::run_scenario;
 use tests::pair::Pair;
 
-const PAGE: usize = 4096;
+/// In the file, a checksum of this many bytes precedes each page.
+const CHECKSUM: usize = 8;
+const FRAME: usize = CHECKSUM + 4096;
 const TABLE: &str = ".understudy/objects.redb";
 
 /// Starts the primary alone and stops it. Returns its standard error if it fails.
@@ -32,66 +33,33 @@ fn run_primary(pair: &Pair) -> Result<(), String> {
     status.success().then_some(()).ok_or(engine.stderr())
 }
 
-/// Writes `bytes` at `offset` into each page in turn. Returns each table that ended a run, with the
-/// engine's standard error up to then.
-fn corrupt_each_page(pair: &Pair, offset: usize, bytes: &[u8]) -> Vec<(Vec<u8>, String)> {
-    let dir = pair.a.path_from_test_process(&pair.dir_a);
-    fs::write(dir.join("file"), "content").expect("write a file");
-    for _ in 0..2 {
-        run_primary(pair).expect("run with an intact table");
-    }
-    let path = dir.join(TABLE);
-    let intact = fs::read(&path).expect("read the table");
-    let mut failures = Vec::new();
-    for (index, page) in intact.chunks(PAGE).enumerate() {
-        if page.iter().all(|byte| *byte == 0) {
-            continue;
-        }
-        let mut table = intact.clone();
-        table[index * PAGE + offset..][..bytes.len()].copy_from_slice(bytes);
-        fs::write(&path, &table).expect("damage the table");
-        if let Err(log) = run_primary(pair) {
-            eprintln!("page {index} ended a run");
-            failures.push((table, log));
-            run_primary(pair).unwrap_or_else(|log| panic!("page {index}: {log}"));
-        }
-    }
-    failures
-}
-
 #[test]
 fn corrupt_page_ends_at_most_one_run_of_the_engine() {
     run_scenario("object-table", 3 * LIMIT, |lab| {
         let mut pair = Pair::create_without_starting(lab);
-        // This offset holds a page number in several of redb's internal tables.
-        corrupt_each_page(&pair, 0x31, &[0x38, 0x04]);
+        fs::write(pair.dir_a.join("file"), "content").expect("write a file");
+        for _ in 0..2 {
+            run_primary(&pair).expect("run with an intact table");
+        }
+        let path = pair.dir_a.join(TABLE);
+        let intact = fs::read(&path).expect("read the table");
+        for (index, frame) in intact.chunks(FRAME).enumerate() {
+            if frame.iter().all(|byte| *byte == 0) {
+                continue;
+            }
+            // In redb's own tables, these bytes hold the number and the size of a page.
+            let mut table = intact.clone();
+            let page = &mut table[index * FRAME + CHECKSUM..];
+            page[0x31..0x33].copy_from_slice(&[0x38, 0x04]);
+            page[0x86] = 0x98;
+            fs::write(&path, table).expect("damage the table");
+            if run_primary(&pair).is_err() {
+                eprintln!("page {index} ended a run");
+                run_primary(&pair).unwrap_or_else(|log| panic!("page {index}: {log}"));
+            }
+        }
         pair.start();
         pair.stop_and_compare();
-    });
-}
-
-#[test]
-fn corrupt_page_size_is_not_allocated_even_without_a_free_inode() {
-    run_scenario("object-size", 3 * LIMIT, |lab| {
-        let pair = Pair::create_on_small_disks(lab, ["ext4"; 2], 128);
-        // In a list of tables, this byte holds the size of a root page. The value means 2 GiB.
-        let (table, _) = corrupt_each_page(&pair, 0x86, &[0x98])
-            .into_iter()
-            .find(|(_, log)| log.contains("requires 2147483664 bytes of memory"))
-            .expect("the engine refuses an allocation");
-
-        let dir = pair.a.path_from_test_process(&pair.dir_a);
-        fs::write(dir.join(TABLE), table).expect("damage the table");
-        // A start would free the inodes of these files, which a crash does not leave.
-        for name in [".understudy/stopped", ".understudy/dirty-blocks"] {
-            fs::remove_file(dir.join(name)).expect("remove a file of the clean stop");
-        }
-        let other = dir.with_file_name("other");
-        fs::create_dir(&other).expect("create a directory");
-        fs::write(other.join("filler"), "").expect("create a file");
-        exhaust_metadata(&other);
-        run_primary(&pair).expect_err("the damage ends a run");
-        run_primary(&pair).expect("replace the table");
     });
 }
 

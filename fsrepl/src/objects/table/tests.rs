@@ -1,8 +1,10 @@
 use super::*;
 use crate::activity_log::{DirtySet, RegionKey};
+use crate::apply::Exclude;
 use crate::limits::OBJECTS_PENDING_MAX;
 use crate::objects::Objects;
 use crate::preserve::conflict_copy::has_dirty_objects;
+use crate::resync::secondary::ResyncTarget;
 use rustix::fd::OwnedFd;
 use rustix::fs::{AtFlags, Mode, OFlags};
 use std::path::{Path, PathBuf};
@@ -450,70 +452,67 @@ fn corrupt_table_is_renamed_and_recreated() {
     }
 }
 
-/// A resync skips an object that the table does not list, so no flipped bit may hide or change one
-/// unnoticed.
+/// Opens a table that had the objects `ids`. Returns true if it is found to be damaged, and
+/// otherwise checks all its answers.
+fn is_damage_detected(fixture: &Fixture, ids: &[ObjectId], case: &str) -> bool {
+    let objects = fixture.open();
+    let table = &objects.table;
+    let floor = ids[ids.len() - 1];
+    let listed = table.objects_in_range(ObjectId::FIRST, floor);
+    let is_correct = listed.iter().map(|(id, _)| id).eq(ids)
+        && ids.iter().all(|id| table.find_by_inode(id.0) == Some(*id));
+    let found = table.id_high_water();
+    assert!(
+        found == ObjectId(0) || is_correct && found == floor,
+        "{case}"
+    );
+    let _ = std::fs::remove_file(fixture.path("hidden/objects.redb.invalid"));
+    found == ObjectId(0)
+}
+
+/// Regression test: corrupt pages hid objects from a resync, aborted the process, or made it
+/// allocate gigabytes.
 #[test]
-fn flipped_bit_is_harmless_or_detected() {
-    const PAGE: usize = 4096;
+fn corruption_is_harmless_or_detected() {
+    const FRAME: usize = 8 + 4096;
     let fixture = Fixture::new();
     let objects = fixture.open();
-    // The gaps leave room for a changed ID.
-    let ids: Vec<_> = (0..400).map(|index| ObjectId(100 + 3 * index)).collect();
-    let floor = ids[ids.len() - 1];
+    let ids: Vec<_> = (100..500).map(ObjectId).collect();
     for id in &ids {
         objects.table.insert(*id, fake_entry(id.0));
     }
-    objects.table.commit(floor).unwrap();
+    objects.table.commit(ObjectId(499)).unwrap();
     drop(objects);
     let path = fixture.path("hidden/objects.redb");
     let intact = std::fs::read(&path).unwrap();
-    let is_correct = |table: &Table, probe: usize| {
-        // Each question is asked alone, so that no other one detects the damage for it.
-        let listed = |first: ObjectId, last| table.objects_in_range(first, last).into_iter();
-        match probe % 3 {
-            0 => listed(ObjectId::FIRST, floor)
-                .map(|(id, _)| id)
-                .eq(ids.clone()),
-            1 => ids
-                .iter()
-                .all(|id| listed(*id, *id).count() == 1 || table.is_damaged()),
-            _ => ids.iter().all(|id| {
-                table.get(*id).is_some_and(|entry| entry.inode == id.0) || table.is_damaged()
-            }),
-        }
-    };
-    // Corruption of redb's own tables can end the process, so the fuzz target covers that.
-    let contains = |page: &[u8], text: &[u8]| page.windows(text.len()).any(|part| part == text);
-    let is_ours = |page: &[u8]| {
-        let is_branch = page[0] == 2;
-        let has_records = ids
-            .iter()
-            .any(|id| contains(page, &[&id.0.to_le_bytes()[..], &[1, 0, 0, 0]].concat()));
-        is_branch || has_records || contains(page, b"objects") || contains(page, b"incarnation")
-    };
-    let pages = intact
-        .chunks(PAGE)
-        .enumerate()
-        .filter(|(_, page)| is_ours(page));
-    let positions = pages.flat_map(|(index, page)| {
-        let used = page.iter().rposition(|byte| *byte != 0).unwrap();
-        let stride = if used < PAGE / 8 { 1 } else { 61 };
-        (0..=used)
-            .step_by(stride)
-            .map(move |offset| index * PAGE + offset)
-    });
+    assert!(!is_damage_detected(&fixture, &ids, "intact"));
+
+    let starts = (0..intact.len()).step_by(FRAME);
+    let used: Vec<_> = starts
+        .filter(|at| intact[*at..][..FRAME] != [0; FRAME])
+        .collect();
     let mut detected = 0;
-    for (case, position) in positions.enumerate() {
+    let mut check = |case: String, damage: &dyn Fn(&mut Vec<u8>)| {
         let mut bytes = intact.clone();
-        bytes[position] ^= 1 << (case / 3 % 3);
+        damage(&mut bytes);
         std::fs::write(&path, bytes).unwrap();
-        let _ = std::fs::remove_file(fixture.path("hidden/objects.redb.invalid"));
-        let objects = fixture.open();
-        let is_correct = is_correct(&objects.table, case);
-        match objects.table.id_high_water() {
-            ObjectId(0) => detected += 1,
-            found => assert!(is_correct && found == floor, "byte {position}, case {case}"),
+        detected += usize::from(is_damage_detected(&fixture, &ids, &case));
+    };
+    for (index, &at) in used.iter().enumerate() {
+        // These offsets include the checksum, the number of entries, and pointers to pages.
+        for offset in [0, 10, 17, 8 + 0x31, 8 + 0x86, 1000, FRAME - 1] {
+            check(format!("byte {at} + {offset}"), &|bytes| {
+                bytes[at + offset] ^= 0x81
+            });
         }
+        let other = used[(index + 1) % used.len()];
+        check(format!("copy to {at}"), &|bytes| {
+            bytes.copy_within(other..other + FRAME, at)
+        });
+        check(format!("zeros at {at}"), &|bytes| {
+            bytes[at..][..FRAME].fill(0)
+        });
+        check(format!("end at {at}"), &|bytes| bytes.truncate(at + 100));
     }
     assert!(detected > 100, "only {detected} cases had an effect");
 }
@@ -854,4 +853,21 @@ fn damaged_table_continues_in_memory_until_it_is_replaced() {
         objects.table.commit(id).unwrap();
         assert!(fixture.crash_and_reopen(objects).table.get(id).is_some());
     }
+}
+
+/// Without its table, the secondary can take one file for another.
+#[test]
+fn secondary_with_a_damaged_table_completes_no_resync() {
+    let fixture = Fixture::new();
+    let objects = fixture.open();
+    let meta_dir = open_directory(&fixture.path("hidden"));
+    let complete = || {
+        let target = ResyncTarget::new(&objects, &meta_dir, Exclude::default(), None).unwrap();
+        target.complete_resync(&objects).is_ok()
+    };
+    assert!(complete());
+    objects.table.store.as_ref().unwrap().invalidate().unwrap();
+    assert!(!complete());
+    objects.clear().unwrap();
+    assert!(complete());
 }

@@ -882,6 +882,11 @@ impl ResyncTarget {
     /// Deletes all objects in the parking directory. Once every entry is at its correct path, these
     /// are objects that the primary does not have.
     fn delete_set_aside_objects(&mut self, objects: &Objects) -> Result<(), ApplyError> {
+        // A damaged table may have misplaced entries. The next session replaces it.
+        if objects.table.is_damaged() {
+            self.current_object = None;
+            return with_context("reading the object table", Err(Errno::IO));
+        }
         with_context(
             "saving overwritten data",
             objects.retain_large_files(self.parked.as_fd(), &self.purger.in_progress),

@@ -1,0 +1,104 @@
+//! The file below the database, in which every page has a checksum.
+//!
+//! redb trusts the pages that it reads. With a corrupt one, it can hide objects from a resync,
+//! abort the process, or allocate gigabytes. No such page gets past this layer.
+
+use redb::StorageBackend;
+use rustix::fs::{FlockOperation, flock};
+use rustix::io::Errno;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+
+/// redb's page size, in bytes.
+const PAGE: usize = 4096;
+/// The size in bytes of a checksum. It precedes its page, and so shares one sector with redb's
+/// header, which is the only live data that redb overwrites.
+const CHECKSUM: usize = 8;
+/// The bytes that a page occupies in the file.
+const FRAME: usize = CHECKSUM + PAGE;
+
+/// A locked file of pages. A read of a corrupt or missing page fails with `InvalidData`.
+#[derive(Debug)]
+pub struct PageFile(File);
+
+impl PageFile {
+    /// Locks `file`. Fails with `ResourceBusy` if another engine has locked it.
+    pub fn lock(file: File) -> io::Result<PageFile> {
+        match flock(&file, FlockOperation::NonBlockingLockExclusive) {
+            Ok(()) => Ok(PageFile(file)),
+            Err(Errno::WOULDBLOCK) => Err(io::Error::new(
+                io::ErrorKind::ResourceBusy,
+                "another understudy process is already replicating this directory (its object \
+                 table is locked)",
+            )),
+            Err(err) => Err(err.into()),
+        }
+    }
+}
+
+/// Converts an offset or length in the database into a number of pages.
+fn count_pages(bytes: u64) -> io::Result<u64> {
+    if !bytes.is_multiple_of(PAGE as u64) {
+        let reason = format!("offset {bytes} of the object table is not the start of a page");
+        return Err(io::Error::new(io::ErrorKind::Unsupported, reason));
+    }
+    Ok(bytes / PAGE as u64)
+}
+
+/// The page's number is included in order to detect a page in the wrong place.
+fn compute_checksum(number: u64, page: &[u8]) -> [u8; CHECKSUM] {
+    let mut hash = blake3::Hasher::new();
+    hash.update(page).update(&number.to_le_bytes());
+    let mut checksum = [0; CHECKSUM];
+    checksum.copy_from_slice(&hash.finalize().as_bytes()[..CHECKSUM]);
+    checksum
+}
+
+impl StorageBackend for PageFile {
+    fn len(&self) -> io::Result<u64> {
+        Ok(self.0.metadata()?.len().div_ceil(FRAME as u64) * PAGE as u64)
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        let mut frame = [0; FRAME];
+        for (number, part) in (count_pages(offset)?..).zip(out.chunks_mut(PAGE)) {
+            let is_complete = match self.0.read_exact_at(&mut frame, number * FRAME as u64) {
+                Err(err) if err.kind() == io::ErrorKind::UnexpectedEof => false,
+                result => result.map(|()| true)?,
+            };
+            let (checksum, page) = frame.split_at(CHECKSUM);
+            if !is_complete || checksum != compute_checksum(number, page) {
+                let reason = format!("page {number} of the object table is corrupt");
+                return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
+            }
+            part.copy_from_slice(&page[..part.len()]);
+        }
+        Ok(())
+    }
+
+    /// Pads the last page with zeros. Only redb's header is shorter than a page.
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        for (number, part) in (count_pages(offset)?..).zip(data.chunks(PAGE)) {
+            let mut frame = [0; FRAME];
+            let (checksum, page) = frame.split_at_mut(CHECKSUM);
+            page[..part.len()].copy_from_slice(part);
+            checksum.copy_from_slice(&compute_checksum(number, page));
+            self.0.write_all_at(&frame, number * FRAME as u64)?;
+        }
+        Ok(())
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        self.0.set_len(count_pages(len)? * FRAME as u64)
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.0.sync_data()
+    }
+
+    /// Unlocks the file, of which a duplicate descriptor may remain open.
+    fn close(&self) -> io::Result<()> {
+        Ok(flock(&self.0, FlockOperation::Unlock)?)
+    }
+}
