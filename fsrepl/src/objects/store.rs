@@ -10,7 +10,7 @@ use super::{Entry, Kind, credentials};
 use crate::id::ObjectId;
 use crate::limits::{OBJECTS_CACHE, OBJECTS_PREALLOCATION};
 use crate::os::reserve::{disable_copy_on_write, retry_with_reserve};
-use crate::os::sys::{Handle, is_media_error, stat_if_present};
+use crate::os::sys::{Handle, is_media_error};
 use crate::panics::catch_panic;
 use pages::PageFile;
 use parking_lot::RwLock;
@@ -19,7 +19,7 @@ use redb::{
     TableDefinition, WriteTransaction,
 };
 use rustix::fd::{AsFd, OwnedFd};
-use rustix::fs::{AtFlags, FallocateFlags, Mode, OFlags, fallocate, openat, renameat, unlinkat};
+use rustix::fs::{AtFlags, FallocateFlags, Mode, OFlags, fallocate, openat, renameat};
 use rustix::io::Errno;
 use std::fs::File;
 use std::io;
@@ -30,8 +30,6 @@ use uuid::Uuid;
 
 const FILE: &str = "objects.redb";
 const DAMAGED_FILE: &str = "objects.redb.damaged";
-/// An empty file whose presence makes the next start replace the database.
-const INVALID_MARKER: &str = "objects.redb.invalid";
 /// The version of the table layout and value encoding.
 const SCHEMA: u64 = 1;
 
@@ -159,14 +157,19 @@ impl Store {
     }
 
     /// Gives up the database, and durably records that it must be replaced.
+    ///
+    /// The record comes first. Once the table counts as damaged, existing objects get new IDs, and
+    /// the activity log no longer records their changes under the IDs in this file.
     pub fn invalidate(&self) -> io::Result<()> {
-        self.is_damaged.store(true, SeqCst);
         credentials::switch_to_root();
-        // Several threads may create the marker at once.
-        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let marker = openat(&self.dir, INVALID_MARKER, flags, Mode::RUSR | Mode::WUSR)?;
-        File::from(marker).sync_all()?;
-        Ok(rustix::fs::fsync(&self.dir)?)
+        let flags = OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let recorded = openat(&self.dir, FILE, flags, Mode::empty())
+            .map_err(io::Error::from)
+            .and_then(|file| PageFile::invalidate(&file.into()))
+            // This is only the second choice, because it lets another engine take the lock.
+            .or_else(|_| move_aside(&self.dir));
+        self.is_damaged.store(true, SeqCst);
+        recorded
     }
 
     fn check_for_damage(&self, err: &io::Error) {
@@ -364,8 +367,7 @@ impl Store {
     /// Removes all objects. This becomes durable with the next durable batch.
     pub fn clear(&self, meta: &Meta) -> io::Result<()> {
         if self.is_damaged() {
-            self.invalidate()?;
-            self.reopen_with(open_or_recreate)?;
+            self.reopen_with(recreate)?;
             self.is_damaged.store(false, SeqCst);
         }
         self.with_write_transaction(false, |write| {
@@ -428,13 +430,6 @@ fn is_damage(dir: &OwnedFd, err: &io::Error) -> bool {
 
 fn open_or_recreate(dir: &OwnedFd, root: &Handle) -> io::Result<(OpenDatabase, Meta)> {
     credentials::switch_to_root();
-    if stat_if_present(dir, INVALID_MARKER)?.is_some() {
-        match renameat(dir, FILE, dir, DAMAGED_FILE) {
-            Ok(()) | Err(Errno::NOENT) => rustix::fs::fsync(dir)?,
-            Err(err) => return Err(err.into()),
-        }
-        unlinkat(dir, INVALID_MARKER, AtFlags::empty())?;
-    }
     // redb can panic on a damaged page in any call, including the first read and closing the file.
     match catch_panic_as_corruption(|| open_database(dir, root)) {
         Err(err) if is_damage(dir, &err) => {
@@ -444,10 +439,23 @@ fn open_or_recreate(dir: &OwnedFd, root: &Handle) -> io::Result<(OpenDatabase, M
                 "the object table is unreadable and is \
                  being recreated; the next resync will compare all files"
             );
-            renameat(dir, FILE, dir, DAMAGED_FILE)?;
-            open_database(dir, root)
+            recreate(dir, root)
         }
         other => other,
+    }
+}
+
+fn recreate(dir: &OwnedFd, root: &Handle) -> io::Result<(OpenDatabase, Meta)> {
+    credentials::switch_to_root();
+    move_aside(dir)?;
+    open_database(dir, root)
+}
+
+/// Durably renames the database, if it exists.
+fn move_aside(dir: &OwnedFd) -> io::Result<()> {
+    match renameat(dir, FILE, dir, DAMAGED_FILE) {
+        Ok(()) | Err(Errno::NOENT) => Ok(rustix::fs::fsync(dir)?),
+        Err(err) => Err(err.into()),
     }
 }
 
@@ -465,7 +473,7 @@ fn open_database(dir: &OwnedFd, root: &Handle) -> io::Result<(OpenDatabase, Meta
     let mut builder = Database::builder();
     builder.set_cache_size(OBJECTS_CACHE);
     let database = builder
-        .create_with_backend(PageFile::lock(file)?)
+        .create_with_backend(PageFile::open(file)?)
         .map_err(to_io_error)?;
     if is_new {
         let mut write = database.begin_write().map_err(to_io_error)?;

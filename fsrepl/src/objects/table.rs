@@ -237,7 +237,7 @@ impl Table {
     }
 
     /// Reads from the store. After an error, waits for the writer to reopen the database and
-    /// retries once. Returns the default value if that fails too.
+    /// retries once. If that fails too, gives up the store and returns the default value.
     fn read_store_or_default<T: Default>(&self, read: impl Fn(&Store) -> io::Result<T>) -> T {
         let Some(store) = &self.store else {
             return T::default();
@@ -253,6 +253,8 @@ impl Table {
                     %err,
                     "failed to read the object table; the affected objects are treated as new"
                 );
+                // The next commit repeats this call and reports a failure.
+                let _ = store.invalidate();
                 self.read_failures.fetch_add(1, SeqCst);
                 T::default()
             })

@@ -12,7 +12,8 @@ use tests::engine::{DEFAULT_TIMEOUT, OutputEvent, poll_until_some};
 use tests::lab::run_scenario;
 use tests::pair::Pair;
 
-/// In the file, a checksum of this many bytes precedes each page.
+/// The file begins with a magic number, and a checksum precedes each page.
+const MAGIC: usize = 8;
 const CHECKSUM: usize = 8;
 const FRAME: usize = CHECKSUM + 4096;
 const TABLE: &str = ".understudy/objects.redb";
@@ -43,13 +44,13 @@ fn corrupt_page_ends_at_most_one_run_of_the_engine() {
         }
         let path = pair.dir_a.join(TABLE);
         let intact = fs::read(&path).expect("read the table");
-        for (index, frame) in intact.chunks(FRAME).enumerate() {
+        for (index, frame) in intact[MAGIC..].chunks(FRAME).enumerate() {
             if frame.iter().all(|byte| *byte == 0) {
                 continue;
             }
             // In redb's own tables, these bytes hold the number and the size of a page.
             let mut table = intact.clone();
-            let page = &mut table[index * FRAME + CHECKSUM..];
+            let page = &mut table[MAGIC + index * FRAME + CHECKSUM..];
             page[0x31..0x33].copy_from_slice(&[0x38, 0x04]);
             page[0x86] = 0x98;
             fs::write(&path, table).expect("damage the table");

@@ -10,6 +10,8 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
+/// The start of the file, which ends with the version of this layout.
+const MAGIC: [u8; 8] = *b"ustable1";
 /// redb's page size, in bytes.
 const PAGE: usize = 4096;
 /// The size in bytes of a checksum. It precedes its page, and so shares one sector with redb's
@@ -23,18 +25,38 @@ const FRAME: usize = CHECKSUM + PAGE;
 pub struct PageFile(File);
 
 impl PageFile {
-    /// Locks `file`. Fails with `ResourceBusy` if another engine has locked it.
-    pub fn lock(file: File) -> io::Result<PageFile> {
+    /// Locks `file`, and initialises it if it is empty. Fails with `ResourceBusy` if another engine
+    /// has locked it, and with `InvalidData` if it has another format or was invalidated.
+    pub fn open(file: File) -> io::Result<PageFile> {
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => Ok(PageFile(file)),
-            Err(Errno::WOULDBLOCK) => Err(io::Error::new(
-                io::ErrorKind::ResourceBusy,
-                "another understudy process is already replicating this directory (its object \
-                 table is locked)",
-            )),
-            Err(err) => Err(err.into()),
+            Err(Errno::WOULDBLOCK) => {
+                let reason = "another understudy process is already replicating this directory \
+                              (its object table is locked)";
+                return Err(io::Error::new(io::ErrorKind::ResourceBusy, reason));
+            }
+            result => result?,
         }
+        let mut magic = [0; MAGIC.len()];
+        if file.read_at(&mut magic, 0)? == 0 {
+            file.write_all_at(&MAGIC, 0)?;
+        } else if magic != MAGIC {
+            let reason = "the object table was marked as damaged, or has an unsupported format";
+            return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
+        }
+        Ok(PageFile(file))
     }
+
+    /// Durably makes [`PageFile::open`] reject `file`, which may be in use. Needs no free space.
+    pub fn invalidate(file: &File) -> io::Result<()> {
+        // A shorter write would have to read the block, which may have a bad sector.
+        file.write_all_at(&[0; PAGE], 0)?;
+        file.sync_data()
+    }
+}
+
+/// Returns the offset in the file of the page with this number, or rather of its checksum.
+fn locate_frame(number: u64) -> u64 {
+    MAGIC.len() as u64 + number * FRAME as u64
 }
 
 /// Converts an offset or length in the database into a number of pages.
@@ -57,13 +79,14 @@ fn compute_checksum(number: u64, page: &[u8]) -> [u8; CHECKSUM] {
 
 impl StorageBackend for PageFile {
     fn len(&self) -> io::Result<u64> {
-        Ok(self.0.metadata()?.len().div_ceil(FRAME as u64) * PAGE as u64)
+        let bytes = self.0.metadata()?.len().saturating_sub(locate_frame(0));
+        Ok(bytes.div_ceil(FRAME as u64) * PAGE as u64)
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         let mut frame = [0; FRAME];
         for (number, part) in (count_pages(offset)?..).zip(out.chunks_mut(PAGE)) {
-            let is_complete = match self.0.read_exact_at(&mut frame, number * FRAME as u64) {
+            let is_complete = match self.0.read_exact_at(&mut frame, locate_frame(number)) {
                 Err(err) if err.kind() == io::ErrorKind::UnexpectedEof => false,
                 result => result.map(|()| true)?,
             };
@@ -84,13 +107,13 @@ impl StorageBackend for PageFile {
             let (checksum, page) = frame.split_at_mut(CHECKSUM);
             page[..part.len()].copy_from_slice(part);
             checksum.copy_from_slice(&compute_checksum(number, page));
-            self.0.write_all_at(&frame, number * FRAME as u64)?;
+            self.0.write_all_at(&frame, locate_frame(number))?;
         }
         Ok(())
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.0.set_len(count_pages(len)? * FRAME as u64)
+        self.0.set_len(locate_frame(count_pages(len)?))
     }
 
     fn sync_data(&self) -> io::Result<()> {

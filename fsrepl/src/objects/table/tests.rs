@@ -466,7 +466,6 @@ fn is_damage_detected(fixture: &Fixture, ids: &[ObjectId], case: &str) -> bool {
         found == ObjectId(0) || is_correct && found == floor,
         "{case}"
     );
-    let _ = std::fs::remove_file(fixture.path("hidden/objects.redb.invalid"));
     found == ObjectId(0)
 }
 
@@ -487,7 +486,7 @@ fn corruption_is_harmless_or_detected() {
     let intact = std::fs::read(&path).unwrap();
     assert!(!is_damage_detected(&fixture, &ids, "intact"));
 
-    let starts = (0..intact.len()).step_by(FRAME);
+    let starts = (8..intact.len()).step_by(FRAME);
     let used: Vec<_> = starts
         .filter(|at| intact[*at..][..FRAME] != [0; FRAME])
         .collect();
@@ -870,4 +869,30 @@ fn secondary_with_a_damaged_table_completes_no_resync() {
     assert!(!complete());
     objects.clear().unwrap();
     assert!(complete());
+}
+
+/// Regression test: on a full disk, the damage was not recorded. The next run then trusted the
+/// table, and skipped the files that had been changed under new IDs.
+#[test]
+fn damage_is_recorded_on_a_full_disk() {
+    crate::os::sys::run_in_private_mount_namespace(|| {
+        let fixture = Fixture::new();
+        let (flags, options) = (rustix::mount::MountFlags::empty(), c"size=4m,nr_inodes=16");
+        rustix::mount::mount("none", fixture.temp.path(), "tmpfs", flags, Some(options)).unwrap();
+        std::fs::create_dir(fixture.path("hidden")).unwrap();
+        let objects = fixture.open();
+        let id = objects.table.insert_with_new_id(fake_entry(1)).unwrap();
+        objects.table.commit(id).unwrap();
+        std::fs::create_dir(fixture.path("filler")).unwrap();
+        for index in 0..16 {
+            let path = fixture.path(&format!("filler/{index}"));
+            std::fs::write(path, vec![0; 4 << 20]).unwrap_err();
+        }
+        // The file itself stays readable, as after a transient error.
+        let fail = |_: &Store| Err::<(), _>(io::Error::other("simulated"));
+        objects.table.read_store_or_default(fail);
+        std::fs::remove_dir_all(fixture.path("filler")).unwrap();
+        let objects = fixture.crash_and_reopen(objects);
+        assert_eq!(objects.table.id_high_water(), ObjectId(0));
+    });
 }
