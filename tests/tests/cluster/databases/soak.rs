@@ -49,7 +49,8 @@ const DISK_KIB: Rule = Rule {
     percentile: 100,
     slack: 1024,
 };
-/// The run directory is in memory. Apart from the engine's logs, it holds a fixed set of files.
+/// The run directory is in memory. Only the engine's logs and the samples of the last hour grow, up
+/// to their limits.
 const RUN_KIB: Rule = Rule {
     percentile: 100,
     slack: 16,
@@ -132,9 +133,13 @@ impl Resources {
             self.record(format!("{dir} of {name}, KiB"), DISK_KIB, size);
         }
         let total = measure_kib(node, "run", &[]);
-        let rest = measure_kib(node, "run", &["--exclude=*.engine.log*"]);
+        let rest = measure_kib(
+            node,
+            "run",
+            &["--exclude=*.engine.log*", "--exclude=history"],
+        );
         self.record(format!("run of {name}, KiB"), DISK_KIB, total);
-        self.record(format!("run of {name} without logs, KiB"), RUN_KIB, rest);
+        self.record(format!("rest of run of {name}, KiB"), RUN_KIB, rest);
     }
 
     fn assert_levelled_off(&self) {
