@@ -67,6 +67,8 @@ pub struct Store {
     /// The open database, or `None` if reopening it failed.
     open: RwLock<Option<OpenDatabase>>,
     is_damaged: AtomicBool,
+    /// True once the damage is on disk, so that no later run uses the database.
+    is_damage_recorded: AtomicBool,
 }
 
 struct OpenDatabase {
@@ -146,6 +148,7 @@ impl Store {
                 root: root.clone(),
                 open: RwLock::new(Some(open)),
                 is_damaged: AtomicBool::new(false),
+                is_damage_recorded: AtomicBool::new(false),
             },
             meta,
         ))
@@ -156,31 +159,47 @@ impl Store {
         self.is_damaged.load(SeqCst)
     }
 
-    /// Gives up the database, and durably records that it must be replaced.
+    /// Gives up the database because of `err`.
+    pub fn mark_damaged(&self, err: &io::Error) {
+        if self.is_damaged.swap(true, SeqCst) {
+            return;
+        }
+        tracing::error!(
+            %err,
+            "the object table is damaged, so the next resync compares all files; check the disk"
+        );
+        // The error may end this run, and the next one must not fail in the same way.
+        if let Err(err) = self.ensure_damage_is_recorded() {
+            tracing::error!(
+                %err,
+                "failed to mark the object table as damaged, so files that are not in use are \
+                 inaccessible until the disk accepts writes again"
+            );
+        }
+    }
+
+    /// If the database is damaged, durably records that it must be replaced.
     ///
-    /// The record comes first. Once the table counts as damaged, existing objects get new IDs, and
-    /// the activity log no longer records their changes under the IDs in this file.
-    pub fn invalidate(&self) -> io::Result<()> {
+    /// This must succeed before an existing object gets a new ID, and before a commit does.
+    /// Otherwise a later run would trust the old IDs, under which no more changes are logged.
+    pub fn ensure_damage_is_recorded(&self) -> io::Result<()> {
+        if !self.is_damaged() || self.is_damage_recorded.load(SeqCst) {
+            return Ok(());
+        }
         credentials::switch_to_root();
         let flags = OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let recorded = openat(&self.dir, FILE, flags, Mode::empty())
+        openat(&self.dir, FILE, flags, Mode::empty())
             .map_err(io::Error::from)
             .and_then(|file| PageFile::invalidate(&file.into()))
             // This is only the second choice, because it lets another engine take the lock.
-            .or_else(|_| move_aside(&self.dir));
-        self.is_damaged.store(true, SeqCst);
-        recorded
+            .or_else(|_| move_aside(&self.dir))?;
+        self.is_damage_recorded.store(true, SeqCst);
+        Ok(())
     }
 
     fn check_for_damage(&self, err: &io::Error) {
         if !self.is_damaged() && is_damage(&self.dir, err) {
-            // The error may end this run before its next commit, which otherwise repeats this
-            // call and reports a failure.
-            let _ = self.invalidate();
-            tracing::error!(
-                %err,
-                "the object table is damaged, so the next resync compares all files; check the disk"
-            );
+            self.mark_damaged(err);
         }
     }
 
@@ -355,12 +374,12 @@ impl Store {
             let (mut objects, mut inodes) = (write.open_table(OBJECTS)?, write.open_table(INODES)?);
             let mut removed = Vec::new();
             objects.retain_in(first.., |id, value| {
-                removed.extend(parse_record(value).map(|entry| (ObjectId(id), entry.inode)));
+                removed.push((ObjectId(id), decode_entry(value).map(|entry| entry.inode)));
                 false
             })?;
             removed
                 .into_iter()
-                .try_for_each(|(id, inode)| unmap_inode(&mut inodes, inode, id))
+                .try_for_each(|(id, inode)| unmap_inode(&mut inodes, inode?, id))
         })
     }
 
@@ -369,6 +388,7 @@ impl Store {
         if self.is_damaged() {
             self.reopen_with(recreate)?;
             self.is_damaged.store(false, SeqCst);
+            self.is_damage_recorded.store(false, SeqCst);
         }
         self.with_write_transaction(false, |write| {
             write.delete_table(OBJECTS)?;

@@ -249,12 +249,7 @@ impl Table {
         read(store).unwrap_or_else(|_| {
             let _write_guard = self.write_lock.lock();
             read(store).unwrap_or_else(|err| {
-                tracing::error!(
-                    %err,
-                    "failed to read the object table; the affected objects are treated as new"
-                );
-                // The next commit repeats this call and reports a failure.
-                let _ = store.invalidate();
+                store.mark_damaged(&err);
                 self.read_failures.fetch_add(1, SeqCst);
                 T::default()
             })
@@ -396,11 +391,16 @@ impl Table {
     /// Inserts an object that was found on the backing file system. Returns `None` if another
     /// thread may have inserted it in the meantime. `evictions` is the eviction count from before
     /// the caller's lookup.
+    ///
+    /// Fails with `EIO` if the object may have another ID in a table that the next run would trust.
     pub(super) fn insert_discovered_object(
         &self,
         entry: Entry,
         evictions: u64,
     ) -> Sys<Option<ObjectId>> {
+        if let Some(store) = &self.store {
+            store.ensure_damage_is_recorded().map_err(|_| Errno::IO)?;
+        }
         let mut inodes = self.inode_shard(entry.inode).lock();
         if inodes.contains_key(&entry.inode) || self.eviction_pass_count() != evictions {
             return Ok(None);

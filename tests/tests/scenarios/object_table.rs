@@ -95,3 +95,26 @@ fn changed_file_with_a_corrupt_record_is_resynced() {
         pair.stop_and_compare();
     });
 }
+
+/// The manual's remedy for a table that is outdated as a whole, which no checksum reveals.
+#[test]
+fn deleted_table_causes_a_full_comparison() {
+    run_scenario("object-deleted", 3 * LIMIT, |lab| {
+        let mut pair = Pair::start_in_sync(lab);
+        for (index, dir) in [pair.dir_a.clone(), pair.dir_b.clone()].iter().enumerate() {
+            let name = index.to_string();
+            fs::write(pair.mount_path().join(&name), "old").expect("write a file");
+            pair.primary.take().expect("the primary runs").stop();
+            pair.secondary.take().expect("the secondary runs").stop();
+            let mut alone = pair.primary_engine_command().args(["--alone"]).spawn();
+            alone.wait_ready();
+            fs::write(pair.mount_path().join(&name), "new").expect("change a file");
+            alone.stop();
+            fs::remove_file(dir.join(TABLE)).expect("delete the table");
+            pair.start();
+            let copy = fs::read(pair.replica_path().join(&name)).expect("read the copy");
+            assert_eq!(copy, b"new");
+        }
+        pair.stop_and_compare();
+    });
+}

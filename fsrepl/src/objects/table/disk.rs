@@ -70,7 +70,7 @@ impl Table {
         }
         if store.is_damaged() {
             // No later run may rely on a table that lacks this commit.
-            return floor.map_or(Ok(()), |_| store.invalidate());
+            return floor.map_or(Ok(()), |_| store.ensure_damage_is_recorded());
         }
         let mut meta = self.current_metadata();
         meta.floor = meta.floor.max(floor.unwrap_or(meta.floor));

@@ -1,8 +1,10 @@
 use super::*;
 use crate::activity_log::{DirtySet, RegionKey};
 use crate::apply::Exclude;
+use crate::apply::remote::Incoming;
 use crate::limits::OBJECTS_PENDING_MAX;
 use crate::objects::Objects;
+use crate::op;
 use crate::preserve::conflict_copy::has_dirty_objects;
 use crate::resync::secondary::ResyncTarget;
 use rustix::fd::OwnedFd;
@@ -824,6 +826,11 @@ fn table_with_out_of_range_id_is_recreated() {
     );
 }
 
+/// The file itself stays readable, as after a transient error.
+fn fail_a_read(table: &Table) {
+    table.read_store_or_default(|_| Err::<(), _>(io::Error::other("simulated")));
+}
+
 #[test]
 fn damaged_table_continues_in_memory_until_it_is_replaced() {
     for restarts in [false, true] {
@@ -835,7 +842,7 @@ fn damaged_table_continues_in_memory_until_it_is_replaced() {
         table.evict_down_to(0);
         let cached = table.insert_with_new_id(fake_entry(2)).unwrap();
         table.commit(cached).unwrap();
-        table.store.as_ref().unwrap().invalidate().unwrap();
+        fail_a_read(table);
         table.commit(cached).unwrap();
         table.evict_down_to(0);
         assert!(table.get(evicted).is_none() && table.get(cached).is_some());
@@ -865,10 +872,51 @@ fn secondary_with_a_damaged_table_completes_no_resync() {
         target.complete_resync(&objects).is_ok()
     };
     assert!(complete());
-    objects.table.store.as_ref().unwrap().invalidate().unwrap();
+    fail_a_read(&objects.table);
     assert!(!complete());
     objects.clear().unwrap();
     assert!(complete());
+}
+
+/// The file may have another ID in the table, under which the next run would take it for unchanged.
+#[test]
+fn secondary_with_a_damaged_table_gives_no_existing_file_an_id() {
+    testbed::require_root();
+    for is_damaged in [false, true] {
+        let fixture = Fixture::new();
+        fixture.create_file("file");
+        let objects = fixture.open();
+        let meta_dir = open_directory(&fixture.path("hidden"));
+        let mut target = ResyncTarget::new(&objects, &meta_dir, Exclude::default(), None).unwrap();
+        if is_damaged {
+            fail_a_read(&objects.table);
+        }
+        let file = op::Create {
+            parent: ObjectId::ROOT,
+            name: b"file".to_vec().into(),
+            requested_mode: (0o644, 0),
+            mode: libc::S_IFREG | 0o644,
+            uid: 0,
+            gid: 0,
+            rdev: 0,
+            target: None,
+            parent_mtime: Default::default(),
+        };
+        let entries = vec![(ObjectId::FIRST, file)];
+        let listing = Incoming {
+            kind: op::kind::SYNC_NAMES,
+            flags: op::FIRST | op::MORE,
+            object: ObjectId::ROOT,
+            offset: 0,
+            mtime: Default::default(),
+            aux: 0,
+            body: &op::encode(&op::SyncNames { entries }),
+            payload: &[],
+        };
+        let outcome = target.apply_resync_op(&objects, &listing);
+        assert_eq!(outcome.is_err(), is_damaged);
+        assert_eq!(objects.table.get(ObjectId::FIRST).is_none(), is_damaged);
+    }
 }
 
 /// Regression test: on a full disk, the damage was not recorded. The next run then trusted the
@@ -888,11 +936,37 @@ fn damage_is_recorded_on_a_full_disk() {
             let path = fixture.path(&format!("filler/{index}"));
             std::fs::write(path, vec![0; 4 << 20]).unwrap_err();
         }
-        // The file itself stays readable, as after a transient error.
-        let fail = |_: &Store| Err::<(), _>(io::Error::other("simulated"));
-        objects.table.read_store_or_default(fail);
+        fail_a_read(&objects.table);
         std::fs::remove_dir_all(fixture.path("filler")).unwrap();
         let objects = fixture.crash_and_reopen(objects);
         assert_eq!(objects.table.id_high_water(), ObjectId(0));
     });
+}
+
+/// Regression test: a file got a new ID although the damage could not be recorded. After a crash,
+/// the next run would have trusted its old ID, and skipped its changes.
+#[test]
+fn no_file_gets_a_second_id_until_the_damage_is_recorded() {
+    testbed::require_root();
+    let fixture = Fixture::new();
+    fixture.create_file("file");
+    let objects = fixture.open();
+    let old_id = lookup_object_id(&objects, "file");
+    objects.table.commit(old_id).unwrap();
+    objects.table.evict_down_to(0);
+    // An immutable file can be neither opened for writing nor renamed.
+    let table_file = std::fs::File::open(fixture.path("hidden/objects.redb")).unwrap();
+    let flags = rustix::fs::ioctl_getflags(&table_file).unwrap();
+    rustix::fs::ioctl_setflags(&table_file, flags | rustix::fs::IFlags::IMMUTABLE).unwrap();
+    fail_a_read(&objects.table);
+    let stat = rustix::fs::stat(fixture.path("file")).unwrap();
+    let lookup = objects.find_or_assign_id(objects.root(), ObjectId::ROOT, c"file", &stat);
+    let commit = objects.table.commit(old_id);
+    rustix::fs::ioctl_setflags(&table_file, flags).unwrap();
+    assert_eq!(lookup, Err(Errno::IO));
+    commit.unwrap_err();
+
+    assert_ne!(lookup_object_id(&objects, "file"), old_id);
+    let objects = fixture.crash_and_reopen(objects);
+    assert_eq!(objects.table.id_high_water(), ObjectId(0));
 }

@@ -268,6 +268,7 @@ impl ResyncTarget {
             kind::PLACE => self.apply_move_into_synced_dir(objects, op),
             kind::SYNC_PURGE => {
                 inject_fault_at("purge-before");
+                self.ensure_table_is_intact(objects)?;
                 self.delete_set_aside_objects(objects)?;
                 inject_fault_at("purge-after");
                 Ok(())
@@ -288,6 +289,7 @@ impl ResyncTarget {
     /// deletion, which may still be running.
     pub fn complete_resync(mut self, objects: &Objects) -> Result<Purger, ApplyError> {
         self.check_deferred_no_space_error()?;
+        self.ensure_table_is_intact(objects)?;
         self.delete_set_aside_objects(objects)?;
         self.restore_immutable_and_append_flags(objects)?;
         let still_pending = self.pending.lock().pending_ids();
@@ -693,7 +695,7 @@ impl ResyncTarget {
     /// Assigns `id` to the object that already has this name, if it has the right type and no other
     /// ID. Returns true if the ID was assigned.
     fn try_assign_id_to_existing_entry(
-        &self,
+        &mut self,
         objects: &Objects,
         dir: &OpenObject,
         id: ObjectId,
@@ -709,6 +711,7 @@ impl ResyncTarget {
         {
             return Ok(false);
         }
+        self.ensure_table_is_intact(objects)?;
         let is_symlink = Kind::from_mode(stat.st_mode) == Kind::Symlink;
         let target = if is_symlink {
             Some(with_context(
@@ -879,14 +882,19 @@ impl ResyncTarget {
         })
     }
 
-    /// Deletes all objects in the parking directory. Once every entry is at its correct path, these
-    /// are objects that the primary does not have.
-    fn delete_set_aside_objects(&mut self, objects: &Objects) -> Result<(), ApplyError> {
-        // A damaged table may have misplaced entries. The next session replaces it.
+    /// Fails if the object table is damaged, because an object that seems to have no ID may then
+    /// have one. The next session replaces the table.
+    fn ensure_table_is_intact(&mut self, objects: &Objects) -> Result<(), ApplyError> {
         if objects.table.is_damaged() {
             self.current_object = None;
             return with_context("reading the object table", Err(Errno::IO));
         }
+        Ok(())
+    }
+
+    /// Deletes all objects in the parking directory. Once every entry is at its correct path, these
+    /// are objects that the primary does not have.
+    fn delete_set_aside_objects(&mut self, objects: &Objects) -> Result<(), ApplyError> {
         with_context(
             "saving overwritten data",
             objects.retain_large_files(self.parked.as_fd(), &self.purger.in_progress),
