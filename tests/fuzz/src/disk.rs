@@ -67,9 +67,8 @@ const BLOCK: usize = 4096;
 /// Modifies a file that is too large to be an input itself. Each record consists of a block number
 /// (one byte), an offset in the block (two bytes) and the bytes to write there. Blocks of zeros are
 /// not counted, and positions wrap around.
-fn apply_block_patches(image: &mut [u8], input: &[u8]) {
-    let mut blocks: Vec<_> = image.chunks_exact_mut(BLOCK).collect();
-    blocks.retain(|block| **block != [0; BLOCK]);
+fn apply_block_patches<'a>(blocks: impl Iterator<Item = &'a mut [u8]>, input: &[u8]) {
+    let mut blocks: Vec<_> = blocks.filter(|block| **block != [0; BLOCK]).collect();
     for record in split_records(input) {
         if let Some((&[number, low, high], bytes)) = record.split_first_chunk() {
             let index = usize::from(number) % blocks.len();
@@ -103,7 +102,7 @@ fn fuzz_activity_log(input: &[u8]) -> bool {
         return false;
     };
     let mut image = IMAGE.clone();
-    apply_block_patches(&mut image, patches);
+    apply_block_patches(image.chunks_exact_mut(BLOCK), patches);
     if mode & 1 != 0 {
         recompute_activity_log_checksums(&mut image);
     }
@@ -205,8 +204,8 @@ fn build_rollback_log_seeds() -> Vec<Vec<u8>> {
     ])]
 }
 
-/// Damages the database of object IDs with [`apply_block_patches`], then opens, reads and writes
-/// it.
+/// Damages the pages of the object table with [`apply_block_patches`], then opens, reads and writes
+/// it three times. At most one of these runs may fail, and none may trust an incomplete table.
 fn fuzz_object_table(input: &[u8]) -> bool {
     const FILE: &str = "/replica/.understudy/objects.redb";
     run_in_chroot(|| {
@@ -222,27 +221,28 @@ fn fuzz_object_table(input: &[u8]) -> bool {
         drop(objects);
 
         let mut image = fs::read(FILE).expect("read the table");
-        apply_block_patches(&mut image, input);
+        // The file's magic number and each page's checksum take 8 bytes.
+        let frames = image[8..].chunks_exact_mut(8 + BLOCK);
+        apply_block_patches(frames.map(|frame| &mut frame[8..]), input);
         fs::write(FILE, image).expect("damage the table");
-        let table = open().expect("open or replace the table").table;
-        let known = table.objects_in_range(ObjectId::FIRST, ObjectId(20));
-        let is_intact = known.len() == 4 && table.find_by_inode(1016) == Some(ObjectId(16));
-        let floor = table.id_high_water();
-        assert!(
-            floor == ObjectId(0) || is_intact && floor == ObjectId(20),
-            "undetected damage"
-        );
-        table.insert(ObjectId(21), entry);
-        let is_written = table.commit(ObjectId(21)).is_ok();
-        drop(table);
-
-        let table = open().expect("open the table after a restart").table;
-        let is_written_again = table.commit(ObjectId(21)).is_ok();
-        assert!(
-            is_written || is_written_again,
-            "the damage outlasts a restart"
-        );
-        is_intact && is_written
+        let run_engine = |id| {
+            let table = open().expect("open or replace the table").table;
+            let known = table.objects_in_range(ObjectId::FIRST, ObjectId(20));
+            let is_intact = known.len() == 4 && table.find_by_inode(1016) == Some(ObjectId(16));
+            let floor = table.id_high_water();
+            assert!(
+                floor == ObjectId(0) || is_intact && floor == ObjectId(20),
+                "undetected damage"
+            );
+            let mut entry = entry.clone();
+            entry.inode = 1000 + id;
+            table.insert(ObjectId(id), entry);
+            table.commit(floor).ok().map(|()| is_intact)
+        };
+        let outcomes = [21, 22, 23].map(run_engine);
+        let failures = outcomes.iter().filter(|outcome| outcome.is_none()).count();
+        assert!(failures <= 1, "the damage outlasts a restart: {outcomes:?}");
+        outcomes[0] == Some(true)
     })
 }
 
