@@ -31,6 +31,10 @@ const TRANSACTIONS_PER_BACKUP: u32 = 1000;
 const MIN_SAMPLES: usize = 6;
 /// The documented size in bytes above which an engine's log is rotated.
 const MAX_LOG_SIZE: u64 = 1 << 20;
+/// The metadata of the replicated directory, relative to a node's directory.
+const META_DIR: &str = "disk/db/.understudy";
+/// The size of [`META_DIR`] above which the share of the views is printed.
+const LARGE_METADATA_KIB: u64 = 9 << 10;
 
 /// The way in which the samples of a resource are compared.
 #[derive(Clone, Copy)]
@@ -124,11 +128,12 @@ impl Resources {
 
     fn sample_node(&mut self, node: &Node, has_lasting_engine: bool) {
         let name = node.name;
+        wait_until_views_are_deleted(node);
         self.sample_process(&format!("daemon of {name}"), node.daemon_pid());
         if has_lasting_engine {
             self.sample_process(&format!("engine of {name}"), node.engine_pid());
         }
-        for dir in ["disk/db/.understudy", "state"] {
+        for dir in [META_DIR, "state"] {
             let size = measure_kib(node, dir, &[]);
             self.record(format!("{dir} of {name}, KiB"), DISK_KIB, size);
         }
@@ -168,6 +173,23 @@ fn measure_kib(node: &Node, dir: &str, options: &[&str]) -> u64 {
     let text = String::from_utf8_lossy(&output.stdout);
     let size = text.split_whitespace().next();
     size.and_then(|kib| kib.parse().ok()).expect(&text)
+}
+
+/// A view is deleted in the background after its backup. Its size depends on what the database
+/// overwrote meanwhile, so it shows the load and not a leak.
+fn wait_until_views_are_deleted(node: &Node) {
+    let total = measure_kib(node, META_DIR, &[]);
+    if total > LARGE_METADATA_KIB {
+        let rest = measure_kib(node, META_DIR, &["--exclude=views"]);
+        let name = node.name;
+        eprintln!("soak: {name} had {total} KiB after a backup, and {rest} KiB without views");
+    }
+    let views = node.host.dir.join(META_DIR).join("views");
+    let views = views.display();
+    crate::backup::wait_until(
+        node,
+        &format!("[ ! -e {views} ] || [ -z \"$(ls {views})\" ]"),
+    );
 }
 
 /// Extends the engine's log to the size above which it is rotated, which this load would
