@@ -3,6 +3,9 @@
 //! Its content can be rebuilt at the cost of a full comparison of both replicas. A corrupt database
 //! is therefore renamed and replaced with an empty one. If the damage is found while it is in use,
 //! the table continues in memory until it is cleared or opened again.
+//!
+//! Every write is durable when it returns. A write error forces the database to be reopened, which
+//! would otherwise lose entries that are no longer in memory, or bring back discarded ones.
 
 mod pages;
 
@@ -15,11 +18,11 @@ use crate::panics::catch_panic;
 use pages::PageFile;
 use parking_lot::RwLock;
 use redb::{
-    Database, Durability, ReadableDatabase, ReadableTable, ReadableTableMetadata, Table,
-    TableDefinition, WriteTransaction,
+    Database, ReadableDatabase, ReadableTable, ReadableTableMetadata, Table, TableDefinition,
+    WriteTransaction,
 };
 use rustix::fd::{AsFd, OwnedFd};
-use rustix::fs::{AtFlags, FallocateFlags, Mode, OFlags, fallocate, openat, renameat};
+use rustix::fs::{AtFlags, FallocateFlags, Mode, OFlags, fallocate, openat, renameat, unlinkat};
 use rustix::io::Errno;
 use std::fs::File;
 use std::io;
@@ -108,8 +111,6 @@ pub struct Batch<'a> {
     pub put: &'a [(ObjectId, Entry)],
     /// The new metadata.
     pub meta: Meta,
-    /// If true, the batch is durable when the write returns.
-    pub durable: bool,
 }
 
 fn to_io_error(err: impl Into<redb::Error>) -> io::Error {
@@ -203,8 +204,7 @@ impl Store {
         }
     }
 
-    /// Reopens the database, which rejects all reads and writes after an I/O error. Changes that
-    /// were not durable are lost.
+    /// Reopens the database, which rejects all reads and writes after an I/O error.
     pub fn reopen(&self) -> io::Result<Meta> {
         self.reopen_with(|dir, root| catch_panic_as_corruption(|| open_database(dir, root)))
     }
@@ -293,7 +293,6 @@ impl Store {
 
     fn with_write_transaction<T>(
         &self,
-        durable: bool,
         apply: impl FnOnce(&WriteTransaction) -> Result<T, redb::Error>,
     ) -> io::Result<T> {
         // The file may grow or be reopened, and this thread may have a user's credentials.
@@ -307,30 +306,21 @@ impl Store {
         })?;
         let outcome = catch_panic_as_corruption(|| {
             let mut write = open.database.begin_write().map_err(to_io_error)?;
-            write
-                .set_durability(if durable {
-                    Durability::Immediate
-                } else {
-                    Durability::None
-                })
-                .map_err(to_io_error)?;
             // Avoid a full scan of the database when it is opened after a crash.
-            write.set_quick_repair(durable);
+            write.set_quick_repair(true);
             let outcome = apply(&write).map_err(to_io_error)?;
             write.commit().map_err(to_io_error)?;
             Ok(outcome)
         })
         .inspect_err(|err| self.check_for_damage(err))?;
-        if durable {
-            open.preallocate();
-        }
+        open.preallocate();
         Ok(outcome)
     }
 
     /// Writes a batch. Returns the old objects whose inode numbers are reused by objects in the
     /// batch. Those old objects were deleted, but their removal was never recorded.
     pub fn write_batch(&self, batch: &Batch<'_>) -> io::Result<Vec<ObjectId>> {
-        self.with_write_transaction(batch.durable, |write| {
+        self.with_write_transaction(|write| {
             let (mut objects, mut inodes) = (write.open_table(OBJECTS)?, write.open_table(INODES)?);
             for id in batch.removed {
                 remove_object(&mut objects, &mut inodes, *id)?;
@@ -365,12 +355,12 @@ impl Store {
         })
     }
 
-    /// Removes all objects above `floor`. This becomes durable with the next durable batch.
+    /// Removes all objects above `floor`.
     pub fn remove_ids_above(&self, floor: ObjectId) -> io::Result<()> {
         let Some(first) = floor.0.checked_add(1) else {
             return Ok(());
         };
-        self.with_write_transaction(false, |write| {
+        self.with_write_transaction(|write| {
             let (mut objects, mut inodes) = (write.open_table(OBJECTS)?, write.open_table(INODES)?);
             let mut removed = Vec::new();
             objects.retain_in(first.., |id, value| {
@@ -383,18 +373,25 @@ impl Store {
         })
     }
 
-    /// Removes all objects. This becomes durable with the next durable batch.
+    /// Removes all objects, even on a full disk. If this fails, the database counts as damaged.
     pub fn clear(&self, meta: &Meta) -> io::Result<()> {
-        if self.is_damaged() {
-            self.reopen_with(recreate)?;
-            self.is_damaged.store(false, SeqCst);
-            self.is_damage_recorded.store(false, SeqCst);
-        }
-        self.with_write_transaction(false, |write| {
+        let delete_rows = |write: &WriteTransaction| {
             write.delete_table(OBJECTS)?;
             write.delete_table(INODES)?;
             create_tables(write, meta)
-        })
+        };
+        if !self.is_damaged() && self.with_write_transaction(delete_rows).is_ok() {
+            return Ok(());
+        }
+        let replace = match self.is_damaged() {
+            true => recreate,
+            false => delete_and_recreate,
+        };
+        let replaced = self.reopen_with(replace);
+        replaced.inspect_err(|err| self.mark_damaged(err))?;
+        self.is_damaged.store(false, SeqCst);
+        self.is_damage_recorded.store(false, SeqCst);
+        Ok(())
     }
 }
 
@@ -469,6 +466,14 @@ fn recreate(dir: &OwnedFd, root: &Handle) -> io::Result<(OpenDatabase, Meta)> {
     credentials::switch_to_root();
     move_aside(dir)?;
     open_database(dir, root)
+}
+
+/// Unlike [`recreate`], this frees the space of the old database for the new one.
+fn delete_and_recreate(dir: &OwnedFd, root: &Handle) -> io::Result<(OpenDatabase, Meta)> {
+    match unlinkat(dir, FILE, AtFlags::empty()) {
+        Ok(()) | Err(Errno::NOENT) => open_database(dir, root),
+        Err(err) => Err(err.into()),
+    }
 }
 
 /// Durably renames the database, if it exists.

@@ -167,7 +167,24 @@ impl Table {
             if !self.load_from_disk(id) {
                 return None;
             }
+            self.index_by_inode(id);
             self.enforce_memory_limit();
+        }
+    }
+
+    /// Makes the inode number of `id` resolve to it, if it is in memory and has a name. Otherwise
+    /// an object that is in use would get a second ID when the table on disk is damaged.
+    fn index_by_inode(&self, id: ObjectId) {
+        let find_inode = || {
+            let shard = self.entry_shard(id).read();
+            let entry = shard.get(&id.0).filter(|entry| !entry.unlinked)?;
+            Some(entry.inode)
+        };
+        if let Some(inode) = find_inode() {
+            let mut inodes = self.inode_shard(inode).lock();
+            if find_inode() == Some(inode) {
+                inodes.entry(inode).or_insert(id.0);
+            }
         }
     }
 

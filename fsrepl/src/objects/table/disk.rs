@@ -22,8 +22,7 @@ impl Table {
         Ok(())
     }
 
-    /// Limits the pending changes and cached entries, without flushing to disk. Call it
-    /// periodically.
+    /// Limits the pending changes and cached entries. Call it periodically.
     pub fn write_back_and_evict(&self) {
         self.write_and_evict_entries_over_limits(OBJECTS_PENDING, 0);
     }
@@ -59,7 +58,7 @@ impl Table {
         }
     }
 
-    /// Writes the pending changes. If `floor` is given, it is stored too and the write is durable.
+    /// Writes the pending changes. If `floor` is given, it is stored too.
     pub(super) fn write_pending(&self, floor: Option<ObjectId>) -> io::Result<()> {
         let Some(store) = &self.store else {
             return Ok(());
@@ -94,7 +93,6 @@ impl Table {
             removed: &removed,
             put: &put,
             meta,
-            durable: floor.is_some(),
         }) {
             Ok(replaced) => {
                 self.changes.lock().finish_write();
@@ -125,27 +123,14 @@ impl Table {
         }
     }
 
-    /// Reopens the database after a failed write. It then contains only the last durable state, so
-    /// every entry in memory is queued to be written again.
+    /// Reopens the database after a failed write, and queues the changes of that write again.
     pub(super) fn recover_from_write_error(&self, store: &Store, err: &io::Error) {
         let meta = store.reopen();
-        let mut changes = self.changes.lock();
-        changes.requeue_failed_write();
-        for (shard_index, shard) in self.entries.iter().enumerate() {
-            self.versions[shard_index].fetch_add(1, SeqCst);
-            for (id, _) in shard
-                .read()
-                .iter()
-                .filter(|(id, entry)| **id != ObjectId::ROOT.0 && entry.is_persistent())
-            {
-                changes.record_change(ObjectId(*id), EntryChange::Put);
-            }
-        }
+        self.changes.lock().requeue_failed_write();
         match meta {
-            Ok(meta) => {
-                self.floor.fetch_min(meta.floor.0, SeqCst);
-                self.reserve_ids_below(meta.next);
-            }
+            // This is not the database that was written so far.
+            Ok(meta) if meta.floor < self.id_high_water() => store.mark_damaged(err),
+            Ok(_) => {}
             Err(reopen_err) => {
                 tracing::error!(
                     %err,
@@ -200,6 +185,8 @@ impl Table {
             self.count.fetch_sub(dropped.len(), Relaxed);
             for (inode, id) in dropped {
                 self.forget_inode(inode, id);
+                // Another thread may have loaded it again meanwhile.
+                self.index_by_inode(id);
             }
         }
         // Entries that the kernel references cannot be evicted, so attempt the next eviction only
@@ -211,12 +198,20 @@ impl Table {
     }
 
     /// Removes all objects above `floor`, because the peer uses those IDs for different objects.
-    /// The table must not be used concurrently. This becomes durable with the next
-    /// [`Table::commit`].
+    /// If that fails, as on a full disk, [`Table::clear`] takes its place. The table must not be
+    /// used concurrently.
     pub fn remove_ids_above(&self, floor: ObjectId) -> io::Result<()> {
         let writer = self.write_lock.lock();
         if let Some(store) = &self.store {
-            store.remove_ids_above(floor)?;
+            if let Err(err) = store.remove_ids_above(floor) {
+                tracing::warn!(
+                    %err,
+                    "failed to update the object table, so it is emptied, and the resync compares \
+                     all files"
+                );
+                drop(writer);
+                return self.clear();
+            }
             self.stored_count.store(store.len()? as i64, Relaxed);
         }
         self.drop_matching_cached_entries(writer, |id| id.0 > floor.0);
@@ -224,17 +219,12 @@ impl Table {
     }
 
     /// Removes all objects except the root, and resets the ID high-water mark. The table must not
-    /// be used concurrently. This becomes durable with the next [`Table::commit`].
+    /// be used concurrently.
     pub fn clear(&self) -> io::Result<()> {
         let writer = self.write_lock.lock();
         self.floor.store(0, SeqCst);
         if let Some(store) = &self.store {
-            let meta = self.current_metadata();
-            match store.clear(&meta) {
-                // This attempt has found the damage, so the next one replaces the file.
-                Err(_) if store.is_damaged() => store.clear(&meta)?,
-                other => other?,
-            }
+            store.clear(&self.current_metadata())?;
             self.stored_count.store(0, Relaxed);
             self.read_failures.store(0, SeqCst);
         }

@@ -8,7 +8,7 @@ use crate::op;
 use crate::preserve::conflict_copy::has_dirty_objects;
 use crate::resync::secondary::ResyncTarget;
 use rustix::fd::OwnedFd;
-use rustix::fs::{AtFlags, Mode, OFlags};
+use rustix::fs::{AtFlags, FallocateFlags, Mode, OFlags};
 use std::path::{Path, PathBuf};
 
 /// A replicated directory and its metadata directory.
@@ -99,7 +99,6 @@ fn only_committed_entries_survive_crash() {
     let next = objects.table.next_id();
     fixture.create_file("young");
     let uncommitted = lookup_object_id(&objects, "young");
-    objects.table.write_and_evict_entries_over_limits(0, 0);
     let objects = fixture.crash_and_reopen(objects);
     assert_eq!(
         names
@@ -133,6 +132,19 @@ fn only_committed_entries_survive_crash() {
         before[1],
         "the ID high-water mark must not decrease"
     );
+}
+
+#[test]
+fn write_between_commits_does_not_advance_high_water_mark() {
+    let fixture = Fixture::new();
+    let objects = fixture.open();
+    let committed = objects.table.insert_with_new_id(fake_entry(1)).unwrap();
+    objects.table.commit(committed).unwrap();
+    let written = objects.table.insert_with_new_id(fake_entry(2)).unwrap();
+    objects.table.write_and_evict_entries_over_limits(0, 0);
+    let objects = fixture.crash_and_reopen(objects);
+    assert!(objects.table.get(written).is_some());
+    assert_eq!(objects.table.id_high_water(), committed);
 }
 
 #[test]
@@ -552,8 +564,7 @@ fn second_engine_cannot_open_table() {
     fixture.open();
 }
 
-/// After a write error, the database is unusable until it is reopened. All entries in memory must
-/// then be written again.
+/// After a write error, the database is unusable until it is reopened.
 #[test]
 fn failed_write_keeps_cached_entries() {
     let fixture = Fixture::new();
@@ -564,7 +575,7 @@ fn failed_write_keeps_cached_entries() {
     let uncommitted = table.insert_with_new_id(fake_entry(2)).unwrap();
     table.write_and_evict_entries_over_limits(0, 0);
     table.remove(old);
-    // Simulate a failed `write_pending`: the write has begun, and all non-durable data is lost.
+    // Simulate a failed `write_pending`: the write has begun, but changed nothing.
     table.changes.lock().begin_write();
     table.recover_from_write_error(
         table.store.as_ref().unwrap(),
@@ -577,22 +588,22 @@ fn failed_write_keeps_cached_entries() {
     assert_eq!(objects.table.find_by_inode(2), Some(uncommitted));
 }
 
+/// Runs `test` on a file system of 24 MiB.
+fn run_on_small_disk(test: fn(Fixture)) {
+    crate::os::sys::run_in_private_mount_namespace(move || {
+        let fixture = Fixture::new();
+        let (flags, options) = (rustix::mount::MountFlags::empty(), c"size=24m");
+        rustix::mount::mount("none", fixture.temp.path(), "tmpfs", flags, Some(options)).unwrap();
+        std::fs::create_dir(fixture.path("hidden")).unwrap();
+        test(fixture);
+    });
+}
+
 /// On a full disk, small commits still succeed. A commit that fails succeeds once space is
 /// available.
 #[test]
 fn full_disk_loses_no_entries() {
-    crate::os::sys::run_in_private_mount_namespace(|| {
-        let fixture = Fixture::new();
-        let size = c"size=24m";
-        rustix::mount::mount(
-            "none",
-            fixture.temp.path(),
-            "tmpfs",
-            rustix::mount::MountFlags::empty(),
-            Some(size),
-        )
-        .unwrap();
-        std::fs::create_dir(fixture.path("hidden")).unwrap();
+    run_on_small_disk(|fixture| {
         let objects = fixture.open();
         let table = &objects.table;
         let old = table.insert_with_new_id(fake_entry(70_000)).unwrap();
@@ -969,4 +980,72 @@ fn no_file_gets_a_second_id_until_the_damage_is_recorded() {
     assert_ne!(lookup_object_id(&objects, "file"), old_id);
     let objects = fixture.crash_and_reopen(objects);
     assert_eq!(objects.table.id_high_water(), ObjectId(0));
+}
+
+/// Regression test: a write error undid all writes since the last commit. A running resync then
+/// took the evicted objects for removed, and discarded IDs came back.
+#[test]
+fn failed_write_undoes_no_earlier_write() {
+    run_on_small_disk(|fixture| {
+        let objects = fixture.open();
+        let table = &objects.table;
+        let insert = |inode| table.insert_with_new_id(fake_entry(inode)).unwrap();
+        let discarded = insert(100_001);
+        table.commit(discarded).unwrap();
+        table.remove_ids_above(ObjectId::ROOT).unwrap();
+        let evicted = insert(100_002);
+        table.write_pending(None).unwrap();
+        table.evict_down_to(0);
+
+        std::fs::write(fixture.path("filler"), vec![1; 32 << 20]).unwrap_err();
+        let last = (100..50_000).map(insert).last().unwrap();
+        table.commit(last).unwrap_err();
+        assert!(table.get(evicted).is_some() && table.get(discarded).is_none());
+    });
+}
+
+/// A secondary must be able to begin the resync that frees its disk.
+#[test]
+fn ids_can_be_discarded_on_a_full_disk() {
+    run_on_small_disk(|fixture| {
+        let objects = fixture.open();
+        let table = &objects.table;
+        // The IDs above the floor are spread over all pages of the index of inode numbers.
+        let insert = |inode| table.insert_with_new_id(fake_entry(inode)).unwrap();
+        let floor = (100..60_000).step_by(2).map(insert).last().unwrap();
+        let last = (101..60_000).step_by(20).map(insert).last().unwrap();
+        table.commit(floor).unwrap();
+        // As if the disk had been too full for the preallocation, which covers unused pages too.
+        let path = fixture.path("hidden/objects.redb");
+        let content = std::fs::read(&path).unwrap();
+        let used = content.iter().rposition(|byte| *byte != 0).unwrap();
+        let file = std::fs::File::options().write(true).open(path).unwrap();
+        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        rustix::fs::fallocate(file, flags, used as u64 + 1, 1 << 30).unwrap();
+        std::fs::write(fixture.path("filler"), vec![1; 32 << 20]).unwrap_err();
+
+        objects.forget_ids_above(floor).unwrap();
+        assert!(!table.is_damaged() && table.get(last).is_none());
+        assert_eq!(table.id_high_water(), ObjectId(0));
+        let id = insert(100);
+        table.commit(id).unwrap();
+        std::fs::remove_file(fixture.path("filler")).unwrap();
+        let objects = fixture.crash_and_reopen(objects);
+        assert!(objects.table.get(floor).is_none() && objects.table.get(id).is_some());
+    });
+}
+
+/// Regression test: a file that a file server had opened by its ID got a second one. A resync sent
+/// it under that ID, and missed the writes under the first.
+#[test]
+fn object_that_was_loaded_by_id_keeps_it_when_the_table_is_damaged() {
+    let fixture = Fixture::new();
+    fixture.create_file("file");
+    let objects = fixture.open();
+    let id = lookup_object_id(&objects, "file");
+    objects.table.commit(id).unwrap();
+    objects.table.evict_down_to(0);
+    objects.table.get(id).unwrap();
+    fail_a_read(&objects.table);
+    assert_eq!(lookup_object_id(&objects, "file"), id);
 }
