@@ -588,11 +588,11 @@ fn failed_write_keeps_cached_entries() {
     assert_eq!(objects.table.find_by_inode(2), Some(uncommitted));
 }
 
-/// Runs `test` on a file system of 24 MiB.
-fn run_on_small_disk(test: fn(Fixture)) {
+/// Runs `test` on a tmpfs with these mount options.
+fn run_on_small_disk(options: &std::ffi::CStr, test: fn(Fixture)) {
     crate::os::sys::run_in_private_mount_namespace(move || {
         let fixture = Fixture::new();
-        let (flags, options) = (rustix::mount::MountFlags::empty(), c"size=24m");
+        let flags = rustix::mount::MountFlags::empty();
         rustix::mount::mount("none", fixture.temp.path(), "tmpfs", flags, Some(options)).unwrap();
         std::fs::create_dir(fixture.path("hidden")).unwrap();
         test(fixture);
@@ -603,7 +603,7 @@ fn run_on_small_disk(test: fn(Fixture)) {
 /// available.
 #[test]
 fn full_disk_loses_no_entries() {
-    run_on_small_disk(|fixture| {
+    run_on_small_disk(c"size=24m", |fixture| {
         let objects = fixture.open();
         let table = &objects.table;
         let old = table.insert_with_new_id(fake_entry(70_000)).unwrap();
@@ -934,11 +934,7 @@ fn secondary_with_a_damaged_table_gives_no_existing_file_an_id() {
 /// table, and skipped the files that had been changed under new IDs.
 #[test]
 fn damage_is_recorded_on_a_full_disk() {
-    crate::os::sys::run_in_private_mount_namespace(|| {
-        let fixture = Fixture::new();
-        let (flags, options) = (rustix::mount::MountFlags::empty(), c"size=4m,nr_inodes=16");
-        rustix::mount::mount("none", fixture.temp.path(), "tmpfs", flags, Some(options)).unwrap();
-        std::fs::create_dir(fixture.path("hidden")).unwrap();
+    run_on_small_disk(c"size=4m,nr_inodes=16", |fixture| {
         let objects = fixture.open();
         let id = objects.table.insert_with_new_id(fake_entry(1)).unwrap();
         objects.table.commit(id).unwrap();
@@ -986,7 +982,7 @@ fn no_file_gets_a_second_id_until_the_damage_is_recorded() {
 /// took the evicted objects for removed, and discarded IDs came back.
 #[test]
 fn failed_write_undoes_no_earlier_write() {
-    run_on_small_disk(|fixture| {
+    run_on_small_disk(c"size=24m", |fixture| {
         let objects = fixture.open();
         let table = &objects.table;
         let insert = |inode| table.insert_with_new_id(fake_entry(inode)).unwrap();
@@ -1007,7 +1003,7 @@ fn failed_write_undoes_no_earlier_write() {
 /// A secondary must be able to begin the resync that frees its disk.
 #[test]
 fn ids_can_be_discarded_on_a_full_disk() {
-    run_on_small_disk(|fixture| {
+    run_on_small_disk(c"size=24m", |fixture| {
         let objects = fixture.open();
         let table = &objects.table;
         // The IDs above the floor are spread over all pages of the index of inode numbers.
