@@ -33,8 +33,6 @@ const MIN_SAMPLES: usize = 6;
 const MAX_LOG_SIZE: u64 = 1 << 20;
 /// The metadata of the replicated directory, relative to a node's directory.
 const META_DIR: &str = "disk/db/.understudy";
-/// The size of [`META_DIR`] above which the share of the views is printed.
-const LARGE_METADATA_KIB: u64 = 9 << 10;
 
 /// The way in which the samples of a resource are compared.
 #[derive(Clone, Copy)]
@@ -178,12 +176,6 @@ fn measure_kib(node: &Node, dir: &str, options: &[&str]) -> u64 {
 /// A view is deleted in the background after its backup. Its size depends on what the database
 /// overwrote meanwhile, so it shows the load and not a leak.
 fn wait_until_views_are_deleted(node: &Node) {
-    let total = measure_kib(node, META_DIR, &[]);
-    if total > LARGE_METADATA_KIB {
-        let rest = measure_kib(node, META_DIR, &["--exclude=views"]);
-        let name = node.name;
-        eprintln!("soak: {name} had {total} KiB after a backup, and {rest} KiB without views");
-    }
     let views = node.host.dir.join(META_DIR).join("views");
     let views = views.display();
     crate::backup::wait_until(
