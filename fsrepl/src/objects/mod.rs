@@ -185,6 +185,19 @@ impl Objects {
         self.table.remove_ids_above(floor)
     }
 
+    /// Like [`Objects::forget_ids_above`], but forgets all objects if that fails, as on a full
+    /// disk. The resync, and any conflict copy, must then cover all files.
+    pub fn forget_at_least_ids_above(&self, floor: ObjectId) -> io::Result<()> {
+        self.forget_ids_above(floor).or_else(|err| {
+            tracing::warn!(
+                %err,
+                "failed to update the object table, so it is emptied, and the resync compares all \
+                 files"
+            );
+            self.clear()
+        })
+    }
+
     /// Forgets all objects except the root. They must not be in use.
     pub fn clear(&self) -> io::Result<()> {
         self.write_pending_mtimes(0);

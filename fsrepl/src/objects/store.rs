@@ -206,12 +206,14 @@ impl Store {
 
     /// Reopens the database, which rejects all reads and writes after an I/O error.
     pub fn reopen(&self) -> io::Result<Meta> {
-        self.reopen_with(|dir, root| catch_panic_as_corruption(|| open_database(dir, root)))
+        self.reopen_with(|dir, root| {
+            catch_panic_as_corruption(|| open_database(dir, root, &Meta::default()))
+        })
     }
 
     fn reopen_with(
         &self,
-        open_file: fn(&OwnedFd, &Handle) -> io::Result<(OpenDatabase, Meta)>,
+        open_file: impl Fn(&OwnedFd, &Handle) -> io::Result<(OpenDatabase, Meta)>,
     ) -> io::Result<Meta> {
         let mut open = self.open.write();
         catch_panic_as_corruption(|| {
@@ -380,14 +382,20 @@ impl Store {
             write.delete_table(INODES)?;
             create_tables(write, meta)
         };
-        if !self.is_damaged() && self.with_write_transaction(delete_rows).is_ok() {
-            return Ok(());
+        if !self.is_damaged() {
+            let Err(err) = self.with_write_transaction(delete_rows) else {
+                return Ok(());
+            };
+            tracing::warn!(
+                %err,
+                "failed to empty the object table, so it is being replaced; check the disk"
+            );
         }
         let replace = match self.is_damaged() {
             true => recreate,
             false => delete_and_recreate,
         };
-        let replaced = self.reopen_with(replace);
+        let replaced = self.reopen_with(|dir, root| replace(dir, root, meta));
         replaced.inspect_err(|err| self.mark_damaged(err))?;
         self.is_damaged.store(false, SeqCst);
         self.is_damage_recorded.store(false, SeqCst);
@@ -448,7 +456,7 @@ fn is_damage(dir: &OwnedFd, err: &io::Error) -> bool {
 fn open_or_recreate(dir: &OwnedFd, root: &Handle) -> io::Result<(OpenDatabase, Meta)> {
     credentials::switch_to_root();
     // redb can panic on a damaged page in any call, including the first read and closing the file.
-    match catch_panic_as_corruption(|| open_database(dir, root)) {
+    match catch_panic_as_corruption(|| open_database(dir, root, &Meta::default())) {
         Err(err) if is_damage(dir, &err) => {
             tracing::warn!(
                 %err,
@@ -456,22 +464,26 @@ fn open_or_recreate(dir: &OwnedFd, root: &Handle) -> io::Result<(OpenDatabase, M
                 "the object table is unreadable and is \
                  being recreated; the next resync will compare all files"
             );
-            recreate(dir, root)
+            recreate(dir, root, &Meta::default())
         }
         other => other,
     }
 }
 
-fn recreate(dir: &OwnedFd, root: &Handle) -> io::Result<(OpenDatabase, Meta)> {
+fn recreate(dir: &OwnedFd, root: &Handle, meta: &Meta) -> io::Result<(OpenDatabase, Meta)> {
     credentials::switch_to_root();
     move_aside(dir)?;
-    open_database(dir, root)
+    open_database(dir, root, meta)
 }
 
 /// Unlike [`recreate`], this frees the space of the old database for the new one.
-fn delete_and_recreate(dir: &OwnedFd, root: &Handle) -> io::Result<(OpenDatabase, Meta)> {
+fn delete_and_recreate(
+    dir: &OwnedFd,
+    root: &Handle,
+    meta: &Meta,
+) -> io::Result<(OpenDatabase, Meta)> {
     match unlinkat(dir, FILE, AtFlags::empty()) {
-        Ok(()) | Err(Errno::NOENT) => open_database(dir, root),
+        Ok(()) | Err(Errno::NOENT) => open_database(dir, root, meta),
         Err(err) => Err(err.into()),
     }
 }
@@ -484,7 +496,8 @@ fn move_aside(dir: &OwnedFd) -> io::Result<()> {
     }
 }
 
-fn open_database(dir: &OwnedFd, root: &Handle) -> io::Result<(OpenDatabase, Meta)> {
+/// Opens the database, or creates it with the metadata `initial`.
+fn open_database(dir: &OwnedFd, root: &Handle, initial: &Meta) -> io::Result<(OpenDatabase, Meta)> {
     credentials::switch_to_root();
     let is_new = match rustix::fs::statat(dir, FILE, AtFlags::SYMLINK_NOFOLLOW) {
         Ok(stat) => stat.st_size == 0,
@@ -503,7 +516,7 @@ fn open_database(dir: &OwnedFd, root: &Handle) -> io::Result<(OpenDatabase, Meta
     if is_new {
         let mut write = database.begin_write().map_err(to_io_error)?;
         write.set_quick_repair(true);
-        create_tables(&write, &Meta::default()).map_err(to_io_error)?;
+        create_tables(&write, initial).map_err(to_io_error)?;
         write_root_handle(&write, root).map_err(to_io_error)?;
         write.commit().map_err(to_io_error)?;
         rustix::fs::fsync(dir)?;

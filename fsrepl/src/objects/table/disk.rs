@@ -198,20 +198,13 @@ impl Table {
     }
 
     /// Removes all objects above `floor`, because the peer uses those IDs for different objects.
-    /// If that fails, as on a full disk, [`Table::clear`] takes its place. The table must not be
-    /// used concurrently.
+    /// The table must not be used concurrently.
     pub fn remove_ids_above(&self, floor: ObjectId) -> io::Result<()> {
         let writer = self.write_lock.lock();
         if let Some(store) = &self.store {
-            if let Err(err) = store.remove_ids_above(floor) {
-                tracing::warn!(
-                    %err,
-                    "failed to update the object table, so it is emptied, and the resync compares \
-                     all files"
-                );
-                drop(writer);
-                return self.clear();
-            }
+            store
+                .remove_ids_above(floor)
+                .inspect_err(|err| self.recover_from_write_error(store, err))?;
             self.stored_count.store(store.len()? as i64, Relaxed);
         }
         self.drop_matching_cached_entries(writer, |id| id.0 > floor.0);

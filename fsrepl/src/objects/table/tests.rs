@@ -1000,35 +1000,75 @@ fn failed_write_undoes_no_earlier_write() {
     });
 }
 
+/// Fills the table, and then the disk so that the IDs above the returned floor cannot be removed.
+/// Also returns the highest ID.
+fn fill_table_and_disk(fixture: &Fixture, table: &Table) -> (ObjectId, ObjectId) {
+    // The IDs above the floor are spread over all pages of the index of inode numbers.
+    let insert = |inode| table.insert_with_new_id(fake_entry(inode)).unwrap();
+    let floor = (100..60_000).step_by(2).map(insert).last().unwrap();
+    let last = (101..60_000).step_by(20).map(insert).last().unwrap();
+    table.commit(floor).unwrap();
+    // As if the disk had been too full for the preallocation, which covers unused pages too.
+    let path = fixture.path("hidden/objects.redb");
+    let content = std::fs::read(&path).unwrap();
+    let used = content.iter().rposition(|byte| *byte != 0).unwrap();
+    let file = std::fs::File::options().write(true).open(path).unwrap();
+    let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+    rustix::fs::fallocate(file, flags, used as u64 + 1, 1 << 30).unwrap();
+    std::fs::write(fixture.path("filler"), vec![1; 32 << 20]).unwrap_err();
+    (floor, last)
+}
+
 /// A secondary must be able to begin the resync that frees its disk.
 #[test]
 fn ids_can_be_discarded_on_a_full_disk() {
     run_on_small_disk(c"size=24m", |fixture| {
         let objects = fixture.open();
         let table = &objects.table;
-        // The IDs above the floor are spread over all pages of the index of inode numbers.
-        let insert = |inode| table.insert_with_new_id(fake_entry(inode)).unwrap();
-        let floor = (100..60_000).step_by(2).map(insert).last().unwrap();
-        let last = (101..60_000).step_by(20).map(insert).last().unwrap();
-        table.commit(floor).unwrap();
-        // As if the disk had been too full for the preallocation, which covers unused pages too.
-        let path = fixture.path("hidden/objects.redb");
-        let content = std::fs::read(&path).unwrap();
-        let used = content.iter().rposition(|byte| *byte != 0).unwrap();
-        let file = std::fs::File::options().write(true).open(path).unwrap();
-        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        rustix::fs::fallocate(file, flags, used as u64 + 1, 1 << 30).unwrap();
-        std::fs::write(fixture.path("filler"), vec![1; 32 << 20]).unwrap_err();
-
-        objects.forget_ids_above(floor).unwrap();
+        let (floor, last) = fill_table_and_disk(&fixture, table);
+        objects.forget_at_least_ids_above(floor).unwrap();
         assert!(!table.is_damaged() && table.get(last).is_none());
         assert_eq!(table.id_high_water(), ObjectId(0));
-        let id = insert(100);
+        let id = table.insert_with_new_id(fake_entry(100)).unwrap();
         table.commit(id).unwrap();
         std::fs::remove_file(fixture.path("filler")).unwrap();
         let objects = fixture.crash_and_reopen(objects);
         assert!(objects.table.get(floor).is_none() && objects.table.get(id).is_some());
     });
+}
+
+/// Regression test: the table was emptied, so that a conflict copy needed space for all files.
+#[test]
+fn failed_discard_keeps_the_ids_and_can_be_repeated() {
+    run_on_small_disk(c"size=24m", |fixture| {
+        let objects = fixture.open();
+        let table = &objects.table;
+        let (floor, last) = fill_table_and_disk(&fixture, table);
+        table.evict_down_to(0);
+        for _session in 0..3 {
+            objects.list_objects_above(floor);
+            let err = objects.forget_ids_above(floor).unwrap_err();
+            assert_eq!(err.kind(), io::ErrorKind::StorageFull);
+        }
+        std::fs::remove_file(fixture.path("filler")).unwrap();
+        objects.list_objects_above(floor);
+        objects.forget_ids_above(floor).unwrap();
+        assert_eq!(table.id_high_water(), floor);
+        assert!(table.get(floor).is_some() && table.get(last).is_none());
+    });
+}
+
+/// Regression test: after a crash, the new table would have assigned the old IDs again, which NFS
+/// clients may still hold.
+#[test]
+fn replaced_table_keeps_the_next_id() {
+    let fixture = Fixture::new();
+    let objects = fixture.open();
+    let id = objects.table.insert_with_new_id(fake_entry(1)).unwrap();
+    objects.table.commit(id).unwrap();
+    fail_a_read(&objects.table);
+    objects.clear().unwrap();
+    assert!(fixture.crash_and_reopen(objects).table.next_id() > id);
 }
 
 /// Regression test: a file that a file server had opened by its ID got a second one. A resync sent

@@ -216,8 +216,11 @@ impl SecondaryDirectory {
                 self.activity_log
                     .begin_op()
                     .mark_regions_dirty(entries.into_iter())?;
+                // Without the remaining IDs, the copy would need space for all files.
+                objects.forget_ids_above(floor)?;
+            } else {
+                objects.forget_at_least_ids_above(floor)?;
             }
-            objects.forget_ids_above(floor)?;
         }
         objects.table.set_primary_run_id(primary_run_id);
         Ok(())
