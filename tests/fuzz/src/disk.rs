@@ -68,11 +68,13 @@ const BLOCK: usize = 4096;
 /// (one byte), an offset in the block (two bytes) and the bytes to write there. Blocks of zeros are
 /// not counted, and positions wrap around.
 fn apply_block_patches<'a>(blocks: impl Iterator<Item = &'a mut [u8]>, input: &[u8]) {
-    let mut blocks: Vec<_> = blocks.filter(|block| **block != [0; BLOCK]).collect();
+    let mut blocks: Vec<_> = blocks
+        .filter(|block| block.iter().any(|byte| *byte != 0))
+        .collect();
     for record in split_records(input) {
         if let Some((&[number, low, high], bytes)) = record.split_first_chunk() {
             let index = usize::from(number) % blocks.len();
-            let offset = usize::from(u16::from_le_bytes([low, high])) % BLOCK;
+            let offset = usize::from(u16::from_le_bytes([low, high])) % blocks[index].len();
             let old = blocks[index][offset..].iter_mut();
             old.zip(bytes).for_each(|(old, new)| *old = *new);
         }
@@ -204,8 +206,9 @@ fn build_rollback_log_seeds() -> Vec<Vec<u8>> {
     ])]
 }
 
-/// Damages the pages of the object table with [`apply_block_patches`], then opens, reads and writes
-/// it three times. At most one of these runs may fail, and none may trust an incomplete table.
+/// Damages the object table with [`apply_block_patches`], then opens, reads and writes it three
+/// times. At most one of these runs may fail, and none may trust an incomplete table. The patches
+/// apply to the pages, or to the magic number and the checksums if 0xff precedes them.
 fn fuzz_object_table(input: &[u8]) -> bool {
     const FILE: &str = "/replica/.understudy/objects.redb";
     run_in_chroot(|| {
@@ -222,8 +225,14 @@ fn fuzz_object_table(input: &[u8]) -> bool {
 
         let mut image = fs::read(FILE).expect("read the table");
         // The file's magic number and each page's checksum take 8 bytes.
-        let frames = image[8..].chunks_exact_mut(8 + BLOCK);
-        apply_block_patches(frames.map(|frame| &mut frame[8..]), input);
+        let (magic, frames) = image.split_at_mut(8);
+        let frames = frames.chunks_exact_mut(8 + BLOCK);
+        if let [0xff, patches @ ..] = input {
+            let checksums = frames.map(|frame| &mut frame[..8]);
+            apply_block_patches([magic].into_iter().chain(checksums), patches);
+        } else {
+            apply_block_patches(frames.map(|frame| &mut frame[8..]), input);
+        }
         fs::write(FILE, image).expect("damage the table");
         let run_engine = |id| {
             let table = open().expect("open or replace the table").table;
@@ -247,8 +256,8 @@ fn fuzz_object_table(input: &[u8]) -> bool {
 }
 
 fn build_object_table_seeds() -> Vec<Vec<u8>> {
-    // The seed writes zeros into the padding of the header, so that the table stays valid.
-    vec![vec![0, 0xf0, 0x0f, 0, 0, 0, 0]]
+    // The seeds rewrite the header's padding and the magic number, so that the table stays valid.
+    vec![vec![0, 0xf0, 0x0f, 0, 0, 0, 0], b"\xff\0\0\0ust".to_vec()]
 }
 
 /// Appends the checksum line that ends a replica's metadata file (`Identity`) and a witness record.
