@@ -347,6 +347,9 @@ fn open_directory(
     objects
         .table
         .reserve_ids_below(ObjectId(next + IDS_SKIPPED));
+    // In a split brain, the previous primary's run continues, and can assign the same IDs as this
+    // one. This node must discard its IDs if it becomes the secondary of that run again.
+    objects.table.set_primary_run_id(Uuid::nil());
     if let Err(error) = objects.table.commit(objects.table.id_high_water()) {
         tracing::warn!(
             %error,

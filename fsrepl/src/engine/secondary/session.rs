@@ -468,11 +468,15 @@ impl Secondary {
                 return Ok(());
             };
             for (directory, admitted) in self.directories.iter().zip(&current.directories) {
-                directory.discard_object_ids_that_may_differ_on_primary(
+                let discarded = directory.discard_object_ids_that_may_differ_on_primary(
                     admitted,
                     current.incarnation,
                     needs_conflict_copy,
-                )?;
+                );
+                discarded.map_err(|err| match needs_conflict_copy {
+                    true => self.record_unprepared_conflict_copy(directory, err),
+                    false => err,
+                })?;
             }
             (current.timeout, current.from, current.directories.clone())
         };

@@ -202,8 +202,9 @@ impl Table {
     pub fn remove_ids_above(&self, floor: ObjectId) -> io::Result<()> {
         let writer = self.write_lock.lock();
         if let Some(store) = &self.store {
-            store
-                .remove_ids_above(floor)
+            crate::faults::inject_disk_fault_at("table-discard")
+                .map_err(io::Error::from)
+                .and_then(|()| store.remove_ids_above(floor))
                 .inspect_err(|err| self.recover_from_write_error(store, err))?;
             self.stored_count.store(store.len()? as i64, Relaxed);
         }

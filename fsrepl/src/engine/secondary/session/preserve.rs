@@ -137,6 +137,24 @@ impl Secondary {
         result.map_err(ResyncBlocked::ConflictCopy)
     }
 
+    /// Reports the conflict copy as the obstacle to the resync, because `err` prevented its
+    /// preparation. Returns the error with which the session ends.
+    pub(super) fn record_unprepared_conflict_copy(
+        &self,
+        directory: &SecondaryDirectory,
+        err: io::Error,
+    ) -> io::Error {
+        let err = ConflictCopyError {
+            module: self.options.name.clone(),
+            path: directory.path.clone(),
+            err,
+        };
+        // Otherwise a waiver would apply to the snapshot.
+        self.forget_space_obstacle();
+        *self.declined.lock() = Some(err.to_string());
+        io::Error::other(err)
+    }
+
     /// Returns the reason why no resync can begin, or `None` if it is not blocked.
     pub fn resync_blocked_reason(&self) -> Option<String> {
         // A shortage is assessed before any conflict copy is attempted.
