@@ -265,7 +265,7 @@ faults! {
         networks: 2,
         arbiter: Arbiter::Fence,
         prepare: "use_client_network",
-        inject: "block",
+        inject: "wait_for_echo_reply; block",
         repair: "unblock",
         causes: &["eth0", "client network", "ping"],
     }
