@@ -5,12 +5,14 @@
 //! gigabytes.
 
 use crate::LIMIT;
+use crate::step_faults::write_as_second_primary;
+use crate::volume_image::wait_for_reason;
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
 use std::os::unix::fs::MetadataExt;
-use tests::engine::{DEFAULT_TIMEOUT, EngineBuilder, OutputEvent, poll_until_some};
+use tests::engine::{DEFAULT_TIMEOUT, OutputEvent, poll_until_some};
 use tests::lab::run_scenario;
-use tests::pair::{PORT, Pair};
+use tests::pair::Pair;
 use tests::survivors::{Versions, write_files_with_unique_content};
 
 /// The file begins with a magic number, and a checksum precedes each page.
@@ -128,29 +130,15 @@ fn loser_of_a_split_brain_discards_its_ids_and_reports_a_failure_to_do_so() {
     run_scenario("object-split", LIMIT, |lab| {
         let mut pair = Pair::start_in_sync(lab);
         pair.secondary.take().expect("the secondary runs").kill();
-        let unreachable = pair.link.first_host_socket_addr(PORT).to_string();
-        let mut loser = EngineBuilder::new(&pair.b, "mount", &pair.dir_b)
-            .args(["--alone", "--to", &unreachable, "--name", "pair", "--key"])
-            .args([&pair.key])
-            .spawn();
-        loser.wait_ready();
-        let losers_mount = pair.b.path_from_test_process(&pair.dir_b);
-        write_files_with_unique_content(&losers_mount, "lost", &["both", "only/file"]);
-        loser.stop();
+        write_as_second_primary(&pair, &["both", "only/file"]);
         write_files_with_unique_content(&pair.mount_path(), "kept", &["both", "new/file"]);
         let discarded = Versions::read_from_tree(&pair.dir_b);
 
         let receive = pair.secondary_engine_command().args(["--discard-local"]);
         let receive = receive.env("UNDERSTUDY_TEST_STEP", "table-discard:1:enospc");
         pair.secondary = Some(receive.spawn());
-        let text = "cannot make a conflict copy";
-        let is_report = |event: &OutputEvent| match event {
-            OutputEvent::State { reason, .. } => reason.contains(text),
-            _ => false,
-        };
-        let secondary = pair.secondary();
-        secondary.wait_ready();
-        secondary.wait_for_event_since(0, text, DEFAULT_TIMEOUT, is_report);
+        pair.secondary().wait_ready();
+        wait_for_reason(pair.secondary(), "cannot make a conflict copy");
         pair.wait_in_sync();
         discarded.assert_in_replica_or_conflict_copy(&pair.dir_b);
         pair.stop_and_compare();

@@ -195,6 +195,18 @@ fn run_resync_after_out_of_band_edit_with_faults(pair: &mut Pair, faults: &PerHo
     output
 }
 
+/// Runs a primary alone on the secondary's host, writes `paths` there, and stops it.
+pub fn write_as_second_primary(pair: &Pair, paths: &[&str]) {
+    let unreachable = pair.link.first_host_socket_addr(PORT).to_string();
+    let mut loser = EngineBuilder::new(&pair.b, "mount", &pair.dir_b)
+        .args(["--alone", "--to", &unreachable, "--name", "pair", "--key"])
+        .args([&pair.key])
+        .spawn();
+    loser.wait_ready();
+    write_files_with_unique_content(&pair.b.path_from_test_process(&pair.dir_b), "lost", paths);
+    loser.stop();
+}
+
 /// Both nodes continued degraded, and the secondary's history is discarded.
 fn run_split_brain_recovery_with_faults(pair: &mut Pair, faults: &PerHost) -> PerHost {
     prepare_stopped_pair_in_sync(pair);
@@ -202,18 +214,7 @@ fn run_split_brain_recovery_with_faults(pair: &mut Pair, faults: &PerHost) -> Pe
     winner.wait_ready();
     overwrite_move_and_delete_files(&pair.mount_path());
     winner.stop();
-    let unreachable = pair.link.first_host_socket_addr(PORT).to_string();
-    let mut loser = EngineBuilder::new(&pair.b, "mount", &pair.dir_b)
-        .args(["--alone", "--to", &unreachable, "--name", "pair", "--key"])
-        .args([&pair.key])
-        .spawn();
-    loser.wait_ready();
-    write_files_with_unique_content(
-        &pair.b.path_from_test_process(&pair.dir_b),
-        "lost",
-        &["changed", "only/file"],
-    );
-    loser.stop();
+    write_as_second_primary(pair, &["changed", "only/file"]);
     let (latest, discarded) = (
         Versions::read_from_tree(&pair.dir_a),
         Versions::read_from_tree(&pair.dir_b),

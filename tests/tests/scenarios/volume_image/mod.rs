@@ -104,7 +104,7 @@ fn run_json(host: &Host, args: &[&str]) -> Value {
     serde_json::from_slice(&output.stdout).expect("JSON")
 }
 
-fn wait_for_reason(engine: &Engine, text: &str) {
+pub fn wait_for_reason(engine: &Engine, text: &str) {
     engine.wait_for_event_since(
         0,
         text,
