@@ -6,14 +6,14 @@
 
 use crate::LIMIT;
 use crate::step_faults::write_as_second_primary;
-use crate::volume_image::wait_for_reason;
+use crate::volume_image::{run_json, wait_for_reason};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use tests::engine::{DEFAULT_TIMEOUT, OutputEvent, poll_until_some};
 use tests::lab::run_scenario;
 use tests::pair::Pair;
-use tests::survivors::{Versions, write_files_with_unique_content};
+use tests::survivors::{Versions, list_conflict_copies, write_files_with_unique_content};
 
 /// The file begins with a magic number, and a checksum precedes each page.
 const MAGIC: usize = 8;
@@ -122,25 +122,47 @@ fn deleted_table_causes_a_full_comparison() {
     });
 }
 
+/// Causes a split brain, and rejoins the loser, whose first `failures` attempts to discard its IDs
+/// fail. Returns once both nodes report that, with the files that only the loser had.
+fn rejoin_with_failing_table(pair: &mut Pair, failures: u32) -> Versions {
+    pair.secondary.take().expect("the secondary runs").kill();
+    write_as_second_primary(pair, &["both", "only/file"]);
+    write_files_with_unique_content(&pair.mount_path(), "kept", &["both", "new/file"]);
+    let discarded = Versions::read_from_tree(&pair.dir_b);
+
+    let steps = Vec::from_iter((1..=failures).map(|step| step.to_string())).join(",");
+    let fault = format!("table-discard:{steps}:enospc");
+    let receive = pair.secondary_engine_command().args(["--discard-local"]);
+    pair.secondary = Some(receive.env("UNDERSTUDY_TEST_STEP", &fault).spawn());
+    pair.secondary().wait_ready();
+    for engine in [pair.secondary(), pair.primary()] {
+        wait_for_reason(engine, "cannot make a conflict copy");
+    }
+    discarded
+}
+
 /// Regression test: after a split brain, a node kept its own IDs if the winner had not restarted,
 /// although that could have assigned them too. A failure to discard them emptied the table, so that
-/// the conflict copy needed space for all files.
+/// the conflict copy needed space for all files, and the primary was not told of it.
 #[test]
 fn loser_of_a_split_brain_discards_its_ids_and_reports_a_failure_to_do_so() {
     run_scenario("object-split", LIMIT, |lab| {
         let mut pair = Pair::start_in_sync(lab);
-        pair.secondary.take().expect("the secondary runs").kill();
-        write_as_second_primary(&pair, &["both", "only/file"]);
-        write_files_with_unique_content(&pair.mount_path(), "kept", &["both", "new/file"]);
-        let discarded = Versions::read_from_tree(&pair.dir_b);
-
-        let receive = pair.secondary_engine_command().args(["--discard-local"]);
-        let receive = receive.env("UNDERSTUDY_TEST_STEP", "table-discard:1:enospc");
-        pair.secondary = Some(receive.spawn());
-        pair.secondary().wait_ready();
-        wait_for_reason(pair.secondary(), "cannot make a conflict copy");
+        let discarded = rejoin_with_failing_table(&mut pair, 1);
         pair.wait_in_sync();
         discarded.assert_in_replica_or_conflict_copy(&pair.dir_b);
+        pair.stop_and_compare();
+    });
+}
+
+#[test]
+fn conflict_copy_can_be_waived_while_the_ids_cannot_be_discarded() {
+    run_scenario("object-waived", LIMIT, |lab| {
+        let mut pair = Pair::start_in_sync(lab);
+        rejoin_with_failing_table(&mut pair, 1000);
+        run_json(&pair.b, &["conflicts", "pair", "waive"]);
+        pair.wait_in_sync();
+        assert!(list_conflict_copies(&pair.dir_b).is_empty());
         pair.stop_and_compare();
     });
 }

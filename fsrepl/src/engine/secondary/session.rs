@@ -462,21 +462,23 @@ impl Secondary {
             .collect::<io::Result<Vec<_>>>()?;
         let needs_conflict_copy = self.identity().is_some_and(|it| it.needs_conflict_copy());
         let session_number = self.identity().map_or(0, |identity| identity.session);
+        let mut discarded = Ok(());
         let (timeout, from, admitted) = {
             let current = self.current.lock();
             let Some(current) = current.as_ref() else {
                 return Ok(());
             };
             for (directory, admitted) in self.directories.iter().zip(&current.directories) {
-                let discarded = directory.discard_object_ids_that_may_differ_on_primary(
+                match directory.discard_object_ids_that_may_differ_on_primary(
                     admitted,
                     current.incarnation,
                     needs_conflict_copy,
-                );
-                discarded.map_err(|err| match needs_conflict_copy {
-                    true => self.record_unprepared_conflict_copy(directory, err),
-                    false => err,
-                })?;
+                ) {
+                    Err(err) if needs_conflict_copy => {
+                        discarded = Err(self.to_conflict_copy_error(directory, err));
+                    }
+                    other => other?,
+                }
             }
             (current.timeout, current.from, current.directories.clone())
         };
@@ -501,6 +503,8 @@ impl Secondary {
         }
         let session = Session::new(directories, link, established.sealer, self.clone());
         match self.current.lock().as_mut() {
+            // An active session answers queries, and these IDs may denote the wrong objects.
+            Some(_) if discarded.is_err() => {}
             Some(current) => current.active_session = Some(session.clone()),
             None => return Ok(()),
         }
@@ -514,6 +518,7 @@ impl Secondary {
         let mtime_thread = spawn_mtime_writer(session.clone())?;
         let reader = FrameReader::new(receiver, established.opener);
         let prepared = self.resolve_shortage(&session, &admitted).and_then(|()| {
+            discarded.map_err(ResyncBlocked::ConflictCopy)?;
             self.activate_snapshots(&session)?;
             self.save_conflict_copies_before_resync(&session, &admitted, &removed_patterns)
         });

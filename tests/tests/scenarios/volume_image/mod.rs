@@ -92,7 +92,7 @@ fn leave_free_space(pair: &Pair, free: u64) -> PathBuf {
     path
 }
 
-fn run_json(host: &Host, args: &[&str]) -> Value {
+pub fn run_json(host: &Host, args: &[&str]) -> Value {
     let output = understudy_command(host)
         .args(args)
         .arg("--json")

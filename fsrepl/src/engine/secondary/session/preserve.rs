@@ -114,13 +114,7 @@ impl Secondary {
             CopyAttempt::NotFailed | CopyAttempt::Failed { .. } => {}
         }
         let started = Instant::now();
-        let result = copy().map_err(|err| {
-            Arc::new(ConflictCopyError {
-                module: self.options.name.clone(),
-                path: directory.path.clone(),
-                err,
-            })
-        });
+        let result = copy().map_err(|err| self.to_conflict_copy_error(directory, err));
         let mut attempt = directory.copy_attempt.lock();
         if !matches!(*attempt, CopyAttempt::Waived) {
             *attempt = match &result {
@@ -137,22 +131,16 @@ impl Secondary {
         result.map_err(ResyncBlocked::ConflictCopy)
     }
 
-    /// Reports the conflict copy as the obstacle to the resync, because `err` prevented its
-    /// preparation. Returns the error with which the session ends.
-    pub(super) fn record_unprepared_conflict_copy(
+    pub(super) fn to_conflict_copy_error(
         &self,
         directory: &SecondaryDirectory,
         err: io::Error,
-    ) -> io::Error {
-        let err = ConflictCopyError {
+    ) -> Arc<ConflictCopyError> {
+        Arc::new(ConflictCopyError {
             module: self.options.name.clone(),
             path: directory.path.clone(),
             err,
-        };
-        // Otherwise a waiver would apply to the snapshot.
-        self.forget_space_obstacle();
-        *self.declined.lock() = Some(err.to_string());
-        io::Error::other(err)
+        })
     }
 
     /// Returns the reason why no resync can begin, or `None` if it is not blocked.

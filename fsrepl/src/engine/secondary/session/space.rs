@@ -262,13 +262,6 @@ impl Secondary {
         }
     }
 
-    /// Records that the last session failed before its space was assessed.
-    pub(super) fn forget_space_obstacle(&self) {
-        if let Some(shortage) = self.shortage.lock().as_mut() {
-            shortage.obstacle = None;
-        }
-    }
-
     /// Allows the next resync to run without a snapshot. Returns false if no resync is waiting for
     /// space.
     pub fn waive_snapshot(&self, dry_run: bool) -> bool {
