@@ -74,8 +74,17 @@ impl AddressOperation {
 pub struct ClientPaths {
     /// See [`ModuleState::default_routes`].
     pub default_routes: Vec<(IpAddr, bool)>,
-    /// The virtual IPs on the peer that have stopped replying to echo requests.
-    pub silent_addresses: Vec<IpAddr>,
+    /// The virtual IPs on the peer that this node cannot reach.
+    pub silent_addresses: Vec<(IpAddr, Silence)>,
+}
+
+/// The reason why missing replies to echo requests indicate a fault.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Silence {
+    /// The address replied earlier.
+    StoppedReplying,
+    /// The address does not respond to ARP or neighbour discovery either.
+    Unresolved,
 }
 
 impl ClientPaths {

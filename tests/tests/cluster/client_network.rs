@@ -173,3 +173,26 @@ fn virtual_ip_that_drops_packets_is_reported_without_a_handover() {
         site.wait_in_sync_with_primary(0);
     });
 }
+
+/// Regression test: the status stayed OK if the secondary had never reached the virtual IP.
+#[test]
+fn virtual_ip_that_has_never_responded_to_arp_is_reported() {
+    run_scenario("c-no-arp", SCENARIO_TIMEOUT, |lab| {
+        let mut site = Site::create_without_starting(lab, Setup::default());
+        let (ip, interface) = (site.virtual_address(), site.node_interface(1, 0));
+        let ping_filter = "table ip firewall { chain c { type filter hook input priority 0; \
+                           icmp type echo-request drop; }; }";
+        let arp_filter = format!(
+            "table netdev fault {{ chain c {{ type filter hook ingress device {interface} \
+             priority 0; arp saddr ip {ip} drop; }}; }}"
+        );
+        site.nodes[0].host.run(["nft", ping_filter]);
+        site.nodes[1].host.run(["nft", &arp_filter]);
+        site.perform_first_start();
+        wait_for_summaries(&site, "application_unreachable", "neither ping nor ARP");
+        // A firewall that has always dropped pings is no fault.
+        site.nodes[1].host.run(["nft", "delete table netdev fault"]);
+        wait_for_summaries(&site, "in_sync", "");
+        site.wait_in_sync_with_primary(0);
+    });
+}

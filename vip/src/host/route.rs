@@ -126,17 +126,27 @@ fn parse_route(payload: &[u8]) -> Option<Route> {
     })
 }
 
+/// How the kernel knows of a host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HostKind {
+    /// It is the next hop of a route.
+    Gateway,
+    /// The neighbour table has its MAC address.
+    Resolved,
+    /// The kernel has requested its MAC address, and has received no response.
+    Unresolved,
+}
+
 /// A host that the kernel knows on one of this node's links.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KnownHost {
     /// The index of the interface.
     pub index: u32,
     pub ip: IpAddr,
-    /// True for the next hop of a route, false for an entry of the neighbour table.
-    pub is_gateway: bool,
+    pub kind: HostKind,
 }
 
-/// Reads the gateways and the resolved entries of the neighbour tables.
+/// Reads the gateways and the entries of the neighbour tables.
 pub fn read_known_hosts() -> Result<Vec<KnownHost>, Errno> {
     let mut hosts = Vec::new();
     for table in [
@@ -165,16 +175,19 @@ fn parse_gateway(payload: &[u8]) -> Option<KnownHost> {
     Some(KnownHost {
         index: index?,
         ip: ip?,
-        is_gateway: true,
+        kind: HostKind::Gateway,
     })
 }
 
 fn parse_neighbor(payload: &[u8]) -> Option<KnownHost> {
     let entry = NeighbourMessage::parse(payload).ok()?;
-    let is_resolved = matches!(
-        entry.header.state,
-        NeighbourState::Reachable | NeighbourState::Stale | NeighbourState::Delay
-    );
+    let kind = match entry.header.state {
+        NeighbourState::Reachable | NeighbourState::Stale | NeighbourState::Delay => {
+            HostKind::Resolved
+        }
+        NeighbourState::Incomplete | NeighbourState::Failed => HostKind::Unresolved,
+        _ => return None,
+    };
     let ip = entry
         .attributes
         .iter()
@@ -183,9 +196,9 @@ fn parse_neighbor(payload: &[u8]) -> Option<KnownHost> {
             NeighbourAttribute::Destination(NeighbourAddress::Inet6(ip)) => Some(IpAddr::V6(*ip)),
             _ => None,
         })?;
-    is_resolved.then_some(KnownHost {
+    Some(KnownHost {
         index: entry.header.ifindex,
         ip,
-        is_gateway: false,
+        kind,
     })
 }

@@ -400,8 +400,10 @@ conditions! {
     ApplicationUnreachable: Warning, Prompt,
         "clients may be unable to reach it",
         "The secondary cannot connect to the application, a virtual IP has stopped replying to \
-         pings, or a serving node lacks the default route that another node has.",
-        "Check the addresses on which the application listens, the firewalls and the routes.";
+         pings or does not respond to ARP, or a serving node lacks the default route that another \
+         node has.",
+        "Check the addresses on which the application listens, the firewalls, the routes and the \
+         switch ports of both nodes.";
     AddressUnassigned: Warning, Prompt,
         "a virtual IP is missing",
         "No node has the virtual IP.",

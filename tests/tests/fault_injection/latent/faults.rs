@@ -265,7 +265,7 @@ faults! {
         networks: 2,
         arbiter: Arbiter::Fence,
         prepare: "use_client_network",
-        inject: "wait_for_echo_reply; block",
+        inject: "block",
         repair: "unblock",
         causes: &["eth0", "client network", "ping"],
     }

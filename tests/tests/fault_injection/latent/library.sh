@@ -154,15 +154,6 @@ unblock() {
     nft delete table netdev latent
 }
 
-# A silent virtual IP is reported only if it has replied to a ping before (docs/node-health.md).
-wait_for_echo_reply() {
-    for _ in $(seq 300); do
-        nstat -as IcmpInEchoReps | grep -q IcmpInEchoReps && return
-        sleep 0.1
-    done
-    false
-}
-
 # Sets the daemon's soft limit $1 to $2.
 limit() {
     prlimit --pid "$DAEMON" "--$1" --raw --noheadings --output SOFT > limit

@@ -1,7 +1,7 @@
 //! Observes the service from a client's perspective while the peer is serving.
 
 use super::context::ModuleContext;
-use crate::daemon::mailbox::ClientPaths;
+use crate::daemon::mailbox::{ClientPaths, Silence};
 use crate::daemon::modules::parts;
 use crate::module::checks::Checks;
 use cluster_api::health::{Condition, ConditionCode};
@@ -53,7 +53,17 @@ impl ClientView {
             .silent_addresses
             .iter()
             .filter(|_| self.peer_is_serving)
-            .map(|ip| format!("{ip} no longer responds to ping"));
+            .map(|(ip, silence)| match silence {
+                Silence::StoppedReplying => format!("{ip} no longer responds to ping"),
+                Silence::Unresolved => {
+                    let protocol = if ip.is_ipv4() {
+                        "ARP"
+                    } else {
+                        "neighbour discovery"
+                    };
+                    format!("{ip} responds to neither ping nor {protocol}")
+                }
+            });
         let failed_checks = self
             .checks
             .status()

@@ -1,7 +1,8 @@
-//! Sends ICMP echo requests to the virtual IPs that a peer serves, to detect that the peer responds
-//! to ARP but not to IP. The result affects only the status: a firewall may drop these requests and
-//! still admit the clients (ADR 85).
+//! Sends ICMP echo requests to the virtual IPs that a peer serves, to detect that this node cannot
+//! reach them. The result affects only the status: a firewall may drop these requests and still
+//! admit the clients, and either node may be at fault (ADR 85).
 
+use crate::daemon::mailbox::Silence;
 use crate::net::ping::{build_echo_request, is_echo_reply, open_icmp_socket};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
@@ -13,15 +14,17 @@ const REQUEST_INTERVAL_TICKS: u64 = 6;
 /// The maximum number of requests per tick. Each may cause an ARP request, and a larger burst of
 /// those would make the probes of the neighbours inconclusive.
 const MAX_REQUESTS_PER_TICK: usize = 16;
-/// The number of unanswered requests after which an address is silent.
+/// The number of unanswered requests after which an address is silent. They take longer than the
+/// monitor's `REFRESH_TICKS`, so the neighbour table has been read since the first of them.
 const SILENT_REQUESTS: u32 = 4;
 /// The number of packets read per socket and tick. With more, replies may have been dropped.
 const MAX_BATCH_LEN: usize = 128;
 
 #[derive(Default)]
 struct Target {
-    /// Silence is evidence only after a reply, because many firewalls drop all echo requests.
     has_replied: bool,
+    /// True if the requests cannot be delivered, because the kernel obtains no MAC address.
+    is_unresolved: bool,
     unanswered: u32,
     due_tick: u64,
 }
@@ -66,11 +69,15 @@ impl EchoState {
         }
     }
 
-    fn is_silent(&self, ip: IpAddr) -> bool {
-        // The reply to the latest request may still arrive.
-        self.targets
-            .get(&ip)
-            .is_some_and(|target| target.has_replied && target.unanswered > SILENT_REQUESTS)
+    fn find_silence(&self, ip: IpAddr) -> Option<Silence> {
+        match self.targets.get(&ip)? {
+            // The reply to the latest request may still arrive.
+            target if target.unanswered <= SILENT_REQUESTS => None,
+            target if target.has_replied => Some(Silence::StoppedReplying),
+            target if target.is_unresolved => Some(Silence::Unresolved),
+            // Many firewalls drop all echo requests.
+            _ => None,
+        }
     }
 }
 
@@ -100,9 +107,16 @@ impl EchoMonitor {
         }
     }
 
-    /// Returns true if `ip` has replied earlier, but not to the latest requests.
-    pub fn is_silent(&self, ip: IpAddr) -> bool {
-        self.state.is_silent(ip)
+    /// Records whether the kernel's neighbour table shows that `ip` does not respond.
+    pub fn set_unresolved(&mut self, ip: IpAddr, is_unresolved: bool) {
+        if let Some(target) = self.state.targets.get_mut(&ip) {
+            target.is_unresolved = is_unresolved;
+        }
+    }
+
+    /// Returns the evidence that the peer cannot be reached at `ip`, if there is any.
+    pub fn find_silence(&self, ip: IpAddr) -> Option<Silence> {
+        self.state.find_silence(ip)
     }
 
     /// Reads the replies, and sends the requests that are due.
@@ -155,14 +169,29 @@ mod tests {
         let (mut state, ip) = (EchoState::default(), IpAddr::from([10, 0, 0, 100]));
         let is_silent_after = |state: &mut EchoState, requests: u32| {
             (0..requests).for_each(|_| state.record_request(ip, true));
-            state.is_silent(ip)
+            state.find_silence(ip) == Some(Silence::StoppedReplying)
         };
         assert!(!is_silent_after(&mut state, 100));
         state.record_reply(ip);
         assert!(!is_silent_after(&mut state, SILENT_REQUESTS));
         assert!(is_silent_after(&mut state, 1));
         state.record_request(ip, false);
-        assert!(!state.is_silent(ip));
+        assert_eq!(state.find_silence(ip), None);
+    }
+
+    #[test]
+    fn address_that_has_never_replied_is_silent_only_while_it_is_unresolved() {
+        let (mut monitor, ip) = (EchoMonitor::new(), IpAddr::from([10, 0, 0, 100]));
+        monitor.set_addresses(&BTreeSet::from([ip]));
+        // The entry may date from a time when no node had the address.
+        monitor.set_unresolved(ip, true);
+        for _ in 0..=SILENT_REQUESTS {
+            assert_eq!(monitor.find_silence(ip), None);
+            monitor.state.record_request(ip, true);
+        }
+        assert_eq!(monitor.find_silence(ip), Some(Silence::Unresolved));
+        monitor.set_unresolved(ip, false);
+        assert_eq!(monitor.find_silence(ip), None);
     }
 
     #[test]

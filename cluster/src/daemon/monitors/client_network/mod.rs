@@ -25,7 +25,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
-use vip::host::route::{KnownHost, look_up_client_routes, read_known_hosts};
+use vip::host::route::{HostKind, KnownHost, look_up_client_routes, read_known_hosts};
 use vip::host::{FindError, Interface, Snapshot, Watcher, is_in_network};
 use vip::probe::{MacAddr, Observation, Prober, Received};
 
@@ -275,6 +275,11 @@ impl Monitor {
                     }
                 }
                 watched.update_neighbors(index, &cluster_hosts, &known_hosts);
+                for &(ip, _) in &watched.scope.virtual_subnets {
+                    let kind = HostKind::Unresolved;
+                    let is_unresolved = known_hosts.contains(&KnownHost { index, ip, kind });
+                    self.echo.set_unresolved(ip, is_unresolved);
+                }
             }
         }
         Ok(())
@@ -324,8 +329,7 @@ impl WatchedModule {
             silent_addresses: self
                 .placements
                 .keys()
-                .copied()
-                .filter(|&ip| echo.is_silent(ip))
+                .filter_map(|&ip| Some((ip, echo.find_silence(ip)?)))
                 .collect(),
         };
         if paths == self.reported_paths {
@@ -513,7 +517,7 @@ impl WatchedInterface {
     ) {
         let on_link = || known_hosts.iter().filter(|host| host.index == index);
         let mut configured: BTreeMap<IpAddr, Role> = on_link()
-            .filter(|host| host.is_gateway && self.scope.can_probe(host.ip))
+            .filter(|host| host.kind == HostKind::Gateway && self.scope.can_probe(host.ip))
             .map(|host| (host.ip, Role::Infrastructure))
             .collect();
         for (&ip, &role) in cluster_hosts {
@@ -523,7 +527,7 @@ impl WatchedInterface {
         }
         self.state.set_configured_hosts(&configured);
         for host in on_link() {
-            if self.scope.contains(host.ip) {
+            if host.kind != HostKind::Unresolved && self.scope.contains(host.ip) {
                 self.state.add_candidate(host.ip);
             }
         }

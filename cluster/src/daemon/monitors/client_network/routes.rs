@@ -6,7 +6,7 @@ use super::state::Timing;
 use cluster_core::node_health::ComponentHealth;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use vip::host::route::{ClientRoutes, KnownHost, Route};
+use vip::host::route::{ClientRoutes, HostKind, KnownHost, Route};
 
 /// The number of ticks after which a missing route is a failure.
 const FAILED_TICKS: u32 = 6;
@@ -73,8 +73,9 @@ impl RouteState {
     /// Compares the gateways in `hosts` with earlier ones. `placed` yields each virtual IP with the
     /// index of its interface. Any gateway replaces a lost one, because routes may move.
     pub fn update(&mut self, placed: impl Iterator<Item = (IpAddr, u32)>, hosts: &[KnownHost]) {
-        let is_gateway_for =
-            |host: &KnownHost, ip: IpAddr| host.is_gateway && host.ip.is_ipv4() == ip.is_ipv4();
+        let is_gateway_for = |host: &KnownHost, ip: IpAddr| {
+            host.kind == HostKind::Gateway && host.ip.is_ipv4() == ip.is_ipv4()
+        };
         for (ip, index) in placed {
             if hosts
                 .iter()
@@ -181,7 +182,7 @@ mod tests {
         let to_host = |&index: &u32| KnownHost {
             index,
             ip: IpAddr::from([10, 0, 0, 254]),
-            is_gateway: true,
+            kind: HostKind::Gateway,
         };
         let hosts: Vec<KnownHost> = gateways.iter().map(to_host).collect();
         state.update([(IpAddr::from([10, 0, 0, 100]), 2)].into_iter(), &hosts);
