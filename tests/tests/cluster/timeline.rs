@@ -85,6 +85,10 @@ fn five_incidents_are_listed_on_either_node_after_both_have_rebooted() {
                 wait_for_record(&site.nodes[1], &["a has rebooted"]);
                 let absence = wait_for_record(&site.nodes[1], &["] a is unreachable (for"]);
                 assert_eq!(absence["end_unknown"], false, "{absence}");
+                // A daemon may miss a service that it could observe for less than a second.
+                site.nodes[0].wait_for_status("the failover", WORK_TIMEOUT, |status| {
+                    status["recent_failover"].is_object()
+                });
             }
             site.wait_in_sync_with_primary(primary);
         }
