@@ -6,7 +6,7 @@ use crate::wait::{Progress, Wait};
 use cluster_api::codes::FailureCode;
 use cluster_api::status::{ModuleOnNode, ModuleState, ModuleStatus};
 use cluster_api::step::{ModuleReport, NodeReport, NodeStep};
-use cluster_core::failover::Readiness;
+use cluster_core::failover::{Readiness, State};
 use fsrepl_types::report::{Failure, FailureKind};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -61,7 +61,16 @@ impl Steps<'_> {
             module: module.into(),
             is_everywhere,
         };
-        self.operation.send_to_each(nodes, &step)?;
+        let mut reports = self.operation.inspect(nodes)?;
+        reports.sort_by_key(|one| {
+            one.modules
+                .get(module)?
+                .state
+                .known()
+                .map(State::stop_order)
+        });
+        let order = Vec::from_iter(reports.into_iter().map(|report| report.node));
+        self.operation.send_to_each(&order, &step)?;
         self.wait_until_stopped(|report, name| name == module && nodes.contains(&report.node))
     }
 

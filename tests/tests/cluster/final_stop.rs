@@ -57,6 +57,26 @@ fn shutdown_completes_on_an_isolated_primary() {
     assert_isolated_primary_stops("c-shutdown-cut", &["shutdown"]);
 }
 
+/// Regression test: the secondary took over if its request arrived after the primary had stopped.
+#[test]
+fn stop_reaches_the_secondary_before_the_primary() {
+    run_scenario("c-stop-order", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, Setup::DEFAULT);
+        site.nodes[0].run_cli(["stop", MODULE]);
+        let find_time = |node: &Node, code: &str| {
+            let log = node.send_module_request("read-log", json!({ "count": 1000 }));
+            let mut events = log["events"].as_array().expect("events").iter();
+            let event = events
+                .find(|event| event["node"] == node.name && event["reason_code"] == code)
+                .unwrap_or_else(|| panic!("no event `{code}`: {log}"));
+            event["time"].as_str().expect("a time").to_owned()
+        };
+        let [a, b] = &site.nodes;
+        let (secondary, primary) = (find_time(b, "leaving"), find_time(a, "stopping"));
+        assert!(secondary <= primary, "{secondary} {primary}");
+    });
+}
+
 /// Returns true if `module` is stopped. The status alone also shows `STOP` until a new daemon has
 /// adopted the module.
 fn is_stopped(node: &Node, module: &str) -> bool {

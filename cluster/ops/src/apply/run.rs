@@ -357,6 +357,46 @@ mod tests {
         assert!(is_recorded.load(SeqCst));
     }
 
+    /// Regression test: if the worker died between the two requests, the secondary took over.
+    #[test]
+    fn secondary_is_stopped_before_its_primary() {
+        use State::{Alone, Prim, Second, Wait};
+        for (a, b, order) in [
+            (Prim, Second, ["b", "a"]),
+            (Second, Prim, ["a", "b"]),
+            (Wait, Second, ["b", "a"]),
+            (Alone, Wait, ["b", "a"]),
+        ] {
+            let stopped = parking_lot::Mutex::new(Vec::new());
+            let daemon = FakeDaemon(|request: StepRequest| {
+                let (node, mut stopped) = (request.node.unwrap_or_default(), stopped.lock());
+                if matches!(request.step, NodeStep::Stop { .. }) {
+                    stopped.push(node.clone());
+                }
+                let state = match node == "a" {
+                    _ if stopped.contains(&node) => State::Stop,
+                    true => a,
+                    false => b,
+                };
+                let module = ModuleReport {
+                    state: state.into(),
+                    ..ModuleReport::default()
+                };
+                Ok(NodeReport {
+                    node,
+                    modules: [("db".to_owned(), module)].into(),
+                    ..NodeReport::default()
+                })
+            });
+            let run = Steps {
+                operation: &create_operation(&daemon),
+                watched: vec!["a".into(), "b".into()],
+            };
+            run.stop_module("db", &run.watched, true).unwrap();
+            assert_eq!(*stopped.lock(), order);
+        }
+    }
+
     /// Regression test: a secondary that was still joining left with an inconsistent copy.
     #[test]
     fn leaving_node_must_be_in_sync_after_the_switchover() {

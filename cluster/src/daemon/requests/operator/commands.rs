@@ -24,6 +24,7 @@ use fsrepl::engine::control;
 use fsrepl::engine::control::api::{ConflictCopies, RestoreResponse};
 use fsrepl::engine::offline_edits::EditRecord;
 use fsrepl_types::report::{Failure, FailureKind};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -248,7 +249,7 @@ fn run_command_on_all_nodes(
     request: &Request,
     args: &ModuleCommand,
 ) -> Result<CommandResponse, Failure> {
-    // `StopAll` informs each node that the other one is also stopping, so neither takes over.
+    // With `StopAll`, a primary does not hand over, and a secondary waits for its last writes.
     let stops_both =
         matches!(request, Request::Stop(_)) && handle.module.kind == ModuleKind::Mirror;
     let request = if stops_both {
@@ -260,9 +261,17 @@ fn run_command_on_all_nodes(
         schema: SCHEMA,
         ..CommandResponse::default()
     };
+    // The response lists the nodes in the order of the configuration.
+    let mut order = Vec::from_iter(handle.module.nodes.iter().copied().enumerate());
+    if stops_both {
+        let find_state = |id| operator::find_state(node, id, &args.module);
+        order.sort_by_cached_key(|&(_, id)| find_state(id).map(State::stop_order));
+    }
+    let run = |(index, id)| (index, (id, run_command_on_node(node, id, &request)));
+    let results = BTreeMap::from_iter(order.into_iter().map(run));
     let mut failure = None;
-    for &id in &handle.module.nodes {
-        match run_command_on_node(node, id, &request) {
+    for (id, result) in results.into_values() {
+        match result {
             Ok(outcome) => response.nodes.push(outcome),
             Err(err) => {
                 response.failed = Some(build_node_failure(&node.config, id, &request, &err));

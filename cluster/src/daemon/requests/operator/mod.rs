@@ -37,7 +37,7 @@ use cluster_core::NodeId;
 use cluster_core::failover::State;
 use cluster_core::heartbeat::Presence;
 use fsrepl::engine::control::api::Confirmed;
-use fsrepl_types::report::{Failure, FailureKind, OpenEnum};
+use fsrepl_types::report::{Failure, FailureKind};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -450,25 +450,21 @@ pub fn execute_request_on_node(
     }
 }
 
+/// Returns the last known state of `module` on the node `id`.
+fn find_state(node: &Node, id: NodeId, module: &str) -> Option<State> {
+    let store = &node.status_store;
+    if id == node.config.local_id {
+        return store.local_module_status(module)?.state.known();
+    }
+    let remote = store.remote_status(id)?;
+    remote.modules.get(module)?.snapshot.state.known()
+}
+
 /// Returns the node that serves the module, or `None` if none is known.
 pub fn find_primary(node: &Node, module: &str) -> Option<NodeId> {
-    let is_serving = |state: &OpenEnum<State>| state.known().is_some_and(State::is_primary);
-    if node
-        .status_store
-        .local_module_status(module)
-        .is_some_and(|status_entry| is_serving(&status_entry.state))
-    {
-        return Some(node.config.local_id);
-    }
-    let others = node.peers.clients.keys().copied();
-    others.into_iter().find(|&id| {
-        node.status_store.remote_status(id).is_some_and(|other| {
-            other
-                .modules
-                .get(module)
-                .is_some_and(|status_entry| is_serving(&status_entry.snapshot.state))
-        })
-    })
+    std::iter::once(node.config.local_id)
+        .chain(node.peers.clients.keys().copied())
+        .find(|&id| find_state(node, id, module).is_some_and(State::is_primary))
 }
 
 /// Sends a request to a module's engine on the specified node, or by default on the primary.
