@@ -188,8 +188,42 @@ impl Browser<'_> {
     }
 
     /// Clicks the element as soon as it exists.
+    ///
+    /// WebDriver presses where the element was a moment ago, and reports success even if a banner
+    /// has moved it since. Such a click is suppressed and repeated. A click that the page loses
+    /// after a correct press is not repeated, because that is a defect of the page.
     pub fn click(&self, xpath: &str) {
-        self.act_on_element(xpath, "click", &json!({}));
+        const WATCH_PRESS: &str = "
+            const [xpath] = arguments;
+            const press = window.press = { watch: new AbortController(), hasMissed: false };
+            const options = { capture: true, signal: press.watch.signal };
+            addEventListener('pointerdown', ({ target }) => {
+                const element = document.evaluate(
+                    xpath, document, null, XPathResult.FIRST_ORDERED_NODE_TYPE).singleNodeValue;
+                press.hasMissed = !(element?.closest('select') ?? element)?.contains(target);
+            }, options);
+            addEventListener('click', (event) => {
+                if (!press.hasMissed) return;
+                event.preventDefault();
+                event.stopImmediatePropagation();
+            }, options);";
+        // The variable is missing if the click has loaded another document.
+        const END_WATCH: &str = "window.press?.watch.abort(); return window.press?.hasMissed";
+        let try_click = || {
+            let watch = json!({ "script": WATCH_PRESS, "args": [xpath] });
+            self.call_webdriver("/execute/sync", &watch);
+            self.act_on_element(xpath, "click", &json!({}));
+            let has_missed = self.execute_script(END_WATCH) == true;
+            if has_missed {
+                eprintln!("{xpath} moved before it was pressed");
+            }
+            (!has_missed).then_some(())
+        };
+        assert!(
+            poll_until_some(WORK_TIMEOUT, try_click).is_some(),
+            "every click missed {xpath}: {}",
+            self.page_text()
+        );
     }
 
     /// Types into the last field whose label begins with `label`.

@@ -367,6 +367,36 @@ fn dry_run_lists_steps_on_both_nodes() {
     });
 }
 
+/// Regression test of the harness: a banner moved a link just before the press, and the click was
+/// lost.
+#[test]
+fn browser_clicks_a_link_that_moves_before_the_press() {
+    run_scenario("c-console-moved", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, Setup::default());
+        let browser = Browser::open_as_root(&site, 0);
+        let link = format!("//*[@id='module-{MODULE}']");
+        browser.expect_element(&link);
+        let move_link_when_pointed_at = || {
+            browser.execute_script(
+                "const banner = document.createElement('div');
+                 banner.style.height = '50px';
+                 const show = () => document.getElementById('modules').before(banner);
+                 addEventListener('pointermove', show, { once: true });",
+            )
+        };
+        let is_module_shown =
+            || browser.execute_script("return location.hash.startsWith('#/module/')") == true;
+
+        move_link_when_pointed_at();
+        browser.act_on_element(&link, "click", &json!({}));
+        assert!(!is_module_shown(), "control: WebDriver's own click misses");
+
+        move_link_when_pointed_at();
+        browser.click(&link);
+        assert!(is_module_shown());
+    });
+}
+
 /// Follows the path of a first-time user: open the link, read the status, preview a switchover and
 /// perform it.
 #[test]
