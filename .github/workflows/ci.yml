@@ -42,6 +42,8 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+          # tests/setup builds the previous release from the history.
+          fetch-depth: 0
       - uses: ./.github/actions/cache
       - name: Fetch the records of earlier attempts
         if: github.run_attempt != '1'

@@ -91,8 +91,12 @@ fn readme_quick_start_cluster_keeps_all_writes_after_a_pulled_cable() {
 
 #[test]
 fn rolling_upgrade_under_load_loses_no_write() {
-    if SLOW.should_run() {
-        run_with_image("systemd-rolling", "base", rolling_upgrade::run_scenario);
+    if SLOW.should_run()
+        && let Some(release) = testbed::find_released_package()
+    {
+        let scenario =
+            move |lab: &Arc<Lab>, image: &Path| rolling_upgrade::run_scenario(lab, image, &release);
+        run_with_timeout("systemd-rolling", "base", 2 * SCENARIO_TIMEOUT, scenario);
     }
 }
 

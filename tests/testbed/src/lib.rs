@@ -8,12 +8,14 @@
 pub mod host;
 pub mod net;
 mod prerequisite;
+mod release;
 pub mod sql;
 
 pub use prerequisite::{
     SlowSuite, acquire_serial_test_lock, is_kernel_at_least, require_root,
     scale_case_count_to_test_tier, skip,
 };
+pub use release::{find_released_package, find_released_program};
 
 use std::io::{self, Read, Write};
 use std::process::{Child, Command, Output, Stdio};

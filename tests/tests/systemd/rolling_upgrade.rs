@@ -1,10 +1,8 @@
-//! Upgrades the witness and both nodes one after the other, while a client writes. In between, each
-//! version replicates to the other.
-//!
-//! `UNDERSTUDY_DEB` and `UNDERSTUDY_NEXT_DEB` name the two packages. Without the latter, the
-//! installed one is repacked with a higher version, which the program itself does not report.
+//! Sets up a cluster with the package of the previous release, and upgrades the witness and both
+//! nodes one after the other, while a client writes. In between, each version replicates to the
+//! other.
 
-use crate::{Machine, Pair};
+use crate::{Machine, PACKAGE, Pair};
 use std::path::Path;
 use std::sync::Arc;
 use tests::lab::Lab;
@@ -12,9 +10,11 @@ use tests::lab::Lab;
 /// Succeeds if a process runs a program that the package manager has replaced.
 const FIND_OLD_PROGRAM: &str = "ls -l /proc/[0-9]*/exe | grep 'bin/understudy.* (deleted)'";
 
-pub fn run_scenario(lab: &Arc<Lab>, image: &Path) {
-    let pair = Pair::set_up(lab, image, |_| true);
-    let witness = pair.add_witness(lab);
+pub fn run_scenario(lab: &Arc<Lab>, image: &Path, release: &Path) {
+    let pair = Pair::set_up(lab, image, |_| false);
+    let witness = pair.boot_machine(lab, 2);
+    set_up_release(&pair, &witness, release);
+
     let [one, two] = &pair.nodes;
     let client = pair.start_client();
     let check_service = |step: &str, primary: usize, switchovers: u32| {
@@ -24,17 +24,25 @@ pub fn run_scenario(lab: &Arc<Lab>, image: &Path) {
         eprintln!("{step}: longest gap {:.2?}", client.take_longest_gap());
     };
 
-    upgrade(&witness);
+    install(&witness, &PACKAGE);
     check_service("witness upgraded", 0, 0);
-    upgrade(two);
+
+    install(two, &PACKAGE);
     check_service("secondary upgraded", 0, 0);
     // The engine outlives the upgrade. This is also the control of the final check.
     two.run_shell_command(FIND_OLD_PROGRAM);
+
+    // Each version coordinates a switchover to itself.
     two.run_shell_command("understudy swap pg");
     check_service("new primary, old secondary", 1, 1);
     one.run_shell_command("understudy swap pg");
     check_service("old primary, new secondary", 0, 2);
-    upgrade(one);
+
+    // The new version boots from the state of the old one, and resynchronises with it.
+    two.reboot();
+    check_service("new secondary rebooted", 0, 2);
+
+    install(one, &PACKAGE);
     check_service("primary upgraded", 0, 2);
     one.run_shell_command("understudy swap pg");
     check_service("engines replaced", 1, 3);
@@ -48,18 +56,35 @@ pub fn run_scenario(lab: &Arc<Lab>, image: &Path) {
     pair.nodes.iter().for_each(Machine::assert_clean_logs);
 }
 
-fn upgrade(machine: &Machine) {
-    if let Some(package) = std::env::var_os("UNDERSTUDY_NEXT_DEB") {
-        machine.copy_to_root(Path::new(&package), "var/tmp/new.deb");
-    } else {
-        let repack = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/systemd/repack");
-        machine.copy_to_root(Path::new(repack), "repack");
-        machine.run_shell_command("/repack understudy /usr/bin/understudy");
+/// Follows the README of the release, whose commands may differ from those of today's.
+fn set_up_release(pair: &Pair, witness: &Machine, release: &Path) {
+    let [one, two] = &pair.nodes;
+    let join = |machine: &Machine, options: &str| {
+        let code = one.start_invitation(options);
+        machine.run_shell_command(&format!("understudy join 10.0.0.1 {code}"));
+        one.wait_for_invite_exit();
+    };
+
+    for machine in [one, two, witness] {
+        install(machine, release);
     }
-    let read_version = || machine.run_shell_command("dpkg-query -Wf '${Version}' understudy");
-    let old = read_version();
-    machine.run_shell_command("apt-get install -y /var/tmp/new.deb");
-    let new = read_version();
-    machine.run_shell_command(&format!("dpkg --compare-versions {old} lt {new}"));
-    eprintln!("{}: upgraded from {old} to {new}", machine.name);
+
+    one.run_shell_command("understudy init --name demo --address 10.0.0.1");
+    join(two, "");
+    one.run_shell_command(
+        "understudy protect postgresql --name pg --address 10.0.0.100 \
+         --set clients=10.0.0.0/24 --yes",
+    );
+    join(witness, "--witness");
+}
+
+/// Installs `package`, even if it has the version of the installed one, as it does between two
+/// releases. dpkg runs the same scripts as for a higher version.
+fn install(machine: &Machine, package: &Path) {
+    machine.copy_to_root(package, "understudy.deb");
+    machine.run_shell_command("apt-get install -y --reinstall ./understudy.deb");
+    machine.run_shell_command(
+        "dpkg-deb --fsys-tarfile understudy.deb | tar -xO ./usr/bin/understudy \
+         | cmp - /usr/bin/understudy",
+    );
 }
