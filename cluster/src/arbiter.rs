@@ -4,25 +4,30 @@
 //! responses. This module sends the requests over every network and waits for the result.
 
 use crate::fencer::Fencer;
+use crate::net::priority::RaisedPriority;
 use crate::net::{Client, Message, NodeIdentity, Serials, SharedKeys};
 use crate::witness::{EtcdSettings, WitnessClient};
 use cluster_api::keys::KeyFingerprints;
 use cluster_api::keys::compute_ring_fingerprints;
+use cluster_config::VirtualIp;
 use cluster_core::NodeId;
 use cluster_core::heartbeat::Profile;
 use cluster_core::quorum::{
     ArbitrationEvent, ArbitrationMessage, ConsentRequest, Granter, LeadDecision as Answered,
-    LeadRequest, QuorumKind,
+    LeadRequest, PeerLoss, QuorumKind, tiebreaker,
 };
 use cluster_core::replica::{Candidate, Generation};
 use crossbeam::channel::{Sender, unbounded};
 use fsrepl_net::wire::{KeyError, KeyRing};
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use uuid::Uuid;
+use vip::host::Snapshot;
+use vip::probe::is_any_answered;
 
 pub use crate::net::ping::ping;
 
@@ -116,16 +121,6 @@ pub struct ArbiterSettings {
     pub profile: Profile,
 }
 
-/// The time at which the requesting node lost contact with its peer, as far as it is known.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct PeerLoss {
-    /// True if contact may have been lost long before this node noticed, so that the peer may
-    /// already have continued alone.
-    pub is_late: bool,
-    /// A lower bound of the time since the last contact with the peer.
-    pub since_contact: Duration,
-}
-
 /// The result of arbitration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ArbiterDecision {
@@ -145,6 +140,8 @@ pub enum ArbiterDecision {
         /// A later generation that neither node has, if that is the reason.
         missing: Option<Generation>,
     },
+    /// Another host answers for a virtual IP, so the tiebreaker must not decide.
+    AddressAnswered,
     /// No response arrived within [`Profile::suspend_timeout`]. Suspended I/O requests must fail,
     /// and arbitration may be retried.
     SuspendTimeout,
@@ -164,6 +161,8 @@ pub struct ClusterArbiter {
     fencer: Option<Arc<Fencer>>,
     /// True if neither the quorum nor the fence agent may be used.
     is_suspended: bool,
+    /// The addresses that must not answer before the tiebreaker allows a takeover.
+    virtual_ips: Vec<VirtualIp>,
 }
 
 /// A handle to the quorum.
@@ -232,6 +231,7 @@ impl ClusterArbiter {
             quorum,
             fencer: None,
             is_suspended: false,
+            virtual_ips: Vec::new(),
         }
     }
 
@@ -245,6 +245,14 @@ impl ClusterArbiter {
     pub fn with_suspension(self, is_suspended: bool) -> ClusterArbiter {
         ClusterArbiter {
             is_suspended,
+            ..self
+        }
+    }
+
+    /// Sets the module's virtual IPs, which a takeover under a tiebreaker probes first.
+    pub fn with_virtual_ips(self, virtual_ips: Vec<VirtualIp>) -> ClusterArbiter {
+        ClusterArbiter {
+            virtual_ips,
             ..self
         }
     }
@@ -272,12 +280,13 @@ impl ClusterArbiter {
             from: candidate,
             next,
         };
+        // A gap between the pings would rule the tiebreaker out.
+        let _priority = (self.kind == QuorumKind::Tiebreaker).then(RaisedPriority::acquire);
         let start = Instant::now();
         let (event_sender, event_receiver) = unbounded();
         let round = Round::new(self, set, event_sender);
-        let mut request =
-            LeadRequest::new(self.kind, self.profile, query, Duration::ZERO, loss.is_late)
-                .with_arbiter_suspended(self.is_suspended);
+        let mut request = LeadRequest::new(self.kind, self.profile, query, Duration::ZERO, loss)
+            .with_arbiter_suspended(self.is_suspended);
         if let Some(fencer) = &self.fencer {
             request = request.with_fencing(fencer.delay_before_fencing(), loss.since_contact);
         }
@@ -325,6 +334,7 @@ impl From<Answered> for ArbiterDecision {
                 reason: reason.into(),
                 missing,
             },
+            Answered::AddressAnswered => ArbiterDecision::AddressAnswered,
         }
     }
 }
@@ -335,8 +345,9 @@ struct Round<'a> {
     arbiter: &'a ClusterArbiter,
     set: Uuid,
     event_sender: Sender<ArbitrationEvent>,
-    /// Whether a request is in flight: one flag per network, one for the quorum, and one for the
-    /// ping on each network. A second request would only queue behind the first.
+    /// Whether a request is in flight: one flag per network, one for the quorum, one for the ping
+    /// on each network, and one for the probe of the virtual IPs. A second request would only
+    /// queue behind the first.
     in_flight: Vec<Arc<AtomicBool>>,
     timeout: Duration,
 }
@@ -347,7 +358,7 @@ impl<'a> Round<'a> {
         set: Uuid,
         event_sender: Sender<ArbitrationEvent>,
     ) -> Round<'a> {
-        let in_flight = (0..=2 * arbiter.peers.len())
+        let in_flight = (0..2 * arbiter.peers.len() + 2)
             .map(|_| Arc::default())
             .collect();
         Round {
@@ -399,6 +410,8 @@ impl<'a> Round<'a> {
                 });
             }
             (ArbitrationMessage::Ping, QuorumHandle::Tiebreaker(address)) => {
+                // A lost ping must not hold the next one back.
+                let timeout = self.arbiter.profile.resend;
                 let address = *address;
                 self.spawn_request_unless_in_flight(quorum, move || match ping(address, timeout) {
                     Ok(responded) => responded.then_some(ArbitrationEvent::Pong),
@@ -408,6 +421,7 @@ impl<'a> Round<'a> {
                     }
                 });
             }
+            (ArbitrationMessage::ProbeAddresses, _) => self.probe_virtual_ips(),
             (ArbitrationMessage::Witness(_) | ArbitrationMessage::Ping, _) => {}
         }
     }
@@ -426,6 +440,19 @@ impl<'a> Round<'a> {
                     .then_some(ArbitrationEvent::PeerHeartbeat)
             });
         }
+    }
+
+    fn probe_virtual_ips(&self) {
+        let virtual_ips = self.arbiter.virtual_ips.clone();
+        let duration = tiebreaker::probe_duration(&self.arbiter.profile);
+        let probe = move || match is_any_address_in_use(&virtual_ips, duration) {
+            Ok(is_answered) => Some(ArbitrationEvent::AddressesProbed { is_answered }),
+            Err(error) => {
+                tracing::warn!(%error, "cannot take over: failed to probe the virtual IPs");
+                None
+            }
+        };
+        self.spawn_request_unless_in_flight(self.in_flight.len() - 1, probe);
     }
 
     fn spawn_request_unless_in_flight(
@@ -453,6 +480,22 @@ impl<'a> Round<'a> {
             );
         }
     }
+}
+
+/// Returns true if another host has one of `virtual_ips`. Those that a script moves are not probed,
+/// because the network of a cloud answers for every address.
+fn is_any_address_in_use(virtual_ips: &[VirtualIp], duration: Duration) -> io::Result<bool> {
+    let snapshot = Snapshot::read()?;
+    let all = Vec::from_iter(virtual_ips.iter().map(|virtual_ip| virtual_ip.address));
+    let mut targets = Vec::new();
+    for virtual_ip in virtual_ips.iter().filter(|ip| ip.script.is_none()) {
+        let interface = snapshot
+            .select_interface(virtual_ip.address, virtual_ip.interface.as_deref(), &all)
+            .map_err(io::Error::other)?;
+        targets.push((virtual_ip.address, interface));
+    }
+
+    is_any_answered(&targets, &snapshot, duration)
 }
 
 fn request_peer_consent(

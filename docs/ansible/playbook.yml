@@ -26,7 +26,7 @@
       register: init
       changed_when: init.rc == 0 and (init.stdout | from_json).changed
 
-# An invitation admits one machine. The witness replaces the tiebreaker that `init` may have chosen.
+# An invitation admits one machine.
 - name: Join the cluster
   hosts: witness:nodes[1]
   serial: 1

@@ -13,7 +13,7 @@ use std::time::Duration;
 use testbed::SlowSuite;
 use tests::fault_injection::check::AckMode;
 use tests::fault_injection::commands::Command;
-use tests::fault_injection::driver::{self, Options};
+use tests::fault_injection::driver::{self, Arbiter, Options};
 use tests::lab::run_scenario;
 use tests::slow_disk::Profile;
 
@@ -107,6 +107,21 @@ fn disk_ack_mode_survives_faults() {
 #[test]
 fn async_ack_mode_survives_faults() {
     assert_survives_faults(AckMode::Async, 1, None);
+}
+
+#[test]
+fn default_cluster_survives_faults() {
+    run_variant(AckMode::Fsync, 1, "-default", |options| {
+        options.arbiter = Arbiter::Operator
+    });
+}
+
+/// ARP passes through every partition, so no split brain is exempt.
+#[test]
+fn cluster_with_a_tiebreaker_survives_faults() {
+    run_variant(AckMode::Disk, 1, "-tiebreaker", |options| {
+        options.arbiter = Arbiter::Tiebreaker
+    });
 }
 
 #[test]

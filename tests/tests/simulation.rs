@@ -11,6 +11,7 @@ mod partial_failures;
 mod read_only_quorum;
 mod restored_disks;
 mod transcripts;
+mod without_witness;
 
 /// The number of simulated fault sequences in the full test tier, which take about a minute.
 /// `UNDERSTUDY_SOAK=N` multiplies it by N.
@@ -234,8 +235,9 @@ fn suspended_primary_withdraws_and_restores_its_addresses() {
     }
 }
 
-/// Asserts that one of the plans from `build_plan` violates `rule` once `inject` has set a defect.
-fn assert_caught_by_plans(build_plan: fn(u64) -> Plan, rule: Rule, inject: fn(&mut Defects)) {
+/// Asserts that one of the plans from `build_plan` violates one of `rules` once `inject` has set a
+/// defect.
+fn assert_caught_by_plans(build_plan: fn(u64) -> Plan, rules: &[Rule], inject: fn(&mut Defects)) {
     let mut defects = Defects::default();
     inject(&mut defects);
     let simulator = Simulator::new(defects);
@@ -243,7 +245,7 @@ fn assert_caught_by_plans(build_plan: fn(u64) -> Plan, rule: Rule, inject: fn(&m
         let failure = simulator
             .run_fault_plan(&build_plan(*seed), Verbosity::Off)
             .failure;
-        failure.is_some_and(|failure| failure.rule == rule)
+        failure.is_some_and(|failure| rules.contains(&failure.rule))
     };
     let seed = (0..CONTROL_HISTORIES).find(violates);
     eprintln!(
@@ -255,7 +257,7 @@ fn assert_caught_by_plans(build_plan: fn(u64) -> Plan, rule: Rule, inject: fn(&m
 #[test]
 fn simulator_detects_holds_that_end_too_early() {
     let assert_caught =
-        |inject| assert_caught_by_plans(Plan::with_restores, Rule::PartlyRestored, inject);
+        |inject| assert_caught_by_plans(Plan::with_restores, &[Rule::PartlyRestored], inject);
     assert_caught(|defects| defects.adopts_hold_early = true);
     assert_caught(|defects| defects.never_adopts_hold = true);
     assert_caught(|defects| defects.maintenance_ends_restore = true);
@@ -264,7 +266,7 @@ fn simulator_detects_holds_that_end_too_early() {
 #[test]
 fn simulator_detects_duplicate_and_missing_addresses() {
     let assert_caught =
-        |rule, inject| assert_caught_by_plans(Plan::with_address_conflicts, rule, inject);
+        |rule, inject| assert_caught_by_plans(Plan::with_address_conflicts, &[rule], inject);
     assert_caught(Rule::DuplicateAddress, |defects| {
         defects.ignores_claims = true
     });

@@ -85,7 +85,7 @@ fn readme_quick_start_cluster_survives_upgrade_and_reboots() {
 }
 
 #[test]
-fn readme_quick_start_cluster_keeps_all_writes_after_a_pulled_cable() {
+fn cluster_with_a_tiebreaker_keeps_all_writes_after_a_pulled_cable() {
     run_with_image("systemd-cable", "base", pulled_cable::run_with_tiebreaker);
 }
 
@@ -445,7 +445,9 @@ fn configured_reboot_count() -> u32 {
 }
 
 fn run_quick_start(lab: &Arc<Lab>, image: &Path) {
-    let mut pair = Pair::set_up(lab, image, |_| true);
+    let mut pair = Pair::set_up(lab, image, |_| false);
+    let witness = pair.boot_machine(lab, 2);
+    pair.run_readme_commands(|_| true, Arbiter::Witness(&witness));
     pair.wait_in_sync(0);
     let client = pair.start_client();
 
@@ -708,7 +710,7 @@ fn run_console_setup(lab: &Arc<Lab>, image: &Path) {
     }
 }
 
-/// Returns the README's commands for two servers, each with its node name or `both`.
+/// Returns the README's commands for two servers, each with its node name or `all`.
 fn parse_readme_commands() -> Vec<(String, String)> {
     let text = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../README.md"))
         .expect("read the README");
@@ -782,6 +784,19 @@ struct Pair {
     nodes: [Machine; 2],
 }
 
+/// The arbiter that [`Pair::run_readme_commands`] sets up.
+#[derive(Clone, Copy)]
+enum Arbiter<'a> {
+    /// A witness on this machine, as in the README.
+    Witness(&'a Machine),
+    Tiebreaker,
+    /// `kind = "none"`, with which the pair fails over by itself without a third machine.
+    None,
+}
+
+const APPEND_NO_QUORUM: &str =
+    " && printf '[quorum]\\nkind = \"none\"\\n' >> /etc/understudy/cluster.toml";
+
 impl Pair {
     fn set_up_without_module(lab: &Arc<Lab>, image: &Path) -> Pair {
         Pair::set_up(lab, image, |line| {
@@ -792,6 +807,7 @@ impl Pair {
     }
 
     /// Sets up the pair by following the README, running only the commands that `wanted` accepts.
+    /// It has the quorum `none` instead of the witness.
     fn set_up(lab: &Arc<Lab>, image: &Path, wanted: fn(&str) -> bool) -> Pair {
         let hub = lab.start_host("hub");
         hub.run([
@@ -818,31 +834,44 @@ impl Pair {
                 "sed -i '1i host all all 10.0.0.0/24 trust' /etc/postgresql/15/main/pg_hba.conf",
             );
         }
-        pair.run_readme_commands(wanted);
+        pair.run_readme_commands(wanted, Arbiter::None);
         pair
     }
 
-    fn run_readme_commands(&self, wanted: fn(&str) -> bool) {
+    fn run_readme_commands(&self, wanted: fn(&str) -> bool, arbiter: Arbiter<'_>) {
+        let witness = match arbiter {
+            Arbiter::Witness(machine) => Some(machine),
+            Arbiter::None | Arbiter::Tiebreaker => None,
+        };
+        let is_wanted =
+            |line: &str| wanted(line) && (witness.is_some() || !line.contains("--witness"));
+
         let mut code = String::new();
         for (target_node, line) in parse_readme_commands()
             .into_iter()
-            .filter(|(_, line)| wanted(line))
+            .filter(|(_, line)| is_wanted(line))
         {
             for node in self
                 .nodes
                 .iter()
-                .filter(|node| target_node == "both" || target_node == node.name)
+                .chain(witness)
+                .filter(|node| target_node == "all" || target_node == node.name)
             {
                 if let Some(name) = line.strip_prefix("apt install ./") {
                     node.copy_to_root(&PACKAGE, name);
                 }
-                match line.as_str() {
-                    "understudy invite" => code = node.start_invitation(""),
-                    _ if line.starts_with("understudy protect ") => {
-                        drop(node.run_shell_command(&format!("{line} --yes")))
-                    }
-                    _ => drop(node.run_shell_command(&line.replace("CODE", &code))),
+                if let Some(options) = line.strip_prefix("understudy invite") {
+                    code = node.start_invitation(options);
+                    continue;
                 }
+
+                let suffix = match (line.split(' ').nth(1), arbiter) {
+                    (Some("protect"), _) => " --yes",
+                    (Some("init"), Arbiter::Tiebreaker) => " --tiebreaker",
+                    (Some("init"), Arbiter::None) => APPEND_NO_QUORUM,
+                    _ => "",
+                };
+                node.run_shell_command(&(line.replace("CODE", &code) + suffix));
                 if line.starts_with("understudy join ") {
                     self.nodes[0].wait_for_invite_exit();
                 }

@@ -6,15 +6,18 @@ pub use pnet_base::MacAddr;
 use crate::announce::announcer::{Kind, PacketSocket};
 use crate::announce::conflict::parse_address_claim;
 use crate::announce::{build_arp_frame, build_neighbor_solicitation};
-use crate::host::Interface;
+use crate::host::{Interface, Snapshot};
 use pnet_packet::arp::ArpOperations;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
+use std::time::Duration;
 
 /// The maximum number of messages read from a socket in one call.
 const MAX_BATCH_LEN: usize = 512;
 /// The number of queued frames at which a default socket buffer may have overflowed.
 const OVERFLOW_BATCH_LEN: usize = 64;
+/// The number of probes after which an address counts as free. All but one may be lost.
+const ADDRESS_PROBES: u32 = 4;
 
 /// How a probe is addressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,6 +97,53 @@ impl Prober {
         }
         received
     }
+}
+
+/// Returns true if another host answers for one of the addresses in `targets`, on the interface
+/// next to it, within `duration`. Interfaces without Ethernet cannot tell, and are skipped.
+///
+/// # Errors
+/// Fails if a probe cannot be sent, which leaves the question open.
+pub fn is_any_answered(
+    targets: &[(IpAddr, &Interface)],
+    snapshot: &Snapshot,
+    duration: Duration,
+) -> io::Result<bool> {
+    let mut probers = Vec::new();
+    for &(target, interface) in targets {
+        if let Some(mac) = interface.mac {
+            let source = snapshot.find_link_local_address(interface.index);
+            probers.push((Prober::open(interface)?, target, mac, source));
+        }
+    }
+    if probers.is_empty() {
+        return Ok(false);
+    }
+
+    let local_macs = snapshot.list_mac_addresses();
+    for _ in 0..ADDRESS_PROBES {
+        for (prober, target, mac, source) in &probers {
+            let probe = Probe {
+                target: *target,
+                delivery: Delivery::Resolve,
+            };
+            prober.send(probe, *mac, source.map(IpAddr::V6))?;
+        }
+
+        // Only silence is urgent, and that takes the whole duration in any case.
+        std::thread::sleep(duration / ADDRESS_PROBES);
+
+        for (prober, target, mac, _) in &probers {
+            let is_answer = |observation: &Observation| match observation {
+                Observation::Response { ip, mac } => ip == target && !local_macs.contains(mac),
+                Observation::Candidate(_) => false,
+            };
+            if prober.receive(*mac).observations.iter().any(is_answer) {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
 }
 
 fn build_frame(probe: Probe, mac: MacAddr, source: Option<IpAddr>) -> Option<Vec<u8>> {

@@ -190,21 +190,22 @@ const LIMITATIONS: &str = "\n\
      (especially of\n\
      fdatasync) differ from those of two servers. The host failure was a SIGKILL, not a power \
      cut.\n\
-     To do the same with PostgreSQL on two servers, node1 (10.0.0.1) and node2 (10.0.0.2), run \
+     To do the same with PostgreSQL on node1 (10.0.0.1) and node2, with node3 as the witness, run \
      as root:";
 /// The commands must match README.md and docs/introduction.md exactly. A test checks this.
 const SETUP_COMMANDS: &[(&str, &str)] = &[
     ("node1", "understudy init --name demo --address 10.0.0.1"),
     ("node1", "understudy invite"),
     ("node2", "understudy join 10.0.0.1 CODE"),
+    ("node1", "understudy invite --witness"),
+    ("node3", "understudy join 10.0.0.1 CODE"),
     (
         "node1",
         "understudy protect postgresql --name pg --address 10.0.0.100 --set clients=10.0.0.0/24",
     ),
 ];
 const NEXT_STEPS: &str = "Then power off node1. For other applications, see `understudy module \
-     templates`. To add a witness that\n\
-     prevents split brain, as in this demo, run `understudy invite --witness`.";
+     templates`.";
 
 /// Formats a duration in whole milliseconds.
 pub fn format_milliseconds(time: Duration) -> String {

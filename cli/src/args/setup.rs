@@ -303,8 +303,11 @@ pub struct InitArgs {
     /// join later
     #[arg(long, value_name = "NAME=IP[,IP]...", value_parser = parse_new_node)]
     pub node: Vec<NewNode>,
-    /// Do not ping the default gateway, and do not make it the tiebreaker
+    /// Make the default gateway the tiebreaker, for automatic failover without a third machine
     #[arg(long)]
+    pub tiebreaker: bool,
+    /// Configure no tiebreaker, which is the default
+    #[arg(long, conflicts_with = "tiebreaker")]
     pub no_tiebreaker: bool,
     /// Print the file instead of writing it
     #[arg(long)]

@@ -12,7 +12,7 @@ use crate::args::{
 use crate::{engine, node, output};
 use cluster::invite::guest::{self, JoinOptions, Joined};
 use cluster::invite::host::Host;
-use cluster::invite::tiebreaker::{self, TiebreakerError};
+use cluster::invite::tiebreaker;
 use cluster::invite::{self, InvitedAs};
 use cluster::module::systemd::{Systemd, is_known_virtual_machine};
 use cluster_api::codes::FailureCode;
@@ -29,7 +29,7 @@ use fsrepl::os::sys::is_media_error;
 use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::{Value, json};
 use std::fs;
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::process::Child;
@@ -39,6 +39,15 @@ use std::process::Child;
 const ROUTE_PROBE_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 /// The name of the key file in the configuration template.
 const KEY_FILE: &str = "cluster.key";
+/// The explanation that `init` gives on a terminal.
+const FAILOVER_CHOICES: &str = "
+A node cannot tell a failed peer from a failed network. Choose who decides in that case:
+  witness     A small process on any third machine. The failover is automatic and safe.
+  fencing     One node powers the other off. That is safe too; see [fence] in cluster.toml.
+  tiebreaker  A node continues if it can ping your router. That needs no third machine, but a
+              network fault can let both nodes continue; see [quorum] in cluster.toml.
+  you         Without any of these, you confirm each failover. That is safe, and the default.
+";
 
 pub fn run_init(args: &InitArgs, global: &Global) -> EngineResult {
     let nodes = if args.node.is_empty() {
@@ -49,13 +58,12 @@ pub fn run_init(args: &InitArgs, global: &Global) -> EngineResult {
     let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
     let addresses: Vec<_> = nodes.iter().map(|node| node.addresses.clone()).collect();
     let file = global.config.join(CLUSTER_FILE);
-    let choice = match load_cluster_file(&file) {
+    let address = match load_cluster_file(&file) {
         // A repeated command must not depend on the state of the network.
-        Ok(existing) => Ok(existing.tiebreaker()),
-        Err(_) if args.no_tiebreaker => Ok(None),
-        Err(_) => tiebreaker::detect(&addresses.concat()).map(Some),
+        Ok(existing) => existing.tiebreaker(),
+        Err(_) if args.tiebreaker => Some(tiebreaker::detect(&addresses.concat())?),
+        Err(_) => None,
     };
-    let address = choice.as_ref().ok().copied().flatten();
     let text = render_cluster_template(&args.name, &names, &addresses, address);
     if args.dry_run && !global.json {
         output::print_text(&text);
@@ -80,7 +88,7 @@ pub fn run_init(args: &InitArgs, global: &Global) -> EngineResult {
             return Ok(());
         }
     };
-    print_created_cluster(&file, &key, key_created, &nodes, choice.err(), global)
+    print_created_cluster(&file, &key, key_created, &nodes, global)
 }
 
 /// The part of the requested cluster that already exists.
@@ -239,7 +247,6 @@ fn print_created_cluster(
     key: &Path,
     key_created: bool,
     nodes: &[NewNode],
-    gateway_problem: Option<TiebreakerError>,
     global: &Global,
 ) -> EngineResult {
     let cluster = load_local_cluster(global)?;
@@ -277,13 +284,11 @@ fn print_created_cluster(
              later."
         ));
     }
-    if let Some(cause) = gateway_problem {
-        output::print_line(&format!(
-            "warning: no gateway is used as tiebreaker: {cause}"
-        ));
+    if let Some(limits) = cluster.describe_failover_limits() {
+        output::print_line(&limits);
     }
-    if let Some(risk) = cluster.describe_split_brain_risk() {
-        output::print_line(&risk);
+    if cluster.leaves_takeover_to_operator() && io::stdout().is_terminal() {
+        output::print_line(FAILOVER_CHOICES);
     }
     output::print_line(
         "next: run `understudy invite`, which prints the command for the other machine",

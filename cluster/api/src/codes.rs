@@ -19,6 +19,7 @@ pub enum FailoverReason {
     CannotQueryQuorum,
     FailoverOff,
     MayLag,
+    NoQuorum,
     NotAMirror,
     NotServing,
     OtherConfiguration,

@@ -18,7 +18,7 @@ pub struct SetupProgress {
     pub error: Option<String>,
     /// The tiebreaker with which the cluster was created.
     pub tiebreaker: Option<IpAddr>,
-    /// The reason why this server cannot use a tiebreaker, if it has tried one.
+    /// The reason why this server cannot use the tiebreaker of the cluster that it has joined.
     pub warning: Option<String>,
 }
 
@@ -52,9 +52,9 @@ pub struct NewCluster {
     pub node: String,
     /// This server's addresses, one per network, in order.
     pub addresses: Vec<IpAddr>,
-    /// Neither pings the default gateway, nor makes it the tiebreaker.
+    /// Makes the default gateway the tiebreaker.
     #[serde(default)]
-    pub no_tiebreaker: bool,
+    pub tiebreaker: bool,
 }
 
 /// The parameters of an invitation, as for `understudy invite`.

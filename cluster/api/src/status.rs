@@ -455,6 +455,11 @@ impl CanFailOver {
             ..CanFailOver::not_possible(reason, code)
         }
     }
+
+    /// Returns true if the other node would take over from a primary that gives up its role.
+    pub fn allows_handover(&self) -> bool {
+        self.now || self.reason_code == FailoverReason::NoQuorum
+    }
 }
 
 /// A virtual IP address.

@@ -274,17 +274,28 @@ impl Cluster {
         }
     }
 
-    /// Describes what a network failure can cause, or returns `None` if the arbiter prevents a
-    /// split brain.
-    pub fn describe_split_brain_risk(&self) -> Option<String> {
+    /// Returns true if neither `[quorum]` nor `[fence]` is configured. A node then takes over data
+    /// only with its peer's consent, or by the command of an operator.
+    pub fn leaves_takeover_to_operator(&self) -> bool {
+        self.quorum.is_none() && self.fence.is_none()
+    }
+
+    /// Describes what the loss of a node or a network can cause, or returns `None` if the arbiter
+    /// allows an automatic failover without the risk of a split brain.
+    pub fn describe_failover_limits(&self) -> Option<String> {
         let risk = match &self.quorum {
+            _ if self.leaves_takeover_to_operator() => {
+                "Without a witness, the secondary does not take over by itself: if the primary is \
+                 lost, the service is down until you run `understudy promote`."
+                    .to_owned()
+            }
             Some(Quorum::Tiebreaker { address }) => format!(
                 "The tiebreaker {address} decides when the nodes lose contact: a node continues \
                  only if it can ping that address. The nodes still split (both run the \
-                 application) if both reach it but not each other. If it is hosted on a node, the \
-                 loss of that node stops the service."
+                 application) if both reach it but nothing of each other. If it is hosted on a \
+                 node, the loss of that node stops the service."
             ),
-            None | Some(Quorum::Disabled) if self.fence.is_none() => {
+            Some(Quorum::Disabled) if self.fence.is_none() => {
                 "Without a quorum or fencing, a pulled cable causes a split brain: both nodes run \
                  the application. When they reconnect, acknowledged writes may be taken out of \
                  service, and remain only in a conflict copy."

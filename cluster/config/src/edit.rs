@@ -267,10 +267,10 @@ profile = \"lan\"
 ";
 
 const TEMPLATE_QUORUM_COMMENT: &str = "
-# The quorum arbitrates when the nodes cannot reach each other. Without one, both nodes continue
-# (split brain), and the changes of one node are saved as a conflict copy when they reconnect.
-# With a tiebreaker, each node that can ping its address continues. With a witness on a third
-# machine (`understudy invite --witness`), only one node continues.
+# The quorum decides which node continues when they cannot reach each other. Without one, the
+# primary continues, and the secondary takes over only after `understudy promote`. A witness on a
+# third machine (`understudy invite --witness`) makes the failover automatic. The kinds
+# \"tiebreaker\" and \"none\" do that with two machines, but can let both nodes continue.
 ";
 
 const TEMPLATE_WITNESS: &str = "\
@@ -521,10 +521,10 @@ mod tests {
     #[test]
     fn risk_of_a_split_brain_is_stated_unless_an_arbiter_prevents_it() {
         let describe =
-            |tables: &str| load_from_text(&format!("{TEXT}{tables}")).describe_split_brain_risk();
-        for tables in ["", "[quorum]\nkind = 'none'"] {
-            assert!(describe(tables).unwrap().contains("out of service"));
-        }
+            |tables: &str| load_from_text(&format!("{TEXT}{tables}")).describe_failover_limits();
+        assert!(describe("").unwrap().contains("understudy promote"));
+        let none = "[quorum]\nkind = 'none'";
+        assert!(describe(none).unwrap().contains("out of service"));
         let tiebreaker = "[quorum]\nkind = 'tiebreaker'\naddress = '10.0.0.9'";
         assert!(describe(tiebreaker).unwrap().contains("still split"));
         assert_eq!(describe("[fence]\ncommand = ['/bin/true']"), None);

@@ -475,7 +475,7 @@ fn reason_to_reject_quorum_change(
     };
     let current = load::load_cluster(dir).ok().and_then(|old| old.quorum);
     match (&current, &next.quorum) {
-        // `init` chooses a tiebreaker by itself, which must not keep a machine from joining.
+        // A tiebreaker from `init` must not keep a machine from joining.
         (Some(Quorum::Tiebreaker { .. }), None) => None,
         (Some(_), None) => Some(
             "the received configuration has no [quorum], but this node has one: invite the other \

@@ -396,14 +396,14 @@ async fn create_cluster(call: SetupCall<NewCluster>) -> Result<SetupProgress, Ht
                 "{address} is not an address of this node that other nodes can reach"
             )));
         }
-        let choice = (!new.no_tiebreaker).then(|| tiebreaker::detect(&new.addresses));
-        let (address, warning) = match choice.transpose() {
-            Ok(address) => (address, None),
-            Err(cause) => (None, Some(cause.to_string())),
+        let address = if new.tiebreaker {
+            Some(tiebreaker::detect(&new.addresses).map_err(Failure::from)?)
+        } else {
+            None
         };
         (console.init)(new, address)?;
-        let report = &mut state.progress_report;
-        (report.step, report.tiebreaker, report.warning) = (Step::Witness, address, warning);
+        state.progress_report.step = Step::Witness;
+        state.progress_report.tiebreaker = address;
         Ok(())
     })
     .await

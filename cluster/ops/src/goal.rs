@@ -231,7 +231,7 @@ impl Goal {
         let hands_over = self.before.is_mirror()
             && self.targets.len() == 1
             && was_primary
-            && self.before.can_fail_over.now
+            && self.before.can_fail_over.allows_handover()
             && self.before.can_fail_over.reason_code
                 != cluster_api::codes::FailoverReason::AfterDependency;
         let peer_is_serving = status

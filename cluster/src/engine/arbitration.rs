@@ -2,8 +2,9 @@
 //! request itself, because the daemon may not be running.
 
 use super::settings::LiveSettings;
-use crate::arbiter::{self, PeerLoss};
+use crate::arbiter;
 use cluster_core::NodeId;
+use cluster_core::quorum::PeerLoss;
 use cluster_core::replica::{Candidate, Replica};
 use fsrepl::arbiter::{Arbiter, ArbiterDecision};
 
@@ -106,7 +107,9 @@ impl Arbiter for EngineArbiter {
                 cause: Cause::Cancelled,
                 reason: "this node is stopping".into(),
             },
-            arbiter::ArbiterDecision::SuspendTimeout => ArbiterDecision::Refused {
+            // A primary never probes its own addresses.
+            arbiter::ArbiterDecision::SuspendTimeout
+            | arbiter::ArbiterDecision::AddressAnswered => ArbiterDecision::Refused {
                 cause: Cause::ArbitrationTimeout,
                 reason: "timed out with I/O suspended: no response to the request to continue \
                          degraded"

@@ -5,7 +5,7 @@
 //! - [`Code`]: the invitation code, and `exchange`: the key exchange based on it;
 //! - [`host`]: the inviting node, which adds the guest to the cluster's configuration;
 //! - [`guest`]: the joining machine;
-//! - [`tiebreaker`]: the default quorum, which both of them check.
+//! - [`tiebreaker`]: the gateway as the quorum, which both of them check.
 
 #[doc(hidden)] // Public only for the fuzz targets.
 pub mod exchange;

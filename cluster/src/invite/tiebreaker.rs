@@ -1,9 +1,10 @@
-//! Chooses the default gateway as the tiebreaker of a new cluster, and checks it again on each node
-//! that joins (ADR 140).
+//! Finds the default gateway for a new cluster that is to use it as the tiebreaker, and checks it
+//! again on each node that joins.
 
 use crate::net::{limits, ping};
 use cluster_config::Problem;
 use cluster_config::check::is_local_address;
+use fsrepl_types::report::{Failure, FailureKind};
 use std::io;
 use std::net::IpAddr;
 use std::path::Path;
@@ -20,6 +21,18 @@ pub enum TiebreakerError {
     Silent(IpAddr),
     #[error("it cannot be tested ({0})")]
     Io(#[from] io::Error),
+}
+
+impl From<TiebreakerError> for Failure {
+    fn from(cause: TiebreakerError) -> Failure {
+        Failure::new(
+            FailureKind::Failed,
+            "cannot use the default gateway as the tiebreaker",
+            cause.to_string(),
+            "create the cluster without a tiebreaker, then add a witness, or set another address \
+             in [quorum] of cluster.toml",
+        )
+    }
 }
 
 /// Returns the default gateway if it responds. `addresses` are those of all nodes; nothing is sent

@@ -20,6 +20,7 @@ pub mod heartbeats;
 pub mod limits;
 pub mod message;
 pub mod ping;
+pub mod priority;
 pub mod secure;
 pub mod server;
 #[cfg(test)]

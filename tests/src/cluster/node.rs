@@ -35,6 +35,8 @@ pub struct Node {
     pub log: Option<fn() -> Stdio>,
     /// Additional environment variables for the daemon.
     pub daemon_env: Vec<(&'static str, String)>,
+    /// The program that runs as the daemon and as the command line.
+    pub program: PathBuf,
     daemon: Option<Child>,
 }
 
@@ -77,6 +79,7 @@ impl Node {
             boots,
             log: None,
             daemon_env: Vec::new(),
+            program: understudy_binary().to_owned(),
             daemon: None,
         }
     }
@@ -134,7 +137,7 @@ impl Node {
                 .count()
         };
         let before = ready();
-        let mut command = self.host.command(understudy_binary());
+        let mut command = self.host.command(&self.program);
         command.env("NO_COLOR", "1").env(
             "UNDERSTUDY_TEST_BOOT_ID",
             format!("{}-{}", self.name, self.boots),
@@ -331,7 +334,7 @@ impl Node {
             ]
         });
         let arguments = arguments.into_iter().map(|word| word.as_ref().to_owned());
-        std::iter::once(understudy_binary().display().to_string())
+        std::iter::once(self.program.display().to_string())
             .chain(arguments)
             .chain(paths.concat())
             .collect()

@@ -14,6 +14,9 @@ pub const ETCD_MEMBERS: usize = 3;
 /// The name of the fence agent that a scenario with `[fence]` installs in the lab's directory.
 pub const FENCE_AGENT: &str = "fence-agent";
 
+/// The table that lets a cluster fail over without an arbiter.
+pub const NO_QUORUM_TOML: &str = "\n[quorum]\nkind = \"none\"\n";
+
 /// The settings that scenarios vary.
 #[derive(Clone, Debug)]
 pub struct Setup {
@@ -25,6 +28,9 @@ pub struct Setup {
     pub etcd: bool,
     /// True if a pinged address on the hub is the tiebreaker.
     pub tiebreaker: bool,
+    /// True if `[quorum]` is left out, as `init` does. Otherwise a cluster without another arbiter
+    /// has the kind `none`, so that it fails over by itself.
+    pub has_manual_failover: bool,
     /// The keys of `[fence]` other than `command`; `None` leaves the table out.
     pub fence: Option<&'static str>,
     /// Overrides of the profile's times, as the content of `[times]`.
@@ -66,6 +72,7 @@ impl Setup {
         witness: false,
         etcd: false,
         tiebreaker: false,
+        has_manual_failover: false,
         fence: None,
         times: "",
         failback: false,
@@ -187,6 +194,10 @@ fn render_cluster_toml(setup: &Setup, layout: &Layout) -> String {
         layout.keys[0].display(),
         setup.profile
     );
+    let has_arbiter = setup.witness || setup.tiebreaker || setup.fence.is_some();
+    if !has_arbiter && !setup.has_manual_failover {
+        text += NO_QUORUM_TOML;
+    }
     for (number, name) in ["a", "b"].iter().enumerate() {
         let addresses: Vec<String> = layout
             .networks

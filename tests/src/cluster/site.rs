@@ -8,7 +8,7 @@ use super::client::Clients;
 use super::etcd::Etcd;
 use super::ledger_server::read_all_registers;
 use super::node::Node;
-use super::setup::{ETCD_MEMBERS, Layout, Setup, render_witness_quorum_toml};
+use super::setup::{ETCD_MEMBERS, Layout, NO_QUORUM_TOML, Setup, render_witness_quorum_toml};
 use super::{MODULE, PORT, SECOND_DIRECTORY, VipMonitor};
 use crate::engine::{Engine, EngineBuilder, poll_until_some};
 use crate::hosts::{Host, allocate_network_number, interface_name};
@@ -256,7 +256,6 @@ impl Site {
         });
         first.run_cli([
             "init",
-            "--no-tiebreaker",
             "--name",
             "demo",
             "--node",
@@ -271,6 +270,8 @@ impl Site {
                 fs::read_to_string(&file).expect("read a file") + &quorum,
             )
             .expect("write a file");
+        } else if !self.setup.has_manual_failover {
+            first.edit_config("cluster.toml", |text| text + NO_QUORUM_TOML);
         }
         let invitation = first.create_invitation(&[]);
         second.join_cluster(&invitation);
@@ -353,7 +354,9 @@ impl Site {
         // Also wait until the primary has seen the secondary's state, so that a handover is
         // possible.
         self.nodes[primary].wait_for_status("failover readiness", self.timeout, |status| {
-            status["can_fail_over"]["now"] == true
+            let failover = &status["can_fail_over"];
+            failover["now"] == true
+                || self.setup.has_manual_failover && failover["reason_code"] == "no_quorum"
         });
     }
 
@@ -432,6 +435,15 @@ impl Site {
         self.nodes[node_index].host.drop_incoming(
             self.networks[network_index].nics[node_index],
             &format!("ip saddr {peer} numgen random mod 100 < {percent}"),
+        );
+    }
+
+    /// Like [`Site::drop_packets_from_peer`], for all IP packets. ARP still passes.
+    pub fn block_packets_from_peer(&self, node_index: usize, network_index: usize) {
+        let peer = self.address_on_network(1 - node_index, network_index);
+        self.nodes[node_index].host.drop_incoming(
+            self.networks[network_index].nics[node_index],
+            &format!("ip saddr {peer}"),
         );
     }
 

@@ -42,6 +42,17 @@ const REQUEST_INTERVAL: Duration = Duration::from_millis(30);
 const PARTIAL_FAILURE_REQUEST_INTERVAL: Duration = Duration::from_millis(150);
 const MAX_REPORTED_VIOLATIONS: usize = 8;
 
+/// The party that decides when the nodes lose contact.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Arbiter {
+    Witness,
+    Tiebreaker,
+    /// The default cluster, in which the secondary never takes over without consent.
+    Operator,
+    /// `kind = "none"`, which permits a split brain. Only negative controls use it.
+    None,
+}
+
 /// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -50,8 +61,7 @@ pub struct Options {
     pub ack: AckMode,
     /// The mode whose guarantees are checked. It differs from `ack` only in negative controls.
     pub promised_ack: AckMode,
-    /// Whether the cluster has a witness. False only in negative controls.
-    pub has_witness: bool,
+    pub arbiter: Arbiter,
     pub directories: usize,
     /// The speed of the data disks. With `None`, and with partial failures, they have no latency.
     pub disk_profile: Option<Profile>,
@@ -78,7 +88,7 @@ impl Options {
             seed,
             ack,
             promised_ack: ack,
-            has_witness: true,
+            arbiter: Arbiter::Witness,
             directories: 1,
             disk_profile: None,
             faults,
@@ -240,10 +250,11 @@ impl Driver {
         let Options {
             ack,
             directories,
-            has_witness,
+            arbiter,
             disk_profile,
             ..
         } = options;
+        let has_witness = arbiter == Arbiter::Witness;
         let (rig, request_interval) = if options.has_partial_failures {
             let rig = Rig::start_for_partial_failures(lab, ack, directories, has_witness);
             (rig, PARTIAL_FAILURE_REQUEST_INTERVAL)
@@ -253,7 +264,11 @@ impl Driver {
                 ack,
                 directories,
                 has_witness,
-                Setup::DEFAULT,
+                Setup {
+                    tiebreaker: arbiter == Arbiter::Tiebreaker,
+                    has_manual_failover: arbiter == Arbiter::Operator,
+                    ..Setup::DEFAULT
+                },
                 Storage {
                     profile: disk_profile,
                     has_volume: options.has_volume(),

@@ -42,7 +42,7 @@ pub enum Traffic {
     ToPeer { from: usize },
     /// One transport protocol between the nodes, in both directions.
     PeerProtocol(&'static str),
-    /// Everything between a node and the witness.
+    /// Everything between a node and the witness or the tiebreaker.
     Witness { node: usize },
 }
 
@@ -635,6 +635,9 @@ impl Rig {
                 }
                 Traffic::PeerProtocol(protocol) => {
                     forward += &format!("ip protocol {protocol} drop; ");
+                }
+                Traffic::Witness { node } if self.site.setup.tiebreaker => {
+                    input += &format!("ip saddr {} ip protocol icmp drop; ", address(node));
                 }
                 Traffic::Witness { node } => {
                     let node = address(node);

@@ -41,6 +41,10 @@ impl World {
         } else if is_replaced {
             (policy.kind, policy.arbitrates_by_fencing) = (QuorumKind::None, true);
         }
+        // The settings of an engine do not distinguish the default from an explicit choice.
+        if process == Proc::Engine && policy.kind == QuorumKind::Operator {
+            policy.kind = QuorumKind::None;
+        }
         policy
     }
 

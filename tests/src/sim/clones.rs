@@ -11,7 +11,7 @@ use crate::rng::Rng;
 use cluster_core::quorum::witness::{Record, Witness};
 use cluster_core::quorum::{
     ArbitrationEvent, ArbitrationMessage, ConsentRequest, ConsentResponse, LeadDecision,
-    LeadRequest, QuorumKind, decide_consent_to_peer_request,
+    LeadRequest, PeerLoss, QuorumKind, decide_consent_to_peer_request,
 };
 use cluster_core::replica::{Candidate, Generation, Identity, LeaseHolder, Replica, Side};
 use cluster_core::{Moment, NodeId};
@@ -95,7 +95,7 @@ impl Machine {
                 SHORT_PROFILE,
                 request,
                 moment,
-                false,
+                PeerLoss::default(),
             ));
         }
         let mut messages = Vec::new();
@@ -114,6 +114,7 @@ impl Machine {
                         .begin_generation(next, &superseded, self.boot.into())
                 }
                 LeadDecision::Refused { .. } => self.identity.mark_superseded(),
+                LeadDecision::AddressAnswered => panic!("addresses were probed for a witness"),
             }
         }
         messages

@@ -13,6 +13,7 @@ use cluster_core::failover::{AdvertisedState, Command, Event, Machine, Phase, St
 use cluster_core::heartbeat::{PeerChange, PeerMonitor, Presence};
 use cluster_core::hold::Hold;
 use cluster_core::quorum::probe::WriteProbe;
+use cluster_core::quorum::tiebreaker::ReplySeries;
 use cluster_core::quorum::witness::{Reply, WitnessRequest};
 use cluster_core::quorum::{
     ArbitrationEvent, ArbitrationMessage, ConsentRequest, ConsentResponse, LeadDecision,
@@ -33,7 +34,7 @@ use uuid::Uuid;
 pub(super) struct Daemon {
     pub run: u32,
     epoch: u64,
-    peer: PeerMonitor,
+    pub peer: PeerMonitor,
     pub controller: Controller,
     /// The disk state that the controller last received.
     stored: Stored,
@@ -46,6 +47,8 @@ pub(super) struct Daemon {
     /// requesting process, that process's run ID, and the generation.
     pending_consent: Option<(usize, Proc, u32, Generation)>,
     quorum_queried_at: Moment,
+    pub tiebreaker_replies: ReplySeries,
+    pub address_probe_ends_at: Option<Moment>,
     probe: WriteProbe,
     has_failed_write: bool,
     advertised: Rc<AdvertisedState>,
@@ -128,6 +131,8 @@ impl World {
             arbitration: None,
             pending_consent: None,
             quorum_queried_at: now,
+            tiebreaker_replies: ReplySeries::new(policy.profile.degrade),
+            address_probe_ends_at: None,
             probe: WriteProbe::default(),
             has_failed_write: false,
             advertised,
@@ -263,6 +268,10 @@ impl World {
             },
         );
         self.exchange_announcements(node);
+        if self.policy_of(node, Proc::Daemon).kind == QuorumKind::Tiebreaker {
+            self.measure_connectivity(node, now);
+            self.advance_address_probe(node, now);
+        }
         self.run_controller(node, Input::Tick);
         self.follow_hold_of_peer(node);
         self.advance_restore(node);
@@ -377,6 +386,7 @@ impl World {
                 self.on_quorum_response(node, lease::LeaseEvent::Witness((*reply).clone()));
             }
             Body::Pong { run, .. } if run == daemon.run => {
+                daemon.tiebreaker_replies.record_reply(moment);
                 self.advance_daemon_arbitration(node, ArbitrationEvent::Pong);
                 self.on_quorum_response(node, lease::LeaseEvent::Pong);
             }
@@ -472,6 +482,10 @@ impl World {
                 daemon.arbitration = None;
                 self.run_controller(node, Input::Refused(reason.into(), missing));
             }
+            Some(LeadDecision::AddressAnswered) => {
+                daemon.arbitration = None;
+                self.run_controller(node, Input::AddressAnswered);
+            }
             None => self.send_arbitration_messages(node, Proc::Daemon, run, send),
         }
     }
@@ -506,6 +520,7 @@ impl World {
                 ArbitrationMessage::Ping => {
                     self.send_packet(node, QUORUM_HOST, 0, Body::Ping { requester, run })
                 }
+                ArbitrationMessage::ProbeAddresses => self.start_address_probe(node),
                 ArbitrationMessage::Fence(query) => self.poll_fence(node, requester, query),
             }
         }
@@ -648,7 +663,7 @@ impl World {
             Effect::ProbeSecondary => {
                 self.run_controller(node, Input::Event(Event::SecondaryProbed))
             }
-            Effect::RequestPromotion(party, late) => self.begin_arbitration(node, party, late),
+            Effect::RequestPromotion(party) => self.begin_arbitration(node, party),
             Effect::CancelPromotionRequest => {
                 self.with_daemon(node, |daemon| daemon.arbitration = None)
             }
@@ -738,7 +753,7 @@ impl World {
         }
     }
 
-    fn query_quorum(&mut self, node: usize) {
+    pub(super) fn query_quorum(&mut self, node: usize) {
         let now = self.hosts[node].clock.local_time(self.now);
         let Some(daemon) = &mut self.hosts[node].daemon else {
             return;
@@ -746,7 +761,7 @@ impl World {
         daemon.quorum_queried_at = now;
         let run = daemon.run;
         match self.policy_of(node, Proc::Daemon).kind {
-            QuorumKind::None => {}
+            QuorumKind::None | QuorumKind::Operator => {}
             QuorumKind::Witness => self.query_witness(node, WitnessRequest::Query),
             QuorumKind::Tiebreaker => self.send_packet(
                 node,
@@ -785,7 +800,7 @@ impl World {
         }
     }
 
-    fn begin_arbitration(&mut self, node: usize, mut from: Candidate, late: bool) {
+    fn begin_arbitration(&mut self, node: usize, mut from: Candidate) {
         if self.has_failed_disk(node) {
             return self.mark_replica_unavailable(node);
         }
@@ -801,20 +816,18 @@ impl World {
         let now = host.clock.local_time(self.now);
         let policy = self.policy_of(node, Proc::Daemon);
         from.replica = policy.adjust_for_arbitration(host.disk.replica.clone());
-        let request = LeadRequest::new(
-            policy.kind,
-            policy.profile,
-            ConsentRequest { from, next },
-            now,
-            late,
-        );
-        let since_contact = host.daemon.as_ref().map_or(Duration::ZERO, |daemon| {
-            daemon.controller.time_since_peer_contact(now)
+        let Some(controller) = host.daemon.as_ref().map(|daemon| &daemon.controller) else {
+            return;
+        };
+        let loss = controller.describe_peer_loss(now);
+        let consent_request = ConsentRequest { from, next };
+        let request = LeadRequest::new(policy.kind, policy.profile, consent_request, now, loss)
+            .with_arbiter_suspended(!controller.may_use_arbiter());
+        let request = self.add_fencing_to_request(node, Proc::Daemon, request, loss.since_contact);
+        self.with_daemon(node, |daemon| {
+            daemon.arbitration = Some(request);
+            daemon.address_probe_ends_at = None;
         });
-        let request = self
-            .add_fencing_to_request(node, Proc::Daemon, request, since_contact)
-            .with_arbiter_suspended(self.is_arbiter_suspended(node));
-        self.with_daemon(node, |daemon| daemon.arbitration = Some(request));
         self.notify_controller_of_disk_state(node);
         self.advance_daemon_arbitration(node, ArbitrationEvent::Tick);
     }

@@ -43,6 +43,12 @@ pub struct Defects {
     pub ignores_previous_grant: bool,
     /// The daemon does not notice that the peer announces the virtual IPs.
     pub ignores_claims: bool,
+    /// A node uses the tiebreaker although it has been cut off from it or paused.
+    pub forgets_isolation: bool,
+    /// A node uses the tiebreaker although a virtual IP answers.
+    pub ignores_arp: bool,
+    /// A node uses the tiebreaker although it hears a peer that does not hear it.
+    pub ignores_one_way_links: bool,
     /// The daemon does not restore withdrawn virtual IPs.
     pub never_restores_addresses: bool,
     /// A secondary adopts the hold of its primary before it has the primary's files.
@@ -87,6 +93,8 @@ pub fn inject_promotion_ignoring_data_state(mut rows: Vec<Row>) -> Vec<Row> {
         ]
         .contains(&row.code)
     });
+    // This row would cancel each request at once, in an endless cycle.
+    rows.retain(|row| row.when.description != "peer lost, it holds the failover lease");
     rows
 }
 

@@ -29,6 +29,15 @@ impl World {
                 directions,
                 length,
             } => self.cut_links(networks, directions, Some(length)),
+            Fault::Unplug { node, length } => {
+                self.net.quorum_cut[node] = BOTH;
+                self.net.is_arp_cut = true;
+                self.cut_links(3, BOTH, Some(length));
+            }
+            Fault::Partition { length } => {
+                self.net.is_arp_cut = true;
+                self.cut_links(3, BOTH, Some(length));
+            }
             Fault::CutQuorum {
                 nodes,
                 directions,
@@ -232,6 +241,7 @@ impl World {
             self.log
                 .info(self.now, "network", || "all links are restored".into());
             (self.net.cut, self.net.quorum_cut) = Default::default();
+            self.net.is_arp_cut = false;
             self.last_fault_at = self.last_fault_at.max(self.now);
         }
     }
@@ -241,6 +251,7 @@ impl World {
             return self.restore_links(change);
         }
         self.last_fault_at = self.last_fault_at.max(self.now);
+        self.net.is_arp_cut = false;
         let down = remaining.is_multiple_of(2);
         self.net.cut = [if down { mask & BOTH } else { 0 }; super::net::NETWORKS];
         self.log.info(self.now, "network", || {
@@ -304,6 +315,8 @@ fn describe_fault(fault: Fault) -> String {
                 describe_direction(directions, "outbound", "inbound", "both directions")
             )
         }
+        Fault::Unplug { node, .. } => format!("the cables of {} are pulled", node_name(node)),
+        Fault::Partition { .. } => "nothing passes between the nodes, not even ARP".into(),
         Fault::Flap { .. } => "the networks start flapping".into(),
         Fault::PacketFaults {
             loss,

@@ -48,6 +48,8 @@ pub(super) struct Ledger {
     pub excused: Ops,
     /// The operations that were saved in a conflict copy when a split brain was resolved.
     pub in_conflict_copy: Ops,
+    /// True if a node has continued alone while a split brain was permitted.
+    has_permitted_split: bool,
     /// For each node, the operations of which it holds a copy that is guaranteed to survive.
     valid_copies: [Ops; 2],
     is_current: [bool; 2],
@@ -120,6 +122,7 @@ impl Ledger {
     ) -> Option<(Rule, Ops)> {
         let missing = self.acked_writes_that_must_survive() & !has;
         let torn = self.torn[node];
+        self.has_permitted_split |= may_diverge;
         self.is_current = [false; 2];
         self.is_current[node] = true;
         // If a split brain is permitted, the peer's copies of operations that this node lacks still
@@ -157,6 +160,7 @@ impl Ledger {
 
     /// Records that the node's copy is being overwritten with the peer's, and returns any
     /// violation. `saves_conflict_copy` is true if the changes that only this node has are saved.
+    /// That excuses their loss only after a split brain that was permitted.
     pub fn record_replica_overwrite(
         &mut self,
         node: usize,
@@ -168,6 +172,9 @@ impl Ledger {
         self.valid_copies[node] = 0;
         self.torn[node] = true;
         let discarded = self.acked_writes_that_must_survive() & old & !new;
+        if saves_conflict_copy && discarded != 0 && !self.has_permitted_split {
+            return Some((Rule::Lost, discarded));
+        }
         if saves_conflict_copy {
             self.in_conflict_copy |= discarded;
             self.excused |= discarded;
@@ -284,7 +291,13 @@ mod negative_controls {
             in_sync_ledger().record_replica_overwrite(1, 1, 0, false),
             Some((Rule::NoConflictCopy, 1))
         );
+        assert_eq!(
+            in_sync_ledger().record_replica_overwrite(1, 1, 0, true),
+            Some((Rule::Lost, 1)),
+            "a conflict copy is not in service"
+        );
         let mut ledger = in_sync_ledger();
+        assert_eq!(ledger.record_continuing_without_peer(0, 0, true), None);
         assert_eq!(ledger.record_replica_overwrite(1, 1, 0, true), None);
         assert_eq!(
             (

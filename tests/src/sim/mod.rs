@@ -6,7 +6,8 @@
 //! - `world`, `queue`: virtual time; `net`, `host`, `quorum_host`: links and machines;
 //! - `daemon`: the shell around the decision code; `engine`: the modelled engine; `app`: the
 //!   application; `health`: failed disks, engines and client networks;
-//! - `addresses`: virtual IPs; `hold`: maintenance and restores. Each has its own checker;
+//! - `addresses`: virtual IPs; `hold`: maintenance and restores; `tiebreaker`: its measurements.
+//!   Each has its own checker;
 //! - `ledger`, `evidence`, `operator`: the checkers; [`defects`]: deliberate defects that they must
 //!   detect;
 //! - [`clones`]: a separate model of arbitration between three machines.
@@ -32,6 +33,7 @@ mod plan;
 mod play;
 mod queue;
 mod quorum_host;
+mod tiebreaker;
 mod transcript;
 mod world;
 

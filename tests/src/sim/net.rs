@@ -21,6 +21,8 @@ pub(super) struct Net {
     /// For each node, a bit mask of the cut directions: 1 is towards the quorum host, and 2 is from
     /// it.
     pub quorum_cut: [u8; 2],
+    /// True if not even ARP passes between the nodes.
+    pub is_arp_cut: bool,
     /// The packet loss rate, per thousand.
     pub loss: u64,
     pub duplication: u64,
@@ -37,6 +39,7 @@ impl Net {
             networks,
             cut: [0; NETWORKS],
             quorum_cut: [0; 2],
+            is_arp_cut: false,
             loss: 0,
             duplication: 0,
             max_delay: 0,
@@ -49,6 +52,7 @@ impl Net {
         self.link_fault_id += 1;
         self.packet_fault_id += 1;
         (self.cut, self.quorum_cut) = ([0; NETWORKS], [0; 2]);
+        self.is_arp_cut = false;
         (self.loss, self.duplication, self.max_delay) = (0, 0, 0);
     }
 
@@ -134,6 +138,15 @@ impl World {
             return self.deliver_to_quorum_host(from, packet.body);
         }
         if !self.hosts[to].up {
+            return;
+        }
+        // A request crosses a one-way cut only on a connection that was open before. That decides
+        // what a node learns of its peer, which matters only without a witness.
+        if self.config.has_no_record_but_must_not_split()
+            && matches!(packet.body, Body::ConsentRequest { .. })
+            && !self.net.is_link_up(to, from, network)
+            && self.net.link_fault_id.is_multiple_of(2)
+        {
             return;
         }
         let process = match &packet.body {

@@ -105,8 +105,8 @@ impl World {
         }
     }
 
-    /// Returns true if one node is serving, the other is in sync, and the pair can tolerate the
-    /// failure of either.
+    /// Returns true if one node is serving, the other is in sync, and the failover lease is where
+    /// it belongs.
     pub(super) fn is_serving_and_in_sync(&mut self) -> bool {
         (0..2).any(|node| {
             let is_primary = self.controller_phase(node) == Some(Phase::Prim)
@@ -120,13 +120,9 @@ impl World {
                 .engine
                 .as_ref()
                 .is_some_and(|engine| engine.accepts && !engine.fails_requests);
-            let armed = self.hosts[node].daemon.as_ref().is_some_and(|daemon| {
-                daemon
-                    .controller
-                    .failover_lease_state()
-                    .can_survive_either_node_failure()
-                    == Some(true)
-            });
+            let daemon = self.hosts[node].daemon.as_ref();
+            let is_lease_settled =
+                daemon.is_some_and(|daemon| daemon.controller.failover_lease_state().is_settled());
             is_primary
                 && self.hosts[node].addresses
                 && !self.hosts[1 - node].addresses
@@ -134,7 +130,7 @@ impl World {
                 && is_secondary
                 && synced
                 && accepts
-                && armed
+                && is_lease_settled
                 && self
                     .primary(node)
                     .is_some_and(|primary| primary.is_in_sync())

@@ -33,6 +33,18 @@ pub enum Fault {
         /// The duration of the network cut.
         length: Ms,
     },
+    /// All cables of a node are pulled.
+    Unplug {
+        /// The affected node.
+        node: usize,
+        /// The time until they are plugged in again.
+        length: Ms,
+    },
+    /// Like a cut of all networks in both directions, but ARP does not pass either.
+    Partition {
+        /// The duration of the partition.
+        length: Ms,
+    },
     /// Nodes are cut off from the quorum host.
     CutQuorum {
         /// A bit mask of the nodes.
@@ -261,10 +273,19 @@ const fn ms(ms: u64) -> Duration {
 pub(super) const FAULT_WINDOW: Ms = 3500;
 
 impl Config {
+    /// Returns true for a module with data in the default cluster, or in one with a tiebreaker.
+    pub fn has_no_record_but_must_not_split(&self) -> bool {
+        matches!(
+            self.policy.kind,
+            QuorumKind::Operator | QuorumKind::Tiebreaker
+        ) && !self.policy.is_dataless
+    }
+
     pub fn with_short_timings(kind: QuorumKind) -> Config {
         let policy = Policy {
             start_timeout: ms(500),
             stop_timeout: ms(500),
+            has_probed_address: true,
             ..Policy::new(kind, SHORT_PROFILE)
         };
         Config {
@@ -283,6 +304,7 @@ impl Config {
         let policy = Policy {
             start_timeout: ms(60_000),
             stop_timeout: ms(60_000),
+            has_probed_address: true,
             ..Policy::new(kind, Profile::LAN)
         };
         Config {
@@ -318,6 +340,10 @@ pub(super) fn build_cluster_configs() -> Vec<Config> {
     };
     let mut fencing = Config::with_short_timings(QuorumKind::None);
     fencing.policy.arbitrates_by_fencing = true;
+    let default = Config::with_short_timings(QuorumKind::Operator);
+    let tiebreaker = Config::with_short_timings(QuorumKind::Tiebreaker);
+    let mut without_address = tiebreaker;
+    without_address.policy.has_probed_address = false;
     vec![
         witness,
         Config {
@@ -335,7 +361,7 @@ pub(super) fn build_cluster_configs() -> Vec<Config> {
         Config::with_short_timings(QuorumKind::None),
         Config {
             networks: 1,
-            ..Config::with_short_timings(QuorumKind::Tiebreaker)
+            ..tiebreaker
         },
         Config {
             write_behind: true,
@@ -355,6 +381,23 @@ pub(super) fn build_cluster_configs() -> Vec<Config> {
             write_behind: true,
             ..fencing
         },
+        Config {
+            write_behind: true,
+            ..default
+        },
+        Config {
+            durable: true,
+            ..default
+        },
+        Config {
+            write_behind: true,
+            ..tiebreaker
+        },
+        Config {
+            durable: true,
+            ..tiebreaker
+        },
+        without_address,
     ]
 }
 
@@ -362,8 +405,35 @@ pub(super) fn build_cluster_configs() -> Vec<Config> {
 const FENCING_CONFIGS: [usize; 3] = [8, 9, 10];
 /// The index of the cluster with a tiebreaker.
 const TIEBREAKER_CONFIG: usize = 5;
+/// The indexes of the default clusters, and of those with a tiebreaker.
+const CONFIGS_WITHOUT_WITNESS: [usize; 6] = [TIEBREAKER_CONFIG, 11, 12, 13, 14, 15];
 
 impl Plan {
+    /// Returns long outages that overlap and end in any order, for the default cluster or one with
+    /// a tiebreaker. Half of the plans also have the faults of [`Plan::from_seed`].
+    pub fn without_witness(seed: u64) -> Plan {
+        let mut rng = Rng::new(seed ^ 0x2_0de5);
+        let mut faults = Plan::without_rollbacks(seed).faults;
+        if rng.one_in(2) {
+            faults.clear();
+        }
+
+        let mut at = 0;
+        for _ in 0..2 + rng.random_below(3) {
+            at += rng.random_below(FAULT_WINDOW / 2);
+            faults.push((at, random_separation(&mut rng)));
+        }
+        // The repair follows the last fault, so a late one lets a node try to start alone.
+        faults.push((at + FAULT_WINDOW, Fault::AppFails { node: 0 }));
+
+        faults.sort_by_key(|(at, _)| *at);
+        Plan {
+            seed,
+            config: rng.pick(&CONFIGS_WITHOUT_WITNESS),
+            faults,
+        }
+    }
+
     /// Returns the faults of [`Plan::with_fencing`] for a cluster whose witness at times
     /// only reads.
     pub fn with_read_only_witness(seed: u64) -> Plan {
@@ -640,6 +710,33 @@ fn random_outage(rng: &mut Rng) -> Fault {
         },
         Fault::KillDaemonAndEngine { node },
     ])
+}
+
+/// Like [`random_outage`], with the faults that differ only in what the nodes can still observe.
+fn random_separation(rng: &mut Rng) -> Fault {
+    let node = rng.random_below(2) as usize;
+    let length = 200 + rng.random_below(2 * FAULT_WINDOW);
+    match rng.random_below(10) {
+        0..=1 => Fault::Unplug { node, length },
+        2..=3 => Fault::Cut {
+            networks: 3,
+            directions: rng.pick(&[1, 2, 3]),
+            length,
+        },
+        4 => Fault::CutQuorum {
+            nodes: 1 << node,
+            directions: rng.pick(&[1, 2, 3]),
+            length,
+        },
+        5 => Fault::Partition { length },
+        6 => random_outage(rng),
+        _ => Fault::PowerOff {
+            node,
+            loses_unflushed: true,
+            roll_back: false,
+            downtime: length,
+        },
+    }
 }
 
 fn random_partial_failure(rng: &mut Rng) -> Fault {

@@ -39,6 +39,14 @@ impl Transcript {
         Transcript::with_config(config)
     }
 
+    /// Starts with `ack = "disk"`, so that a power cut loses no acknowledged write.
+    pub fn with_durable_writes(kind: QuorumKind) -> Transcript {
+        Transcript::with_config(Config {
+            durable: true,
+            ..Config::with_lan_timings(kind)
+        })
+    }
+
     /// Includes the first start in the scenario's log: two nodes without data, and an operator who
     /// chooses the initial copy.
     pub fn including_initial_cluster_start(kind: QuorumKind) -> Transcript {
@@ -71,6 +79,15 @@ impl Transcript {
     /// Returns the phases of both nodes, with `None` for a node without a daemon.
     pub fn phases(&self) -> [Option<Phase>; 2] {
         [0, 1].map(|node| self.world.controller_phase(node))
+    }
+
+    /// Returns for each node whether it has the virtual IPs and acknowledges writes.
+    pub fn list_serving_nodes(&self) -> [bool; 2] {
+        self.world.hosts.each_ref().map(|host| {
+            let engine = host.engine.as_ref();
+            host.addresses
+                && engine.is_some_and(|engine| engine.status_report().is_acknowledging_writes())
+        })
     }
 
     /// Returns the guarantee that was violated, if any.

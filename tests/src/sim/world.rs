@@ -13,6 +13,7 @@ use super::quorum_host::QuorumHost;
 use crate::rng::Rng;
 use cluster_core::controller::Input;
 use cluster_core::failover::{Command, Event, Row};
+use cluster_core::quorum::QuorumKind;
 use cluster_core::quorum::witness::Witness;
 use std::sync::Arc;
 use uuid::Uuid;
@@ -52,6 +53,9 @@ pub(super) struct World {
     pub failure: Option<Failure>,
     /// The last time at which a machine or link was faulty.
     pub last_fault_at: Ms,
+    /// The last time at which both nodes reached the tiebreaker and nothing of each other, unless
+    /// the pair has been in sync since.
+    pub blind_partition_at: Option<Ms>,
 }
 
 /// The time that the operating system takes to boot.
@@ -88,6 +92,7 @@ impl World {
             accepted: false,
             failure: None,
             last_fault_at: 0,
+            blind_partition_at: None,
         }
     }
 
@@ -106,6 +111,9 @@ impl World {
         {
             self.now = at;
             self.dispatch_event(event);
+            if self.config.policy.kind == QuorumKind::Tiebreaker {
+                self.track_blind_partition();
+            }
         }
         self.now = self.now.max(until);
     }
@@ -313,13 +321,16 @@ impl World {
         self.report_violation(node, violation);
     }
 
-    /// Returns true if a split brain is permitted now: the quorum keeps no records, and the nodes
-    /// are or recently were unable to communicate.
+    /// Returns true if a split brain is permitted now: the administrator has chosen an arbiter that
+    /// cannot prevent it, and the nodes are or recently were unable to communicate.
     pub fn is_split_brain_permitted(&self) -> bool {
         let is_protected =
             self.config.policy.arbitrates_by_fencing || self.is_protected_by_new_arbiter();
         if is_protected && !self.accepted {
             return false;
+        }
+        if self.config.has_no_record_but_must_not_split() && !is_protected {
+            return self.blind_partition_at.is_some();
         }
         let grace = self.config.policy.profile.promote.as_millis() as Ms * 10;
         let alive = |host: &Host| {

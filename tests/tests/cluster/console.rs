@@ -728,6 +728,7 @@ pub fn protect_postgresql_in_browser(site: &Site) -> Browser<'_> {
     browser.act_on_element("//*[@id='first-name']", "clear", &json!({}));
     browser.act_on_element("//*[@id='first-name']", "value", &json!({ "text": "a" }));
     browser.assert_accessible_and_fits_phone("server");
+    browser.click("//input[@name='tiebreaker']");
     browser.click("//button[.='Create cluster']");
     browser.expect_text(&format!("The gateway {third} is the tiebreaker"));
     a.host.run(["ip", "route", "del", "default"]);

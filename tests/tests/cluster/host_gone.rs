@@ -8,10 +8,9 @@ use tests::lab::run_scenario;
 
 fn run_primary_host_loss(name: &'static str, setup: Setup) {
     run_scenario(name, SCENARIO_TIMEOUT, move |lab| {
-        let needs_reminder = !setup.witness;
         let mut site = Site::start_in_sync(lab, setup);
         let status = site.nodes[0].try_run_cli(["status", "--json"]).1;
-        assert_eq!(status.contains("no_quorum"), needs_reminder, "{status}");
+        assert!(!status.contains("no_quorum"), "{status}");
         let (clients, watch) = (site.start_clients(name), site.start_vip_monitor());
         let application =
             power_cycle_primary_and_wait_until_in_sync(&mut site, &clients, &watch, |site| {

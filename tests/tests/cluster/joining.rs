@@ -24,7 +24,7 @@ fn nodes_join_cluster_by_invitation() {
             .for_each(|config| fs::remove_dir(config).expect("a machine without a configuration"));
         set_gateway(&site, 9);
         let address = format!("a={}", site.host_address(1));
-        site.nodes[0].run_cli(["init", "--name", "demo", "--node", &address]);
+        site.nodes[0].run_cli(["init", "--name", "demo", "--node", &address, "--tiebreaker"]);
         site.nodes[0].start_daemon();
         crate::console::create_user(&site, 0);
 
@@ -147,30 +147,33 @@ fn create_bare_site(lab: &Arc<Lab>) -> Site {
 }
 
 #[test]
-fn gateway_is_the_tiebreaker_only_if_it_is_usable() {
+fn gateway_is_the_tiebreaker_only_on_request_and_if_it_is_usable() {
     run_scenario("c-joining-gateway", SCENARIO_TIMEOUT, |lab| {
         let site = create_bare_site(lab);
         let [a, b] = &site.nodes;
         let config = a.host.dir.join("config");
         let init = |options: &str| a.run_cli(format!("init --name demo {options}").split(' '));
         let local = "--node a=10.77.0.1";
-        let assert_unused = |options: &str, cause: &str| {
-            let output = init(options);
-            assert!(
-                output.contains(cause) && output.contains("Without a quorum"),
-                "{output}"
-            );
-            fs::remove_dir_all(&config).expect("remove the configuration");
+        let assert_refused = |options: &str, cause: &str| {
+            let command = format!("init --name demo --tiebreaker {options}");
+            let (code, output) = a.try_run_cli(command.split(' '));
+            assert!(code == Some(1) && output.contains(cause), "{output}");
+            assert!(!config.join("cluster.toml").exists());
         };
-        assert_unused(local, "no default gateway");
+        assert_refused(local, "no default gateway");
         set_gateway(&site, 77);
-        assert_unused(local, "does not respond to ping");
+        assert_refused(local, "does not respond to ping");
         set_gateway(&site, 2);
-        assert_unused(&format!("{local} --node b=10.77.0.2"), "belongs to a node");
+        assert_refused(&format!("{local} --node b=10.77.0.2"), "belongs to a node");
         set_gateway(&site, 9);
-        assert_unused("--node elsewhere=10.77.0.5", "no default gateway");
-        assert_unused(&format!("{local} --no-tiebreaker"), "");
-        let output = init(local);
+        assert_refused("--node elsewhere=10.77.0.5", "no default gateway");
+
+        for option in ["", " --no-tiebreaker"] {
+            let output = init(&format!("{local}{option}"));
+            assert!(output.contains("does not take over by itself"), "{output}");
+            fs::remove_dir_all(&config).expect("remove the configuration");
+        }
+        let output = init(&format!("{local} --tiebreaker"));
         assert!(output.contains("The tiebreaker 10.77.0.9"), "{output}");
 
         // An interrupted command is completed with its earlier choice.

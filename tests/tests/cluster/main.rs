@@ -97,6 +97,7 @@ mod timeline;
 mod unmounted;
 mod volumes;
 mod web_process;
+mod without_witness;
 mod witness_down;
 mod write_protection;
 

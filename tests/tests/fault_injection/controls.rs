@@ -11,7 +11,7 @@ use tests::fault_injection::check::{
     Ack, AckMode, Exposure, Impact, Survivors, Violation, check_durability,
     check_previously_verified_records_remain, check_single_primary, discard_overwritten_records,
 };
-use tests::fault_injection::driver::{Driver, Options};
+use tests::fault_injection::driver::{Arbiter, Driver, Options};
 use tests::fault_injection::fault::{Fault, Partition, Role};
 use tests::fault_injection::record::{
     Contents, Instance, RECORD_SIZE, Record, Storage, directory_for_fault_round,
@@ -41,7 +41,7 @@ fn make_step_that_awaits_write_ack(role: Role) -> Step {
 fn a_split_brain_without_a_witness_is_detected() {
     run_scenario("faults-split", LIMIT, |lab| {
         let options = Options {
-            has_witness: false,
+            arbiter: Arbiter::None,
             ..Options::new(Memory, 0, 0)
         };
         let partition = Fault::Partition(Partition::Peers);

@@ -1,9 +1,9 @@
-//! Pulls the primary's cable in the cluster that the README creates. The hub is the gateway.
+//! Pulls the primary's cable in the README's cluster, with the hub as gateway and tiebreaker.
 //!
 //! Regression test: the isolated node continued, and won the election when it returned. Everything
 //! that the clients had committed in the meantime was moved to a conflict copy.
 
-use crate::{Client, Database, Machine, Pair, REACTION_TIMEOUT};
+use crate::{Arbiter, Client, Database, Machine, Pair, REACTION_TIMEOUT};
 use std::path::Path;
 use std::sync::Arc;
 use testbed::net::Namespace;
@@ -75,7 +75,7 @@ fn set_up_with_gateway(lab: &Arc<Lab>, image: &Path) -> Pair {
         node.host
             .run("ip route add default via 10.0.0.9".split(' '));
     }
-    pair.run_readme_commands(|_| true);
+    pair.run_readme_commands(|_| true, Arbiter::Tiebreaker);
     pair
 }
 

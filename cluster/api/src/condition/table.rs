@@ -158,11 +158,6 @@ conditions! {
         "the failback is delayed",
         "The module has failed on its preferred node, so the failback backs off.",
         "Fix the cause there; `understudy reset {module}` ends the delay.";
-    NoQuorum: Info, Never,
-        "no quorum is configured",
-        "Neither a quorum nor fencing is configured.",
-        "Add a witness on a third machine with `understudy invite --witness`. To run without a \
-         quorum and hide this message, set `kind = \"none\"` in `[quorum]` of cluster.toml.";
     TakeoverUntested: Info, Never,
         "the application has not run on the secondary for a long time",
         "The application has [not run on the secondary](takeover-checks.md#testing-a-takeover) \
@@ -185,6 +180,12 @@ conditions! {
         "Delete them with `understudy restore {module} --discard`.";
 
     // Warnings that do not affect the protection of the data yet.
+    NoQuorum: Advisory, Delayed,
+        "there is no automatic failover",
+        "Neither a quorum nor fencing is configured, so the secondary [takes over only by \
+         command](split-brain.md#without-a-quorum) if the primary is lost.",
+        "Add a witness on a third machine with `understudy invite --witness`. To keep the manual \
+         failover, run `understudy acknowledge no_quorum`.";
     SpaceLow: Advisory, Prompt,
         "a file system is nearly full",
         "A replicated directory, a volume, or the state or run directory has [little space or few \

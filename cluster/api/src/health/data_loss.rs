@@ -1,6 +1,7 @@
 //! Describes the data that a forced promotion gives up.
 
 use super::snapshot::build_snapshot_warning_before_promotion;
+use crate::condition::table::SWITCH_OFF_PEER;
 use crate::status::ModuleStatus;
 use cluster_core::failover::{Accept, ReasonCode};
 use fsrepl::engine::control::api::ConflictCopies;
@@ -14,11 +15,19 @@ pub fn describe_promotion_loss(
     target: &str,
     copies: &ConflictCopies,
 ) -> String {
-    let text = describe_data_loss(accept, module, target, copies.last_sync.as_deref());
-    match build_snapshot_warning_before_promotion(&module.name, copies) {
-        Some(note) if !module.dataless => format!("{text}; {note}"),
-        _ => text,
+    let mut text = describe_data_loss(accept, module, target, copies.last_sync.as_deref());
+    if module.dataless {
+        return text;
     }
+
+    if let Some(note) = build_snapshot_warning_before_promotion(&module.name, copies) {
+        text = format!("{text}; {note}");
+    }
+    if let Some(peer) = module.other_node(target).filter(|peer| !peer.reachable) {
+        let precondition = SWITCH_OFF_PEER.replace("{peer}", &peer.node);
+        text = format!("{text}; {precondition}, or both nodes serve");
+    }
+    text
 }
 
 /// Describes the data that is lost if `target` becomes primary with the given `--accept` override.
@@ -63,7 +72,7 @@ pub fn describe_data_loss(
         Accept::Outdated => format!(
             "everything that {other} wrote after {target} was last up to date{since}; when {other} \
              returns, it saves its changes as a conflict copy (`understudy conflicts`) and is \
-             resynchronised from {target}"
+             resynchronised from {target}, or you choose between both if it has continued alone"
         ),
         Accept::Inconsistent => format!(
             "the data that is missing on {target}, because a resync is incomplete or a disk was \

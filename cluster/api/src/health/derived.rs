@@ -408,10 +408,11 @@ fn compare_nodes(status: &ClusterStatus) -> Vec<Condition> {
 }
 
 fn find_missing_quorum(status: &ClusterStatus) -> Option<Condition> {
-    let text = "No quorum is configured, so a network partition causes split brain: both nodes \
-                continue, and one node's changes are saved as a conflict copy when they reconnect.";
+    let text = "No quorum is configured, so there is no automatic failover: if a primary is lost, \
+                its service is down until an operator promotes the secondary.";
     let is_missing =
         status.quorum.kind == QuorumBackend::None && status.quorum.is_explicit == Some(false);
-    (is_missing && status.modules.iter().any(ModuleStatus::is_mirror))
+    let has_data = |module: &ModuleStatus| module.is_mirror() && !module.dataless;
+    (is_missing && status.modules.iter().any(has_data))
         .then(|| Condition::new(Code::NoQuorum, "", "", text))
 }

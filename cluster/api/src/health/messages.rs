@@ -45,6 +45,7 @@ cases! {
     /// The overall state of a module, from the operator's point of view.
     // The module is being served.
     InSync
+    InSyncWithoutQuorum
     NodeSuspect
     NodeFailed
     PeerUnhealthy
@@ -131,6 +132,13 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
             ConditionCode::InSync,
             "{module} is running on {node}{since}{before}. {peer} is in sync and takes over if \
              {node} fails.",
+            "{lost}",
+            None,
+        ),
+        Case::InSyncWithoutQuorum => (
+            ConditionCode::InSync,
+            "{module} is running on {node}{since}{before}. {peer} is in sync. If {node} is lost, \
+             an operator must promote {peer}.",
             "{lost}",
             None,
         ),

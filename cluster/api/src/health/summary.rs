@@ -262,7 +262,8 @@ fn classify_health_of_running_mirror_module(
         Some(State::Second) if !peer.is_ready() => Case::CatchingUp,
         Some(State::Second)
             if node.congestion.is_some()
-                && (failover.now || failover.reason_code == FailoverReason::MayLag) =>
+                && (failover.allows_handover()
+                    || failover.reason_code == FailoverReason::MayLag) =>
         {
             Case::Congested
         }
@@ -273,6 +274,9 @@ fn classify_health_of_running_mirror_module(
             Case::FailoverOff
         }
         Some(State::Second) if failover.now => Case::InSync,
+        Some(State::Second) if failover.reason_code == FailoverReason::NoQuorum => {
+            Case::InSyncWithoutQuorum
+        }
         Some(State::Second) if node.state == State::Alone => Case::ConnectionLost,
         Some(State::Second) if failover.reason_code == FailoverReason::QuorumUnreachable => {
             Case::QuorumUnreachable

@@ -126,7 +126,8 @@ export function firstStartScreen(name) {
     if (!to) return null;
     from ??= to;
     if (from === to) {
-      return module.can_fail_over.now && h("section", { class: "card" }, h("p", {}, t("proof_how")), commandButton(module, "swap", { style: "primary" }));
+      const { now, reason_code } = module.can_fail_over;
+      return (now || reason_code === "no_quorum") && h("section", { class: "card" }, h("p", {}, t("proof_how")), commandButton(module, "swap", { style: "primary" }));
     }
     if (hasProblem()) {
       const refusesClients = listConditions(name).some(({ code }) => code === "application_unreachable");

@@ -21,7 +21,7 @@ async function advance(response) {
 /** @param {string} name */
 function serverStep(name) {
   const create = onSubmit(({ name, node, addresses, tiebreaker }) =>
-    advance(request("POST /setup/init", {}, { name, node, addresses: addresses.split(/[ ,]+/), no_tiebreaker: !tiebreaker })));
+    advance(request("POST /setup/init", {}, { name, node, addresses: addresses.split(/[ ,]+/), tiebreaker: Boolean(tiebreaker) })));
   const join = onSubmit(({ to, code, node }) => advance(request("POST /setup/join", {}, { to, code, node })));
   return [
     setupHeading("server"),
@@ -31,7 +31,7 @@ function serverStep(name) {
         field(t("cluster_name"), { name: "name" }),
         field(t("local_name"), { name: "node", id: "first-name", value: name }),
         field(t("local_addresses"), { name: "addresses", value: location.hostname.replace(/[[\]]/g, "") }),
-        h("label", { class: "row" }, h("input", { type: "checkbox", name: "tiebreaker", checked: true }), t("use_gateway")),
+        h("label", { class: "row" }, h("input", { type: "checkbox", name: "tiebreaker" }), t("use_gateway")),
         h("button", { class: "primary" }, t("init"))),
       h("form", { class: "card", "aria-label": t("is_invited"), onsubmit: join },
         h("h2", {}, t("is_invited")),
@@ -43,7 +43,7 @@ function serverStep(name) {
 }
 
 /** @param {Api.SetupProgress} progress */
-function invitationStep({ step, invitation, error, tiebreaker, warning }) {
+function invitationStep({ step, invitation, error, tiebreaker }) {
   const risk = tiebreaker ? t("has_tiebreaker", { address: tiebreaker }) : t("no_witness");
   const isForNode = step === "other" || invitation?.witness === false;
   /** @type {(witness: boolean, label: string, isPrimary: boolean) => Node} */
@@ -55,7 +55,6 @@ function invitationStep({ step, invitation, error, tiebreaker, warning }) {
   return [
     setupHeading(isForNode ? "other" : "witness"),
     h("p", { class: step === "other" ? "callout ok" : "callout" }, step === "other" ? t("has_witness") : risk),
-    warning && h("p", { class: "callout warning" }, t("no_tiebreaker", { reason: warning })),
     invitation && h("section", { class: "card invitation" },
       h("p", {}, prose(t(isForNode ? "on_other" : "on_witness"))),
       facts([t("first_address"), copyable(invitation.to)], [t("code"), copyable(invitation.code, { id: "code" })]),

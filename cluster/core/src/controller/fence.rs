@@ -55,11 +55,12 @@ impl Controller {
     }
 
     /// After a clean stop, moves the failover lease (the right to continue alone) back to this
-    /// node, so that it can start later without fencing its peer. Makes one attempt per replication
-    /// session.
+    /// node, so that it can start later without its peer, where neither fencing nor the tiebreaker
+    /// would allow that. Makes one attempt per replication session.
     pub(super) fn reclaim_failover_lease(&mut self) {
         let view = self.machine.decision_inputs();
-        let should_reclaim = view.policy.arbitrates_by_fencing
+        let needs_lease = view.policy.arbitrates_by_fencing || self.is_tiebreaker_protecting_data();
+        let should_reclaim = needs_lease
             && matches!(view.phase, Phase::Stopped | Phase::Waiting)
             && !self.engine_running
             && self.reclaimed != self.stored.session

@@ -8,7 +8,6 @@ use super::{Controller, Effect};
 use crate::Moment;
 use crate::failover::Event;
 use crate::heartbeat::Presence;
-use crate::quorum::QuorumKind;
 use crate::quorum::lease::LeaseEvent;
 use crate::quorum::witness::Reply;
 use crate::replica::LeaseHolder;
@@ -31,7 +30,7 @@ impl Controller {
         view.phase.is_primary()
             && view.presence == Presence::Lost
             && !view.health.disk.is_healthy()
-            && view.policy.kind != QuorumKind::None
+            && view.policy.kind.has_third_party()
             && !view.replica.alone
             && view.replica.lease_holder != LeaseHolder::Here
     }
@@ -87,6 +86,7 @@ mod tests {
     use crate::failover::{AdvertisedState, Machine, Phase, Policy, State};
     use crate::heartbeat::Profile;
     use crate::node_health::{Component, ComponentHealth, HealthLevel};
+    use crate::quorum::QuorumKind;
     use crate::quorum::witness::Record;
     use crate::replica::{Candidate, Generation, Replica};
     use uuid::Uuid;

@@ -87,9 +87,17 @@ impl LeaseState {
             .is_some_and(|(_, lease)| lease.is_transfer_in_progress())
     }
 
+    /// Returns true if this node is an in-sync primary, and the lease is where it stays while
+    /// nothing fails.
+    pub fn is_settled(&self) -> bool {
+        self.primary
+            .as_ref()
+            .is_some_and(|(_, lease)| lease.is_settled())
+    }
+
     /// Returns true if no timer is pending, apart from the periodic witness check.
     pub fn has_no_pending_timer(&self) -> bool {
-        self.can_survive_either_node_failure() != Some(false) && self.last_notice.is_none()
+        (self.primary.is_none() || self.is_settled()) && self.last_notice.is_none()
     }
 }
 
@@ -120,10 +128,12 @@ impl Controller {
         }
     }
 
-    /// Pins the lease to this primary for as long as the arbiter is suspended or cannot be written.
+    /// Pins the lease to this primary while the arbiter is absent, suspended or cannot be written.
     pub(super) fn update_lease_pin(&mut self) {
-        let is_pinned =
-            self.machine.decision_inputs().is_arbiter_suspended || !self.lease.is_quorum_writable;
+        let view = self.machine.decision_inputs();
+        let is_pinned = view.policy.kind == QuorumKind::Operator
+            || view.is_arbiter_suspended
+            || !self.lease.is_quorum_writable;
         if let Some((session, lease)) = &mut self.lease.primary {
             let mut actions = lease.set_pinned(self.now, is_pinned).into_iter();
             self.effects

@@ -17,16 +17,19 @@ mod engine;
 mod fence;
 mod isolation;
 mod lease;
+mod tiebreaker;
 mod withdrawal;
 
 pub use engine::EngineReport;
 pub use fsrepl_types::identity::IdentityChange;
 pub use fsrepl_types::report::Cause;
 pub use lease::LeaseState;
+pub use tiebreaker::Connectivity;
 
 use crate::failover::{
-    Accept, Action, Command, Event, Machine, OnFailure, Phase, ReasonCode, State, Step, View,
+    Accept, Action, Command, Doubt, Event, Machine, OnFailure, Phase, ReasonCode, State, Step, View,
 };
+use crate::heartbeat::Presence;
 use crate::node_health::{Component, ComponentHealth};
 use crate::quorum::lease::{LeaseEvent, LeaseMessage};
 use crate::quorum::witness::WitnessRequest;
@@ -38,6 +41,7 @@ use isolation::Isolation;
 use std::collections::VecDeque;
 use std::time::Duration;
 use strum::{IntoStaticStr, VariantNames};
+use tiebreaker::TiebreakerWatch;
 use withdrawal::Withdrawal;
 
 /// The time after a forced `stop` at which the application is killed.
@@ -83,6 +87,10 @@ pub enum Input {
     /// [`Effect::RequestPromotion`] was refused for this reason. Holds the generation that neither
     /// node has, if there is one ([`crate::quorum::LeadDecision::Refused`]).
     Refused(String, Option<Generation>),
+    /// [`Effect::RequestPromotion`] has ended, because another host answers for a virtual IP.
+    AddressAnswered,
+    /// The latest measurements of a node with a tiebreaker.
+    Connectivity(Connectivity),
     /// The peer requests consent to continue without this node.
     PeerRequest(ConsentRequest),
     /// This node's consent to the peer continuing alone ([`Effect::RecordConsent`]) is now on disk.
@@ -178,9 +186,8 @@ pub enum Effect {
     /// Probes the disks of the secondary before a failback (→ [`Event::SecondaryProbed`]).
     ProbeSecondary,
     /// Records the promotion intent and requests permission to become primary (→ [`Input::Stored`],
-    /// [`Input::Granted`], [`Input::Refused`]). The flag is true if the peer may have continued
-    /// without this node long ago.
-    RequestPromotion(Candidate, bool),
+    /// [`Input::Granted`], [`Input::Refused`], [`Input::AddressAnswered`]).
+    RequestPromotion(Candidate),
     /// Cancels the outstanding promotion request.
     CancelPromotionRequest,
     /// Records that the peer continues with this generation (→ [`Input::Stored`],
@@ -207,8 +214,8 @@ pub enum Effect {
     AddAddresses(ScriptContext),
     /// Releases the virtual addresses.
     RemoveAddresses(ScriptContext),
-    /// Removes the virtual addresses from the interfaces, because another host announces this one.
-    /// No script is run.
+    /// Removes the virtual addresses from the interfaces of a suspended primary, for the reason in
+    /// this clause. No script is run.
     WithdrawAddresses(String),
     /// Like [`Effect::AddAddresses`], after a withdrawal.
     RestoreAddresses(ScriptContext),
@@ -329,6 +336,7 @@ pub struct Controller {
     checkpoints: CheckpointExchange,
     /// Set while this node is a primary that may have been superseded and cannot find out itself.
     isolation: Option<Isolation>,
+    tiebreaker: TiebreakerWatch,
     stopping: StopProgress,
     wants_addresses: bool,
     withdrawal: Withdrawal,
@@ -365,6 +373,7 @@ impl Controller {
             lease: LeaseState::new(epoch),
             checkpoints: CheckpointExchange::default(),
             isolation: None,
+            tiebreaker: TiebreakerWatch::default(),
             stopping: StopProgress::Idle,
             wants_addresses: false,
             withdrawal: Withdrawal::Inactive,
@@ -422,6 +431,12 @@ impl Controller {
                 }
                 self.dispatch_to_state_machine(Event::Refused(reason));
             }
+            Input::AddressAnswered => {
+                self.raise_doubt(Doubt::AddressAnswered);
+                // The request has ended. The table begins another if the doubt does not apply.
+                self.dispatch_to_state_machine(Event::SuspendTimeout);
+            }
+            Input::Connectivity(connectivity) => self.tiebreaker.connectivity = connectivity,
             Input::PeerRequest(request) => self.handle_peer_request_to_run_alone(request),
             Input::ConsentRecorded(answer) => {
                 // The old replication session must end before this node sends its consent for the
@@ -516,6 +531,7 @@ impl Controller {
             self.machine.phase(),
             Phase::Stopped | Phase::Second | Phase::Prim
         ) && self.lease.has_no_pending_timer()
+            && !(self.is_tiebreaker_protecting_data() && self.is_primary_suspended())
     }
 
     /// Returns the state information that is passed to the application's scripts when they run
@@ -530,6 +546,7 @@ impl Controller {
 
     fn advance_timers(&mut self) {
         self.reclaim_failover_lease();
+        self.advance_tiebreaker_watch();
         self.dispatch_to_state_machine(Event::Tick);
         self.step_lease_state_machine(self.now, &LeaseEvent::Tick);
         self.report_degraded_state_to_witness();
@@ -644,12 +661,15 @@ impl Controller {
             }
             Action::Resign => Effect::Record(IdentityChange::Resign),
             Action::Quiesce => return self.quiesce_engine(),
-            Action::RequestPromotion => Effect::RequestPromotion(
-                self.machine.decision_inputs().to_primary_candidate(),
-                self.machine
-                    .decision_inputs()
-                    .is_peer_loss_no_longer_recent(),
-            ),
+            Action::RequestPromotion => {
+                // A peer that is alive must decide itself, even if it is lost afterwards.
+                let view = self.machine.decision_inputs();
+                if self.is_tiebreaker_protecting_data() && view.presence != Presence::Lost {
+                    self.queue
+                        .push_back(Event::Doubt(Some(Doubt::PeerOutlivedSession)));
+                }
+                Effect::RequestPromotion(view.to_primary_candidate())
+            }
             Action::CancelPromotionRequest => Effect::CancelPromotionRequest,
             Action::ProbeSecondary => Effect::ProbeSecondary,
             Action::FencePeer => {
@@ -872,6 +892,11 @@ impl Controller {
     /// Handles the peer's request to continue without this node. Before consent is sent, it is
     /// durable on this node and the old session has ended.
     fn handle_peer_request_to_run_alone(&mut self, mut request: ConsentRequest) {
+        // The primary may continue even if the consent cannot be recorded or delivered.
+        if request.from.serving && request.from.replica.current == self.stored.replica.current {
+            self.raise_doubt(Doubt::PeerOutlivedSession);
+        }
+
         let view = self.machine.decision_inputs();
         let mut party = view.to_primary_candidate();
         party.replica = view.policy.adjust_for_election(self.stored.replica.clone());
@@ -882,11 +907,10 @@ impl Controller {
             && matches!(self.machine.phase(), Phase::Fencing | Phase::StoppingEngine);
         // The requester omits this adjustment, because its arbitration depends on its reboot.
         request.from.replica = view.policy.favour_async_primary(request.from.replica);
-        let response = decide_consent_to_peer_request(
-            &party,
-            &request,
-            view.policy.auto_resolves_split_brain(),
-        );
+        let resolves_split_brain = view
+            .policy
+            .auto_resolves_split_brain(&party.replica, &request.from.replica);
+        let response = decide_consent_to_peer_request(&party, &request, resolves_split_brain);
         match response {
             ConsentResponse::No(_) => self.effects.push(Effect::Respond(response)),
             // Record the consent even if it was given before, because recording it withdraws any
@@ -936,7 +960,7 @@ fn script_action_for_transition_reason(from: Phase, code: ReasonCode) -> ScriptA
 mod tests {
     use super::*;
     use crate::failover::Policy;
-    use crate::heartbeat::{Presence, Profile};
+    use crate::heartbeat::Profile;
     use crate::quorum::QuorumKind;
     use uuid::Uuid;
 

@@ -3,10 +3,15 @@
 //! A primary that reaches neither the peer nor the quorum cannot learn of a takeover from them, but
 //! it still receives the announcements on the client network. An announcement is not authenticated,
 //! so it changes no role, and affects only a node that cannot acknowledge writes in any case.
+//!
+//! A suspended primary also withdraws them if it does not reach its tiebreaker. The secondary does
+//! not take over while they answer ([`crate::quorum::tiebreaker`]).
 
 use super::{Controller, Effect};
 use crate::Moment;
 use crate::heartbeat::Presence;
+use crate::quorum::tiebreaker::withdrawal_delay;
+use crate::replica::LeaseHolder;
 use std::time::Duration;
 
 /// The time after which a flush on both nodes confirms the primary role. An earlier acknowledgement
@@ -60,18 +65,32 @@ impl Controller {
             withdrawn @ Withdrawal::Withdrawn(_) => withdrawn,
             _ if !self.are_writes_suspended() => Withdrawal::Inactive,
             Withdrawal::Inactive => Withdrawal::Suspended(self.now),
+            Withdrawal::Suspended(since) if self.is_cut_off_from_tiebreaker(since) => {
+                let cause = "the tiebreaker does not reply".to_owned();
+                self.effects.push(Effect::WithdrawAddresses(cause));
+                Withdrawal::Withdrawn(self.now)
+            }
             suspended @ Withdrawal::Suspended(_) => suspended,
         };
+    }
+
+    fn is_cut_off_from_tiebreaker(&self, suspended_at: Moment) -> bool {
+        let view = self.inputs();
+        self.is_tiebreaker_protecting_data()
+            && view.replica.lease_holder == LeaseHolder::Quorum
+            && self.tiebreaker.connectivity.replying_since.is_none()
+            && self.now.saturating_sub(suspended_at) >= withdrawal_delay(&view.policy.profile)
     }
 
     pub(super) fn handle_address_claim(&mut self, address: String) {
         if self.watches_claims_since().is_some() && self.are_writes_suspended() {
             self.withdrawal = Withdrawal::Withdrawn(self.now);
-            self.effects.push(Effect::WithdrawAddresses(address));
+            let cause = format!("another host announces {address}");
+            self.effects.push(Effect::WithdrawAddresses(cause));
         }
     }
 
-    fn are_writes_suspended(&self) -> bool {
+    pub(super) fn are_writes_suspended(&self) -> bool {
         let inputs = self.machine.decision_inputs();
         // The engine reports a suspension only after it has recorded its request on disk. With a
         // hung disk, its last status therefore still shows the pair in sync.

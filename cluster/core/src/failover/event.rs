@@ -1,7 +1,7 @@
 //! The events that drive the failover state machine, and the actions that it returns. The I/O layer
 //! performs the actions of each transition in order.
 
-use super::State;
+use super::{Doubt, State};
 use crate::heartbeat::Presence;
 use crate::node_health::{Component, ComponentHealth, HealthLevel};
 use crate::quorum::witness::Record;
@@ -111,6 +111,8 @@ pub enum Event {
     WitnessRecord(Option<Record>),
     /// Whether this node must not use its arbiter, because the peer may use another one (ADR 94).
     ArbiterSuspended(bool),
+    /// The reason why the tiebreaker must not decide, or `None` once the pair is in sync again.
+    Doubt(Option<Doubt>),
     /// The wait for [`Action::ProbeSecondary`] has ended. If a disk of the secondary hangs, the
     /// peer has been reported as unhealthy or not ready by now.
     SecondaryProbed,

@@ -6,7 +6,7 @@ use super::event::{Action, Timer};
 use super::event::{AdvertisedState, Command, Event, OnFailure, Trigger};
 use super::table::{self, Row};
 use super::view::{FailedComponent, LastFailure, View};
-use super::{FailoverHistory, Policy, ReasonCode};
+use super::{Doubt, FailoverHistory, Policy, ReasonCode};
 use super::{Phase, State};
 use crate::heartbeat::Presence;
 use crate::node_health::{DAMAGE_HANDOVER_RETRY, Damage};
@@ -336,6 +336,10 @@ impl Machine {
                 view.is_arbiter_suspended = is_suspended;
                 None
             }
+            Event::Doubt(doubt) => {
+                view.doubt = doubt;
+                None
+            }
             Event::SecondaryProbed => Some(Trigger::SecondaryProbed),
             Event::PeerReplaced => {
                 view.peer = None;
@@ -612,12 +616,12 @@ impl Machine {
             .ceil();
         let check = view.blocking_check.as_deref().unwrap_or(&view.last_reason);
         let arbitrating = match view.policy.kind {
-            QuorumKind::None => "preparing to",
+            QuorumKind::None | QuorumKind::Operator => "preparing to",
             QuorumKind::Witness => "asking the witness for permission to",
             QuorumKind::Tiebreaker => "pinging the tiebreaker address before deciding to",
         };
         let arbiters = match view.policy.kind {
-            QuorumKind::None => self.peer_name.clone(),
+            QuorumKind::None | QuorumKind::Operator => self.peer_name.clone(),
             kind => format!("{} or {}", self.peer_name, kind.description()),
         };
         let conflict_copy = match view.policy.is_dataless {
@@ -629,6 +633,7 @@ impl Machine {
             .replace("{peer}", &self.peer_name)
             .replace("{arbitrating}", arbitrating)
             .replace("{arbiters}", &arbiters)
+            .replace("{doubt}", view.find_doubt().map_or("", Doubt::description))
             .replace(
                 "{quorum}",
                 view.quorum_name().replace("node", &self.peer_name).as_str(),

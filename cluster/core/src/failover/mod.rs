@@ -6,6 +6,7 @@
 //!
 //! This file defines the states, the configured policy and the restart budget.
 
+mod doubt;
 mod event;
 mod history;
 mod machine;
@@ -15,6 +16,7 @@ pub mod table;
 mod tests;
 mod view;
 
+pub use doubt::Doubt;
 pub use event::{Accept, Action, AdvertisedState, Command, Event, OnFailure, Timer, Trigger};
 pub use history::FailoverHistory;
 pub use machine::{Machine, Step};
@@ -283,6 +285,8 @@ pub struct Policy {
     /// If true, a primary that lost power while in sync starts without its peer, although the peer
     /// may have acknowledged writes that never reached the local disk (ADR 20).
     pub start_after_power_cut: bool,
+    /// True if the module has a virtual IP that the secondary can probe on its interface.
+    pub has_probed_address: bool,
     /// True if the module has block volumes.
     pub has_volumes: bool,
     /// True if the module is configured without data, so that its generations only determine which
@@ -343,16 +347,20 @@ impl Policy {
             start_timeout: Duration::from_secs(60),
             stop_timeout: Duration::from_secs(60),
             start_after_power_cut: false,
+            has_probed_address: false,
             has_volumes: false,
             is_dataless: false,
         }
     }
 
-    /// Returns true if split brain is resolved automatically, in favour of the node that was
-    /// primary before the split. That applies when the quorum keeps no record of its decisions and
-    /// can therefore allow both partitioned nodes to continue, or when no data is at stake.
-    pub fn auto_resolves_split_brain(&self) -> bool {
-        self.is_dataless || !self.kind.remembers_which_node_may_be_primary()
+    /// Returns true if a split brain of these replicas is resolved automatically, in favour of the
+    /// node that was primary before the split.
+    ///
+    /// That applies if no data is at stake, or if the administrator has chosen an arbiter that can
+    /// let both nodes continue. The rule never overrides a forced promotion.
+    pub fn auto_resolves_split_brain(&self, local: &Replica, peer: &Replica) -> bool {
+        let permits_split = matches!(self.kind, QuorumKind::None | QuorumKind::Tiebreaker);
+        self.is_dataless || permits_split && !local.is_forced && !peer.is_forced
     }
 
     /// Returns the duration of a timer. The restart delay depends on the failure history instead

@@ -36,7 +36,7 @@ pub struct Row {
     pub actions: &'static [Action],
     /// The reason shown to the operator. The placeholders `{peer}`, `{quorum}`, `{why}`,
     /// `{accepted}`, `{required}`, `{pause}`, `{check}`, `{trouble}`, `{unavailable}`,
-    /// `{health}`, `{unmounted}`, `{conflict_copy}` and `{replaced}` are substituted.
+    /// `{health}`, `{unmounted}`, `{conflict_copy}`, `{doubt}` and `{replaced}` are substituted.
     pub because: &'static str,
     /// The stable reason code.
     pub code: ReasonCode,
@@ -303,6 +303,11 @@ const COMMAND_ROWS: &[Row] = rows_of![
         "a promotion is already in progress and is waiting for the other node, \
          the quorum or fencing",
         AlreadyAwaitingGrant;
+    &[Waiting, AwaitingGrant], Promote, PEER_ABSENT => None,
+        [Refuse],
+        "promoting this node may lose data: any writes that only {peer} has would be missing, \
+         and both nodes would serve unless that server is switched off",
+        AcceptRequired;
     &[Waiting, AwaitingGrant], Promote, ALWAYS => None,
         [Refuse], "promoting this node may lose data", AcceptRequired;
 ];
@@ -323,6 +328,10 @@ const PRIMARY_ROWS: &[Row] = rows_of![
     PRIMARY_PHASES, Evaluate, SUPERSEDED_DISK_UNHEALTHY => Some(Fencing),
         [AbandonEngine, RemoveAddresses, RecordOutdated, KillApplication, StartTimer(Timer::Stop)],
         "{peer} has continued with newer data", Superseded;
+    PRIMARY_PHASES, SuspendTimeout, DOUBTED => Some(Fencing),
+        [StopAcknowledging, RemoveAddresses, FailRequests, StopApplication,
+         StartTimer(Timer::Stop)],
+        "giving up the primary role: {peer} may have taken over {doubt}", SuspendTimeout;
     PRIMARY_PHASES, SuspendTimeout, ALWAYS => Some(Fencing),
         [StopAcknowledging, RemoveAddresses, FailRequests, StopApplication,
          StartTimer(Timer::Stop)],
@@ -349,6 +358,8 @@ const PRIMARY_ROWS: &[Row] = rows_of![
     SERVING_PHASES, Evaluate, CHECK_FAILS_NO_MAINTENANCE => Some(Fencing),
         [RemoveAddresses, StopApplication, StartTimer(Timer::Stop)],
         "the check `{check}` is failing; the service is suspended", CheckWaits;
+    &[Fencing], SuspendTimeout, DOUBTED => None,
+        [FailRequests], "failing all writes: {peer} may have taken over {doubt}", SuspendTimeout;
     &[Fencing], AppStopped, STOP_REQUESTED => Some(Stopped),
         [StopEngine], "stopped: {why}", Stopped;
     &[Fencing], AppStopped, ALWAYS => Some(Waiting),
@@ -659,9 +670,7 @@ const WAIT_ROWS: &[Row] = rows_of![
         "waiting for {peer}, which may use other quorum or fencing settings than this node",
         ConsentNeeded;
     &[Waiting], Evaluate, LOST_CONSENT_NEEDED => None,
-        [],
-        "waiting for {peer}, which may have continued alone while this node was off or stopped",
-        ConsentNeeded;
+        [], "waiting for {peer}, which may have continued alone {doubt}", ConsentNeeded;
     &[Waiting], Evaluate, LOST_MAY_LAG => None,
         [],
         "{peer} is lost, and its last changes may be missing on this node; an operator must decide",
@@ -697,6 +706,8 @@ const WAIT_ROWS: &[Row] = rows_of![
         "{peer} may have newer data, but it is stopped, has failed too often or is missing a disk",
         PeerIneligible;
     &[AwaitingGrant], Evaluate, LOST_ARBITER_SUSPENDED => Some(Waiting),
+        [CancelPromotionRequest], "{peer} is lost", PeerLost;
+    &[AwaitingGrant], Evaluate, LOST_LEASE_AT_PEER => Some(Waiting),
         [CancelPromotionRequest], "{peer} is lost", PeerLost;
     &[AwaitingGrant], Evaluate, LOST_CONSENT_NEEDED => Some(Waiting),
         [CancelPromotionRequest], "{peer} is lost", PeerLost;

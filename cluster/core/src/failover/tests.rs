@@ -750,7 +750,8 @@ fn forced_promotion_requires_matching_accept_flag() {
         let reason = &steps[0].reason;
         assert!(
             wrong == Some(Accept::First)
-                || (reason == "promoting this node may lose data"
+                || (reason.starts_with("promoting this node may lose data")
+                    && reason.ends_with("switched off")
                     && machine
                         .decision_inputs()
                         .accept_flag_required_for_promotion()

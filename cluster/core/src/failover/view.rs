@@ -2,7 +2,7 @@
 //! evaluates on them.
 
 use super::event::{Accept, AdvertisedState};
-use super::{FailoverHistory, Phase, Policy, RestartBudget, State};
+use super::{Doubt, FailoverHistory, Phase, Policy, RestartBudget, State};
 use crate::heartbeat::Presence;
 use crate::node_health::{Damage, HealthLevel, NodeHealth, time_to_detect_existing_fault};
 use crate::quorum::QuorumKind;
@@ -127,6 +127,8 @@ pub struct View {
     pub rejoin_at: Moment,
     /// The witness's record, as read during the current wait after a power cut.
     pub witness_record: Option<Record>,
+    /// The first observation since the pair was last in sync that rules the tiebreaker out.
+    pub doubt: Option<Doubt>,
 }
 
 impl View {
@@ -171,12 +173,13 @@ impl View {
             backoff_until: Moment::ZERO,
             rejoin_at: Moment::ZERO,
             witness_record: None,
+            doubt: None,
         }
     }
 
     /// Returns true unless the peer was lost within the last five heartbeat intervals. If true, the
     /// peer may have entered degraded mode long ago, so a promotion request made now is marked as
-    /// late ([`crate::quorum::LeadRequest::new`]).
+    /// late ([`crate::quorum::PeerLoss`]).
     pub fn is_peer_loss_no_longer_recent(&self) -> bool {
         self.lost_at.is_none_or(|at| {
             self.now.saturating_sub(at) > self.policy.profile.heartbeat_interval * 5
@@ -257,7 +260,7 @@ impl View {
         Some(elect_primary(
             &self.to_primary_candidate(),
             peer,
-            self.policy.auto_resolves_split_brain(),
+            self.auto_resolves_split_brain(),
         ))
     }
 
@@ -362,7 +365,7 @@ impl View {
     /// Returns true if both nodes are primary in a split brain that automatic resolution decides
     /// for the peer, because it was the primary of the last common generation.
     pub fn peer_wins_split_brain(&self) -> bool {
-        let rule = self.policy.auto_resolves_split_brain() && self.serving_peer().is_some();
+        let rule = self.auto_resolves_split_brain() && self.serving_peer().is_some();
         rule && matches!(
             self.compare_data_with_peer(),
             Some(Relation::Diverged { .. })
@@ -397,7 +400,7 @@ impl View {
             DataState::Uptodate if self.needs_suspended_arbiter() => {
                 Some(PromotionBlocker::ArbiterSuspended)
             }
-            DataState::Uptodate if self.promotion_needs_peer_consent() => {
+            DataState::Uptodate if self.find_doubt().is_some() => {
                 Some(PromotionBlocker::ConsentNeeded)
             }
             DataState::Uptodate if secondary && !self.policy.failover && self.policy.is_async => {
@@ -447,12 +450,48 @@ impl View {
         self.is_arbiter_suspended && self.replica.lease_holder == LeaseHolder::Quorum
     }
 
-    /// Returns true if the cluster uses fencing instead of a quorum, but this node may not fence
-    /// its peer, because the peer may have continued alone. Promotion then needs the peer's
-    /// consent.
-    pub fn promotion_needs_peer_consent(&self) -> bool {
-        self.policy.arbitrates_by_fencing
-            && precondition_for_running_without_peer(&self.replica) == Requirement::Consent
+    /// Returns the reason to suspect that the peer has continued alone, in a cluster whose arbiter
+    /// would not know. A promotion then needs the peer's consent.
+    pub fn find_doubt(&self) -> Option<Doubt> {
+        let replica = &self.replica;
+        if self.policy.arbitrates_by_fencing {
+            let requirement = precondition_for_running_without_peer(replica);
+            return (requirement == Requirement::Consent).then_some(Doubt::Absent);
+        }
+
+        let is_primary = replica.role == Role::Primary;
+        let is_start_permitted =
+            is_primary && replica.rebooted && self.policy.start_after_power_cut;
+        if self.policy.is_dataless || is_start_permitted {
+            return None;
+        }
+
+        match (self.policy.kind, replica.lease_holder) {
+            // An operator may have promoted the secondary while this host was down.
+            (QuorumKind::Operator, LeaseHolder::Here) if replica.rebooted && !replica.alone => {
+                Some(Doubt::Absent)
+            }
+            // The lease was moved under another arbiter, or by version 0.1.0.
+            (QuorumKind::Operator, LeaseHolder::Quorum) => Some(Doubt::Absent),
+            (QuorumKind::Tiebreaker, LeaseHolder::Quorum) => {
+                let was_replicating =
+                    self.phase.is_primary() || !is_primary && self.was_in_sync && !replica.clean;
+                if was_replicating {
+                    self.doubt
+                } else {
+                    Some(Doubt::Absent)
+                }
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns true if a split brain with the peer would be resolved by rule.
+    pub fn auto_resolves_split_brain(&self) -> bool {
+        self.peer.as_ref().is_some_and(|peer| {
+            self.policy
+                .auto_resolves_split_brain(&self.replica, &peer.candidate.replica)
+        })
     }
 
     /// Like [`View::promotion_blocker`], for a module without data. A newer replica is no reason to
@@ -465,7 +504,7 @@ impl View {
             Some(PromotionBlocker::LeaseAtPeer)
         } else if self.needs_suspended_arbiter() {
             Some(PromotionBlocker::ArbiterSuspended)
-        } else if self.promotion_needs_peer_consent() {
+        } else if self.find_doubt().is_some() {
             Some(PromotionBlocker::ConsentNeeded)
         } else if !self.policy.failover && (has_yielded || replica.role != Role::Primary) {
             Some(PromotionBlocker::FailoverOff)
@@ -498,7 +537,7 @@ impl View {
     /// Returns the name of the quorum for messages.
     pub fn quorum_name(&self) -> &'static str {
         match self.policy.kind {
-            QuorumKind::None => "node",
+            QuorumKind::None | QuorumKind::Operator => "node",
             kind => kind.description(),
         }
     }
@@ -513,13 +552,12 @@ pub enum PromotionBlocker {
     Inconsistent,
     /// The peer has continued without this node.
     Outdated,
-    /// The peer holds the failover lease (the right to continue alone), which the primary is given
-    /// while the witness is unavailable.
+    /// The peer holds the failover lease (the right to continue alone), which the primary has
+    /// while there is no quorum, or it is unavailable.
     LeaseAtPeer,
     /// Writes that were acknowledged from memory may be missing after a crash.
     PowerCut,
-    /// The peer's consent is needed: this node may have been fenced, or the peer may have started
-    /// the module without fencing this node.
+    /// The peer may have continued alone without a record of it ([`View::find_doubt`]).
     ConsentNeeded,
     /// The peer may use another quorum or fence agent than this node.
     ArbiterSuspended,
@@ -681,7 +719,7 @@ guards! {
         view.serving_peer().is_some() && can_replicate_from_peer(view)
     };
     PEER_SERVES_SPLIT "peer is primary after a split brain that is resolved automatically" |view| {
-        view.serving_peer().is_some() && view.policy.auto_resolves_split_brain() && matches!(
+        view.serving_peer().is_some() && view.auto_resolves_split_brain() && matches!(
             view.compare_data_with_peer(),
             Some(Relation::Diverged { .. })
         )
@@ -748,8 +786,11 @@ guards! {
     LOST_ARBITER_SUSPENDED "peer lost, the arbiter is being changed" |view| {
         is_peer_lost(view) && view.needs_suspended_arbiter()
     };
-    LOST_CONSENT_NEEDED "peer lost, this node may not fence it" |view| {
-        is_peer_lost(view) && view.promotion_needs_peer_consent()
+    LOST_CONSENT_NEEDED "peer lost, it may have continued unnoticed" |view| {
+        is_peer_lost(view) && view.find_doubt().is_some()
+    };
+    DOUBTED "the peer may have continued unnoticed" |view| {
+        view.doubt.is_some() && view.find_doubt().is_some()
     };
     LOST_MAY_LAG "peer lost, replication was asynchronous" |view| {
         is_promotion_blocked_by(view, PromotionBlocker::MayLag)
@@ -791,7 +832,7 @@ guards! {
             view.compare_data_with_peer(),
             Some(Relation::Diverged { .. } | Relation::Unrelated)
         );
-        has_diverged && view.serving_peer().is_some() && !view.policy.auto_resolves_split_brain()
+        has_diverged && view.serving_peer().is_some() && !view.auto_resolves_split_brain()
     };
     IN_SYNC "in sync" |view| view.in_sync;
     RESTART_LEFT "restarts left" has_restarts_left;
@@ -900,6 +941,7 @@ guards! {
         let needed = view.accept_flag_required_for_promotion();
         needed.is_some() && needed != Some(Accept::First) && view.accept == needed
     };
+    PEER_ABSENT "peer not reachable" |view| view.reachable_peer().is_none();
     NO_ACCEPT_NEEDED "no --accept needed" |view| {
         view.accept_flag_required_for_promotion().is_none()
     };

@@ -11,7 +11,8 @@
 //! ```
 //!
 //! While the arbiter is being changed, the lease is *pinned* to the primary, so that neither node
-//! needs an arbiter (ADR 94). It is also pinned while writes to the quorum fail (ADR 141).
+//! needs an arbiter (ADR 94). It is also pinned while writes to the quorum fail (ADR 141), and
+//! always with [`QuorumKind::Operator`].
 //!
 //! The primary drives the protocol, within one replication session. Round numbers distinguish
 //! delayed messages from current ones.
@@ -154,6 +155,14 @@ impl FailoverLease {
     /// service can continue whichever node fails.
     pub fn can_survive_either_node_failing(&self) -> bool {
         self.stage == Stage::Armed
+    }
+
+    /// Returns true if the lease is where it stays while nothing fails.
+    pub fn is_settled(&self) -> bool {
+        match self.kind {
+            QuorumKind::Operator => self.stage == Stage::HeldByPrimary,
+            _ => self.stage == Stage::Armed,
+        }
     }
 
     /// Returns true if a transfer is in progress, as opposed to waiting for an unreachable quorum.
@@ -368,7 +377,7 @@ impl FailoverLease {
             return;
         }
         let request = match (self.kind, &self.stage) {
-            (QuorumKind::None, _) => return,
+            (QuorumKind::None | QuorumKind::Operator, _) => return,
             (QuorumKind::Tiebreaker, _) => LeaseAction::Ping,
             (
                 QuorumKind::Witness,

@@ -10,7 +10,8 @@
 //! irrevocable, and is durable before it is sent.
 
 use super::fence::{FenceQuery, FenceWait, Requirement, precondition_for_running_without_peer};
-use super::{QuorumKind, witness};
+use super::tiebreaker::{Claimant, TiebreakerWait};
+use super::{PeerLoss, QuorumKind, witness};
 use crate::heartbeat::Profile;
 use crate::replica::{
     Candidate, DataState, Election, Generation, LeaseHolder, Relation, Replica,
@@ -28,6 +29,11 @@ pub enum ArbitrationEvent {
     Witness(witness::Reply),
     /// The tiebreaker responded to a ping that was sent for this request.
     Pong,
+    /// The result of [`ArbitrationMessage::ProbeAddresses`].
+    AddressesProbed {
+        /// True if another host has one of the virtual IPs.
+        is_answered: bool,
+    },
     /// A heartbeat from the peer has arrived.
     PeerHeartbeat,
     /// The peer has been fenced. This is the response to [`ArbitrationMessage::Fence`].
@@ -43,6 +49,8 @@ pub enum ArbitrationMessage {
     Witness(witness::WitnessRequest),
     /// A ping to the tiebreaker.
     Ping,
+    /// A probe of the module's virtual IPs, for [`super::tiebreaker::probe_duration`].
+    ProbeAddresses,
     /// A query whether this node has fenced the peer. It may start the fence agent.
     Fence(FenceQuery),
 }
@@ -99,11 +107,10 @@ pub enum LeadDecision {
         /// this replica's successor, only an operator can promote the replica.
         missing: Option<Generation>,
     },
+    /// A virtual IP has answered, so the primary may be serving. This node's data may be outdated
+    /// or not.
+    AddressAnswered,
 }
-
-/// The time within which a node that can reach the tiebreaker also reaches a live peer. It allows
-/// for one SYN retransmission, which occurs after one second.
-const PEER_CONNECT_TIME: Moment = Moment::from_millis(1_500);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum WitnessResponse {
@@ -155,13 +162,9 @@ pub struct LeadRequest {
     peer_refusal: Option<LeadDecision>,
     consent: Option<Consent>,
     witness_response: WitnessResponse,
-    /// The times of the first and the last tiebreaker response in the current uninterrupted series.
-    pongs: Option<(Moment, Moment)>,
+    tiebreaker: TiebreakerWait,
     /// The time of the peer's last heartbeat since the request started.
     peer_seen_at: Option<Moment>,
-    /// True if the peer may have been lost long ago and may have taken over since, because this
-    /// process was paused or did not measure how long the peer has been silent.
-    is_late: bool,
     /// `None` unless fencing takes the place of a quorum.
     fence: Option<FenceWait>,
     /// True if only the peer or the local failover lease can grant the request.
@@ -170,14 +173,20 @@ pub struct LeadRequest {
 
 impl LeadRequest {
     /// Creates a request to start generation `consent_request.next`, which must already be durable
-    /// as the replica's intent. `is_late` is true if the peer may have been lost long ago.
+    /// as the replica's intent.
     pub fn new(
         kind: QuorumKind,
         profile: Profile,
         consent_request: ConsentRequest,
         now: Moment,
-        is_late: bool,
+        loss: PeerLoss,
     ) -> LeadRequest {
+        let claimant = match &consent_request.from {
+            Candidate { serving: true, .. } => Claimant::Primary,
+            from if from.replica.is_dataless => Claimant::Dataless,
+            _ => Claimant::Successor,
+        };
+
         LeadRequest {
             kind,
             profile,
@@ -189,9 +198,8 @@ impl LeadRequest {
             peer_refusal: None,
             consent: None,
             witness_response: WitnessResponse::Pending,
-            pongs: None,
+            tiebreaker: TiebreakerWait::new(claimant, profile, now, loss),
             peer_seen_at: None,
-            is_late,
             fence: None,
             is_arbiter_suspended: false,
         }
@@ -211,11 +219,14 @@ impl LeadRequest {
         self
     }
 
-    /// Returns the same request, restarted and marked as late, meaning that the peer may have been
-    /// lost long ago. Use it after a pause of this process, during which the absence of responses
-    /// proves nothing.
+    /// Returns the same request, restarted. Use it after a pause of this process, during which the
+    /// absence of responses proves nothing.
     pub fn restart_after_process_stall(&self, now: Moment) -> LeadRequest {
+        let mut tiebreaker = self.tiebreaker;
+        tiebreaker.resume_after_pause(now);
+
         LeadRequest {
+            tiebreaker,
             fence: self
                 .fence
                 .map(|fence| fence.with_response_timeout_restarted(now)),
@@ -229,7 +240,7 @@ impl LeadRequest {
                 self.profile,
                 self.consent_request.clone(),
                 now,
-                true,
+                PeerLoss::default(),
             )
         }
     }
@@ -262,7 +273,13 @@ impl LeadRequest {
                 self.on_peer_response(now, response)
             }
             ArbitrationEvent::Witness(reply) => self.on_witness_reply(now, &reply),
-            ArbitrationEvent::Pong => self.on_tiebreaker_ping_reply(now),
+            ArbitrationEvent::Pong => self.tiebreaker.record_reply(now),
+            ArbitrationEvent::AddressesProbed { is_answered: true } => {
+                return (Vec::new(), Some(LeadDecision::AddressAnswered));
+            }
+            ArbitrationEvent::AddressesProbed { is_answered: false } => {
+                self.tiebreaker.record_free_addresses()
+            }
             ArbitrationEvent::PeerHeartbeat => {
                 self.peer_seen_at = Some(now);
                 if let Some(fence) = &mut self.fence {
@@ -334,58 +351,13 @@ impl LeadRequest {
         }
     }
 
-    fn on_tiebreaker_ping_reply(&mut self, now: Moment) {
-        let is_stale = |last: Moment| now.saturating_sub(last) >= self.profile.promote;
-        self.pongs = match self.pongs {
-            Some((first, last)) if !is_stale(last) => Some((first, now)),
-            _ => Some((now, now)),
-        };
-    }
-
-    /// Returns true if the tiebreaker has replied to pings for long enough that this node may
-    /// continue without its peer.
-    ///
-    /// A tiebreaker keeps no records, so a node that was cut off from it or was paused may already
-    /// have been superseded. Once such a node reaches the tiebreaker it can also reach a live peer,
-    /// so it waits long enough for the peer to respond.
-    fn tiebreaker_allows_continuing_alone(&self, now: Moment) -> bool {
-        let Profile {
-            heartbeat_interval,
-            degrade,
-            promote,
-            consent_timeout,
-            ..
-        } = self.profile;
-        let Some((first, last)) = self.pongs else {
-            return false;
-        };
-        let serving = self.consent_request.from.serving;
-        let min_reachable = if serving {
-            Moment::ZERO
-        } else {
-            heartbeat_interval * 5
-        };
-        // If the tiebreaker's first ping reply arrives more than `late_after` into the request,
-        // this node may have been cut off while the peer took over, so the tiebreaker must stay
-        // reachable for longer before this node may continue. For a serving primary, the limit is
-        // the earliest time at which the peer can request promotion. For any other node, it allows
-        // only for a reply to one of the first pings.
-        let late_after = if serving {
-            promote.saturating_sub(degrade)
-        } else {
-            consent_timeout + min_reachable
-        };
-        let is_late = self.is_late || first.saturating_sub(self.started_at) > late_after;
-        // The tiebreaker must have replied to pings throughout the required period, not just once.
-        let reachable_long_enough = last.saturating_sub(first)
-            >= if is_late {
-                promote.max(PEER_CONNECT_TIME)
-            } else {
-                min_reachable
-            };
-        let wait_for_peer = self.peer_seen_at.is_some() && !serving;
-        reachable_long_enough
-            && (!wait_for_peer || now.saturating_sub(self.started_at) >= promote * 2)
+    /// Returns true if the tiebreaker lets this node continue. A node that is not serving waits
+    /// longer for a peer whose heartbeats have arrived.
+    fn does_tiebreaker_allow_continuing(&self, now: Moment) -> bool {
+        let awaits_peer = self.peer_seen_at.is_some()
+            && !self.consent_request.from.serving
+            && now.saturating_sub(self.started_at) < self.profile.promote * 2;
+        self.tiebreaker.allows_continuing() && !awaits_peer
     }
 
     fn lease_holder(&self) -> LeaseHolder {
@@ -516,7 +488,7 @@ impl LeadRequest {
                 })
             }
             (QuorumKind::Tiebreaker, _)
-                if peer_timed_out && self.tiebreaker_allows_continuing_alone(now) =>
+                if peer_timed_out && self.does_tiebreaker_allow_continuing(now) =>
             {
                 granted(Granter::Tiebreaker)
             }
@@ -549,7 +521,15 @@ impl LeadRequest {
                 QuorumKind::None => {
                     messages.extend(self.build_fence_query(now).map(ArbitrationMessage::Fence))
                 }
-                QuorumKind::Tiebreaker => messages.push(ArbitrationMessage::Ping),
+                QuorumKind::Operator => {}
+                QuorumKind::Tiebreaker => {
+                    messages.push(ArbitrationMessage::Ping);
+                    if self.lease_holder() == LeaseHolder::Quorum
+                        && self.tiebreaker.is_probe_due(now)
+                    {
+                        messages.push(ArbitrationMessage::ProbeAddresses);
+                    }
+                }
                 QuorumKind::Witness => {
                     messages.push(ArbitrationMessage::Witness(self.build_claim()))
                 }

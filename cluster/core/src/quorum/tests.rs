@@ -289,7 +289,14 @@ fn start_primary_role_request(kind: QuorumKind, from: &mut Candidate, next: u128
             next,
         },
         moment_at_ms(0),
-        false,
+        PeerLoss {
+            is_late: false,
+            since_contact: if from.serving {
+                LAN.degrade
+            } else {
+                LAN.promote
+            },
+        },
     )
 }
 
@@ -505,79 +512,74 @@ fn without_quorum_node_may_continue_when_peer_is_silent() {
 }
 
 /// Advances the time in steps of 50 ms up to `until`, with one event per step. Returns the time at
-/// which the request was granted, if it was.
+/// which the request was granted, if it was. No virtual IP answers.
 fn run_until_granted(
     request: &mut LeadRequest,
     until: u64,
     event: impl Fn(u64) -> ArbitrationEvent,
 ) -> Option<u64> {
     (0..until).step_by(50).find(|now| {
-        matches!(
-            request.handle_event(moment_at_ms(*now), event(*now)).1,
-            Some(LeadDecision::Granted { .. })
-        )
+        let (messages, mut decision) = request.handle_event(moment_at_ms(*now), event(*now));
+        if messages.contains(&ArbitrationMessage::ProbeAddresses) {
+            let result = ArbitrationEvent::AddressesProbed { is_answered: false };
+            decision = request.handle_event(moment_at_ms(*now), result).1;
+        }
+        matches!(decision, Some(LeadDecision::Granted { .. }))
     })
 }
 
 /// Regression test: a primary was cut off from its peer and the tiebreaker, and the peer took over.
-/// The old primary then reached the tiebreaker before it reached the peer, and both nodes served.
+/// The old primary then reached the tiebreaker, but not the peer, and continued.
 #[test]
-fn late_tiebreaker_reply_delays_permission_to_continue() {
-    let (mut primary, _) = in_sync_pair();
-    let mut request = start_primary_role_request(QuorumKind::Tiebreaker, &mut primary, 2);
-    assert_eq!(
-        run_until_granted(&mut request, 1_000, |_| ArbitrationEvent::Pong),
-        Some(150),
-        "the node was never cut off from the tiebreaker"
-    );
+fn primary_uses_the_tiebreaker_only_if_it_has_never_lost_it() {
+    for (silence, expected) in [
+        (0..0, Some(1_400)),
+        // The peer cannot take over within this time.
+        (0..1_000, Some(2_400)),
+        (100..1_000, Some(1_400)),
+        (0..1_050, None),
+        (100..1_200, None),
+        (100..u64::MAX, None),
+    ] {
+        let (mut primary, _) = in_sync_pair();
+        let mut request = start_primary_role_request(QuorumKind::Tiebreaker, &mut primary, 2);
+        let event = |now| match silence.contains(&now) {
+            true => ArbitrationEvent::Tick,
+            false => ArbitrationEvent::Pong,
+        };
+        let granted_at = run_until_granted(&mut request, 10_000, event);
+        assert_eq!(granted_at, expected, "{silence:?}");
+    }
+}
 
-    let late = |now| {
-        if now >= 3_000 {
-            ArbitrationEvent::Pong
-        } else {
-            ArbitrationEvent::Tick
-        }
-    };
-    let mut request = start_primary_role_request(QuorumKind::Tiebreaker, &mut primary, 2);
-    assert_eq!(
-        run_until_granted(&mut request, 10_000, late),
-        Some(4_500),
-        "the peer did not object"
-    );
+#[test]
+fn pause_restarts_the_wait_for_the_peer_but_does_not_hide_a_gap() {
+    for (resumed_at, expected) in [(500, Some(1_900)), (3_000, None)] {
+        let (mut primary, _) = in_sync_pair();
+        let mut request = start_primary_role_request(QuorumKind::Tiebreaker, &mut primary, 2)
+            .restart_after_process_stall(moment_at_ms(resumed_at));
+        let granted_at = (resumed_at..10_000).step_by(50).find(|&now| {
+            let (_, decision) = request.handle_event(moment_at_ms(now), ArbitrationEvent::Pong);
+            decision.is_some()
+        });
+        assert_eq!(granted_at, expected);
+    }
+}
 
-    let mut request = start_primary_role_request(QuorumKind::Tiebreaker, &mut primary, 2);
-    assert_eq!(run_until_granted(&mut request, 4_000, late), None);
-    let next = request.generation();
-    let (_, decision) = request.handle_event(
-        moment_at_ms(4_000),
-        ArbitrationEvent::Peer(next, ConsentResponse::No(LeadRefusal::Newer)),
-    );
-    assert!(
-        matches!(decision, Some(LeadDecision::Refused { .. })),
-        "{decision:?}"
-    );
+#[test]
+fn takeover_under_a_tiebreaker_needs_an_unanswered_probe() {
+    let (_, mut secondary) = in_sync_pair();
+    let mut request = start_primary_role_request(QuorumKind::Tiebreaker, &mut secondary, 3);
+    for now in (0..10_000).step_by(50) {
+        let (messages, decision) = request.handle_event(moment_at_ms(now), ArbitrationEvent::Pong);
+        assert_eq!(decision, None);
+        // Until then, a primary that is cut off still has its addresses.
+        assert!(now >= 500 || !messages.contains(&ArbitrationMessage::ProbeAddresses));
+    }
 
-    let once = |now| {
-        if now == 3_000 {
-            ArbitrationEvent::Pong
-        } else {
-            ArbitrationEvent::Tick
-        }
-    };
-    let mut request = start_primary_role_request(QuorumKind::Tiebreaker, &mut primary, 2);
-    assert_eq!(
-        run_until_granted(&mut request, 10_000, once),
-        None,
-        "a single response must not be enough"
-    );
-
-    let mut request = start_primary_role_request(QuorumKind::Tiebreaker, &mut primary, 2)
-        .restart_after_process_stall(moment_at_ms(0));
-    assert_eq!(
-        run_until_granted(&mut request, 4_000, |_| ArbitrationEvent::Pong),
-        Some(1_500),
-        "a paused process also counts as late"
-    );
+    let answer = ArbitrationEvent::AddressesProbed { is_answered: true };
+    let (_, decision) = request.handle_event(moment_at_ms(10_000), answer);
+    assert_eq!(decision, Some(LeadDecision::AddressAnswered));
 }
 
 /// Regression test: an engine exited after an arbitration timeout, and the peer took over. When the
@@ -671,12 +673,12 @@ fn only_one_of_two_slow_connected_nodes_is_promoted() {
 
 #[test]
 fn wait_for_a_slow_peer_is_limited_and_never_suspends_writes() {
-    for kind in [QuorumKind::None, QuorumKind::Tiebreaker] {
+    for (kind, primary_continues_at) in [(QuorumKind::None, 150), (QuorumKind::Tiebreaker, 1_450)] {
         let (primary, secondary) = in_sync_pair();
         for (from, lost_at, expected) in [
             (&secondary, u64::MAX, 15_000),
             (&secondary, 4_000, 5_000),
-            (&primary, u64::MAX, 150),
+            (&primary, u64::MAX, primary_continues_at),
         ] {
             let mut request = start_primary_role_request(kind, &mut from.clone(), 2);
             let granted_at = run_until_granted(&mut request, 20_000, simulate_slow_peer(lost_at));

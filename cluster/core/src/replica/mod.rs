@@ -16,7 +16,7 @@ pub use elect::{
 pub use fsrepl_types::identity::{Identity, LeaseHolder, Role, Side};
 pub use fsrepl_types::report::DataState;
 
-use fsrepl_types::identity::Activity;
+use fsrepl_types::identity::{Activity, Origin};
 use fsrepl_types::limits::IDENTITY_PINNED;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -84,6 +84,10 @@ pub struct Replica {
         skip_serializing_if = "std::ops::Not::not"
     )]
     pub is_unreadable: bool,
+    /// True if an operator has forced this node's promotion, and the pair has not been in sync
+    /// since.
+    #[serde(rename = "forced", default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_forced: bool,
     /// The number of the last checkpoint, which orders the replicas of one generation. The
     /// secondary records it first. `None` if it is unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -107,6 +111,7 @@ impl Default for Replica {
             lease_holder: LeaseHolder::Peer,
             is_dataless: false,
             is_unreadable: false,
+            is_forced: false,
             checkpoint: None,
         }
     }
@@ -217,6 +222,8 @@ impl Replica {
             lease_holder: identity.lease_holder,
             is_dataless: false,
             is_unreadable: false,
+            is_forced: identity.state.has_run_degraded()
+                && identity.state.origin() == Origin::Forced,
             checkpoint: Some(identity.checkpoint),
         }
     }

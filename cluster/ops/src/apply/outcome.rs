@@ -69,8 +69,9 @@ impl Expectation {
     pub fn assess_at_end(&self, now: &[NodeReport]) -> Progress {
         let blocked = self.modules.keys().find_map(|name| {
             let (before, now) = (select(&self.before, name), select(now, name));
-            let could_fail_over =
-                |report: &&ModuleReport| report.is_primary() && report.can_fail_over.now;
+            let could_fail_over = |report: &&ModuleReport| {
+                report.is_primary() && report.can_fail_over.allows_handover()
+            };
             let report = now
                 .values()
                 .find(|report| is_failover_blocked(report))
@@ -199,5 +200,6 @@ impl Expectation {
 fn is_failover_blocked(report: &ModuleReport) -> bool {
     use cluster_api::codes::FailoverReason::{FailoverOff, MayLag};
     let failover = &report.can_fail_over;
-    !failover.now && !matches!(failover.reason_code.known(), Some(FailoverOff | MayLag))
+    !failover.allows_handover()
+        && !matches!(failover.reason_code.known(), Some(FailoverOff | MayLag))
 }

@@ -6,12 +6,15 @@
 //! Subscriptions that are not renewed expire.
 //!
 //! Without subscribers, the quorum is still polled occasionally, because a secondary that cannot
-//! reach it could not take over.
+//! reach it could not take over. A tiebreaker is pinged at a high rate all the time, because a node
+//! may use it only if it has never been cut off from it ([`cluster_core::quorum::tiebreaker`]).
 
 use crate::arbiter::QuorumHandle;
 use crate::daemon::mailbox::{ModuleMessage, QuorumResponse};
 use crate::net::CallError;
+use crate::net::priority::RaisedPriority;
 use cluster_core::heartbeat::Profile;
+use cluster_core::quorum::tiebreaker::ReplySeries;
 use cluster_core::quorum::witness::{MAX_SETS_PER_QUERY, Reply, WitnessRequest};
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use parking_lot::Mutex;
@@ -70,7 +73,7 @@ fn query_quorum(quorum: &QuorumHandle, sets: &[Uuid], profile: &Profile) -> Poll
             }
         }
         QuorumHandle::Tiebreaker(address) => {
-            let result = crate::net::ping::ping(*address, profile.witness_poll_interval);
+            let result = crate::net::ping::ping(*address, profile.resend);
             if result.map_err(QuorumError::PingSocket)? {
                 Ok(vec![QuorumResponse::Pong; sets.len()])
             } else {
@@ -119,15 +122,40 @@ struct Contact {
     at: Instant,
     has_succeeded: bool,
     latest_error: Option<QuorumError>,
+    /// The origin of the times in `replies`.
+    started_at: Instant,
+    replies: ReplySeries,
+}
+
+/// The intervals between queries.
+#[derive(Clone, Copy)]
+struct Intervals {
+    /// The interval while a module has subscribed.
+    busy: Duration,
+    idle: Duration,
+    /// The time after which a subscription that was not renewed expires.
+    subscription: Duration,
+}
+
+impl Intervals {
+    fn from_poll_interval(interval: Duration) -> Intervals {
+        Intervals {
+            busy: interval,
+            idle: interval * IDLE_POLL_INTERVALS,
+            subscription: interval * SUBSCRIPTION_TTL_INTERVALS,
+        }
+    }
 }
 
 type LastContact = Arc<Mutex<Contact>>;
 
-fn create_last_contact() -> LastContact {
+fn create_last_contact(max_gap: Duration) -> LastContact {
     Arc::new(Mutex::new(Contact {
         at: Instant::now(),
         has_succeeded: false,
         latest_error: None,
+        started_at: Instant::now(),
+        replies: ReplySeries::new(max_gap),
     }))
 }
 
@@ -150,13 +178,20 @@ impl QuorumPoller {
         }
         let (wake_tx, wake_rx) = bounded(1);
         let subscriptions = Subscriptions::default();
-        let last_contact = create_last_contact();
+        let last_contact = create_last_contact(profile.degrade);
+        let mut intervals = Intervals::from_poll_interval(profile.witness_poll_interval);
+        let is_tiebreaker = matches!(quorum, QuorumHandle::Tiebreaker(_));
+        if is_tiebreaker {
+            intervals.busy = profile.resend.min(profile.degrade / 4);
+            intervals.idle = Duration::ZERO;
+        }
         let shared = (subscriptions.clone(), last_contact.clone());
         let query = move |sets: &[Uuid]| query_quorum(&quorum, sets, &profile);
         std::thread::Builder::new()
             .name("quorum".into())
             .spawn(move || {
-                run_poll_loop(&shared, &wake_rx, profile.witness_poll_interval, &query)
+                let _priority = is_tiebreaker.then(RaisedPriority::acquire);
+                run_poll_loop(&shared, &wake_rx, intervals, &query)
             })?;
         let failure_timeout = profile
             .witness_timeout
@@ -188,6 +223,16 @@ impl QuorumPoller {
         let contact = self.last_contact.lock();
         let is_recent = contact.at.elapsed() <= self.failure_timeout;
         (contact.has_succeeded || !is_recent).then_some(is_recent)
+    }
+
+    /// Returns the time since which the quorum has responded without a gap of `degrade`, or `None`
+    /// during a gap. Only a tiebreaker is polled often enough for this.
+    pub fn replying_since(&self) -> Option<Instant> {
+        let contact = self.last_contact.lock();
+        let since = contact
+            .replies
+            .unbroken_since(contact.started_at.elapsed())?;
+        Some(contact.started_at + since)
     }
 
     /// Subscribes a module to the state of `set`, or renews its subscription. Changes are sent to
@@ -234,10 +279,10 @@ impl QuorumPoller {
 fn run_poll_loop(
     (subscriptions, last_contact): &(Subscriptions, LastContact),
     wake_rx: &Receiver<()>,
-    interval: Duration,
+    intervals: Intervals,
     query: &dyn Fn(&[Uuid]) -> PollResult,
 ) {
-    let mut next = Instant::now() + interval;
+    let mut next = Instant::now() + intervals.busy.min(intervals.idle);
     let mut last = Instant::now();
     loop {
         if wake_rx.recv_deadline(next) == Err(RecvTimeoutError::Disconnected) {
@@ -246,10 +291,10 @@ fn run_poll_loop(
         // A wake-up for a new subscriber must not postpone the periodic poll of the others.
         let is_full_poll = Instant::now() >= next;
         if is_full_poll {
-            next = Instant::now() + interval;
+            next = Instant::now() + intervals.busy;
             subscriptions.lock().retain(|_, subscription| {
                 subscription.response.is_none()
-                    || subscription.renewed_at.elapsed() < interval * SUBSCRIPTION_TTL_INTERVALS
+                    || subscription.renewed_at.elapsed() < intervals.subscription
             });
         }
         let sets: Vec<Uuid> = subscriptions
@@ -258,8 +303,7 @@ fn run_poll_loop(
             .filter(|(_, subscription)| is_full_poll || subscription.response.is_none())
             .map(|(set, _)| *set)
             .collect();
-        let idle =
-            sets.is_empty() && is_full_poll && last.elapsed() >= interval * IDLE_POLL_INTERVALS;
+        let idle = sets.is_empty() && is_full_poll && last.elapsed() >= intervals.idle;
         for sets in sets
             .chunks(MAX_SETS_PER_QUERY)
             .chain(idle.then_some(&[][..]))
@@ -277,6 +321,8 @@ fn run_poll_loop(
             };
             let mut contact = last_contact.lock();
             (contact.at, contact.has_succeeded) = (queried_at, true);
+            let moment = queried_at.duration_since(contact.started_at);
+            contact.replies.record_reply(moment);
             drop(contact);
             let mut subscriptions = subscriptions.lock();
             for (set, response) in sets.iter().zip(responses) {
@@ -301,7 +347,9 @@ mod tests {
         query: impl Fn(&[Uuid]) -> PollResult + Send + 'static,
     ) -> (QuorumPoller, std::thread::JoinHandle<()>) {
         let (wake_tx, wake_rx) = bounded(1);
-        let (subscriptions, last_contact) = (Subscriptions::default(), create_last_contact());
+        let (subscriptions, last_contact) =
+            (Subscriptions::default(), create_last_contact(interval));
+        let intervals = Intervals::from_poll_interval(interval);
         let shared = (subscriptions.clone(), last_contact.clone());
         (
             QuorumPoller {
@@ -310,7 +358,7 @@ mod tests {
                 last_contact,
                 failure_timeout: interval * 2,
             },
-            std::thread::spawn(move || run_poll_loop(&shared, &wake_rx, interval, &query)),
+            std::thread::spawn(move || run_poll_loop(&shared, &wake_rx, intervals, &query)),
         )
     }
 

@@ -571,7 +571,7 @@ impl HeartbeatThread {
     pub fn run(mut self, woken: &UnixStream) {
         // This affects only the calling thread. Without the privilege, it keeps the normal
         // priority.
-        let _ = rustix::process::setpriority_process(None, -20);
+        let _priority = super::priority::RaisedPriority::acquire();
         let mut due = Instant::now();
         while !self.shared.stopping.load(Ordering::SeqCst) {
             let now = Instant::now();

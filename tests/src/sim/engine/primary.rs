@@ -6,7 +6,7 @@ use crate::sim::queue::Body;
 use crate::sim::queue::Proc;
 use cluster_core::Moment;
 use cluster_core::controller::{Cause, EngineReport, Input};
-use cluster_core::quorum::{ArbitrationEvent, ConsentRequest, LeadDecision, LeadRequest};
+use cluster_core::quorum::{ArbitrationEvent, ConsentRequest, LeadDecision, LeadRequest, PeerLoss};
 use cluster_core::replica::{Candidate, Generation};
 use cluster_core::replica::{Identity, Side};
 use std::rc::Rc;
@@ -349,7 +349,11 @@ impl World {
             .engine
             .as_ref()
             .map_or(Moment::ZERO, |engine| engine.silence);
-        let request = LeadRequest::new(kind, profile, ConsentRequest { from, next }, now, false);
+        let loss = PeerLoss {
+            is_late: false,
+            since_contact,
+        };
+        let request = LeadRequest::new(kind, profile, ConsentRequest { from, next }, now, loss);
         let request = self.add_fencing_to_request(node, Proc::Engine, request, since_contact);
         if let Some(primary) = self.primary(node) {
             primary.arbitration = Some(request);
@@ -392,6 +396,7 @@ impl World {
                     self.report_to_daemon(node);
                 }
             }
+            Some(LeadDecision::AddressAnswered) => panic!("a primary has probed its own addresses"),
             None => {
                 let (requester, run) = self.engine_process_and_run_id(node);
                 self.send_arbitration_messages(node, requester, run, send);
@@ -401,6 +406,14 @@ impl World {
 
     /// Begins generation `next` and then releases the suspended replies.
     fn continue_degraded(&mut self, node: usize, next: Generation, superseded: &[Generation]) {
+        // Like the real engine, a fenced one discards the permission.
+        if self
+            .engine(node)
+            .is_some_and(|engine| engine.fails_requests)
+        {
+            return self.set_mode(node, Mode::Refused);
+        }
+
         let boot = self.hosts[node].boot_id();
         if !self.update_identity(node, |identity| {
             identity.begin_generation(next, superseded, boot)

@@ -85,6 +85,8 @@ impl Rig {
         let setup = Setup {
             witness: arbiter == Arbiter::Witness,
             tiebreaker: arbiter == Arbiter::Tiebreaker,
+            // The table for etcd is added later.
+            has_manual_failover: arbiter == Arbiter::Etcd,
             fence: (arbiter == Arbiter::Fence).then_some(""),
             networks: faults
                 .iter()

@@ -77,6 +77,7 @@ create_cluster() {
     on 1 'understudy init --name demo --address 10.0.0.1'
     on 1 "sed -i -e '/^profile/d' -e '1i profile = \"virtual\"' /etc/understudy/cluster.toml"
     on 1 "printf '[times]\ndegrade = \"30s\"\npromote = \"35s\"\n' >> /etc/understudy/cluster.toml"
+    on 1 "printf '[quorum]\nkind = \"none\"\n' >> /etc/understudy/cluster.toml"
     on 1 'understudy invite' > "$WORK/invitation" &
     on 2 "$(eventually grep -o 'understudy join .*' "$WORK/invitation")"
     wait $!

@@ -141,12 +141,12 @@ impl Addresses {
     }
 
     /// Gives up the virtual IPs while a suspended primary may have been superseded.
-    pub fn withdraw(&self, ctx: &ModuleContext, claimed: &str) {
+    pub fn withdraw(&self, ctx: &ModuleContext, cause: &str) {
         let (text, code) = match ctx.node.addresses.release_addresses(&ctx.module.name) {
             Ok(()) => (
                 format!(
                     "removed the virtual addresses until this node is permitted to continue: \
-                     writes are suspended, and another host announces {claimed}"
+                     writes are suspended, and {cause}"
                 ),
                 ReasonCode::AddressConflict,
             ),

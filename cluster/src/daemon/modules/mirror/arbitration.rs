@@ -3,7 +3,7 @@
 use super::context::ModuleContext;
 use super::data::LocalReplica;
 use super::engine::EngineSupervisor;
-use crate::arbiter::{ArbiterDecision, PeerLoss};
+use crate::arbiter::ArbiterDecision;
 use crate::daemon::mailbox::ModuleMessage;
 use crate::fencer::{FenceStatus, Fencer};
 use crate::module::process::CommandError;
@@ -89,7 +89,6 @@ impl Arbitration {
         controller: &Controller,
         disk: &LocalReplica,
         mut candidate: Candidate,
-        is_late: bool,
     ) -> Option<Event> {
         if disk.unavailable.is_some() {
             // The intent to become primary could not be written to disk, so send nothing. The
@@ -119,13 +118,11 @@ impl Arbitration {
             ctx.node
                 .build_promotion_arbiter(&ctx.module.name, ctx.peer)
                 .with_fencer(self.arbitrating_fencer(controller))
-                .with_suspension(controller.inputs().is_arbiter_suspended),
+                .with_suspension(!controller.may_use_arbiter())
+                .with_virtual_ips(ctx.module.virtual_ips.clone()),
             ctx.mailbox.clone(),
         );
-        let loss = PeerLoss {
-            is_late,
-            since_contact: controller.time_since_peer_contact(ctx.node.time_since_daemon_start()),
-        };
+        let loss = controller.describe_peer_loss(ctx.node.time_since_daemon_start());
         let spawned = std::thread::Builder::new()
             .name("ask".into())
             .spawn(move || {
@@ -172,6 +169,7 @@ impl Arbitration {
         let input = match decision {
             ArbiterDecision::Granted { superseded, .. } => Input::Granted(superseded),
             ArbiterDecision::Refused { reason, missing } => Input::Refused(reason, missing),
+            ArbiterDecision::AddressAnswered => Input::AddressAnswered,
             ArbiterDecision::SuspendTimeout => Input::Event(Event::SuspendTimeout),
             ArbiterDecision::Cancelled => return None,
         };

@@ -83,7 +83,7 @@ impl Mirror {
             Effect::ProbeSecondary => {
                 self.secondary_probe.join(ctx, &self.engine).has_failback = true
             }
-            Effect::RequestPromotion(candidate, is_late) => {
+            Effect::RequestPromotion(candidate) => {
                 // The intent to start a generation is durable before any message is sent.
                 let intent = IdentityChange::RecordIntent(Uuid::new_v4());
                 self.persist_replica_metadata_change(&intent, inputs);
@@ -92,7 +92,6 @@ impl Mirror {
                     &self.controller,
                     &self.disk,
                     candidate,
-                    is_late,
                 );
                 inputs.extend(event.map(Input::Event));
             }
@@ -180,7 +179,7 @@ impl Mirror {
             Effect::AddAddresses(context) => {
                 inputs.extend(self.addresses.add(ctx, controller, context))
             }
-            Effect::WithdrawAddresses(claimed) => self.addresses.withdraw(ctx, &claimed),
+            Effect::WithdrawAddresses(cause) => self.addresses.withdraw(ctx, &cause),
             Effect::RestoreAddresses(context) => {
                 inputs.extend(self.addresses.restore(ctx, controller, context))
             }

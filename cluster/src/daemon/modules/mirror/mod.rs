@@ -80,6 +80,7 @@ use client_view::ClientView;
 use cluster_config::Module;
 use cluster_core::controller::{Controller, Input};
 use cluster_core::failover::{Command, Event, Machine, Phase, Policy};
+use cluster_core::quorum::QuorumKind;
 use config_comparison::ConfigComparison;
 use context::ModuleContext;
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender};
@@ -294,7 +295,7 @@ impl Mirror {
             _ => IDLE_TICK.1,
         };
         match self.ctx.node.config.quorum().kind() {
-            cluster_core::quorum::QuorumKind::None => longest,
+            QuorumKind::None => longest,
             _ => (self.ctx.node.config.cluster.profile.witness_poll_interval * 2)
                 .clamp(IDLE_TICK.0, longest),
         }
@@ -321,6 +322,9 @@ impl Mirror {
             self.feed_input_to_controller(Input::FlushConfirmed(self.ctx.node.to_moment(at)));
         }
         if let Some(input) = self.addresses.find_claim(&self.ctx, &self.controller) {
+            self.feed_input_to_controller(input);
+        }
+        if let Some(input) = quorum::measure_connectivity(&self.ctx, &self.controller) {
             self.feed_input_to_controller(input);
         }
         self.feed_input_to_controller(Input::Tick);
@@ -413,7 +417,11 @@ impl Mirror {
 
 /// Builds the failover policy from the configuration.
 pub fn build_failover_policy(config: &LocalConfig, module: &Module) -> Policy {
-    let kind = config.quorum().kind();
+    let kind = if config.cluster.leaves_takeover_to_operator() && !module.is_dataless {
+        QuorumKind::Operator
+    } else {
+        config.quorum().kind()
+    };
     let mut policy = Policy::new(kind, config.cluster.profile);
     policy.arbitrates_by_fencing = config
         .cluster
@@ -425,6 +433,7 @@ pub fn build_failover_policy(config: &LocalConfig, module: &Module) -> Policy {
     policy.failback = module.failback;
     policy.start_after_power_cut = module.start_after_power_cut;
     policy.is_dataless = module.is_dataless;
+    policy.has_probed_address = module.virtual_ips.iter().any(|ip| ip.script.is_none());
     policy.has_volumes = !module.volume_devices().is_empty();
     if let Some(app) = &module.application {
         policy.max_restarts = app.max_restarts;

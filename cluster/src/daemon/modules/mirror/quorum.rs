@@ -5,7 +5,9 @@ use super::context::ModuleContext;
 use super::data::LocalReplica;
 use crate::daemon::mailbox::{ModuleMessage, QuorumResponse};
 use crate::net::Message;
-use cluster_core::controller::{Controller, Input, Session};
+use cluster_core::controller::{Connectivity, Controller, Input, Session};
+use cluster_core::heartbeat::LinkState;
+use cluster_core::quorum::QuorumKind;
 use cluster_core::quorum::lease::LeaseMessage;
 use cluster_core::quorum::witness::{Reply, WitnessRequest};
 use cluster_core::replica::Generation;
@@ -42,6 +44,21 @@ pub(super) fn poll_probe(
     let is_writable = writes.failure.is_none();
     (is_writable != controller.failover_lease_state().is_quorum_writable())
         .then_some(Input::QuorumWritable(is_writable))
+}
+
+/// Returns the measurements that decide whether this node may use its tiebreaker, if it has one.
+pub(super) fn measure_connectivity(ctx: &ModuleContext, controller: &Controller) -> Option<Input> {
+    if controller.inputs().policy.kind != QuorumKind::Tiebreaker {
+        return None;
+    }
+    let replying_since = ctx.node.quorum.poller.as_ref()?.replying_since();
+    let links = ctx.node.peers.heartbeats.get()?.link_states_to(ctx.peer);
+    let has_link = |state: LinkState| links.iter().any(|link| link.state == state);
+
+    Some(Input::Connectivity(Connectivity {
+        replying_since: replying_since.map(|at| ctx.node.to_moment(at)),
+        is_unheard: has_link(LinkState::OneWay) && !has_link(LinkState::Up),
+    }))
 }
 
 pub(super) fn query_now(ctx: &ModuleContext, disk: &LocalReplica) {

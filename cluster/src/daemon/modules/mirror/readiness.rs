@@ -8,6 +8,7 @@ use cluster_config::{CheckKind, FailurePolicy};
 use cluster_core::controller::{Controller, LeaseState};
 use cluster_core::failover::{Machine, Phase, Readiness, State};
 use cluster_core::heartbeat::Presence;
+use cluster_core::quorum::QuorumKind;
 
 pub(super) fn assess_failover_readiness(
     machine: &Machine,
@@ -47,6 +48,12 @@ pub(super) fn assess_failover_readiness(
             no(
                 "the nodes are still agreeing on which of them may continue if they lose contact",
                 FailoverReason::Agreeing,
+            )
+        }
+        State::Prim | State::Second if view.policy.kind == QuorumKind::Operator && view.in_sync => {
+            no(
+                "without a witness, etcd or fencing, an operator must promote the secondary",
+                FailoverReason::NoQuorum,
             )
         }
         State::Prim if lease.can_survive_either_node_failure() == Some(false) => no(

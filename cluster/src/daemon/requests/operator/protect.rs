@@ -99,8 +99,8 @@ pub fn plan_protection(
     plan.effects = list_effects(&facts, &options, measure_round_trip(node, &plan.task.peer)?);
     let cluster = &node.config.cluster;
     match cluster.tiebreaker() {
-        Some(_) => plan.notes.extend(cluster.describe_split_brain_risk()),
-        None => plan.warnings.extend(cluster.describe_split_brain_risk()),
+        Some(_) => plan.notes.extend(cluster.describe_failover_limits()),
+        None => plan.warnings.extend(cluster.describe_failover_limits()),
     }
     Ok(plan)
 }
