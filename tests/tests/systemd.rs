@@ -32,6 +32,8 @@ mod protect;
 mod pulled_cable;
 #[path = "systemd/rolling_upgrade.rs"]
 mod rolling_upgrade;
+#[path = "systemd/sandbox.rs"]
+mod sandbox;
 #[path = "systemd/stale_redis.rs"]
 mod stale_redis;
 #[path = "systemd/takeover_probes.rs"]
@@ -167,6 +169,13 @@ fn apparmor_keeps_confining_protected_applications() {
 fn local_user_cannot_take_the_ports_of_a_stopped_daemon() {
     if SLOW.should_run() {
         run_with_image("systemd-ports", "base", ports::run_scenario);
+    }
+}
+
+#[test]
+fn sandboxes_of_the_packaged_units_take_effect() {
+    if SLOW.should_run() {
+        run_with_image("systemd-sandbox", "base", sandbox::run_scenario);
     }
 }
 
