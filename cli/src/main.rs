@@ -31,6 +31,7 @@ fn main() -> ExitCode {
     let (result, json) = match parsed {
         Ok((cli, matches)) => {
             stream::init_logging();
+            cluster::redaction::set_config_dir(&cli.global.config);
             let (global, run) = (&cli.global, || commands::dispatch_command(&cli));
             (audit::run_recorded(&matches, global, run), global.json)
         }

@@ -594,6 +594,12 @@ fn init_and_module_create_work_without_a_daemon() {
     let result = understudy(&init);
     assert_eq!(result.0, Some(0), "{result:?}");
     assert!(config.join("cluster.key").exists());
+    // Passwords are added later, by an editor that keeps the mode.
+    let written = config.join("cluster.toml").metadata().expect("written");
+    assert_eq!(
+        std::os::unix::fs::MetadataExt::mode(&written) & 0o777,
+        0o600
+    );
     let assert_changed = |args: &[&str], changed: bool| {
         let result = understudy(&[args, &["--json"]].concat());
         assert_eq!(result.0, Some(0), "{args:?}: {result:?}");

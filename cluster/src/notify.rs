@@ -6,6 +6,7 @@
 use crate::module::limits;
 use crate::module::output::{OutputSink, log_message};
 use crate::module::process::{CommandError, CommandSpec, summarize_output};
+use crate::redaction::mask;
 use cluster_api::health::incidents::{Incident, IncidentKind};
 use cluster_api::health::{Condition, ConditionCode, HealthSummary, Level};
 use fsrepl::panics::catch_panic;
@@ -31,6 +32,21 @@ pub struct Notification {
 }
 
 impl Notification {
+    /// Returns a copy without secrets. Its texts may come from a node that has not masked them.
+    fn to_masked(&self) -> Notification {
+        let mut masked = self.clone();
+        let summary = &mut masked.incident.summary;
+        for text in [
+            &mut masked.incident.title,
+            &mut summary.situation,
+            &mut summary.data_loss,
+            &mut summary.next_step,
+        ] {
+            *text = mask(text);
+        }
+        masked
+    }
+
     /// Returns the named values that a command receives as environment variables and a webhook
     /// template uses as `{name}`. `text` is last, because it may itself contain braces.
     fn template_variables(&self) -> [(&'static str, String); 10] {
@@ -211,6 +227,7 @@ impl Notifier {
     /// Queues a notification on every channel. A full queue drops its oldest entry.
     pub fn queue_notification(&self, notification: &Notification) {
         let time = now_rfc3339();
+        let notification = notification.to_masked();
         for worker in self.workers.lock().iter() {
             let mut queue = worker.queue.lock();
             if queue.pending.len() == limits::NOTIFY_QUEUE_CAPACITY {

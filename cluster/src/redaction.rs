@@ -1,16 +1,24 @@
-//! Masks the configuration's secrets in responses and logs that leave the node (ADR 89), and hides
-//! the names of replicated files from viewers.
+//! Masks the configuration's secrets in every output, and hides the names of replicated files from
+//! viewers.
 //!
-//! The daemon stores messages and script output unchanged, so root sees them in full.
+//! A program's output is masked when it becomes part of a message, so no log, record or peer
+//! receives a secret. Notifications, the console and support bundles are masked again as a whole,
+//! because they also contain messages from other nodes and from earlier versions.
+//!
+//! The secrets belong to the process, like its log: the daemon, the engines and the workers all
+//! quote programs.
 
+use crate::io_queue::IoQueue;
 use cluster_api::quote::hide_quoted_output;
 use cluster_api::status::ClusterStatus;
+use cluster_config::push::find_previous_dir;
 use cluster_config::secrets::{SecretSources, Secrets};
 use fsrepl_types::report::Failure;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock, OnceLock};
+use std::time::Duration;
 
 /// The number of patterns above which those of earlier configurations are forgotten.
 const MAX_REMEMBERED_SECRETS: usize = 16 * 1024;
@@ -18,43 +26,82 @@ const MAX_REMEMBERED_SECRETS: usize = 16 * 1024;
 /// The JSON keys whose text may consist of nothing but a program's output.
 const OUTPUT_KEYS: [&str; 4] = ["output", "application_output", "reason", "error"];
 
+/// The JSON key of the settings that an audit script has printed, by name.
+const AUDIT_VALUES_KEY: &str = "drift_digests";
+
+/// The time for which [`try_refresh_secrets`] waits.
+const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
+
+static STORE: OnceLock<SecretStore> = OnceLock::new();
+
+/// Selects the configuration directory whose secrets this process masks. It is not read before
+/// [`refresh_secrets`]. Only the first call has an effect.
+pub fn set_config_dir(dir: &Path) {
+    STORE.get_or_init(|| SecretStore::new(dir));
+}
+
+/// Rereads the configuration files, and returns all known secrets.
+pub fn refresh_secrets() -> Arc<Secrets> {
+    STORE.get().map(SecretStore::refresh).unwrap_or_default()
+}
+
+/// Like [`refresh_secrets`], but waits only briefly, for callers on which a failover depends. A
+/// file may be on a hung disk, or be a link into a suspended mount.
+pub(crate) fn try_refresh_secrets() {
+    static REFRESHES: LazyLock<IoQueue<()>> =
+        LazyLock::new(|| IoQueue::new(1, |(), _| drop(refresh_secrets())));
+
+    REFRESHES.push(());
+    REFRESHES.flush(REFRESH_TIMEOUT);
+}
+
+/// Returns `text` without the secrets that were known at the last [`refresh_secrets`]. It performs
+/// no I/O, and does not wait for a refresh.
+pub fn mask(text: &str) -> String {
+    let secrets = STORE.get().map(|store| store.known.lock().clone());
+    secrets.unwrap_or_default().mask(text)
+}
+
 /// The secrets of a configuration directory. It remembers those that were removed from the files,
 /// because running modules and the logs may still have them.
-pub struct SecretStore {
+pub(crate) struct SecretStore {
     dir: PathBuf,
-    known: Mutex<(SecretSources, Arc<Secrets>)>,
+    /// The files at the last refresh, or `None` before the first. It is locked during I/O.
+    sources: Mutex<Option<SecretSources>>,
+    known: Mutex<Arc<Secrets>>,
 }
 
 impl SecretStore {
-    /// Reads the secrets of `dir`, and of the backup from the last push.
-    pub fn new(dir: &Path) -> SecretStore {
-        let canonical = dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
-        let mut beside = canonical.into_os_string();
-        beside.push(".previous");
-        let store = SecretStore {
-            dir: dir.to_owned(),
+    pub(crate) fn new(dir: &Path) -> SecretStore {
+        SecretStore {
+            dir: std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned()),
+            sources: Mutex::default(),
             known: Mutex::default(),
-        };
-        for dir in [Path::new(&beside), &dir.join(".previous"), dir] {
-            store.add_directory(dir);
         }
-        store
     }
 
-    /// Rereads the configuration files, and returns all known secrets.
-    pub fn refresh(&self) -> Arc<Secrets> {
-        self.add_directory(&self.dir)
+    /// Rereads the configuration files, and returns all known secrets. The first call also reads
+    /// the backup from the last push.
+    pub(crate) fn refresh(&self) -> Arc<Secrets> {
+        let current = SecretSources::read(&self.dir);
+
+        let mut sources = self.sources.lock();
+        if sources.is_none() {
+            self.add(&SecretSources::read(&find_previous_dir(&self.dir)));
+        }
+        let was_incomplete = self.known.lock().unreadable.is_some();
+        if was_incomplete || sources.as_ref() != Some(&current) {
+            self.add(&current);
+            *sources = Some(current);
+        }
+        self.known.lock().clone()
     }
 
-    fn add_directory(&self, dir: &Path) -> Arc<Secrets> {
-        let sources = SecretSources::read(dir);
+    fn add(&self, sources: &SecretSources) {
+        let mut secrets = sources.extract_secrets();
         let mut known = self.known.lock();
-        if known.0 != sources || known.1.unreadable.is_some() {
-            let mut secrets = sources.extract_secrets();
-            secrets.merge(&known.1, MAX_REMEMBERED_SECRETS);
-            *known = (sources, Arc::new(secrets));
-        }
-        known.1.clone()
+        secrets.merge(&known, MAX_REMEMBERED_SECRETS);
+        *known = Arc::new(secrets);
     }
 }
 
@@ -74,6 +121,13 @@ pub(crate) fn edit_messages(value: &mut Value, edit: &impl Fn(&str) -> String) {
                 match field {
                     Value::String(text) if OUTPUT_KEYS.contains(&key.as_str()) => {
                         *text = edit(text);
+                    }
+                    Value::Object(settings) if key == AUDIT_VALUES_KEY => {
+                        for setting in settings.values_mut() {
+                            if let Value::String(text) = setting {
+                                *text = edit(text);
+                            }
+                        }
                     }
                     other => edit_messages(other, edit),
                 }

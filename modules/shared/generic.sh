@@ -38,7 +38,7 @@ start_application() {
     # The command is shell code, so only a literal program can be checked.
     app_program=${APP_COMMAND%%[[:space:]]*}
     case $app_program in *[\$\`\"\'\\*?~\;\<\>]*) ;; *) check_program_of "$APP_USER" "$app_program" ;; esac
-    print_line "starting: $APP_COMMAND"
+    print_line "starting the application"
     launch application "$APP_USER" sh -c "exec $APP_COMMAND"
     wait_ready "the application" is_ready processes progress
 }

@@ -508,6 +508,9 @@ launch() {
     if [ -e "$APP_LOG" ] && [ "$(stat -c %s "$APP_LOG")" -gt 67108864 ]; then
         mv -f "$APP_LOG" "$APP_LOG.1"
     fi
+    # A server may log passwords and queries. Earlier versions let all users read these files.
+    (umask 077 && : >> "$APP_LOG") || fail "cannot create the log file $APP_LOG"
+    find "$APP_LOG" "$APP_LOG.1" -maxdepth 0 -type f -perm -o=r -exec chmod go= {} + 2> /dev/null || :
     # A new unit would not have the module's host name.
     if systemd_is_running && has_command systemd-run && [ -z "${UNDERSTUDY_HOSTNAME:-}" ]; then
         launch_unit=understudy-app-$MODULE-$launch_name.service

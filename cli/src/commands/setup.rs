@@ -219,7 +219,7 @@ fn write_validated_config(file: &Path, text: &str, global: &Global) -> EngineRes
     let mut temp_file = tempfile::Builder::new()
         .prefix(".cluster-")
         .suffix(".toml")
-        .permissions(std::os::unix::fs::PermissionsExt::from_mode(0o644))
+        .permissions(std::os::unix::fs::PermissionsExt::from_mode(0o600))
         .tempfile_in(&global.config)
         .map_err(|err| build_file_creation_error(file, &err))?;
     temp_file

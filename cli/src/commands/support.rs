@@ -3,7 +3,7 @@
 
 use crate::args::{Global, SupportArgs};
 use crate::{engine, node, output};
-use cluster::redaction::SecretStore;
+use cluster::redaction::refresh_secrets;
 use cluster::support;
 use cluster_api::{Request, SupportBundle, TextFile};
 use cluster_config::secrets::Secrets;
@@ -23,7 +23,7 @@ const ENGINE_TIMEOUT: Duration = Duration::from_secs(5);
 pub fn create_support_bundle(args: &SupportArgs, global: &Global) -> EngineResult {
     let mut file = create_bundle_file(&args.file)?;
     let (mut nodes, mut missing) = (vec![], vec![]);
-    let secrets = SecretStore::new(&global.config).refresh();
+    let secrets = refresh_secrets();
     let mut local_files = collect_local_files(global, &secrets);
     match node::fetch_cluster_status(global, None) {
         Ok(cluster) => {

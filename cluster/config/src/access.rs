@@ -4,6 +4,7 @@
 //! Invariant: whatever cannot be reproduced on a copy, such as an ACL or an unknown group, reduces
 //! the access to it.
 
+use crate::lookup::none_if_missing;
 use crate::system;
 use fsrepl::os::sys::is_media_error;
 use serde::{Deserialize, Serialize};
@@ -23,6 +24,33 @@ pub(crate) const STICKY: u32 = 0o1000;
 /// The mode of a new `module.toml`. Its commands, URLs and variables may contain passwords, also
 /// after a later edit by hand, and only understudy reads it.
 pub(crate) const MODULE_FILE_MODE: u32 = 0o600;
+
+/// Returns the mode that a `cluster.toml` or `module.toml` may have instead of `mode`. A file that
+/// all users can read has the default of some tool, so only its owner keeps that right. Access for
+/// a group alone is a choice, and stays.
+pub(crate) fn restrict_settings_mode(mode: u32) -> u32 {
+    const READABLE_BY_GROUP: u32 = 0o040;
+    const READABLE_BY_OTHERS: u32 = 0o004;
+
+    if mode & READABLE_BY_OTHERS == 0 {
+        return mode;
+    }
+    mode & !(READABLE_BY_GROUP | READABLE_BY_OTHERS)
+}
+
+/// Applies [`restrict_settings_mode`] to the file at `path`. Returns true if its mode has changed.
+pub fn restrict_settings_file(path: &Path) -> io::Result<bool> {
+    let Some(metadata) = none_if_missing(fs::metadata(path))? else {
+        return Ok(false);
+    };
+
+    let mode = restrict_settings_mode(metadata.mode());
+    if !metadata.is_file() || mode == metadata.mode() {
+        return Ok(false);
+    }
+    fs::set_permissions(path, Permissions::from_mode(mode))?;
+    Ok(true)
+}
 
 /// The user and group of a file, by name, because IDs may differ between nodes. An ID that has no
 /// name is written as a number.

@@ -1,7 +1,7 @@
 //! Creates the directory of a new module, for the command line and the console, and detects default
 //! values for its template.
 
-use crate::access::{LocalAccess, MODULE_FILE_MODE, create_private_dir};
+use crate::access::{LocalAccess, create_private_dir, restrict_settings_mode};
 use crate::load::MODULE_FILE;
 use crate::templates::{Key, RenderedFile, Template, Values};
 use fsrepl::engine::options::EngineResult;
@@ -220,8 +220,8 @@ fn write_files(dir_path: &Path, files: &[RenderedFile]) -> io::Result<()> {
         fs::create_dir_all(path.parent().unwrap_or(dir_path))?;
         fs::write(&path, &file.bytes)?;
         let readers = access.mode & 0o044;
-        if file.path == MODULE_FILE && readers & 0o004 != 0 {
-            access.mode = MODULE_FILE_MODE;
+        if file.path == MODULE_FILE {
+            access.mode = restrict_settings_mode(access.mode);
         }
         access.apply(&File::open(&path)?)?;
         for parent in Path::new(&file.path).ancestors().skip(1) {

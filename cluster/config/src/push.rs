@@ -13,7 +13,7 @@ mod staging;
 
 pub use candidate::Candidate;
 
-use super::access::{Access, Accounts, LocalAccess, Owner};
+use super::access::{Access, Accounts, LocalAccess, Owner, restrict_settings_mode};
 use super::load::{
     self, CLUSTER_FILE, MODULE_FILE, MODULES_DIR, list_module_files, list_module_names,
 };
@@ -205,7 +205,11 @@ fn read_file_for_transfer(
         let access = LocalAccess::read(&path).map_err(io_error("stat", &path))?;
         Ok::<_, PushError>(accounts.describe(access))
     };
-    let Access { mode, owner } = read_access(path)?;
+    let Access { mut mode, owner } = read_access(path)?;
+    if is_settings_file(path) {
+        // The file may be so new that the daemon has not restricted it yet.
+        mode = restrict_settings_mode(mode);
+    }
     let parents = path.ancestors().skip(1).map(read_access);
     Ok(FileImage {
         path: name.into(),

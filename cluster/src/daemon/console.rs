@@ -14,7 +14,7 @@ use crate::daemon::requests::operator::coordinator::LocalDaemon;
 use crate::engine::EnginePaths;
 use crate::module::events::LogEvent;
 use crate::net::SharedKeys;
-use crate::redaction::{mask_failure, mask_json};
+use crate::redaction::{mask_failure, mask_json, refresh_secrets};
 use cluster_api::apply::{Purpose, Source};
 use cluster_api::health::acknowledgements::AcknowledgeRequest;
 use cluster_api::history::History;
@@ -182,7 +182,7 @@ impl DaemonHandle {
             Request::ConfigDiff { .. } | Request::Support { .. }
         );
         let result = execute(request);
-        let secrets = self.node.secrets.refresh();
+        let secrets = refresh_secrets();
         let mut response = result.map_err(|failure| mask_failure(&secrets, failure))?;
         if !is_verbatim {
             mask_json(&secrets, &mut response);
@@ -217,7 +217,7 @@ impl DaemonHandle {
 
     /// Returns the secrets of the configuration. Each call rereads all configuration files.
     pub fn refresh_secrets(&self) -> Arc<Secrets> {
-        self.node.secrets.refresh()
+        refresh_secrets()
     }
 
     /// Executes a request on the node `id`, which may be this one. Waits at most `timeout` for
@@ -293,7 +293,7 @@ impl DaemonHandle {
     /// Returns the status without querying engines or other nodes. Secrets are masked.
     pub fn cached_status(&self) -> ClusterStatus {
         let mut status = serde_json::json!(operator::status::cached_status(&self.node));
-        mask_json(&self.node.secrets.refresh(), &mut status);
+        mask_json(&refresh_secrets(), &mut status);
         // Masking changes only free text, so the result has the same structure.
         serde_json::from_value(status).unwrap_or_default()
     }

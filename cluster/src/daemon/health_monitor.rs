@@ -9,9 +9,11 @@ use crate::daemon::requests::operator::status::{cached_status, compute_status_fi
 use crate::io_queue::IoQueue;
 use cluster_api::health::incidents::{IncidentTracker, OpenIncidents};
 use cluster_api::status::ClusterStatus;
+use fsrepl::os::durable::replace_without_flush;
 use fsrepl::panics::catch_panic;
 use fsrepl::wakeup::align_delay;
 use serde::{Deserialize, Serialize};
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -38,18 +40,17 @@ struct IncidentFile {
 impl IncidentFile {
     fn open(run: &Path) -> IncidentFile {
         let path = socket_directory(run).join("incidents.json");
+        // Version 0.1.0 wrote it with the output of scripts, and readable by all users. If this
+        // fails, the next change replaces the file.
+        let _ = fs::set_permissions(&path, fs::Permissions::from_mode(0o600));
+
         let content = fs::read(&path)
             .ok()
             .and_then(|bytes| serde_json::from_slice::<IncidentFileContent>(&bytes).ok())
             .filter(|content| content.schema == SCHEMA);
         let write = move |content: IncidentFileContent, _| {
-            let (text, temporary) = (
-                serde_json::json!(content).to_string(),
-                path.with_extension("new"),
-            );
-            if let Err(err) =
-                fs::write(&temporary, text).and_then(|()| fs::rename(&temporary, &path))
-            {
+            let text = serde_json::json!(content).to_string();
+            if let Err(err) = replace_without_flush(&path, text.as_bytes()) {
                 tracing::debug!(%err, "failed to write {}", path.display());
             }
         };

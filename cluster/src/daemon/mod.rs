@@ -124,6 +124,7 @@ pub fn run(
     }
     let faults = AuxiliaryFaults::default();
     let cluster = load_config(&options.config, &faults)?;
+    crate::redaction::refresh_secrets();
     let local_id = find_local_node(&cluster, options.node.as_deref())?;
     require_local_address(&cluster, local_id)?;
     // Override the caller's umask, so that files created by root are not writable by others and
@@ -323,6 +324,7 @@ fn build_node(
 ) -> Result<Arc<Node>, Failure> {
     let paths = EnginePaths {
         program: options.program.clone(),
+        config: std::path::absolute(&options.config).map_err(build_startup_failure)?,
         state: options.state.clone(),
         run: options.run.clone(),
     };
@@ -422,7 +424,6 @@ fn build_node(
             poller: quorum_poller,
             writes: Default::default(),
         },
-        secrets: crate::redaction::SecretStore::new(&options.config),
         health: node::HealthState::load(&options.state),
         writable_views: parking_lot::Mutex::default(),
         started_at: Instant::now(),

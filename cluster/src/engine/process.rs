@@ -102,6 +102,8 @@ pub fn spec_path(run: &Path, engine: &str) -> PathBuf {
 #[derive(Clone, Debug)]
 pub struct EnginePaths {
     pub program: PathBuf,
+    /// The configuration directory, which an engine reads only to mask the fence agent's output.
+    pub config: PathBuf,
     /// The state directory, which survives reboots.
     pub state: PathBuf,
     /// The run directory, which does not survive reboots.
@@ -194,6 +196,8 @@ impl Engine {
             open_log(&paths.log_file(&module)).map_err(|err| build_start_error(&module, err))?;
         let mut command = Command::new(&paths.program);
         command
+            .arg("--config")
+            .arg(&paths.config)
             .arg("--state")
             .arg(&paths.state)
             .arg("--run")
@@ -678,6 +682,7 @@ mod tests {
     fn failed_engine_is_killed_without_the_module_thread() {
         let paths = EnginePaths {
             program: PathBuf::new(),
+            config: PathBuf::new(),
             state: PathBuf::new(),
             run: PathBuf::new(),
         };

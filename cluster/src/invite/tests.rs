@@ -193,7 +193,7 @@ fn joining_node_receives_all_files_and_invitation_is_single_use() {
     assert_eq!(
         ["cluster.key", "modules/web/start", "cluster.toml"]
             .map(|file| pair.file_mode_on_joining_node(file)),
-        [0o600, 0o755, 0o644]
+        [0o600, 0o755, 0o600]
     );
     assert!(
         !pair.path("b.previous").exists(),

@@ -104,10 +104,11 @@ fn parse_problem(line: &str) -> Option<(ConditionCode, String)> {
     (code.definition().severity != Severity::Info).then_some((code, sentence))
 }
 
-/// Bounds a text that may quote names which the application's user has chosen. The console offers
-/// text in backticks as a command to copy, and bidirectional controls reorder what a
+/// Masks and bounds a text that may quote names which the application's user has chosen. The
+/// console offers text in backticks as a command to copy, and bidirectional controls reorder what a
 /// terminal shows.
 pub fn sanitize(text: &str) -> String {
+    let text = crate::redaction::mask(text);
     let end =
         (0..=limits::MAX_AUDIT_TEXT_BYTES.min(text.len())).rfind(|&at| text.is_char_boundary(at));
     let is_control = |character: char| {

@@ -32,8 +32,7 @@ pub enum OutputSource {
 pub struct OutputLine {
     /// The origin of the line.
     pub source: OutputSource,
-    /// The text, without a newline. At most [`limits::MAX_LINE_BYTES`] bytes, plus a truncation
-    /// mark.
+    /// The text, without a newline.
     pub text: String,
 }
 
@@ -45,6 +44,14 @@ pub fn log_message(log: &OutputSink, text: impl Into<String>) {
     log(OutputLine {
         source: OutputSource::Understudy,
         text: text.into(),
+    });
+}
+
+/// Logs a line that the application or one of its scripts has printed, without its secrets.
+pub fn log_application_output(log: &OutputSink, text: &str) {
+    log(OutputLine {
+        source: OutputSource::Application,
+        text: crate::redaction::mask(text),
     });
 }
 
@@ -174,8 +181,7 @@ impl OutputShared {
     }
 
     fn log_line(&self, text: String) {
-        let source = OutputSource::Application;
-        (self.log)(OutputLine { source, text });
+        log_application_output(&self.log, &text);
     }
 }
 

@@ -11,6 +11,7 @@ pub use inherited::reap_inherited_children;
 pub use running::{RUNNING_COMMANDS, RunningCommands};
 
 use super::limits;
+use crate::redaction::{mask, try_refresh_secrets};
 use fsrepl::os::process::{ProcessIdentity, kill_process_tree, open_pidfd};
 use fsrepl::os::sys::{detach_child_and_reset_inherited_state, gate_child_before_exec};
 use running::Registration;
@@ -104,6 +105,9 @@ impl CommandSpec {
         output: &fs::File,
         record: impl FnOnce(ProcessIdentity) -> io::Result<()>,
     ) -> io::Result<Process> {
+        // The program may print a secret that was added to `.env` a moment ago.
+        try_refresh_secrets();
+
         let mut command = self.build_command()?;
         command
             .stdout(output.try_clone()?)
@@ -192,6 +196,11 @@ impl CommandSpec {
         if exit.is_none() {
             kill_process_tree(process.identity);
             process.wait(None);
+        }
+
+        // The output of a failure is reported. It may have a secret that was added a moment ago.
+        if !output.is_empty() && !exit.is_some_and(ProcessExit::success) {
+            try_refresh_secrets();
         }
         Ok(RunOutput { exit, output })
     }
@@ -441,6 +450,9 @@ fn poll_until(fds: &mut [PollFd<'_>], deadline: Option<Instant>) -> Option<usize
     poll(fds, remaining.as_ref()).ok()
 }
 
+/// Marks the place at which output was cut off.
+const ELLIPSIS: &str = "…";
+
 /// A buffer for the last bytes of a program's output.
 #[derive(Debug)]
 struct OutputTail {
@@ -456,8 +468,13 @@ impl OutputTail {
             return false;
         };
         self.bytes.extend_from_slice(&chunk[..read]);
-        let surplus = self.bytes.len().saturating_sub(self.max_bytes);
-        self.bytes.drain(..surplus);
+
+        // The mark lets `mask` recognise the rest of a secret that is cut in two.
+        if self.bytes.len() > self.max_bytes {
+            let kept = self.max_bytes.saturating_sub(ELLIPSIS.len());
+            let removed = self.bytes.len() - kept;
+            self.bytes.splice(..removed, ELLIPSIS.bytes());
+        }
         true
     }
 
@@ -466,10 +483,10 @@ impl OutputTail {
     }
 }
 
-/// Returns the end of `text` as a single line of at most `max_bytes`, plus an ellipsis if it was
-/// truncated.
+/// Returns the end of `text` without secrets, as a single line of at most `max_bytes`, plus an
+/// ellipsis if it was truncated.
 pub fn summarize_output(text: &str, max_bytes: usize) -> String {
-    let line = text
+    let line = mask(text)
         .split(['\n', '\r'])
         .map(str::trim)
         .filter(|line| !line.is_empty())
@@ -485,7 +502,7 @@ pub fn summarize_output(text: &str, max_bytes: usize) -> String {
     let from = (clean.len() - max_bytes..=clean.len())
         .find(|&at| clean.is_char_boundary(at))
         .unwrap_or(clean.len());
-    format!("…{}", &clean[from..])
+    format!("{ELLIPSIS}{}", &clean[from..])
 }
 
 #[cfg(test)]

@@ -167,6 +167,8 @@ impl Systemd {
         let mut arguments: Vec<OsString> = vec![self.systemd_run.clone().into_os_string()];
         arguments
             .extend(["--scope", "--quiet", "--collect", "--no-ask-password"].map(OsString::from));
+        // The default is the command line, which may have a password and would reach the journal.
+        arguments.push(format!("--description=understudy module {module}").into());
         arguments.push(format!("--slice={APPLICATIONS_SLICE}").into());
         arguments.push(format!("--property=Before={DAEMON_UNIT}").into());
         arguments.push(format!("--unit={}", scope_name(module)).into());

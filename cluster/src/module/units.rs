@@ -9,7 +9,7 @@
 //! state machine cancels them when the module's timeouts expire.
 
 use super::limits;
-use super::output::{OutputLine, OutputSink, OutputSource, log_message};
+use super::output::{OutputSink, log_application_output, log_message};
 use super::process::CommandSpec;
 use super::systemd::{DAEMON_UNIT, Systemd, SystemdError, UnitState};
 use super::unit_properties::{PROPERTIES, Unit};
@@ -480,10 +480,7 @@ impl Units {
     /// Copies the end of the unit's journal into the module's log, and returns the failure.
     fn report_failure(&self, name: &str, predicate: &str) -> UnitError {
         for line in self.systemd.read_journal(name).lines() {
-            (self.log)(OutputLine {
-                source: OutputSource::Application,
-                text: line.to_owned(),
-            });
+            log_application_output(&self.log, line);
         }
         UnitError::Failed(format!("unit {name} {predicate}"))
     }

@@ -1,13 +1,13 @@
-//! Secrets stay out of the console and support bundles, and unsafe scripts are reported without
-//! affecting the service.
+//! Secrets stay out of every output and of the files that other users can read, and unsafe scripts
+//! are reported without affecting the service.
 
 use crate::console::{call_api_as_admin, create_user, run_curl, wait_for_user};
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use serde_json::json;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
-use tests::cluster::{MODULE, Setup, Site};
+use std::path::{Path, PathBuf};
+use tests::cluster::{MODULE, Node, Setup, Site};
 use tests::engine::poll_until_some;
 use tests::lab::run_scenario;
 
@@ -19,7 +19,7 @@ command = ["/bin/sh", "-c", "echo denied: $0 $1 $2; exit 1", "-p", "zqfence", "-
 [notify]
 command = ["/bin/sh", "-c", "echo refused: $0; exit 1", "zqnotify"]
 webhook = "http://127.0.0.1:9/hooks/zqwebhook"
-webhook_body = '{"key": "zqbody"}'
+webhook_body = '{"key": "zqbody", "title": "{title}", "text": "{text}"}'
 mail_server = "smtp://ops:zqmail@127.0.0.1:9"
 mail_from = "a@example.com"
 mail_to = ["b@example.com"]
@@ -42,12 +42,132 @@ LOGIN = "zqvariable"
 const LEAKING_SCRIPT: &str =
     "#!/bin/sh\n. \"$(dirname \"$0\")/.env\"\necho \"rejected: $LOGIN $KEY\"\nexit 1\n";
 
+const TALKING_MODULE: &str = r#"schema = 1
+kind = "service"
+nodes = ["a"]
+[application]
+run = ["/bin/sh", "-c", "true; echo my login is $LOGIN; exec sleep 3600"]
+[variables]
+LOGIN = "zqtalker"
+"#;
+
+/// Appends the body of one HTTP request to a file beside the script.
+const WEBHOOK_RECEIVER: &str = r#"#!/bin/sh
+while read -r line && [ ${#line} -gt 1 ]; do
+    case $line in [Cc]ontent-[Ll]ength:*) length=$(echo "$line" | tr -dc 0-9) ;; esac
+done
+head -c "${length:-0}" >> "$0.log"
+printf 'HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n'
+"#;
+
 fn append(path: &Path, text: &str) {
     fs::write(path, fs::read_to_string(path).unwrap_or_default() + text).expect("write a file");
 }
 
 fn set_mode(path: &Path, mode: u32) {
     fs::set_permissions(path, PermissionsExt::from_mode(mode)).expect("set the mode");
+}
+
+fn plant_secrets(node: &Node) {
+    let config = node.host.dir.join("config");
+    let module = config.join("modules").join(MODULE);
+    append(&config.join("cluster.toml"), CLUSTER_SECRETS);
+    append(&module.join("module.toml"), MODULE_SECRETS);
+    append(&module.join(".env"), "KEY=zqenvironment\n");
+    append(&module.join("leak"), LEAKING_SCRIPT);
+    set_mode(&module.join("leak"), 0o755);
+}
+
+/// Asserts that the user `nobody` finds `secret` in none of the node's files, except in a control.
+fn assert_private(node: &Node, secret: &str) {
+    let search = r#"cd "$0" && echo "$1" > run/control && chmod 644 run/control
+        setpriv --reuid=65534 --regid=65534 --clear-groups grep -rls "$1" config* state run
+        rm run/control"#;
+    let dir = node.host.dir.display().to_string();
+    let found = node.host.run(["sh", "-c", search, &dir, secret]);
+    assert_eq!(found, "run/control\n", "on {}", node.name);
+}
+
+/// Asserts that `read` eventually returns `message`, and never a secret.
+fn assert_masked_in(output: &str, message: &str, read: impl Fn() -> String) {
+    let has_message = || {
+        let text = read();
+        assert!(!text.contains("zq"), "a secret is in {output}: {text}");
+        text.contains(message).then_some(())
+    };
+    let found = poll_until_some(WORK_TIMEOUT, has_message);
+    assert!(found.is_some(), "no `{message}` in {output}: {}", read());
+}
+
+/// Starts a webhook's receiver on the node's loopback interface. Returns the file with the bodies
+/// of the requests.
+fn start_webhook_receiver(node: &Node) -> PathBuf {
+    let script = node.host.dir.join("receive");
+    append(&script, WEBHOOK_RECEIVER);
+    set_mode(&script, 0o755);
+
+    let start = "socat TCP-LISTEN:9,bind=127.0.0.1,fork,reuseaddr EXEC:$0 > /dev/null 2>&1 &";
+    node.host
+        .run(["sh", "-c", start, &script.display().to_string()]);
+    script.with_extension("log")
+}
+
+/// Regression test: the output of scripts reached the webhook and the logs unchanged.
+#[test]
+fn planted_secrets_reach_neither_notifications_nor_logs() {
+    run_scenario("c-secret-output", SCENARIO_TIMEOUT, |lab| {
+        let mut site = Site::create_without_starting(lab, Setup::default());
+        for node in &site.nodes {
+            plant_secrets(node);
+        }
+        let talker = site.nodes[0].config_file("modules/talker");
+        fs::create_dir(&talker).expect("create the module");
+        append(&talker.join("module.toml"), TALKING_MODULE);
+        let webhook = start_webhook_receiver(&site.nodes[0]);
+        site.perform_first_start();
+
+        let [a, b] = &site.nodes;
+        let read = |path: &Path| fs::read_to_string(path).unwrap_or_default();
+        // The key in the body is meant for the receiver.
+        let read_webhook = || read(&webhook).replace("zqbody", "");
+        let rejected = "rejected: (removed) (removed)";
+        assert_masked_in("the webhook", rejected, read_webhook);
+        assert_masked_in("the log", rejected, || a.run_cli(["log", MODULE]));
+        assert_masked_in("the peer's status", rejected, || {
+            b.run_cli(["status", "--json"])
+        });
+
+        // A secret is masked from the first time that a script prints it.
+        let environment = a.config_file(&format!("modules/{MODULE}/.env"));
+        append(&environment, "LOGIN=zqrenewed\nKEY=\n");
+        assert_masked_in("the status", "rejected: (removed)”", || {
+            a.run_cli(["status", "--json"])
+        });
+
+        a.run_cli(["start", "talker"]);
+        assert_masked_in("an application's log", "my login is (removed)", || {
+            a.run_cli(["log", "talker"])
+        });
+
+        // The fence agent fails in the daemon and in the engine.
+        site.power_off(1);
+        let a = &site.nodes[0];
+        let daemon_log = a.host.dir.with_file_name("a-daemon.log");
+        let engine_log = a.host.dir.join(format!("run/{MODULE}.engine.log"));
+        assert_masked_in("the daemon's log", "refused: (removed)", || {
+            read(&daemon_log)
+        });
+        assert_masked_in("the engine's log", "-p (removed)", || read(&engine_log));
+
+        // Only the copies of the settings have secrets.
+        let search = r#"cd "$0" && grep -rl zq state run | sort"#;
+        let found = a
+            .host
+            .run(["sh", "-c", search, &a.host.dir.display().to_string()]);
+        let is_settings = |file: &str| file.ends_with(".engine.json") || file.contains("applied");
+        assert!(found.lines().all(is_settings), "{found}");
+        assert_masked_in("the webhook", rejected, read_webhook);
+    });
 }
 
 /// Regression test: the bundle contained the fence agent's arguments, and viewers saw the password
@@ -57,13 +177,7 @@ fn planted_secrets_reach_neither_viewers_nor_support_bundles() {
     run_scenario("c-secrets", SCENARIO_TIMEOUT, |lab| {
         let mut site = Site::create_without_starting(lab, Setup::default());
         for node in &site.nodes {
-            let config = node.host.dir.join("config");
-            let module = config.join("modules").join(MODULE);
-            append(&config.join("cluster.toml"), CLUSTER_SECRETS);
-            append(&module.join("module.toml"), MODULE_SECRETS);
-            append(&module.join(".env"), "KEY=zqenvironment\n");
-            append(&module.join("leak"), LEAKING_SCRIPT);
-            set_mode(&module.join("leak"), 0o755);
+            plant_secrets(node);
         }
         site.perform_first_start();
         create_user(&site, 0);
@@ -73,12 +187,11 @@ fn planted_secrets_reach_neither_viewers_nor_support_bundles() {
         let (_, session) = run_curl(&site.hub, &["-d", login, &format!("{base}/login")]);
         let token = session["token"].as_str().expect("the login succeeds");
         let bearer = format!("Authorization: Bearer {token}");
-        // Root sees `secret` in the status. Viewers see the first message without it, and admins
-        // the second.
+        // Viewers see the first message in place of `secret`, and admins the second.
         let assert_masked = |site: &Site, secret: &str, [to_viewer, to_admin]: [&str; 2]| {
             let node = &site.nodes[1];
-            node.wait_for_status(secret, WORK_TIMEOUT, |status| {
-                status.to_string().contains(secret)
+            node.wait_for_status(to_admin, WORK_TIMEOUT, |status| {
+                status.to_string().contains(to_admin)
             });
             let get = |url: &str| run_curl(&node.host, &["-H", &bearer, url]).1.to_string();
             let file = lab.dir.join(format!("{secret}.json")).display().to_string();
@@ -147,7 +260,7 @@ fn unsafe_script_is_reported_and_a_copy_into_a_mount_point_corrects_it() {
         append(&second.join(".env"), "local");
         site.perform_first_start();
         let [a, b] = &site.nodes;
-        let is_reported = |node: &tests::cluster::Node| {
+        let is_reported = |node: &Node| {
             let status = node
                 .send_daemon_request("status", &serde_json::json!({}))
                 .expect("a status");
@@ -165,7 +278,7 @@ fn unsafe_script_is_reported_and_a_copy_into_a_mount_point_corrects_it() {
         site.wait_in_sync_with_primary(1);
 
         set_mode(&first.join("well"), 0o750);
-        set_mode(&second.join("module.toml"), 0o600);
+        set_mode(&first.join("module.toml"), 0o640);
         append(
             &first.join("tls.pem"),
             "x\n-----BEGIN PRIVATE KEY-----\nx\n",
@@ -187,8 +300,8 @@ fn unsafe_script_is_reported_and_a_copy_into_a_mount_point_corrects_it() {
     });
 }
 
-/// Regression test: every user could read the `module.toml` of a new module, and the arguments of
-/// the fence agent in the settings file of an engine.
+/// Regression test: every user could read `cluster.toml`, the `module.toml` of a new module, and
+/// the arguments of the fence agent in the settings file of an engine.
 #[test]
 fn passwords_are_in_no_file_that_other_users_can_read() {
     run_scenario("c-private-files", SCENARIO_TIMEOUT, |lab| {
@@ -199,7 +312,8 @@ fn passwords_are_in_no_file_that_other_users_can_read() {
                 &file,
                 "\n[fence]\ncommand = [\"/bin/true\", \"zqsecret\"]\n",
             );
-            set_mode(&file, 0o600);
+            // The mode that `init` used in version 0.1.0.
+            set_mode(&file, 0o644);
         }
         site.perform_first_start();
         let [a, b] = &site.nodes;
@@ -219,12 +333,17 @@ fn passwords_are_in_no_file_that_other_users_can_read() {
             found.status.success().then_some(())
         };
         poll_until_some(WORK_TIMEOUT, find_application).expect("the application runs as nobody");
-        let search = "cd \"$0\" && find config* state run ! -perm -o=r -prune -o -type f \
-            -exec grep -l zqsecret {} ';'; test -d run";
-        for node in [a, b] {
-            let dir = node.host.dir.display().to_string();
-            assert_eq!(node.host.run(["sh", "-c", search, &dir]), "");
-        }
+        assert_private(a, "zqsecret");
+        assert_private(b, "zqsecret");
+
+        // An editor or a tool replaces the file, with its default mode.
+        let file = a.config_file("modules/web/module.toml");
+        set_mode(&file, 0o644);
+        let is_private = || {
+            let mode = file.metadata().ok()?.permissions().mode();
+            (mode & 0o077 == 0).then_some(())
+        };
+        poll_until_some(WORK_TIMEOUT, is_private).expect("the daemon restricts the file");
     });
 }
 

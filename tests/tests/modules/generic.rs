@@ -74,6 +74,10 @@ fn application_command_starts_is_checked_and_stops() {
                 .assert_contains("is not running");
             rig.run_script("start").assert_success();
             assert!(!stale.exists());
+            // Regression test: all users could read the application's output.
+            let log = rig.host.dir.join("application.log");
+            let mode = rig.host.run(["stat", "-c", "%a", path_as_str(&log)]);
+            assert_eq!(mode, "600\n");
             rig.run_script("check-running").assert_success();
             rig.run_script("start")
                 .assert_success()

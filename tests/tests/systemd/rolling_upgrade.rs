@@ -9,6 +9,7 @@ use tests::lab::Lab;
 
 /// Succeeds if a process runs a program that the package manager has replaced.
 const FIND_OLD_PROGRAM: &str = "ls -l /proc/[0-9]*/exe | grep 'bin/understudy.* (deleted)'";
+const READ_SETTINGS_AS_NOBODY: &str = "runuser -u nobody cat /etc/understudy/cluster.toml";
 
 pub fn run_scenario(lab: &Arc<Lab>, image: &Path, release: &Path) {
     let pair = Pair::set_up(lab, image, |_| false);
@@ -27,7 +28,10 @@ pub fn run_scenario(lab: &Arc<Lab>, image: &Path, release: &Path) {
     install(&witness, &PACKAGE);
     check_service("witness upgraded", 0, 0);
 
+    // The release lets all users read the settings.
+    two.run_shell_command(READ_SETTINGS_AS_NOBODY);
     install(two, &PACKAGE);
+    two.wait_for_shell_command(&format!("! {READ_SETTINGS_AS_NOBODY}"));
     check_service("secondary upgraded", 0, 0);
     // The engine outlives the upgrade. This is also the control of the final check.
     two.run_shell_command(FIND_OLD_PROGRAM);

@@ -7,7 +7,7 @@ use super::private_key::contains_private_key;
 use super::{
     FileImage, PushError, file_refused_error, io_error, is_settings_file, read_limited, stat,
 };
-use crate::access::{Accounts, LocalAccess, STICKY, create_private_dir};
+use crate::access::{Accounts, LocalAccess, STICKY, create_private_dir, restrict_settings_mode};
 use crate::limits;
 use crate::load::{CLUSTER_FILE, MODULES_DIR, is_local_file_name};
 use crate::lookup::none_if_missing;
@@ -102,6 +102,10 @@ impl<'a> Staging<'a> {
             let mut access = self.accounts.resolve(&sent);
             if let Some(existing) = read_access(&self.current.join(path))? {
                 access = keep_existing_restriction(access, existing);
+            }
+            if is_settings_file(path) {
+                // Version 0.1.0 sends and records such files as readable by all users.
+                access.mode = restrict_settings_mode(access.mode);
             }
             if path == Path::new(&image.path) {
                 write_file(&self.next.join(path), &image.bytes, access)?;

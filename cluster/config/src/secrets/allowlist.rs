@@ -3,6 +3,7 @@
 
 use super::REMOVED;
 use crate::templates::is_plain_template_variable;
+use serde_json::Value as Json;
 use std::collections::BTreeSet;
 use toml::{Table, Value};
 
@@ -127,6 +128,19 @@ impl Values<'_> {
         }
     }
 
+    /// Treats the values in `json` as secret, but not its keys, which are words such as `text`.
+    fn add_json_values(&mut self, json: &Json) {
+        match json {
+            Json::Array(items) => items.iter().for_each(|item| self.add_json_values(item)),
+            Json::Object(fields) => fields
+                .values()
+                .for_each(|field| self.add_json_values(field)),
+            Json::String(text) => self.secret.push(text.clone()),
+            Json::Number(number) => self.secret.push(number.to_string()),
+            Json::Bool(_) | Json::Null => {}
+        }
+    }
+
     /// Records a value. Returns the text that replaces it, or `None` if it is public.
     fn classify(&mut self, table: &str, key: &str, text: String) -> Option<String> {
         let is_listed = |(name, keys): &(&str, &str)| {
@@ -143,6 +157,10 @@ impl Values<'_> {
                     false => public,
                 });
             }
+            ("notify", "webhook_body") => match serde_json::from_str(&text) {
+                Ok(body) => self.add_json_values(&body),
+                Err(_) => self.secret.push(text),
+            },
             // These are not masked in other text. The first is never printed or passed to a
             // program, and the second are paths and names that messages need.
             ("check", "contains") => {}

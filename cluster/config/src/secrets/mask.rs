@@ -11,8 +11,11 @@ const MIN_LEN: usize = 4;
 const DISTINCTIVE_LEN: usize = 8;
 /// The texts that mark where a message was shortened, possibly in the middle of a secret.
 const ELLIPSES: [&str; 2] = ["…", "..."];
+/// Words that our own messages need, and that are common in the settings: as a user name, and as
+/// the actions of a fence agent.
+const PUBLIC_WORDS: [&str; 4] = ["understudy", "status", "monitor", "reboot"];
 
-/// The strings that must not appear in a support bundle or in the console.
+/// The strings that must not appear in any output.
 #[derive(Clone, Default)]
 pub struct Secrets {
     patterns: BTreeSet<String>,
@@ -29,8 +32,10 @@ impl Secrets {
             for part in list_parts(value.trim()) {
                 if part.len() >= MIN_LEN
                     && !public.contains(part)
+                    && !PUBLIC_WORDS.contains(&part)
                     && part.trim_end_matches('/').parse::<IpAddr>().is_err()
                     && !is_long_option(part)
+                    && !is_file_path(part)
                 {
                     patterns.extend([
                         part.to_owned(),
@@ -131,6 +136,18 @@ fn list_parts(value: &str) -> Vec<&str> {
 
 fn is_long_option(text: &str) -> bool {
     text.starts_with("--") && text.bytes().all(|b| b.is_ascii_lowercase() || b == b'-')
+}
+
+/// Returns true if `text` is a path in one of the standard directories. Errors need such a path. A
+/// leading slash alone proves nothing, because a password in base64 may have one.
+fn is_file_path(text: &str) -> bool {
+    const DIRECTORIES: &[&str] = &[
+        "/bin/", "/dev/", "/etc/", "/home/", "/mnt/", "/opt/", "/root/", "/run/", "/sbin/",
+        "/srv/", "/tmp/", "/usr/", "/var/",
+    ];
+
+    let is_plain = |c: char| c.is_alphanumeric() || "/._-".contains(c);
+    DIRECTORIES.iter().any(|dir| text.starts_with(dir)) && text.chars().all(is_plain)
 }
 
 fn decode_percent_escapes(text: &str) -> String {

@@ -1,4 +1,4 @@
-//! Keeps the secrets of the configuration out of support bundles and the console (ADR 89).
+//! Keeps the secrets of the configuration out of logs, messages and support bundles.
 //!
 //! Every value is secret unless its key is on an allowlist. [`redact_config`] omits such values
 //! from a configuration file, and [`Secrets`] masks them in text that may quote them, such as the

@@ -80,6 +80,33 @@ fn secrets_are_masked_in_output() {
 }
 
 #[test]
+fn paths_stay_readable_unlike_passwords_that_begin_with_a_slash() {
+    let settings = r#"fence.command = ["agent", "/etc/bmc.key", "/zq/base64", "/dev/x:zqlogin"]"#;
+    let dir = TempConfigDir::new();
+    dir.write_file("cluster.toml", settings);
+
+    let secrets = SecretSources::read(dir.path()).extract_secrets();
+    assert_eq!(
+        secrets.mask("cannot read /etc/bmc.key; tried /zq/base64 and zqlogin"),
+        "cannot read /etc/bmc.key; tried (removed) and (removed)"
+    );
+}
+
+#[test]
+fn words_of_our_own_messages_stay_readable() {
+    let settings = r#"
+        fence.monitor = ["agent", "-o", "status"]
+        notify.mail_from = "understudy@example.com"
+        notify.webhook_body = '{"text": "{text}", "source": "{node}"}'"#;
+    let dir = TempConfigDir::new();
+    dir.write_file("cluster.toml", settings);
+
+    let secrets = SecretSources::read(dir.path()).extract_secrets();
+    let message = "The source lacks the text. Run `understudy status`.";
+    assert_eq!(secrets.mask(message), message);
+}
+
+#[test]
 fn only_plain_variables_of_templates_are_shown_for_editing() {
     let text = r#"[variables]
 PG_DATA = "/srv/zqkey"

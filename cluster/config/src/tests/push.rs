@@ -59,8 +59,8 @@ fn config_push_omits_keys_and_hidden_files() {
     assert_eq!(
         message,
         [
-            ("cluster.toml", 0o644),
-            ("modules/db/module.toml", 0o644),
+            ("cluster.toml", 0o600),
+            ("modules/db/module.toml", 0o600),
             ("modules/db/sql/look.sql", 0o644),
             ("modules/db/start", 0o755),
             ("modules/db/stop", 0o755),
@@ -364,6 +364,21 @@ fn push_never_widens_modes() {
         [source.path(), &config_dir(&target)].map(|dir| pack_config_dir(dir).unwrap());
     let diff = diff_configs(&here, &there);
     assert!(diff.contains("modules/db/stop: mode 0755 "), "{diff}");
+}
+
+#[test]
+fn settings_that_are_sent_as_public_are_installed_as_private() {
+    let (source, target) = (create_source_config(), create_target_config());
+    let mut images = pack_config_dir(source.path()).unwrap();
+    for image in &mut images {
+        image.mode |= 0o044;
+    }
+
+    let dir = config_dir(&target);
+    install_config(&dir, &images).unwrap();
+    assert_eq!(read_mode(&dir.join("cluster.toml")), 0o600);
+    assert_eq!(read_mode(&dir.join("modules/db/module.toml")), 0o600);
+    assert_eq!(read_mode(&dir.join("modules/db/sql/look.sql")), 0o644);
 }
 
 #[test]

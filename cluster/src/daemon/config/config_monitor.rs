@@ -2,13 +2,15 @@
 //!
 //! An idle node only reads the metadata of its files. They are parsed after they have changed, and
 //! compared after they or the state of a module have changed, and for as long as they differ.
+//! A change also makes the daemon protect the secrets in them.
 
 use super::pending_changes::{Files, list_pending_changes, list_unreported_engines};
 use crate::daemon::node::Node;
 use crate::io_queue::IoQueue;
 use cluster_api::status::{ConfigStatus, PendingChange};
+use cluster_config::access::restrict_settings_file;
 use cluster_config::changes::KeyChange;
-use cluster_config::load::{CLUSTER_FILE, MODULES_DIR};
+use cluster_config::load::{CLUSTER_FILE, MODULE_FILE, MODULES_DIR, list_module_names};
 use cluster_config::push::{FileImage, pack_config_dir};
 use cluster_config::{Cluster, Quorum, limits};
 use parking_lot::Mutex;
@@ -106,6 +108,8 @@ impl Cache {
         let stamp = stamp_files(&node.config.dir, cluster.unwrap_or(&node.config.cluster));
         // Invalid files may be repaired elsewhere, for example by creating a missing key file.
         if stamp.is_none() || stamp != self.stamp || self.files.is_none() {
+            restrict_settings_files(&node.config.dir);
+            crate::redaction::try_refresh_secrets();
             (self.stamp, self.files) = (stamp, Files::load(node));
         } else if versions == self.versions && self.is_final {
             return;
@@ -133,6 +137,30 @@ impl Cache {
         let previous = node.running.status.replace(status.clone());
         if previous != status {
             node.peers.outboxes.broadcast_module_digests();
+        }
+    }
+}
+
+/// Closes the `cluster.toml` and each `module.toml` in `dir` that all users can read. This includes
+/// files without a secret, because an editor keeps the mode when one is added.
+fn restrict_settings_files(dir: &Path) {
+    let mut paths = vec![dir.join(CLUSTER_FILE)];
+    // A failure is reported as an invalid configuration.
+    for module in list_module_names(dir).unwrap_or_default() {
+        paths.push(dir.join(MODULES_DIR).join(module).join(MODULE_FILE));
+    }
+
+    for path in paths {
+        let file = path.display();
+        match restrict_settings_file(&path) {
+            Ok(false) => {}
+            Ok(true) => tracing::info!(
+                "{file} was readable by all users, and is now readable only by its owner"
+            ),
+            Err(err) => tracing::warn!(
+                %err,
+                "failed to make {file} unreadable for other users; give it mode 0600"
+            ),
         }
     }
 }

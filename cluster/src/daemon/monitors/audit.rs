@@ -43,7 +43,7 @@ pub(crate) fn spawn_monitor(node: &Arc<Node>) -> io::Result<()> {
 
 fn audit_scripts(node: &Node) {
     // Learn of new secrets even if no client requests anything before they are replaced.
-    node.secrets.refresh();
+    crate::redaction::refresh_secrets();
     let found = find_unsafe_scripts(node);
     let known = node.status_store.local_conditions();
     for new in found

@@ -36,7 +36,6 @@ use super::status_store::StatusStore;
 use crate::arbiter::{ArbiterSettings, ClusterArbiter};
 use crate::module::events::LogEvent;
 use crate::notify::Notifier;
-use crate::redaction::SecretStore;
 use cluster_api::events::EventKind;
 use cluster_api::health::Condition;
 use cluster_api::health::store::Monitor;
@@ -81,8 +80,6 @@ pub struct Node {
     pub peers: Peers,
     /// The connection to the quorum.
     pub quorum: QuorumAccess,
-    /// The secrets that are masked in the console and in support bundles.
-    pub secrets: SecretStore,
     /// The assessment of the conditions, and their acknowledgements.
     pub health: HealthState,
     pub timeline: crate::timeline::TimelineStore,

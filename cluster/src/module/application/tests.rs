@@ -777,6 +777,8 @@ fn under_systemd_the_application_has_a_scope_of_its_own() {
     let running = fixture.create_runner();
     running.start_and_expect_started();
     fixture.wait_for_log("--unit=understudy-db.scope -- sh -c");
+    // The default description would copy the arguments into the journal.
+    fixture.wait_for_log("--description=understudy module db ");
     let pid = fixture.read_pid("data/pid");
     let record = StartRecord::read(&fixture.path("run/db.app.json"))
         .unwrap()

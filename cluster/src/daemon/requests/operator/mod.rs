@@ -165,7 +165,7 @@ pub fn query_status_without_file_names(node: &Arc<Node>) -> Result<Value, Failur
     let mut cluster_status = status::query_full_status(node, None);
     cluster_status.remove_file_names();
     let mut response = crate::redaction::hide_program_output(cluster_status);
-    crate::redaction::mask_json(&node.secrets.refresh(), &mut response);
+    crate::redaction::mask_json(&crate::redaction::refresh_secrets(), &mut response);
     Ok(response)
 }
 

@@ -654,7 +654,7 @@ const MAX_TOTAL_TAIL_BYTES: u64 = 512 * 1024;
 
 /// Collects this node's support bundle.
 pub fn collect_support_bundle(node: &Node) -> SupportBundle {
-    let secrets = node.secrets.refresh();
+    let secrets = crate::redaction::refresh_secrets();
     let status = serde_json::json!(query_full_status(node, None));
     let mut files = vec![support::build_json_file("status.json", status, &secrets)];
     files.extend(support::collect_files(
