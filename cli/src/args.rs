@@ -240,6 +240,9 @@ pub enum Command {
     /// Keep the ports of understudy.socket from other users (started by systemd)
     #[command(hide = true)]
     HoldPorts,
+    /// Make the replicated directories read-only before other services start (started by systemd)
+    #[command(hide = true)]
+    GuardAtBoot,
     /// Run a helper process inside one of the demo's hosts
     #[command(subcommand, hide = true)]
     #[cfg(feature = "demo")]

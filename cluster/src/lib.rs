@@ -11,12 +11,14 @@
 //! - [`module`]: a module's application, checks and log;
 //! - [`protect`]: inspects a running application, and plans its module;
 //! - [`trace`]: the files that applications write and read;
+//! - [`boot_guard`]: write protection before the daemon starts;
 //! - [`io_queue`]: file I/O that must not block its caller;
 //! - [`timeline`]: this node's part of the history;
 //! - [`support`]: the files of a support bundle;
 //! - [`daemon`]: the I/O shell around all of these.
 
 pub mod arbiter;
+pub mod boot_guard;
 pub mod daemon;
 pub mod engine;
 pub mod fencer;

@@ -74,6 +74,19 @@ pub struct Timestamp {
     pub nsec: u32,
 }
 
+impl From<std::time::SystemTime> for Timestamp {
+    /// A time before 1970 becomes the epoch.
+    fn from(time: std::time::SystemTime) -> Timestamp {
+        let elapsed = time
+            .duration_since(std::time::UNIX_EPOCH)
+            .unwrap_or_default();
+        Timestamp {
+            sec: elapsed.as_secs() as i64,
+            nsec: elapsed.subsec_nanos(),
+        }
+    }
+}
+
 /// A set of object IDs, stored as a sparse bitmap.
 ///
 /// IDs are assigned sequentially and 64 neighbours share a word, so the million objects of a large

@@ -55,6 +55,7 @@ pub fn dispatch_command(cli: &Cli) -> Result<ExitCode, Failure> {
         Command::Failover(args) => switch::set_automatic_failover(args, global),
         Command::Checks(args) => switch::set_checks_enabled(args, global),
         Command::Maintenance(args) => maintenance::run_maintenance(args, global),
+        Command::GuardAtBoot => replica::guard_at_boot(global),
         Command::HoldPorts => process::hold_ports(),
         Command::PackageHook(args) => maintenance::run_package_hook(args, global),
         Command::Backup(args) => return backup::run_backup_command(args, global),

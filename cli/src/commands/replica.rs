@@ -161,6 +161,15 @@ fn update_progress_bar(bar: &ProgressBar, status: &Status) {
     bar.set_message(render::format_resync_progress(resync));
 }
 
+/// Runs `understudy-guard.service`.
+pub fn guard_at_boot(global: &Global) -> EngineResult {
+    cluster::boot_guard::run(&global.state).map_err(|err| {
+        let hint = "they stay writable until the daemon starts; see `journalctl -u \
+                    understudy-guard`";
+        Failure::from_io("cannot protect the replicated directories", &err, hint)
+    })
+}
+
 // `understudy release` turns the replicated directories of this node back into plain ones. The
 // package runs it before removal, so it refuses, with an explanation, whenever data could be lost.
 

@@ -37,6 +37,7 @@ pub use key::{Aspect, Level, RegionKey};
 pub use position::{LogPosition, LogPositions, PeerPosition};
 pub use record::LogLoadError;
 pub use resync_epoch::ResyncEpoch;
+pub(crate) use ring::FILE_NAME;
 pub use set::DirtySet;
 
 use crate::id::{ObjectId, Seq};

@@ -29,7 +29,7 @@ pub trait Disk: Send {
     fn write(&mut self, first: u64, blocks: &[Block]) -> io::Result<()>;
 }
 
-const FILE_NAME: &str = "dirty-log";
+pub(crate) const FILE_NAME: &str = "dirty-log";
 const TEMP_FILE_NAME: &str = "dirty-log.new";
 
 struct LogFile {

@@ -2,6 +2,7 @@
 //! and update the replica's identity file, which holds the data generation and the sync state.
 
 use super::mount;
+use super::mount::guard::record::GuardRecord;
 use super::mount::mountinfo::{canonicalize_mount_point, fuse_device_mounted_on};
 use super::mount::private::{PrivateTree, resolve_replicated_dir};
 use super::options::DirectoryOptions;
@@ -305,7 +306,14 @@ impl ReleasableDirectory {
         inject_disk_fault_at("release-forget")
             .and_then(|()| fsync(&meta_dir))
             .map_err(failed)?;
-        Registry::new(state).unregister(self.tree.path())?;
+        let registry = Registry::new(state);
+        if let Some(record) = registry.lookup(self.tree.path())? {
+            GuardRecord::remove(state, &record.name).map_err(|err| {
+                let operation = format!("cannot end the write protection of {}", record.name);
+                Failure::from_io(operation, &err, "check the state directory")
+            })?;
+        }
+        registry.unregister(self.tree.path())?;
         remove_tree(&root, &name, &never_cancel)
             .and_then(|()| fsync(&root))
             .map_err(failed)?;

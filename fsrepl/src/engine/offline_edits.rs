@@ -8,20 +8,20 @@
 use super::admission::contains_application_data;
 use super::offline::OfflineReplica;
 use super::options::DirectoryOptions;
-use super::out_of_band::ctime_scan::{ctime, period_from_unix_epoch_to_now};
+use super::out_of_band::ctime_scan::{ctime, find_change_since, period_from_unix_epoch_to_now};
 use super::out_of_band::markers::{Marker, Span};
 use super::records::registry::Registry;
 use super::volume::has_user_files;
 use crate::id::Timestamp;
 use crate::identity::{self, META_DIR, create_meta_dir, open_meta_dir};
-use crate::objects::trees::{list_names, remove_tree, walk_tree};
+use crate::objects::trees::{list_names, remove_tree};
 use crate::os::durable;
 use crate::os::resolved_dir::{canonicalize_or_original, open_configured_dir};
 use crate::preserve::conflict_copy::SET_ASIDE_PREFIX;
 use fsrepl_types::identity::{ConflictScope, Identity, LeaseHolder};
 use fsrepl_types::report::Failure;
-use rustix::fd::{AsFd, OwnedFd};
-use rustix::fs::{AtFlags, fstat, fstatvfs, renameat, statat};
+use rustix::fd::OwnedFd;
+use rustix::fs::{AtFlags, fstatvfs, renameat, statat};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
@@ -210,8 +210,7 @@ impl EditRecord {
             );
             return Ok(Edits::Unknown { reason });
         }
-        let changed = self
-            .find_changed_path(&root, deadline)?
+        let changed = find_change_since(&root, self.since(), Some(deadline))?
             .or_else(|| (!self.is_metadata_intact(directory, &root)).then(PathBuf::new));
         Ok(changed.map_or(Edits::None, |below| Edits::Found {
             path: directory.path.join(below).display().to_string(),
@@ -235,8 +234,8 @@ impl EditRecord {
             if !is_recorded || !has_user_files(mount) {
                 return None;
             }
-            let changed =
-                open_configured_dir(mount).and_then(|root| self.find_changed_path(&root, deadline));
+            let changed = open_configured_dir(mount)
+                .and_then(|root| find_change_since(&root, self.since(), Some(deadline)));
             let cause = match changed {
                 Ok(below) => format!("{} was edited", mount.join(below?).display()),
                 Err(err) => format!("the search for edits failed: {err}"),
@@ -246,30 +245,6 @@ impl EditRecord {
                 "volume {name} would hide the files in {mount}, and {cause}"
             ))
         })
-    }
-
-    /// Returns the relative path of an object that has changed, apart from the metadata.
-    fn find_changed_path(&self, root: &File, deadline: Instant) -> io::Result<Option<PathBuf>> {
-        let mut changed = None;
-        let walked = walk_tree(root.as_fd(), |dir, name, below| {
-            if below == Path::new(META_DIR) {
-                return Ok(false);
-            }
-            let stat = statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
-            if ctime(&stat) > self.since() {
-                changed = Some(below.to_owned());
-                return Err(Errno::CANCELED);
-            }
-            if Instant::now() > deadline {
-                return Err(Errno::TIMEDOUT);
-            }
-            Ok(stat.st_mode & libc::S_IFMT == libc::S_IFDIR)
-        });
-        if changed.is_some() {
-            return Ok(changed);
-        }
-        walked?;
-        Ok((ctime(&fstat(root)?) > self.since()).then(PathBuf::new))
     }
 
     /// Returns true if only the daemon has written to the metadata,

@@ -10,10 +10,12 @@ use rustix::io::Errno;
 use rustix::process::{
     Pid, PidfdFlags, Signal, kill_process, kill_process_group, pidfd_open, pidfd_send_signal,
 };
+use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 use std::fs;
 use std::io::{self, Read};
 use std::path::PathBuf;
+use std::time::{Duration, SystemTime};
 
 /// The number of ancestors of a process that are examined. Reused PIDs could produce a cycle.
 const MAX_ANCESTORS: usize = 4096;
@@ -40,6 +42,17 @@ impl ProcessIdentity {
         ProcessStat::read(self.pid)
             .is_some_and(|stat| stat.start == self.start && !stat.has_exited())
     }
+}
+
+/// Returns the time at which the init process started. Unlike the kernel's boot time, this also
+/// applies to a container.
+pub fn read_boot_time() -> io::Result<SystemTime> {
+    let init = ProcessStat::read(1).ok_or_else(|| io::Error::other("cannot read /proc/1/stat"))?;
+    let started = Duration::from_millis(init.start * 1000 / procfs::ticks_per_second());
+
+    let now = SystemTime::now();
+    let uptime = Duration::try_from(clock_gettime(ClockId::Boottime)).map_err(io::Error::other)?;
+    Ok(now - uptime.saturating_sub(started))
 }
 
 /// Selected fields of `/proc/PID/stat`.

@@ -1,12 +1,14 @@
 //! The directory of a node that is not the primary is read-only, and stays so.
 
 use crate::SCENARIO_TIMEOUT;
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::{fs, io};
 use tests::cluster::site::REACTION_TIMEOUT;
 use tests::cluster::{MODULE, Setup, Site};
 use tests::engine::poll_until_some;
 use tests::lab::run_scenario;
+use tests::tree::{Ignore, list_tree_differences};
 
 /// Regression test: recording the consent that the primary requests after its secondary has stopped
 /// removed the read-only mount, and nothing restored it.
@@ -119,5 +121,57 @@ fn program_on_the_secondary_does_not_block_replication() {
         site.wait_in_sync_with_primary(0);
         a.run_cli(["swap", MODULE]);
         b.host.run([&program]);
+    });
+}
+
+/// Regression test: the nodes served different data after such a write, and the status was OK.
+#[test]
+fn writes_between_a_power_cut_and_the_daemon_are_preserved_and_reported() {
+    run_scenario("c-boot-writes", SCENARIO_TIMEOUT, |lab| {
+        let mut site = Site::start_in_sync(lab, Setup::default());
+        for name in ["a", "b"] {
+            fs::write(site.nodes[0].mounted_dir().join(name), "flushed").expect("write a file");
+        }
+        // After a clean stop, no resync looks at these files unless it knows of a change.
+        site.stop_module_on_both_nodes();
+        site.nodes[0].run_cli(["start", MODULE]);
+        site.wait_in_sync_with_primary(0);
+        site.power_off(0);
+        site.power_off(1);
+
+        // Each node modifies another file, and creates one.
+        for index in [0, 1] {
+            site.boot(index);
+            let node = &site.nodes[index];
+            let (name, dir) = (node.name, node.data[0].display());
+            let job = format!("cd {dir}; echo edit-{name} > {name}; echo new-{name} > {name}.new");
+            node.host.run(["sh", "-ec", &job]);
+        }
+        site.nodes.iter_mut().for_each(|node| node.start_daemon());
+        let primary = site.wait_for_primary();
+
+        let [a, b] = site.nodes.each_ref().map(|node| node.backing_dir());
+        let list_differences = || list_tree_differences(&a, &b, &Ignore::default());
+        let is_equal = || list_differences().is_empty().then_some(());
+        let found = poll_until_some(REACTION_TIMEOUT, is_equal);
+        assert!(found.is_some(), "{:?}", list_differences());
+        site.wait_in_sync_with_primary(primary);
+
+        // Every version is in a replica or in a conflict copy.
+        for (name, text) in [
+            ("a", "flushed"),
+            ("b", "flushed"),
+            ("a", "edit-a"),
+            ("b", "edit-b"),
+            ("a.new", "new-a"),
+            ("b.new", "new-b"),
+        ] {
+            let mut grep = Command::new("grep");
+            grep.args(["-rq", "--include", name, text]).args([&a, &b]);
+            assert!(grep.status().expect("run grep").success(), "{name}: {text}");
+        }
+        site.nodes[primary].wait_for_status("a warning", REACTION_TIMEOUT, |status| {
+            status["summary"]["level"] == "warning"
+        });
     });
 }

@@ -205,6 +205,12 @@ conditions! {
         "conflict copies exist",
         "Data that differed between the nodes was saved as a [conflict copy](conflict-copies.md).",
         "`understudy conflicts {module}` shows how to use or remove them.";
+    StrayWrites: Advisory, Prompt,
+        "files were written outside the replica",
+        "A program has written files to a [scratch layer](maintenance.md#scratch-layers), or to \
+         the mount point of a volume before it was [protected](host-changes.md#write-protection). \
+         They are kept, but are not part of the module's data.",
+        "Copy the files that you need to the primary, and delete them on {node}.";
     DataLeftBehind: Advisory, Prompt,
         "it has moved without some of its data",
         "The module has moved while the previous primary had [unreplicated \

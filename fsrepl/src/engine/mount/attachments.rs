@@ -109,7 +109,7 @@ pub(super) fn is_replica_mount(mount: &mountinfo::Mount) -> bool {
 }
 
 /// Returns the image directory of the volume that is the topmost mount on `mount_point`, if any.
-pub(crate) fn find_mounted_volume(mount_point: &Path) -> Option<PathBuf> {
+pub fn find_mounted_volume(mount_point: &Path) -> Option<PathBuf> {
     let table = mountinfo::list_mounts().ok()?;
     let stack =
         mountinfo::mounts_stacked_on(&table, &canonicalize_or_original(mount_point)).ok()?;

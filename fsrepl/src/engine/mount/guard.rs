@@ -9,6 +9,8 @@
 //! From the bottom, the stack consists of the directory, two read-only covers (so that one `umount`
 //! does not expose it), and on the primary the replica.
 
+pub mod record;
+
 use super::holders::{Holder, find_processes_using_dir};
 use super::mountinfo::{self, Mount};
 use super::pin::MountPin;

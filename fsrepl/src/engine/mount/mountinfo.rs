@@ -105,6 +105,13 @@ impl MountTableWatch {
         let mut fds = [PollFd::new(&self.table, PollFlags::PRI)];
         poll(&mut fds, Some(&no_wait)) != Ok(0)
     }
+
+    /// Blocks until the table has changed since it was opened or since the previous call.
+    pub fn wait_for_change(&self) -> io::Result<()> {
+        let mut fds = [PollFd::new(&self.table, PollFlags::PRI)];
+        rustix::io::retry_on_intr(|| poll(&mut fds, None))?;
+        Ok(())
+    }
 }
 
 /// Parses a `mountinfo` file.

@@ -3,14 +3,15 @@
 //!
 //! A clean shutdown creates a marker file, which the file system timestamps. An object whose change
 //! time (`ctime`, which cannot be set) lies between that timestamp and the current start was
-//! modified out of band. This detects changes by administrators and backup tools. It proves nothing
-//! if the clock was set back or after a crash, where the activity log and the resync's comparison
-//! apply instead.
+//! modified out of band. This detects changes by administrators and backup tools. After a power
+//! cut, the period begins with the boot instead (`boot.rs`). The scan proves nothing if the clock
+//! was set back, or about the time between a crash and the next boot.
 //!
 //! The tree is in use during the scan. Until it ends,
 //! [`Objects::start_checking_for_out_of_band_edits`] checks each object's `ctime` before the engine
 //! changes it, because the change would erase the evidence.
 
+use super::boot;
 use super::markers::Marker;
 pub use super::markers::Span;
 use crate::apply::META_DIR;
@@ -18,7 +19,7 @@ use crate::id::{ObjectId, Timestamp};
 use crate::limits::{
     BLOCKED_CALL, OUT_OF_BAND_PATH_BYTES, OUT_OF_BAND_PATHS, RESYNC_ROUND, UNGUARDED_SCAN_WINDOW,
 };
-use crate::objects::trees::{list_names, open_directory};
+use crate::objects::trees::{list_names, open_directory, walk_tree};
 use crate::objects::{Kind, Objects, credentials};
 use crate::os::reserve::retry_with_reserve;
 use crate::os::sys::{self, Sys};
@@ -30,6 +31,8 @@ use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::{AtFlags, Mode, OFlags, Stat, fstat, openat, statat};
 use rustix::io::Errno;
 use std::ffi::{CStr, CString};
+use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
@@ -70,14 +73,33 @@ pub fn record_clean_stop(meta_dir: &OwnedFd) -> Sys<()> {
     create_timestamp_file(meta_dir, STOPPED).map(drop)
 }
 
-/// Returns the periods that must be scanned: the one since the last clean stop, if there was one,
-/// and those whose scan an earlier run did not complete. Call it before the tree is changed.
+/// Returns the periods that must be scanned: the one since the last clean stop or else since an
+/// unprotected boot, and those whose scan an earlier run did not complete. Call it before the tree
+/// is changed.
 pub fn record_start_and_list_downtimes_to_scan(meta_dir: &OwnedFd) -> Sys<Vec<Span>> {
-    let after = match statat(meta_dir, STOPPED, AtFlags::SYMLINK_NOFOLLOW) {
-        Ok(stat) => ctime(&stat),
-        Err(Errno::NOENT) => return Marker::Unscanned.list_marked_periods(meta_dir),
+    match statat(meta_dir, STOPPED, AtFlags::SYMLINK_NOFOLLOW) {
+        Ok(stat) => record_period_since_clean_stop(meta_dir, ctime(&stat))?,
+        Err(Errno::NOENT) => record_period_since_unprotected_boot(meta_dir)?,
         Err(err) => return Err(err),
+    }
+
+    // Without the marker, the next engine could mistake this one's changes for out-of-band ones.
+    // That costs at most a conflict copy.
+    if let Err(err) = boot::mark_boot_as_handled(meta_dir) {
+        tracing::warn!(%err, "failed to record the first start after the boot");
+    }
+    Marker::Unscanned.list_marked_periods(meta_dir)
+}
+
+fn record_period_since_unprotected_boot(meta_dir: &OwnedFd) -> Sys<()> {
+    let Some(after) = boot::find_unprotected_boot(meta_dir)? else {
+        return Ok(());
     };
+    let before = create_timestamp_file(meta_dir, STARTED)?;
+    Marker::Unscanned.create_for_periods(meta_dir, &[Span { after, before }])
+}
+
+fn record_period_since_clean_stop(meta_dir: &OwnedFd, after: Timestamp) -> Sys<()> {
     let before = create_timestamp_file(meta_dir, STARTED)?;
     crate::faults::inject_disk_fault_at("marker-rename")?;
     if after < before {
@@ -88,8 +110,40 @@ pub fn record_start_and_list_downtimes_to_scan(meta_dir: &OwnedFd) -> Sys<Vec<Sp
     } else {
         rustix::fs::unlinkat(meta_dir, STOPPED, AtFlags::empty())?;
     }
-    rustix::fs::fsync(meta_dir)?;
-    Marker::Unscanned.list_marked_periods(meta_dir)
+    rustix::fs::fsync(meta_dir)
+}
+
+/// Returns the relative path of an object in `root` that has changed after `since`, apart from the
+/// metadata. The path of `root` itself is empty.
+///
+/// # Errors
+/// A directory cannot be read, or `deadline` has passed.
+pub fn find_change_since(
+    root: impl AsFd,
+    since: Timestamp,
+    deadline: Option<Instant>,
+) -> io::Result<Option<PathBuf>> {
+    let mut changed = None;
+    let walked = walk_tree(root.as_fd(), |dir, name, below| {
+        if below == Path::new(META_DIR) {
+            return Ok(false);
+        }
+        let stat = statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
+        if ctime(&stat) > since {
+            changed = Some(below.to_owned());
+            return Err(Errno::CANCELED);
+        }
+        if deadline.is_some_and(|deadline| Instant::now() > deadline) {
+            return Err(Errno::TIMEDOUT);
+        }
+        Ok(Kind::from_mode(stat.st_mode) == Kind::Directory)
+    });
+    if changed.is_some() {
+        return Ok(changed);
+    }
+
+    walked?;
+    Ok((ctime(&fstat(root)?) > since).then(PathBuf::new))
 }
 
 /// Returns the period from the epoch until now.

@@ -6,6 +6,7 @@
 //! anything dirty, and starts no resync until the secondary has flushed a conflict copy of every
 //! object that the primary cannot show to be unmodified (ADR 67).
 
+pub mod boot;
 pub mod ctime_scan;
 pub(super) mod markers;
 

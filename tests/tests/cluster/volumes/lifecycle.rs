@@ -84,6 +84,31 @@ fn directory_moves_into_a_volume_that_keeps_unflushed_writes_at_a_swap() {
     });
 }
 
+#[test]
+fn writes_to_the_mount_point_at_boot_are_refused_or_reported() {
+    run_scenario("v-boot-writes", SCENARIO_TIMEOUT, |lab| {
+        let mut site = create_site(lab, Setup::DEFAULT);
+        site.keep_config_at_boot();
+        site.move_directory_into_volume("--size 32MiB");
+        site.power_off(1);
+        site.boot(1);
+        let b = &site.nodes[1];
+        run(b, "guard-at-boot");
+        let refusal = fs::write(b.mounted_dir().join("file"), "").unwrap_err();
+        assert_eq!(refusal.kind(), std::io::ErrorKind::ReadOnlyFilesystem);
+
+        site.power_off(1);
+        site.boot(1);
+        let b = &mut site.nodes[1];
+        run_shell(b, &format!("echo job > {}/file", b.data[0].display()));
+        b.start_daemon();
+        site.wait_in_sync_with_primary(0);
+        wait_for_check(&site.nodes[0], 1, "stray_writes");
+        let file = site.nodes[1].mounted_dir().join("file");
+        assert_eq!(fs::read(file).unwrap(), b"job\n");
+    });
+}
+
 /// Regression test: the mount point stayed read-only.
 #[test]
 fn release_makes_the_mount_point_writable() {

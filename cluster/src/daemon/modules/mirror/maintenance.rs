@@ -72,7 +72,8 @@ impl Mirror {
     /// Makes the directories read-only or writable for the times when no engine is running.
     pub(super) fn set_write_protection(&mut self, is_on: bool) {
         self.protection.set_on(is_on);
-        self.update_systemd_drop_ins();
+        self.update_persistent_guards();
+        self.protection.wait_for_record();
         if is_on {
             self.protection
                 .apply(&self.controller, &self.engine, &self.disk);

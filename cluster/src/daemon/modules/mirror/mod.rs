@@ -28,6 +28,7 @@
 //! - `mount_problems` finds unreplicated mounts and stale loop devices.
 //! - `protection` keeps the directories read-only while no engine is running.
 //! - `publisher` publishes the transitions and the status.
+//! - `hidden_writes` finds files that were written to the mount point of a volume at boot.
 //! - `scratch` lets package scripts write to a disposable layer over the replica.
 //! - `secondary_probe` delays a switchover until the disks of the secondary have been probed.
 //! - `takeover` records the obstacles to running the application on either node.
@@ -46,6 +47,7 @@ mod disk_worker;
 mod effects;
 mod engine;
 mod evidence;
+mod hidden_writes;
 mod maintenance;
 mod messages;
 mod mount_check;
@@ -88,6 +90,7 @@ use engine::{EngineSupervisor, to_engine_report, update_settings_of_running_engi
 use evidence::Evidence;
 use fsrepl::engine::options::Ack;
 use fsrepl::wakeup::{align_delay, receive_without_spinning};
+use hidden_writes::HiddenWrites;
 use mount_problems::MountProblems;
 use protection::WriteProtection;
 use publisher::StatusPublisher;
@@ -115,6 +118,7 @@ pub struct Mirror {
     maintenance: Maintenance,
     protection: WriteProtection,
     scratch: ScratchLayers,
+    hidden_writes: HiddenWrites,
     mount_problems: MountProblems,
     evidence: Evidence,
     verification: Verification,
@@ -171,7 +175,8 @@ impl Mirror {
             arbitration: Arbitration::new(&ctx),
             secondary_probe: SecondaryProbe::default(),
             configuration: ConfigComparison::default(),
-            protection: WriteProtection::new(desired().guard),
+            protection: WriteProtection::new(&ctx, desired().guard),
+            hidden_writes: HiddenWrites::start_search(&ctx),
             mount_problems: MountProblems::default(),
             verification: Verification::new(desired().verify_record),
             takeover: Takeover::start(&ctx, desired().takeover_record)?,
@@ -339,7 +344,7 @@ impl Mirror {
         self.verification.start_if_due(ctx, controller, engine);
         self.addresses.remove_strays(ctx, controller);
         self.addresses.track_pauses(ctx, controller);
-        self.update_systemd_drop_ins();
+        self.update_persistent_guards();
         if self.controller.inputs().phase == Phase::Second {
             self.application.reconcile_secondary();
         }
@@ -384,16 +389,22 @@ impl Mirror {
         self.feed_event_to_controller(Event::ArbiterSuspended(is_suspended));
     }
 
-    /// Updates the systemd drop-ins that keep the application's services from starting unless this
-    /// node is the primary.
-    fn update_systemd_drop_ins(&mut self) {
-        if !self.protection.is_on() && self.controller.inputs().phase == Phase::Stopped {
-            self.application.set_drop_ins_enabled(false);
-        } else if self.disk.is_replica() {
-            self.application.set_drop_ins_enabled(true);
+    /// Updates the guards that also work without the daemon: the write protection at boot, and the
+    /// systemd drop-ins that start the services only on the primary.
+    fn update_persistent_guards(&mut self) {
+        let is_unguarded =
+            !self.protection.is_on() && self.controller.inputs().phase == Phase::Stopped;
+        // Before the first start, the application runs without understudy, and an unreadable
+        // replica must keep its existing guards.
+        if !is_unguarded && !self.disk.is_replica() {
+            return;
         }
-        // Otherwise leave the systemd drop-ins as they are. Before the first start, the application
-        // runs without understudy, and an unreadable replica must keep its existing drop-ins.
+
+        self.application.set_drop_ins_enabled(!is_unguarded);
+        self.protection.record_for_boot(&self.ctx, !is_unguarded);
+        if is_unguarded {
+            self.hidden_writes.clear();
+        }
     }
 
     /// Feeds an input to the controller and performs its effects, including any inputs that result

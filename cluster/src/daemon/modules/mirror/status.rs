@@ -55,6 +55,7 @@ impl Mirror {
         self.evidence
             .add_to_status(ctx, controller, &self.disk, &mut snapshot);
         self.mount_problems.add_to_status(ctx, &mut snapshot);
+        self.hidden_writes.add_to_status(ctx, &mut snapshot);
         self.verification
             .add_to_status(ctx, &self.engine, &mut snapshot);
         snapshot.checks_on = self.application.are_checks_on();
