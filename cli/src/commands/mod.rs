@@ -18,6 +18,7 @@ mod new_witness;
 mod operation;
 mod process;
 mod protect;
+mod released_volumes;
 mod replica;
 mod restore;
 mod setup;

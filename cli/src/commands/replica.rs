@@ -3,6 +3,7 @@
 //! directory.
 
 use super::declines::ResyncDeclineTracker;
+use super::released_volumes::ReleasedVolume;
 use crate::args::{Global, ReleaseArgs, ReleaseLoss, ResyncArgs, SyncArgs};
 use crate::engine::Request;
 use crate::engine::api::{Confirmed, Status, SyncResponse};
@@ -10,10 +11,9 @@ use crate::replica::Replica;
 use crate::{engine, node, output, render};
 use cluster::module::unit_guard::DropIns;
 use cluster_api::status::ModuleStatus;
-use cluster_config::{load_cluster, load_module};
 use fsrepl::engine::control::conflict_commands;
 use fsrepl::engine::control::estimate::Estimate;
-use fsrepl::engine::mount::{has_engine_mount, remove_stale_mounts};
+use fsrepl::engine::mount::has_engine_mount;
 use fsrepl::engine::offline::ReleasableDirectory;
 use fsrepl::engine::options::EngineResult;
 use fsrepl::engine::records::registry::{Registry, ReplicaRecord};
@@ -228,14 +228,18 @@ pub fn run_release_command(args: &ReleaseArgs, global: &Global) -> EngineResult 
             hint,
         ));
     }
+    let volumes = ReleasedVolume::list(&records, global);
     // Validate every replica before changing any.
     let opened = records
         .iter()
         .map(|record| open_replica_for_release(record, args, global))
         .collect::<Result<Vec<_>, _>>()?;
+    // The records of the volumes' paths end with the first replica.
+    for volume in &volumes {
+        volume.release(global)?;
+    }
     for (record, offline) in records.iter().zip(opened) {
         let is_outdated = data_state(&offline) == Some(DataState::Outdated);
-        uncover_mount_points(&record.name, global)?;
         offline.convert_to_ordinary_directory(&global.state)?;
         let message = if is_outdated {
             "is a plain directory again; its data is older than the other node's"
@@ -257,28 +261,6 @@ pub fn run_release_command(args: &ReleaseArgs, global: &Global) -> EngineResult 
             "remove /etc/systemd/system/*.d/understudy-guard-MODULE.conf manually",
         )
     })
-}
-
-/// Removes the write protection from the mount points of the volumes of module `name`. If the
-/// module is no longer configured, the daemon has done that.
-fn uncover_mount_points(name: &str, global: &Global) -> EngineResult {
-    let module = load_cluster(&global.config)
-        .and_then(|cluster| load_module(&global.config, name, &cluster));
-    let Ok(module) = module else {
-        // An invalid configuration must not prevent the removal of the package.
-        if global.config.join("modules").join(name).exists() {
-            tracing::warn!(
-                "cannot read the configuration of {name}; if it has volumes, their mount points \
-                 stay read-only until you unmount them"
-            );
-        }
-        return Ok(());
-    };
-    module
-        .directory_options()
-        .iter()
-        .filter_map(|directory| directory.volume_mount_point())
-        .try_for_each(|path| remove_stale_mounts(path).map(drop))
 }
 
 /// Fails if a selected module or engine is running on this node. Otherwise returns the name of a

@@ -13,6 +13,7 @@ pub mod helper;
 mod image;
 mod loop_device;
 mod protocol;
+pub mod superseded;
 pub mod view;
 
 pub use filesystem::{format as format_filesystem, repair as repair_filesystem};

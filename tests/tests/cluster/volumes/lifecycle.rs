@@ -109,20 +109,66 @@ fn writes_to_the_mount_point_at_boot_are_refused_or_reported() {
     });
 }
 
-/// Regression test: the mount point stayed read-only.
+/// Moves a file into a volume, changes it there, and stops the module.
+fn supersede_file(lab: &Arc<Lab>) -> Site {
+    let site = create_site(lab, Setup::DEFAULT);
+    let a = &site.nodes[0];
+    run(a, &format!("promote {MODULE} --accept first"));
+    site.wait_in_sync_with_primary(0);
+    fs::write(a.mounted_dir().join("file"), "old").expect("write a file");
+    site.move_directory_into_volume("--size 32MiB");
+    fs::write(a.mounted_dir().join("file"), "new").expect("write a file");
+    site.stop_module_on_both_nodes();
+    site
+}
+
+/// Releases the module, and checks that the old file has been moved out of the way.
+fn release_superseded_file(node: &mut Node) {
+    node.stop_daemon();
+    let output = run(node, "release");
+    let image = image_path(node, "data");
+    assert!(output.contains(&*image.to_string_lossy()), "{output}");
+
+    let dir = node.data[0].display();
+    let script = format!("cd {dir}; ls; cat .understudy-superseded-*/file; touch new");
+    assert_eq!(run_shell(node, &script), "old");
+}
+
+/// Regression tests: the mount point stayed read-only, and the old files reappeared in it.
 #[test]
-fn release_makes_the_mount_point_writable() {
+fn release_leaves_an_empty_and_writable_mount_point() {
     run_scenario("v-release", SCENARIO_TIMEOUT, |lab| {
-        let mut site = create_site(lab, Setup::DEFAULT);
-        site.move_directory_into_volume("--size 32MiB");
-        site.stop_module_on_both_nodes();
+        let mut site = supersede_file(lab);
         for node in &mut site.nodes {
-            node.stop_daemon();
-            let file = node.mounted_dir().join("file");
-            fs::write(&file, "").unwrap_err();
-            run(node, "release");
-            fs::write(&file, "").unwrap();
+            fs::write(node.mounted_dir().join("file"), "").unwrap_err();
+            release_superseded_file(node);
         }
+
+        let a = &site.nodes[0];
+        let image = image_path(a, "data");
+        let (image, dir) = (image.display(), a.data[0].display());
+        let script = format!("mount -o loop {image} {dir}; cat {dir}/file; umount {dir}");
+        assert_eq!(run_shell(a, &script), "new");
+    });
+}
+
+#[test]
+fn release_of_a_removed_module_moves_only_outdated_files() {
+    run_scenario("v-release-removed", SCENARIO_TIMEOUT, |lab| {
+        let mut site = supersede_file(lab);
+        for node in &site.nodes {
+            run(node, &format!("unguard {MODULE} --node {}", node.name));
+            fs::remove_dir_all(module_file(node).parent().unwrap()).unwrap();
+        }
+        let [a, b] = &mut site.nodes;
+        release_superseded_file(a);
+
+        // The operator has already put the directory to use again.
+        let file = b.mounted_dir().join("file");
+        fs::write(&file, "in use").unwrap();
+        b.stop_daemon();
+        run(b, "release");
+        assert_eq!(fs::read(&file).unwrap(), b"in use");
     });
 }
 
