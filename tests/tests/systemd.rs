@@ -14,6 +14,8 @@ mod administrator;
 mod ansible;
 #[path = "systemd/apt.rs"]
 mod apt;
+#[path = "systemd/boot_guard.rs"]
+mod boot_guard;
 #[path = "systemd/catalogue.rs"]
 mod catalogue;
 #[path = "systemd/coming_from.rs"]
@@ -176,6 +178,13 @@ fn local_user_cannot_take_the_ports_of_a_stopped_daemon() {
 fn sandboxes_of_the_packaged_units_take_effect() {
     if SLOW.should_run() {
         run_with_image("systemd-sandbox", "base", sandbox::run_scenario);
+    }
+}
+
+#[test]
+fn directories_are_protected_from_boot() {
+    if SLOW.should_run() {
+        run_with_image("systemd-boot-guard", "base", boot_guard::run_scenario);
     }
 }
 

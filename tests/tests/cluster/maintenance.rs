@@ -287,6 +287,65 @@ fn begin_package_run(node: &Node) -> String {
     pid.trim().to_owned()
 }
 
+/// Regression test: such a write succeeded, and was deleted with the scratch layer.
+#[test]
+fn files_written_on_the_secondary_during_a_package_run_are_kept() {
+    run_scenario("c-maint-kept", SCENARIO_TIMEOUT, |lab| {
+        let mut site = Site::start_in_sync(lab, with_witness());
+        let [a, b] = &site.nodes;
+        let kept = b.host.dir.join("state/stray-writes/ledger");
+        let kept = kept.display();
+        let has_kept = |name: &str, text: &str| format!("grep -qx {text} {kept}/*\"$1\"/{name}");
+        run_in_directory(
+            a,
+            "cd \"$1\"; mkdir dir; echo old | tee dir/edited dir/owned gone",
+        );
+        a.run_cli(["sync", "ledger"]);
+
+        // Only files with content are kept.
+        let pid = begin_package_run(b);
+        run_in_directory(
+            b,
+            "cd \"$1\"; chown -R 7:7 dir; rm gone; touch flag; echo more >> dir/edited; \
+             echo new > new; sync new dir/edited",
+        );
+        b.run_cli(["package-hook", &pid, "--finished"]);
+        wait_for_warning(a, "stray_writes");
+        let list = format!("cd {kept}/*\"$1\"; find . ! -type d | sort; cat dir/edited new");
+        let expected = "./dir/edited\n./new\nold\nmore\nnew\n";
+        assert_eq!(run_in_directory(b, &list), expected);
+        run_in_directory(b, &format!("rm -r {kept}/*"));
+        a.wait_for_status("the end of the warning", REACTION_TIMEOUT, |status| {
+            status["summary"]["code"] != "stray_writes"
+        });
+
+        // A writer with a mount namespace of its own outlasts the layer.
+        let pid = begin_package_run(b);
+        let trigger = b.host.dir.join("trigger");
+        let trigger = trigger.display();
+        run_in_directory(
+            b,
+            &format!(
+                "mkfifo {trigger}; unshare --mount sh -c \
+                 'exec > \"$0/late\" 2>&1; cat {trigger} &' \"$1\""
+            ),
+        );
+        b.run_cli(["package-hook", &pid, "--finished"]);
+        wait_for_warning(a, "stray_writes");
+        run_in_directory(b, &format!("echo late > {trigger}"));
+        wait_until(b, &has_kept("late", "late"));
+
+        // The power fails during the run.
+        begin_package_run(b);
+        run_in_directory(b, "echo cut > \"$1/cut\"; sync \"$1/cut\"");
+        site.power_off(1);
+        site.power_on(1);
+        site.wait_in_sync_with_primary(0);
+        wait_until(&site.nodes[1], &has_kept("cut", "cut"));
+        site.nodes[0].run_cli(["verify", "ledger"]);
+    });
+}
+
 #[test]
 fn secondary_stays_promotable_while_package_scripts_run() {
     run_scenario("c-maint-hook", SCENARIO_TIMEOUT, |lab| {

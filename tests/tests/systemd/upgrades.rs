@@ -245,6 +245,10 @@ fn run_procedures<W: Workload>(pair: Pair, client: W) {
     }
     pair.wait_in_sync(0);
     one.run_shell_command(&format!("understudy verify {module}"));
+    // Routine upgrades must leave no warning behind.
+    for node in &pair.nodes {
+        node.run_shell_command("! ls -lR /var/lib/understudy/stray-writes");
+    }
 
     two.reboot();
     pair.wait_in_sync(0);

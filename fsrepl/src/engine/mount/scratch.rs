@@ -1,8 +1,12 @@
-//! A disposable writable layer over a write-protected replica, for package scripts (ADR 98).
+//! A temporary writable layer over a write-protected replica, for package scripts (ADR 98).
 //!
 //! The layer is an overlay whose lower directory is the read-only cover, so no write reaches the
 //! replica. The cover stays in place below it, and protects the directory once it is unmounted.
 //! Like a cover, a layer is recognised from the mount table. A starting engine removes it.
+
+mod salvage;
+
+pub use salvage::{Salvage, Writers, salvage_layer};
 
 use super::mountinfo::{self, Mount};
 use crate::limits::STALE_MOUNTS;
@@ -11,16 +15,22 @@ use crate::os::selinux::Label;
 use crate::os::sys::{enter_new_mount_namespace, run_in_disposable_thread};
 use rustix::fs::{StatVfsMountFlags, XattrFlags, fremovexattr, fsetxattr, fstatvfs, getxattr};
 use rustix::io::Errno;
-use rustix::mount::{MountFlags, mount};
+use rustix::mount::{
+    FsPickFlags, MountFlags, fsconfig_reconfigure, fsconfig_set_flag, fspick, mount,
+};
 use std::ffi::CString;
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, fchown};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, fchown, symlink};
 use std::path::{Path, PathBuf};
 
 /// The mount source that identifies a scratch layer.
 const SOURCE: &str = "understudy-scratch";
+/// The directory in a layer's storage that receives the changes.
+const UPPER: &str = "upper";
+/// The symbolic link in a layer's storage that names the directory below the layer.
+const DIRECTORY_LINK: &str = "directory";
 /// With this option, `chown -R` does not copy the content of the files. Some kernels reject it.
 const METADATA_ONLY_COPIES: &str = ",metacopy=on,redirect_dir=on";
 /// The kernel's limit for the value of an extended attribute.
@@ -64,7 +74,8 @@ pub fn attach(dir: &Path, storage: &Path) -> io::Result<()> {
             .create(&path)?;
         File::open(path)
     };
-    let (upper, work) = (create("upper")?, create("work")?);
+    let (upper, work) = (create(UPPER)?, create("work")?);
+    symlink(std::path::absolute(dir)?, storage.join(DIRECTORY_LINK))?;
     let path_of = |fd: &OwnedFd| format!("/proc/self/fd/{}", fd.as_raw_fd());
     // The root of an overlay has the permissions of the upper directory.
     copy_permissions(&path_of(&lower), &upper)?;
@@ -101,6 +112,31 @@ fn copy_permissions(from: &str, to: &File) -> io::Result<()> {
         }
     }
     to.set_permissions(metadata.permissions())
+}
+
+/// Makes the scratch layer on `dir` read-only, if there is one, so that a process which stays in it
+/// after [`detach`] cannot begin another write. The kernel refuses that while a file is open for
+/// writing.
+pub fn seal(dir: &Path) -> Writers {
+    let Some((dir, id)) = find(dir) else {
+        return Writers::None;
+    };
+    let Ok(Some(layer)) = mountinfo::open_mount_if_topmost(&dir, id) else {
+        return Writers::Remaining;
+    };
+
+    match make_superblock_read_only(&layer) {
+        Ok(()) => Writers::None,
+        Err(_) => Writers::Remaining,
+    }
+}
+
+/// Unlike an attribute of the mount, this includes its copies in the namespaces of other services.
+fn make_superblock_read_only(mount: &OwnedFd) -> Result<(), Errno> {
+    let flags = FsPickFlags::FSPICK_EMPTY_PATH | FsPickFlags::FSPICK_CLOEXEC;
+    let superblock = fspick(mount, "", flags)?;
+    fsconfig_set_flag(&superblock, "ro")?;
+    fsconfig_reconfigure(&superblock)
 }
 
 /// Unmounts the scratch layers on top of `dir`. A process that still uses one keeps its files, and

@@ -29,7 +29,8 @@
 //! - `protection` keeps the directories read-only while no engine is running.
 //! - `publisher` publishes the transitions and the status.
 //! - `hidden_writes` finds files that were written to the mount point of a volume at boot.
-//! - `scratch` lets package scripts write to a disposable layer over the replica.
+//! - `scratch` lets package scripts write to a temporary layer over the replica, and
+//!   `kept_writes` keeps the files from it.
 //! - `secondary_probe` delays a switchover until the disks of the secondary have been probed.
 //! - `takeover` records the obstacles to running the application on either node.
 //! - `verification` compares the copies periodically, and remembers the results and disk errors.
@@ -48,6 +49,7 @@ mod effects;
 mod engine;
 mod evidence;
 mod hidden_writes;
+mod kept_writes;
 mod maintenance;
 mod messages;
 mod mount_check;
@@ -159,7 +161,7 @@ impl Mirror {
             publisher: StatusPublisher::new(&ctx)?,
             addresses: Addresses::new(&ctx)?,
             maintenance: Maintenance::new(node, module, ctx.mailbox.clone()),
-            scratch: ScratchLayers::default(),
+            scratch: ScratchLayers::new(&ctx),
             controller: Controller::new(
                 machine,
                 node.config.local_id,

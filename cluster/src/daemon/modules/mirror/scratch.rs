@@ -4,20 +4,19 @@
 use super::context::ModuleContext;
 use super::data::LocalReplica;
 use super::engine::EngineSupervisor;
+use super::kept_writes::{KeptWrites, LayerStorage};
 use super::mount_check::MountCheck;
+use crate::daemon::mailbox::ModuleSnapshot;
 use crate::daemon::node::LocalConfig;
 use cluster_config::Module;
 use cluster_core::controller::Controller;
 use cluster_core::failover::{Phase, ReasonCode};
-use fsrepl::engine::mount::{has_protective_read_only_mount, scratch};
+use fsrepl::engine::mount::has_protective_read_only_mount;
+use fsrepl::engine::mount::scratch::{self, Writers};
+use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
-use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
-use std::{fs, io, thread};
-use uuid::Uuid;
 
 /// The state of a module's scratch layers.
-#[derive(Default)]
 pub(super) struct ScratchLayers {
     /// True if no layer can exist. It is false at first, because an earlier daemon may
     /// have left one.
@@ -25,11 +24,22 @@ pub(super) struct ScratchLayers {
     check: Option<MountCheck>,
     /// The reason why a layer could not be mounted.
     error: Option<String>,
+    kept: KeptWrites,
 }
 
 impl ScratchLayers {
-    pub fn error(&self) -> Option<String> {
-        self.error.clone()
+    pub fn new(ctx: &ModuleContext) -> ScratchLayers {
+        ScratchLayers {
+            is_clean: false,
+            check: None,
+            error: None,
+            kept: KeptWrites::new(LayerStorage::new(&ctx.node.config, &ctx.module.name)),
+        }
+    }
+
+    pub fn add_to_status(&self, ctx: &ModuleContext, status: &mut ModuleSnapshot) {
+        status.scratch_error.clone_from(&self.error);
+        self.kept.add_to_status(ctx, status);
     }
 
     /// Mounts or discards the scratch layers, as the node's state and the module's role require.
@@ -40,6 +50,7 @@ impl ScratchLayers {
         engine: &EngineSupervisor,
         disk: &LocalReplica,
     ) {
+        self.kept.refresh();
         if !ctx.node.maintenance.is_on() && !ctx.node.maintenance.has_package_run() {
             return self.discard(ctx);
         }
@@ -58,7 +69,7 @@ impl ScratchLayers {
         }
         self.is_clean = false;
         let paths = list_covered_paths(&ctx.module);
-        let storage = list_storage_directories(&ctx.node.config, &ctx.module);
+        let storage = LayerStorage::new(&ctx.node.config, &ctx.module.name);
         let attach_all = move || {
             paths
                 .iter()
@@ -80,45 +91,39 @@ impl ScratchLayers {
         self.error = error;
     }
 
-    /// Discards the scratch layers, if there can be any.
+    /// Removes the scratch layers, if there can be any, and keeps the files that were written.
     pub fn discard(&mut self, ctx: &ModuleContext) {
-        if !self.is_clean {
-            *self = ScratchLayers {
-                is_clean: discard_scratch_layers(&ctx.node.config, &ctx.module),
-                ..ScratchLayers::default()
-            };
+        if self.is_clean {
+            return;
+        }
+        self.check = None;
+        self.error = None;
+
+        if let Some(writers) = unmount_layers(&ctx.module) {
+            self.is_clean = true;
+            self.kept.salvage_layers(writers);
         }
     }
 }
 
-/// Unmounts the scratch layers of `module`, and deletes their content in the background. Returns
-/// false if one remains.
-pub fn discard_scratch_layers(config: &LocalConfig, module: &Module) -> bool {
-    if let Err(err) = list_covered_paths(module)
-        .iter()
-        .try_for_each(|path| scratch::detach(path))
-    {
-        tracing::warn!(module = module.name, %err, "failed to unmount a scratch layer");
-        return false;
+/// Like [`ScratchLayers::discard`], for a module whose thread ends.
+pub fn discard_scratch_layers(config: &LocalConfig, module: &Module) {
+    if let Some(writers) = unmount_layers(module) {
+        KeptWrites::new(LayerStorage::new(config, &module.name)).salvage_layers(writers);
     }
-    let (storage, next) = (
-        list_storage_directories(config, module),
-        NEXT_SERIAL.load(SeqCst),
-    );
-    let delete = move || {
-        let layers = storage.iter().flat_map(fs::read_dir).flatten().flatten();
-        // A new layer may have been created since.
-        for layer in
-            layers.filter(|layer| !is_created_since(&layer.file_name().to_string_lossy(), next))
-        {
-            if let Err(err) = fs::remove_dir_all(layer.path()) {
-                tracing::debug!(%err, "failed to delete {}", layer.path().display());
-            }
+}
+
+/// Unmounts the scratch layers of `module`. Returns `None` if one remains.
+fn unmount_layers(module: &Module) -> Option<Writers> {
+    let mut writers = Writers::None;
+    for path in list_covered_paths(module) {
+        writers = writers.max(scratch::seal(&path));
+        if let Err(err) = scratch::detach(&path) {
+            tracing::warn!(module = module.name, %err, "failed to unmount a scratch layer");
+            return None;
         }
-    };
-    // If the thread does not start, the next call deletes these layers.
-    let _ = thread::Builder::new().name("scratch".into()).spawn(delete);
-    true
+    }
+    Some(writers)
 }
 
 /// Returns the paths that are write-protected on a node that is not the primary.
@@ -130,36 +135,13 @@ fn list_covered_paths(module: &Module) -> Vec<PathBuf> {
     paths.map(Path::to_owned).collect()
 }
 
-/// Returns the directories that may store the layers, in order of preference. The second one is
-/// for a state directory that cannot hold an overlay, for example because it is on one.
-fn list_storage_directories(config: &LocalConfig, module: &Module) -> [PathBuf; 2] {
-    [&config.paths.state, &config.paths.run].map(|base| base.join("scratch").join(&module.name))
-}
-
 /// Mounts a layer on `path`, unless it has one or is writable anyway.
-fn attach_layer(path: &Path, [preferred, fallback]: &[PathBuf; 2]) -> io::Result<()> {
+fn attach_layer(path: &Path, storage: &LayerStorage) -> io::Result<()> {
     if !has_protective_read_only_mount(path) {
         return Ok(());
     }
-    let name = generate_layer_name();
-    scratch::attach(path, &preferred.join(&name))
-        .or_else(|_| scratch::attach(path, &fallback.join(&name)))
+    let [preferred, fallback] = storage.allocate_layer();
+    scratch::attach(path, &preferred)
+        .or_else(|_| scratch::attach(path, &fallback))
         .map_err(|err| io::Error::new(err.kind(), format!("{}: {err}", path.display())))
-}
-
-/// Distinguishes the layers of this process from those of earlier daemons.
-static PROCESS_ID: LazyLock<Uuid> = LazyLock::new(Uuid::new_v4);
-/// The serial number of the next layer.
-static NEXT_SERIAL: AtomicU64 = AtomicU64::new(0);
-
-fn generate_layer_name() -> String {
-    format!("{}.{}", *PROCESS_ID, NEXT_SERIAL.fetch_add(1, SeqCst))
-}
-
-/// Returns true if this process has created the layer `name` with at least the serial
-/// number `first`.
-fn is_created_since(name: &str, first: u64) -> bool {
-    name.split_once('.').is_some_and(|(process, serial)| {
-        process == PROCESS_ID.to_string() && serial.parse().is_ok_and(|serial: u64| serial >= first)
-    })
 }

@@ -63,7 +63,7 @@ impl Mirror {
             .add_to_status(ctx, machine, &self.maintenance, &mut snapshot);
         snapshot.unguarded = !self.protection.is_on() && machine.phase() == Phase::Stopped;
         snapshot.node_maintenance = machine.decision_inputs().is_node_in_maintenance;
-        snapshot.scratch_error = self.scratch.error();
+        self.scratch.add_to_status(ctx, &mut snapshot);
         snapshot.is_arbiter_suspended = machine.decision_inputs().is_arbiter_suspended;
         self.takeover.add_to_status(ctx, &mut snapshot);
         let name = &ctx.module.name;
