@@ -22,6 +22,15 @@ impl RangeSet {
         self.0.iter().map(|(from, to)| (*from, *to))
     }
 
+    /// Returns the number of ranges.
+    pub fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Returns the parts of `from..to` that are not in the set.
     pub fn find_missing_ranges(&self, from: u64, to: u64) -> Vec<Range> {
         let mut missing = Vec::new();
@@ -58,6 +67,33 @@ impl RangeSet {
             self.0.insert(from, to);
         }
     }
+
+    /// Merges all ranges into one.
+    pub fn fill_gaps(&mut self) {
+        if let (Some((&from, _)), Some((_, &to))) =
+            (self.0.first_key_value(), self.0.last_key_value())
+        {
+            self.add(from, to);
+        }
+    }
+
+    /// Removes `from..to`, and returns the parts of it that were in the set, in ascending order.
+    pub fn remove(&mut self, from: u64, to: u64) -> Vec<Range> {
+        let overlaps = |&(begin, end): &Range| begin.max(from) < end.min(to);
+        let overlapping: Vec<Range> = self.iter().filter(overlaps).collect();
+        let mut removed = Vec::new();
+        for (begin, end) in overlapping {
+            self.0.remove(&begin);
+            if begin < from {
+                self.0.insert(begin, from);
+            }
+            if to < end {
+                self.0.insert(to, end);
+            }
+            removed.push((begin.max(from), end.min(to)));
+        }
+        removed
+    }
 }
 
 #[cfg(test)]
@@ -80,6 +116,11 @@ mod tests {
                 if rng.one_in(2) {
                     ranges.add(from, to);
                     bytes[from as usize..to as usize].fill(true);
+                } else if rng.one_in(2) {
+                    let removed = ranges.remove(from, to).into_iter();
+                    let expected = (from..to).filter(|at| bytes[*at as usize]);
+                    assert!(removed.flat_map(|(from, to)| from..to).eq(expected));
+                    bytes[from as usize..to as usize].fill(false);
                 }
                 let runs = (0..64)
                     .filter(|at| bytes[*at] && (*at == 0 || !bytes[at - 1]))

@@ -90,6 +90,7 @@ impl ReplicatedDir {
             self.record_link_at_excluded_path(&(id, stat), (parent, name));
         }
         self.objects.times.apply_pending_mtime(id, &mut stat);
+        self.objects.cached_zeros.adjust_block_count(id, &mut stat);
         Ok((id, stat))
     }
 
@@ -330,6 +331,7 @@ impl ReplicatedDir {
         }
         let mut stat = rustix::fs::statat(&*object, c"", AtFlags::EMPTY_PATH)?;
         self.objects.times.apply_pending_mtime(id, &mut stat);
+        self.objects.cached_zeros.adjust_block_count(id, &mut stat);
         Ok((dir, stat, is_excluded))
     }
 

@@ -207,6 +207,7 @@ fn read_from_disk(
                 .pattern
                 .lock()
                 .plan_after_read(target.range(size), false);
+            bridge.record_cached_zeros(target, &buffer[..length]);
             reply.data(&buffer[..length]);
             apply_read_plan(&file, plan);
         }
@@ -684,6 +685,7 @@ impl Filesystem for Device {
                 let was_cached = began.elapsed() < CACHED_READ_TIME;
                 let (file, range) = (file.clone(), target.range(size));
                 let plan = file.pattern.lock().plan_after_read(range, was_cached);
+                self.bridge.record_cached_zeros(target, &buffer[..length]);
                 reply.data(&buffer[..length]);
                 READ_BUFFER.set(buffer);
                 drop(span);
@@ -1009,15 +1011,25 @@ impl Filesystem for Device {
         whence: i32,
         reply: ReplyLseek,
     ) {
+        let id = to_object_id(ino);
+        let done = move |bridge: &Bridge, found| match bridge.check_metadata(found) {
+            Ok(position) => reply.offset(position),
+            Err(err) => reply.error(to_fuse_errno(err)),
+        };
+        if self
+            .bridge
+            .replicated_dir
+            .objects
+            .cached_zeros
+            .has_ranges(id)
+        {
+            let job = self.build_job(request, ino, move |bridge| {
+                done(bridge, bridge.seek_with_cached_holes(id, offset, whence));
+            });
+            return self.invalidator.run_request(job);
+        }
         self.dispatch(request, ino, move |bridge| {
-            match bridge.check_metadata(bridge.replicated_dir.seek(
-                to_object_id(ino),
-                offset,
-                whence,
-            )) {
-                Ok(position) => reply.offset(position),
-                Err(err) => reply.error(to_fuse_errno(err)),
-            }
+            done(bridge, bridge.replicated_dir.seek(id, offset, whence));
         });
     }
 

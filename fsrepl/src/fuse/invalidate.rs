@@ -60,6 +60,11 @@ impl Invalidator {
         });
     }
 
+    /// Runs a request that drops pages itself. It must not hold a page lock.
+    pub(super) fn run_request(&self, job: impl FnOnce() + Send + 'static) {
+        self.pool.submit(job);
+    }
+
     /// Drops `pages` in the background. If the request may hold a page lock, the caller must reply
     /// to it first, because every thread of the pool may be waiting for that lock.
     pub(super) fn invalidate_after_reply(&self, pages: Pages) {

@@ -6,13 +6,17 @@
 //! complete on a different thread from the one that received it.
 
 pub mod attr;
+mod control;
 mod device;
 mod dispatch;
+mod holes;
 mod invalidate;
+pub(crate) mod limits;
 mod open;
 mod session;
 
-pub use session::{FuseMount, abort_connection, mount};
+pub use control::{ConnectionControl, abort_connection};
+pub use session::{FuseMount, mount};
 
 use crate::apply::{Caller, LocalFlush, NewObject, ObjectStat, ReplicatedDir, WriteOptions};
 use crate::id::ObjectId;
@@ -36,6 +40,7 @@ struct Bridge {
     idmap: bool,
     /// Sends cache invalidations to the kernel. Set before the first request.
     notifier: OnceLock<Notifier>,
+    control: Arc<ConnectionControl>,
 }
 
 /// The target of a read or write.
@@ -203,6 +208,18 @@ impl Bridge {
         }
     }
 
+    /// Records the holes that `data` may leave in the page cache. Call this before replying.
+    fn record_cached_zeros(&self, transfer: Transfer, data: &[u8]) {
+        // Only a loop device uses the image of a volume.
+        if transfer.bypasses_cache || self.replicated_dir.has_loop_device {
+            return;
+        }
+        let zeros = &self.replicated_dir.objects.cached_zeros;
+        if zeros.record_transfer(transfer.id, transfer.offset, data) {
+            self.invalidate_kernel_cache(transfer.id, -1, 0);
+        }
+    }
+
     /// Updates the kernel's caches after a direct write has been applied, if that cannot block.
     /// Returns false if pages must be dropped.
     ///
@@ -267,6 +284,8 @@ impl Bridge {
         }
         crate::faults::inject_fault_at("write");
         self.record_cache_use(transfer);
+        // A file system with compression may store these zeros as a hole.
+        self.record_cached_zeros(transfer, data);
         let (dir, length) = (&self.replicated_dir, data.len());
         if dir.has_loop_device
             && caller.uid == 0

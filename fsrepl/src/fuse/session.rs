@@ -1,22 +1,18 @@
 //! Mounts and unmounts the FUSE file system that covers a replicated directory.
 
-use super::Bridge;
 use super::device::Device;
+use super::{Bridge, ConnectionControl};
 use crate::apply::ReplicatedDir;
 use crate::limits::FUSE_THREADS_EXTRA;
 use crate::os::resolved_dir::{MountedInode, ResolvedDir, build_moved_error};
 use crate::os::selinux::Label;
-use crate::os::sys::{self, Sys};
+use crate::os::sys;
 use fuser::{Config, MountOption, Session, SessionACL};
-use rustix::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use rustix::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use rustix::fs::{CWD, Mode, OFlags, StatVfsMountFlags, openat};
 use rustix::io::Errno;
-use rustix::mount::{
-    FsMountFlags, FsOpenFlags, MountAttrFlags, MountFlags, UnmountFlags, fsconfig_create, fsmount,
-    fsopen,
-};
+use rustix::mount::{MountFlags, UnmountFlags};
 use std::ffi::CString;
-use std::fs::File;
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -27,9 +23,7 @@ use std::time::{Duration, Instant};
 pub struct FuseMount {
     dir: ResolvedDir,
     device: String,
-    /// The connection's directory in `fusectl`.
-    control: Sys<OwnedFd>,
-    abort: Sys<OwnedFd>,
+    control: Arc<ConnectionControl>,
     session_thread: Option<JoinHandle<io::Result<()>>>,
 }
 
@@ -46,12 +40,7 @@ pub fn mount(
     dir: &ResolvedDir,
     idmap: bool,
 ) -> io::Result<FuseMount> {
-    let bridge = Arc::new(Bridge {
-        replicated_dir,
-        idmap,
-        notifier: OnceLock::new(),
-    });
-    let root = bridge.replicated_dir.objects.root();
+    let root = replicated_dir.objects.root();
     let target = dir.open_for_mount()?;
     if !MountedInode::look_up(&target, "")?.is_same_inode(&MountedInode::look_up(root, "")?) {
         return Err(build_moved_error());
@@ -61,7 +50,7 @@ pub fn mount(
         inherited_mount_flags(root)?,
         &selinux_mount_option(root),
     )?;
-    start_fuse_session(bridge, connection, dir).inspect_err(|_| {
+    start_fuse_session(replicated_dir, connection, dir, idmap).inspect_err(|_| {
         // Without request threads the mount is unusable, so it must not keep covering the
         // directory.
         let _ = dir.unmount(UnmountFlags::DETACH);
@@ -70,14 +59,21 @@ pub fn mount(
 
 /// Completes the FUSE handshake on `connection` and starts the request threads.
 fn start_fuse_session(
-    bridge: Arc<Bridge>,
+    replicated_dir: Arc<ReplicatedDir>,
     connection: OwnedFd,
     dir: &ResolvedDir,
+    idmap: bool,
 ) -> io::Result<FuseMount> {
     let root = dir.look_up()?;
     let device = root.format_device();
-    let control = open_fusectl_directory(root.device.1);
-    let abort = open_fusectl_file(&control, "abort", OFlags::WRONLY);
+    let control = Arc::new(ConnectionControl::open(root.device));
+    let bridge = Arc::new(Bridge {
+        replicated_dir,
+        idmap,
+        notifier: OnceLock::new(),
+        control: control.clone(),
+    });
+
     sys::set_malloc_mmap_threshold();
     let mut config = Config::default();
     config.n_threads = Some(request_thread_count());
@@ -96,7 +92,6 @@ fn start_fuse_session(
         dir: dir.clone(),
         device,
         control,
-        abort,
         session_thread: Some(session_thread),
     })
 }
@@ -149,42 +144,8 @@ fn mount_new_fuse_connection(dir: &Path, flags: MountFlags, context: &str) -> io
     Ok(device)
 }
 
-/// Opens the `fusectl` directory of the connection with this number. The mount must still exist,
-/// because the number is reused afterwards.
-fn open_fusectl_directory(minor: u32) -> Sys<OwnedFd> {
-    let context = fsopen("fusectl", FsOpenFlags::FSOPEN_CLOEXEC)?;
-    fsconfig_create(context.as_fd())?;
-    let control = fsmount(
-        context.as_fd(),
-        FsMountFlags::FSMOUNT_CLOEXEC,
-        MountAttrFlags::empty(),
-    )?;
-    openat(
-        &control,
-        minor.to_string(),
-        OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC,
-        Mode::empty(),
-    )
-}
-
-fn open_fusectl_file(directory: &Sys<OwnedFd>, name: &str, access: OFlags) -> Sys<OwnedFd> {
-    let directory = directory.as_ref().map_err(|err| *err)?;
-    openat(directory, name, access | OFlags::CLOEXEC, Mode::empty())
-}
-
-/// Aborts the FUSE connection of the mount with the device number `device` (`0:minor`), so that its
-/// pending and future requests fail. This needs no help from the process that serves the mount.
-pub fn abort_connection(device: &str) -> Sys<()> {
-    let minor = device
-        .split_once(':')
-        .and_then(|(_, minor)| minor.parse().ok());
-    let control = open_fusectl_directory(minor.ok_or(Errno::INVAL)?);
-    let abort = open_fusectl_file(&control, "abort", OFlags::WRONLY)?;
-    rustix::io::write(abort, b"1").map(drop)
-}
-
 impl FuseMount {
-    /// Returns the device number of the mount as it appears in the mount table (`0:minor`).
+    /// Returns the device number of the mount as it appears in the mount table (`major:minor`).
     pub fn device(&self) -> &str {
         &self.device
     }
@@ -237,13 +198,7 @@ impl FuseMount {
     /// false if requests remain. This sends no request, so it cannot deadlock.
     pub fn wait_for_pending_requests(&self, timeout: Duration) -> io::Result<bool> {
         let deadline = Instant::now() + timeout;
-        while !self.has_exited() {
-            // Reopen `waiting` each time, because the kernel computes the number of pending
-            // requests only once for each open file.
-            let waiting = open_fusectl_file(&self.control, "waiting", OFlags::RDONLY)?;
-            if matches!(io::read_to_string(File::from(waiting))?.trim(), "0" | "") {
-                break;
-            }
+        while !self.has_exited() && self.control.count_pending_requests()? > 0 {
             if Instant::now() >= deadline {
                 return Ok(false);
             }
@@ -255,8 +210,7 @@ impl FuseMount {
     /// Aborts the FUSE connection in the kernel. Copies of the mount in other mount namespaces
     /// would otherwise keep it alive indefinitely. Processes that still use such a copy get errors.
     pub fn abort(&self) -> io::Result<()> {
-        rustix::io::write(self.abort.as_ref().map_err(|err| *err)?, b"1")?;
-        Ok(())
+        Ok(self.control.abort()?)
     }
 
     /// Returns true if the FUSE session has ended because the connection was aborted or its last

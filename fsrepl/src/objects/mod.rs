@@ -1,6 +1,7 @@
 //! Identifies and accesses the objects of a replica: IDs, file handles, cached descriptors, locks
 //! and pending modification times.
 
+mod cached_zeros;
 mod copy_before_write;
 pub mod credentials;
 mod ctime_check;
@@ -21,6 +22,7 @@ mod times;
 pub mod trees;
 mod unnamed;
 
+pub use cached_zeros::CachedZeros;
 pub use copy_before_write::{Change, SnapshotWriter};
 pub use ctime_check::MODIFIED_OUT_OF_BAND;
 pub use direct::DirectImage;
@@ -90,6 +92,8 @@ pub struct Objects {
     pub image_trackers: ImageTrackers,
     pub disk_errors: Arc<DiskErrorLog>,
     padding: rewrite::Padding,
+    /// The holes that may have pages in the cache of the FUSE mount.
+    pub cached_zeros: CachedZeros,
 }
 
 impl Objects {
@@ -143,6 +147,7 @@ impl Objects {
         Objects {
             disk_errors: Arc::new(DiskErrorLog::new(root.as_fd())),
             padding: Default::default(),
+            cached_zeros: CachedZeros::new(&root),
             root: Arc::new(root),
             table,
             locks: Locks::default(),
@@ -427,6 +432,7 @@ impl Objects {
     pub fn convert_backing_stat_to_fuse_stat(&self, id: ObjectId, stat: &mut Stat) {
         self.times.apply_pending_mtime(id, stat);
         self.remove_padding(id, stat);
+        self.cached_zeros.adjust_block_count(id, stat);
         if self.unnamed.contains(id) {
             stat.st_nlink = 0;
         }
@@ -693,6 +699,9 @@ impl Objects {
             remaining = entry.lookups;
         });
         if remaining == 0 {
+            let has_cached_pages = || self.table.with_entry(id, |entry| entry.has_cached_pages);
+            self.cached_zeros
+                .forget(id, || has_cached_pages() != Some(true));
             self.release_if_unlinked(id);
         }
     }

@@ -7,6 +7,7 @@ pub mod durable;
 pub mod free_space;
 pub mod fs_limits;
 pub mod inode_flags;
+pub(crate) mod kernel;
 pub mod media;
 pub(crate) mod probe_file;
 pub mod process;

@@ -36,4 +36,6 @@ test_on_each_kernel! {
     mapped_stop: mapped_writes::check_stop_with_dirty_pages,
     mapped_forced_stop: mapped_writes::check_forced_stop_with_dirty_pages,
     mapped_full_disk: mapped_writes::check_sync_fails_on_full_disk,
+    mapped_sparse_copies: mapped_writes::check_copies_of_mapped_sparse_files,
+    cached_holes: mapped_writes::check_cached_holes,
 }

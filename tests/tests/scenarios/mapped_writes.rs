@@ -3,8 +3,12 @@
 //! `kernels.rs` repeats these cases in guests.
 
 use crate::LIMIT;
+use rustix::fs::{SeekFrom, seek};
+use rustix::io::Errno;
 use rustix::process::Signal;
 use std::fs;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::Path;
 use std::sync::Arc;
 use tests::cluster::node::fill_file_system;
 use tests::engine::{DEFAULT_TIMEOUT, poll_until_some, understudy_command};
@@ -218,4 +222,76 @@ pub fn check_sync_fails_on_full_disk(lab: &Arc<Lab>) {
 #[test]
 fn sync_fails_if_mapped_writes_cannot_be_stored() {
     run_scenario("mapped-full", LIMIT, check_sync_fails_on_full_disk);
+}
+
+/// Regression test: these programs took stores that had not been written back for holes.
+pub fn check_copies_of_mapped_sparse_files(lab: &Arc<Lab>) {
+    const COPY_SCRIPTS: [&str; 4] = [
+        "cp * $0",
+        "cp --sparse=always * $0",
+        "tar --sparse -c * | tar -C $0 -x",
+        "tar --sparse --hole-detection=raw -c * | tar -C $0 -x",
+    ];
+    let pair = start_pair_with_slow_secondary_fsync(lab);
+    suspend_periodic_writeback(&pair);
+    for (number, script) in COPY_SCRIPTS.into_iter().enumerate() {
+        for has_exited in [false, true] {
+            let name = format!("{number}-{has_exited}");
+            let source = pair.dir_a.join(&name);
+            let target = pair.a.dir.join(&name);
+            for dir in [&source, &target] {
+                fs::create_dir(pair.a.path_from_test_process(dir)).expect("create a directory");
+            }
+
+            let mut writer = MappedWriter::start(&pair.a, &source);
+            writer.fill_mapped_records_with_byte(1);
+            let mut writer = Some(writer);
+            // An old kernel then only queues the pages.
+            if let Some(writer) = writer.take_if(|_| has_exited) {
+                writer.exit();
+            }
+
+            let script = format!("cd $1; {script}");
+            let shell = ["sh", "-ec", &script].map(Path::new);
+            pair.a.run(shell.into_iter().chain([&*target, &*source]));
+            let copied = count_records_filled_with_byte(&pair.a.path_from_test_process(&target), 1);
+            assert_eq!(copied, RECORDS, "{script}, after the exit: {has_exited}");
+            writer.into_iter().for_each(MappedWriter::exit);
+        }
+    }
+    pair.stop_and_compare();
+}
+
+#[test]
+fn copies_of_mapped_sparse_files_have_all_stores() {
+    run_scenario("mapped-sparse", LIMIT, check_copies_of_mapped_sparse_files);
+}
+
+pub fn check_cached_holes(lab: &Arc<Lab>) {
+    const MIB: u64 = 1 << 20;
+    let pair = Pair::start_in_sync(lab);
+    let path = pair.mount_path().join("sparse");
+    let file = fs::File::create(&path).expect("create");
+    file.set_len(8 * MIB).expect("extend");
+    assert_eq!(file.metadata().expect("stat").blocks(), 0);
+    file.write_all_at(&vec![1; MIB as usize], 2 * MIB)
+        .expect("write");
+
+    for (from, expected) in [
+        (SeekFrom::Hole(0), Ok(0)),
+        (SeekFrom::Data(0), Ok(2 * MIB)),
+        (SeekFrom::Hole(2 * MIB), Ok(3 * MIB)),
+        (SeekFrom::Data(3 * MIB), Err(Errno::NXIO)),
+        (SeekFrom::Hole(8 * MIB), Err(Errno::NXIO)),
+    ] {
+        fs::read(&path).expect("fill the cache");
+        assert_eq!(seek(&file, from), expected, "{from:?}");
+    }
+    drop(file);
+    pair.stop_and_compare();
+}
+
+#[test]
+fn holes_that_have_only_been_read_remain_holes() {
+    run_scenario("cached-holes", LIMIT, check_cached_holes);
 }
