@@ -116,6 +116,11 @@ pub fn checkpoint_interval() -> Duration {
     })
 }
 
+/// Returns true if `UNDERSTUDY_TEST_NO_PERIODIC_FLUSH` is set. That flush would hide a missing one.
+pub fn is_periodic_flush_disabled() -> bool {
+    read_test_variable("UNDERSTUDY_TEST_NO_PERIODIC_FLUSH").is_some()
+}
+
 /// Delays a flush that the primary waits for, if `UNDERSTUDY_TEST_FSYNC_DELAY` is set.
 ///
 /// The value is a duration such as `5s` or `20ms`. With `1h:2`, the first two flushes are not

@@ -388,7 +388,7 @@ impl Guests {
     /// Like [`Guests::measure`], with a final flush of the whole file system.
     fn measure_with_sync(&self, config: BenchConfig, script: &str, bytes: u64) -> Result<f64> {
         let flush = match config {
-            // `syncfs` does not reach a FUSE server.
+            // Before Linux 6.18, `syncfs` does not reach a FUSE server.
             BenchConfig::Fsync => format!("understudy {GLOBAL_OPTIONS} sync {}", config.name()),
             _ => "sync -f .".to_owned(),
         };

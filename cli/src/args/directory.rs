@@ -75,8 +75,8 @@ pub struct MountArgs {
     /// is on the disks of both servers; `fsync`, once it is queued for the secondary (for
     /// applications that flush important data); `async`, once it is applied locally (for distant
     /// servers; the last second of writes may be lost if the primary fails). In every mode except
-    /// `async`, fsync waits for both disks, but sync(2) and syncfs do not. Stores to shared
-    /// mappings count as writes when they are written back, about once a second
+    /// `async`, fsync waits for both disks, as do sync(2) and syncfs from Linux 6.18. Stores to
+    /// shared mappings count as writes when they are written back, about once a second
     #[arg(long, value_name = "MODE", default_value = "memory")]
     pub ack: Ack,
     /// Start without waiting for the secondary, and track the changes for a later resync

@@ -1,4 +1,4 @@
-//! Commands that act on a replica: `sync` flushes it, which `sync(2)` cannot do on a FUSE mount;
+//! Commands that act on a replica: `sync` flushes it, which `sync(2)` cannot do on every kernel;
 //! `resync` starts a resync immediately or estimates its cost; `release` turns it back into a plain
 //! directory.
 

@@ -12,7 +12,9 @@ use crate::latency::{ACK_TIMES, CommitTimer};
 use crate::objects::{FlushKind, FlushTarget, FlushTicket, Kind, OpenObject};
 use crate::op::{self, Op, kind};
 use crate::os::sys::Sys;
+use crate::parallel::map_overlapped;
 use parking_lot::Mutex;
+use rustc_hash::FxHashMap;
 use rustix::io::Errno;
 use std::ops::Range;
 use std::sync::Arc;
@@ -90,6 +92,7 @@ impl ReplicatedDir {
         } else {
             FlushKind::Full
         };
+        self.changes.record_flush(id, kind);
         let is_durable = file
             .flush_history
             .lock()
@@ -112,6 +115,60 @@ impl ReplicatedDir {
         self.submit_fsync(id, kind, remote_done);
         drop(guard);
         self.finish_flush(local);
+    }
+
+    /// Flushes `objects` on both nodes. Returns when this node has finished, and calls `done` when
+    /// the secondary has too. Returns false if an object needs a flush of the whole file system.
+    ///
+    /// A failure is recorded like that of any flush, and also fails the application's next one.
+    pub fn flush_objects(
+        &self,
+        objects: FxHashMap<ObjectId, FlushKind>,
+        mut done: Completion,
+    ) -> bool {
+        let mut flushes = Vec::new();
+        let mut is_complete = true;
+        for (id, kind) in objects {
+            let _guard = self.objects.locks.lock_for_flush(id);
+            match self.objects.table.with_entry(id, |entry| entry.kind) {
+                // An object without a name does not survive a crash.
+                None => {}
+                Some(_) if self.objects.is_orphan(id) => {}
+                Some(Kind::File | Kind::Directory) => match self.objects.get_or_open(id) {
+                    Ok(file) => {
+                        let (remote_done, rest) = split_callback_to_await_both(done);
+                        done = rest;
+                        self.submit_fsync(id, kind, remote_done);
+                        flushes.push((file, FlushTarget::Object(kind)));
+                    }
+                    Err(_) => is_complete = false,
+                },
+                // Symbolic links and special files cannot be opened for a flush.
+                Some(_) => is_complete = false,
+            }
+        }
+
+        let _pending = LOCAL_FLUSHES.begin_request();
+        map_overlapped(&flushes, |(file, target)| {
+            if let Err(err) = file.flush(target, file.flush_errors.take_ticket()) {
+                tracing::error!(
+                    object_id = %file.id,
+                    %err,
+                    "failed to flush a file to the local disk"
+                );
+                self.report_failed_flush(err);
+            }
+        });
+        done(Ok(()));
+        is_complete
+    }
+
+    /// Calls `done` when a flush that has nothing left to write may be acknowledged: the secondary
+    /// has applied all earlier changes, or this node may continue without it.
+    pub fn submit_barrier(&self, done: Completion) {
+        self.submit_op(false, done, |resync_epoch| {
+            resync_epoch.is_none().then(|| Op::barrier(ObjectId::ROOT))
+        });
     }
 
     /// Returns the flush that a write to `file` needs, if any. The caller holds the object's lock.

@@ -17,6 +17,7 @@ mod replicated_dir;
 mod scope;
 mod staging;
 mod tmpfile;
+mod unflushed;
 
 pub use crate::objects::{META_DIR, credentials};
 pub use data::WriteOptions;
@@ -30,3 +31,4 @@ pub use names::NewObject;
 pub use peer_limits::PeerLimits;
 pub use replicated_dir::{Caller, Completion, PeerCopy, ReplicatedDir, ReplicationSink};
 pub use scope::{Cursors, FileCursor, Plan, ResyncState, Scope};
+pub use unflushed::{ChangeTracker, Unflushed};

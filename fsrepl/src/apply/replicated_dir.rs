@@ -3,7 +3,7 @@
 
 use super::peer_limits::PeerLimits;
 use super::scope::{Cursors, ResyncState};
-use super::{Exclude, META_DIR};
+use super::{ChangeTracker, Exclude, META_DIR};
 use crate::activity_log::{self, ActivityLog, RegionKey};
 use crate::id::{IdSet, ObjectId, Seq};
 use crate::io::direct::WriteCounter;
@@ -110,6 +110,8 @@ pub struct ReplicatedDir {
     /// The first failed writeback of a memory-mapped file that `understudy sync` has not reported
     /// yet.
     pub writeback_error: Mutex<Option<(ObjectId, Errno)>>,
+    /// The objects that await a periodic flush.
+    pub changes: ChangeTracker,
     /// The secondary of the last session that completed its resync. This is a leaf lock.
     pub peer_copy: Mutex<Option<Arc<dyn PeerCopy>>>,
     /// The objects that a verify has found to differ, or `None` if an earlier engine has found
@@ -217,6 +219,7 @@ impl ReplicatedDir {
             cursors,
             resync_state,
             writeback_error: Mutex::default(),
+            changes: ChangeTracker::default(),
             peer_copy: Mutex::default(),
             differing_objects: Mutex::new(Some(IdSet::default())),
         }

@@ -336,7 +336,7 @@ impl Device {
     }
 }
 
-// INTERRUPT, STATX and SYNCFS keep `fuser`'s default reply, ENOSYS, after which the kernel stops
+// INTERRUPT and STATX keep `fuser`'s default reply, ENOSYS, after which the kernel stops
 // sending them. A change cannot be cancelled once it is applied locally, and STATX would add only
 // the birth time, which differs between the nodes.
 impl Filesystem for Device {
@@ -446,12 +446,12 @@ impl Filesystem for Device {
         };
         let (id, caller) = (to_object_id(ino), identify_caller(request));
         self.dispatch(request, ino, move |bridge| {
-            bridge
-                .replicated_dir
-                .setattr(caller, id, changes, move |result| match result {
-                    Ok(stat) => reply.attr(&KERNEL_TTL, &to_file_attr(id, &stat)),
-                    Err(err) => reply.error(to_fuse_errno(err)),
-                })
+            let done = move |result: Sys<rustix::fs::Stat>| match result {
+                Ok(stat) => reply.attr(&KERNEL_TTL, &to_file_attr(id, &stat)),
+                Err(err) => reply.error(to_fuse_errno(err)),
+            };
+            let done = bridge.add_change_record_to_callback(id, FlushKind::Full, done);
+            bridge.replicated_dir.setattr(caller, id, changes, done);
         });
     }
 
@@ -732,6 +732,10 @@ impl Filesystem for Device {
         let transfer = self.transfers.clone();
         let done = move |result| {
             drop((pending, transfer));
+            if flush.is_none() {
+                let changes = &bridge.replicated_dir.changes;
+                changes.record_change(target.id, FlushKind::Data);
+            }
             if is_writeback {
                 // Do not invalidate the cached pages: after a failed writeback, they are the only
                 // copy of the data.
@@ -810,6 +814,18 @@ impl Filesystem for Device {
         reply: ReplyEmpty,
     ) {
         self.flush(request, ino, datasync, reply);
+    }
+
+    fn syncfs(&self, request: &Request, _ino: INodeNo, reply: ReplyEmpty) {
+        let Some(handler) = &self.bridge.syncfs_handler else {
+            return reply.error(FuseErrno::ENOSYS);
+        };
+        // Like a checkpoint, this may take any time, so it must not count as a stalled request.
+        let done = move |result: Sys<()>| match result {
+            Ok(()) => reply.ok(),
+            Err(err) => reply.error(to_fuse_errno(err)),
+        };
+        handler(request.pid(), Box::new(done));
     }
 
     fn readdir(
@@ -891,28 +907,23 @@ impl Filesystem for Device {
         };
         let (caller, name, value) = (identify_caller(request), name.to_owned(), value.to_vec());
         self.dispatch(request, ino, move |bridge| {
-            bridge.replicated_dir.setxattr(
-                caller,
-                to_object_id(ino),
-                &name,
-                Some(&value),
-                flags,
-                done,
-            )
+            let id = to_object_id(ino);
+            let done = bridge.add_change_record_to_callback(id, FlushKind::Full, done);
+            bridge
+                .replicated_dir
+                .setxattr(caller, id, &name, Some(&value), flags, done);
         });
     }
 
     fn removexattr(&self, request: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let (caller, name) = (identify_caller(request), name.to_owned());
         self.dispatch(request, ino, move |bridge| {
-            bridge.replicated_dir.setxattr(
-                caller,
-                to_object_id(ino),
-                &name,
-                None,
-                0,
-                empty_reply_callback(reply),
-            )
+            let id = to_object_id(ino);
+            let done = empty_reply_callback(reply);
+            let done = bridge.add_change_record_to_callback(id, FlushKind::Full, done);
+            bridge
+                .replicated_dir
+                .setxattr(caller, id, &name, None, 0, done);
         });
     }
 
@@ -996,9 +1007,11 @@ impl Filesystem for Device {
         };
         let caller = identify_caller(request);
         self.dispatch(request, ino, move |bridge| {
+            let id = to_object_id(ino);
+            let done = bridge.add_change_record_to_callback(id, FlushKind::Full, done);
             bridge
                 .replicated_dir
-                .fallocate(caller, to_object_id(ino), offset, length, mode, done)
+                .fallocate(caller, id, offset, length, mode, done);
         });
     }
 

@@ -7,3 +7,15 @@ use std::time::Duration;
 pub const QUEUED_WRITEBACK_TIMEOUT: Duration = Duration::from_millis(5);
 /// The interval at which the kernel's number of pending requests is read during that wait.
 pub const QUEUED_WRITEBACK_POLL_INTERVAL: Duration = Duration::from_micros(100);
+/// The number of free loop devices that a mount tries to attach, in a race with other processes.
+pub const LOOP_ATTACH_ATTEMPTS: u32 = 64;
+/// The interval at which changes are flushed if the kernel does not pass `syncfs` on.
+pub const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval of the engine's heartbeats to its periodic writeback helper.
+pub const WATCHDOG_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(4);
+/// The time for which that helper waits for a heartbeat.
+pub const WATCHDOG_PERIOD: Duration = Duration::from_secs(5);
+/// The number of consecutive periods without a heartbeat after which the engine counts as frozen.
+pub const WATCHDOG_SILENT_PERIODS: u32 = 6;
+/// The number of files whose writeback a helper starts before it waits for them.
+pub const WRITEBACK_BATCH_FILES: usize = 256;

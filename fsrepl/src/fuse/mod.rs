@@ -6,6 +6,7 @@
 //! complete on a different thread from the one that received it.
 
 pub mod attr;
+mod block_mount;
 mod control;
 mod device;
 mod dispatch;
@@ -15,14 +16,17 @@ pub(crate) mod limits;
 mod open;
 mod session;
 
+pub use block_mount::{BLOCK_FS_TYPE, MARKER_SOURCE};
 pub use control::{ConnectionControl, abort_connection};
 pub use session::{FuseMount, mount};
 
-use crate::apply::{Caller, LocalFlush, NewObject, ObjectStat, ReplicatedDir, WriteOptions};
+use crate::apply::{
+    Caller, Completion, LocalFlush, NewObject, ObjectStat, ReplicatedDir, WriteOptions,
+};
 use crate::id::ObjectId;
 use crate::io::page_cache;
 use crate::limits::XATTR_LIST;
-use crate::objects::OpenObject;
+use crate::objects::{FlushKind, OpenObject};
 use crate::os::sys::{self, Sys};
 use fuser::{INodeNo, Notifier};
 use rustix::fs::Stat;
@@ -31,6 +35,9 @@ use std::ffi::OsStr;
 use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::{Arc, OnceLock};
+
+/// Serves a call of `sync` or `syncfs` by the thread with the given ID. It must not block.
+pub type SyncfsHandler = Box<dyn Fn(u32, Completion) + Send + Sync>;
 
 /// Connects a replicated directory to the kernel's FUSE caches.
 struct Bridge {
@@ -41,6 +48,7 @@ struct Bridge {
     /// Sends cache invalidations to the kernel. Set before the first request.
     notifier: OnceLock<Notifier>,
     control: Arc<ConnectionControl>,
+    syncfs_handler: Option<SyncfsHandler>,
 }
 
 /// The target of a read or write.
@@ -90,14 +98,33 @@ impl Bridge {
         found.inspect(|(id, _)| self.replicated_dir.objects.increment_lookup_count(*id))
     }
 
-    /// Invalidates the cached attributes of `dir` after its entries changed. Call this before
-    /// replying.
+    /// Wraps the completion callback of a request that changes `id`, so that it first records that
+    /// the object needs a flush of `kind`.
+    fn add_change_record_to_callback<T, F: FnOnce(Sys<T>)>(
+        &self,
+        id: ObjectId,
+        kind: FlushKind,
+        done: F,
+    ) -> impl FnOnce(Sys<T>) + use<T, F> {
+        let replicated_dir = self.replicated_dir.clone();
+        move |result| {
+            if result.is_ok() {
+                replicated_dir.changes.record_change(id, kind);
+            }
+            done(result);
+        }
+    }
+
+    /// Records that the entries of `dir` have changed, and invalidates its cached attributes. Call
+    /// this before replying.
     ///
     /// The kernel invalidates them itself, but it would accept a GETATTR reply that was requested
     /// before the change and arrives after it, and then show the old time until the cache expires.
     /// An explicit notification makes it discard that reply (`attr_version`). No page is involved,
     /// so this never blocks.
-    fn invalidate_dir_attrs(&self, dir: ObjectId) {
+    fn record_changed_entries(&self, dir: ObjectId) {
+        let changes = &self.replicated_dir.changes;
+        changes.record_change(dir, FlushKind::Full);
         self.invalidate_kernel_cache(dir, -1, 0);
     }
 
@@ -119,7 +146,7 @@ impl Bridge {
     ) -> impl FnOnce(Sys<ObjectStat>) + use<F> {
         let bridge = self.clone();
         move |found| {
-            bridge.invalidate_dir_attrs(dir);
+            bridge.record_changed_entries(dir);
             done(bridge.increment_lookup_count(found));
         }
     }
@@ -150,6 +177,8 @@ impl Bridge {
     ) {
         let resync = &self.replicated_dir.resync_state;
         resync.wait_while_links_are_paused();
+        // The data of an unnamed file has been left out of the periodic flushes.
+        let done = self.add_change_record_to_callback(id, FlushKind::Full, done);
         self.replicated_dir.link(
             id,
             parent,
@@ -168,7 +197,7 @@ impl Bridge {
         let bridge = self.clone();
         self.replicated_dir
             .unlink(parent, name, directory, move |result| {
-                bridge.invalidate_dir_attrs(parent);
+                bridge.record_changed_entries(parent);
                 done(result);
             });
     }
@@ -185,7 +214,7 @@ impl Bridge {
         let (bridge, dirs) = (self.clone(), [from.0, to.0]);
         self.replicated_dir.rename(from, to, flags, move |result| {
             dirs.into_iter()
-                .for_each(|dir| bridge.invalidate_dir_attrs(dir));
+                .for_each(|dir| bridge.record_changed_entries(dir));
             done(result);
         });
     }
@@ -378,9 +407,14 @@ impl Bridge {
         }
         let mut data = data.to_vec();
         data.resize(data.len().max(28), 0);
+        let replicated_dir = self.replicated_dir.clone();
+        let done = move |result: Sys<Vec<u8>>| {
+            if matches!(call, sys::SET_FLAGS | sys::SET_FSXATTR) {
+                replicated_dir.changes.record_change(id, FlushKind::Full);
+            }
+            done(result.map(|data| data[..data.len().min(out_size as usize)].to_vec()));
+        };
         self.replicated_dir
-            .get_or_set_inode_flags(caller, id, call, data, move |result| {
-                done(result.map(|data| data[..data.len().min(out_size as usize)].to_vec()))
-            });
+            .get_or_set_inode_flags(caller, id, call, data, done);
     }
 }

@@ -1,7 +1,10 @@
 //! Mounts and unmounts the FUSE file system that covers a replicated directory.
 
+use super::block_mount::{
+    self, BLOCK_BYTES, BLOCK_FS_TYPE, MARKER_SOURCE, Marker, PlaceholderDevice, SOURCE,
+};
 use super::device::Device;
-use super::{Bridge, ConnectionControl};
+use super::{Bridge, ConnectionControl, SyncfsHandler};
 use crate::apply::ReplicatedDir;
 use crate::limits::FUSE_THREADS_EXTRA;
 use crate::os::resolved_dir::{MountedInode, ResolvedDir, build_moved_error};
@@ -19,11 +22,16 @@ use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+/// The type of a mount without a block device, as the mount table shows it.
+const PLAIN_FS_TYPE: &str = "fuse.understudy";
+
 /// A handle to the FUSE mount of a replicated directory.
 pub struct FuseMount {
     dir: ResolvedDir,
     device: String,
     control: Arc<ConnectionControl>,
+    /// The mount below this one, if this one has a block device.
+    marker: Option<Marker>,
     session_thread: Option<JoinHandle<io::Result<()>>>,
 }
 
@@ -34,27 +42,75 @@ fn request_thread_count() -> usize {
 }
 
 /// Mounts `replicated_dir` over its own backing directory `dir`, and starts serving requests.
-/// `idmap` allows idmapped mounts of the new mount.
+/// `idmap` allows idmapped mounts of the new mount. With `syncfs_handler`, the mount receives
+/// `sync` and `syncfs` if the host permits that.
 pub fn mount(
     replicated_dir: Arc<ReplicatedDir>,
     dir: &ResolvedDir,
     idmap: bool,
+    syncfs_handler: Option<SyncfsHandler>,
 ) -> io::Result<FuseMount> {
     let root = replicated_dir.objects.root();
     let target = dir.open_for_mount()?;
     if !MountedInode::look_up(&target, "")?.is_same_inode(&MountedInode::look_up(root, "")?) {
         return Err(build_moved_error());
     }
-    let connection = mount_new_fuse_connection(
-        &sys::fd_path(&target),
-        inherited_mount_flags(root)?,
-        &selinux_mount_option(root),
-    )?;
-    start_fuse_session(replicated_dir, connection, dir, idmap).inspect_err(|_| {
+
+    let target_path = sys::fd_path(&target);
+    let flags = inherited_mount_flags(root)?;
+    let context = selinux_mount_option(root);
+    let mut block_mount = None;
+    if syncfs_handler.is_some() && block_mount::is_useful() {
+        match mount_on_block_device(dir, &target_path, flags, &context) {
+            Ok(mounted) => block_mount = Some(mounted),
+            Err(err) => tracing::warn!(
+                %err,
+                "cannot mount the directory on a loop device, so `sync` and `syncfs` do not wait \
+                 for it; its changes are flushed every second instead"
+            ),
+        }
+    }
+    let (connection, marker) = match block_mount {
+        Some((connection, marker)) => (connection, Some(marker)),
+        None => {
+            let connection =
+                mount_new_fuse_connection(SOURCE, &target_path, PLAIN_FS_TYPE, flags, &context)?;
+            (connection, None)
+        }
+    };
+
+    let started = start_fuse_session(replicated_dir, connection, dir, idmap, syncfs_handler);
+    let mut mounted = started.inspect_err(|_| {
         // Without request threads the mount is unusable, so it must not keep covering the
         // directory.
         let _ = dir.unmount(UnmountFlags::DETACH);
-    })
+    })?;
+    mounted.marker = marker;
+    Ok(mounted)
+}
+
+/// Mounts a marker, and a connection with a block device over it. After an error, neither remains.
+fn mount_on_block_device(
+    dir: &ResolvedDir,
+    target: &Path,
+    flags: MountFlags,
+    context: &str,
+) -> io::Result<(OwnedFd, Marker)> {
+    let device = PlaceholderDevice::attach()?;
+
+    // Closing the marker's connection makes every access to it fail.
+    mount_new_fuse_connection(
+        MARKER_SOURCE,
+        target,
+        PLAIN_FS_TYPE,
+        MountFlags::RDONLY,
+        context,
+    )?;
+    let marker = Marker::adopt(dir)?;
+
+    let options = format!(",blksize={BLOCK_BYTES}{context}");
+    let mount = || mount_new_fuse_connection(SOURCE, target, BLOCK_FS_TYPE, flags, &options);
+    Ok((device.run_beside_node(mount)?, marker))
 }
 
 /// Completes the FUSE handshake on `connection` and starts the request threads.
@@ -63,6 +119,7 @@ fn start_fuse_session(
     connection: OwnedFd,
     dir: &ResolvedDir,
     idmap: bool,
+    syncfs_handler: Option<SyncfsHandler>,
 ) -> io::Result<FuseMount> {
     let root = dir.look_up()?;
     let device = root.format_device();
@@ -72,6 +129,7 @@ fn start_fuse_session(
         idmap,
         notifier: OnceLock::new(),
         control: control.clone(),
+        syncfs_handler,
     });
 
     sys::set_malloc_mmap_threshold();
@@ -92,6 +150,7 @@ fn start_fuse_session(
         dir: dir.clone(),
         device,
         control,
+        marker: None,
         session_thread: Some(session_thread),
     })
 }
@@ -128,7 +187,13 @@ fn selinux_mount_option(root: BorrowedFd<'_>) -> String {
 
 /// Mounts a new FUSE connection over `dir`. This uses mount(2), because only its type argument
 /// accepts the subtype that identifies a stale Understudy mount.
-fn mount_new_fuse_connection(dir: &Path, flags: MountFlags, context: &str) -> io::Result<OwnedFd> {
+fn mount_new_fuse_connection(
+    source: &str,
+    dir: &Path,
+    fs_type: &str,
+    flags: MountFlags,
+    extra_options: &str,
+) -> io::Result<OwnedFd> {
     let device = openat(
         CWD,
         "/dev/fuse",
@@ -136,11 +201,11 @@ fn mount_new_fuse_connection(dir: &Path, flags: MountFlags, context: &str) -> io
         Mode::empty(),
     )?;
     let options = format!(
-        "fd={},rootmode=40000,user_id=0,group_id=0,default_permissions,allow_other{context}",
+        "fd={},rootmode=40000,user_id=0,group_id=0,default_permissions,allow_other{extra_options}",
         device.as_raw_fd()
     );
     let options = CString::new(options).map_err(io::Error::other)?;
-    rustix::mount::mount("understudy", dir, "fuse.understudy", flags, Some(&*options))?;
+    rustix::mount::mount(source, dir, fs_type, flags, Some(&*options))?;
     Ok(device)
 }
 
@@ -161,7 +226,9 @@ impl FuseMount {
         } else {
             UnmountFlags::empty()
         };
-        self.dir.unmount(flags)
+        self.dir.unmount(flags)?;
+        self.marker = None;
+        Ok(())
     }
 
     /// Returns true if this is the topmost mount on its directory, wherever that has been moved.
@@ -247,6 +314,7 @@ mod tests {
                     )),
                     &ResolvedDir::resolve(temp.path()).unwrap(),
                     false,
+                    None,
                 )
                 .unwrap()
             };

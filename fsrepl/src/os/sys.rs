@@ -645,6 +645,14 @@ pub fn control_loop_device(control: BorrowedFd<'_>, request: LoopControl, index:
     int_result_or_errno(unsafe { libc::ioctl(control.as_raw_fd(), request, index) }).map(drop)
 }
 
+/// Returns the index of a loop device that is not attached, and creates one if necessary.
+pub fn find_free_loop_device(control: BorrowedFd<'_>) -> Sys<u32> {
+    const LOOP_CTL_GET_FREE: libc::Ioctl = 0x4c82;
+    // SAFETY: the request ignores its argument.
+    let index = unsafe { libc::ioctl(control.as_raw_fd(), LOOP_CTL_GET_FREE, 0) };
+    int_result_or_errno(index).map(i32::cast_unsigned)
+}
+
 /// Attaches `image` to the loop `device`, with 512-byte sectors and direct I/O. The kernel detaches
 /// it when the device is closed for the last time.
 pub fn attach_loop_device(device: BorrowedFd<'_>, image: BorrowedFd<'_>) -> Sys<()> {

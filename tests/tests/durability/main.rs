@@ -7,5 +7,6 @@ mod matrix;
 mod promises;
 mod raw_volume;
 mod rig;
+mod syncfs;
 
 const LIMIT: std::time::Duration = std::time::Duration::from_secs(400);

@@ -12,10 +12,9 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use tests::durability::{Cell, Placement, Request, Writer};
 use tests::engine::{DEFAULT_TIMEOUT, poll_until_some};
 use tests::lab::run_scenario;
-use tests::machines::{Kernel, run_volume_scenario_in_guest};
 use tests::pair::Pair;
 
-fn run_script(dir: &Path, script: &str) -> String {
+pub fn run_script(dir: &Path, script: &str) -> String {
     let output = Command::new("sh")
         .args(["-ec", script])
         .current_dir(dir)
@@ -25,19 +24,21 @@ fn run_script(dir: &Path, script: &str) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
+/// Returns the names, attributes and checksums of the files below `dir`.
+pub fn describe_tree(dir: &Path) -> String {
+    run_script(
+        dir,
+        "find * -printf '%p %y %m %U %n %l\\n' -type f -exec cksum {} + | sort; getfattr -hd *",
+    )
+}
+
 /// Checks after each script that both disks have the same tree as the mount.
-fn assert_each_is_durable(rig: &mut Rig, scripts: &[&str]) {
-    let describe = |dir: &Path| {
-        run_script(
-            dir,
-            "find * -printf '%p %y %m %U %n %l\\n' -type f -exec cksum {} + | sort; getfattr -hd *",
-        )
-    };
+pub fn assert_each_is_durable(rig: &mut Rig, scripts: &[&str]) {
     for script in scripts {
         run_script(&rig.pair.mount_path(), script);
-        let expected = describe(&rig.pair.mount_path());
+        let expected = describe_tree(&rig.pair.mount_path());
         assert_eq!(
-            rig.inspect_disks(describe),
+            rig.inspect_disks(describe_tree),
             [expected.as_str(); 2],
             "{script}"
         );
@@ -94,20 +95,6 @@ fn sync_command_makes_unflushed_writes_durable() {
             drop(writers);
             rig.pair.primary.take().expect("it runs").stop();
         }
-    });
-}
-
-/// On the host, `sync(2)` would also flush the controls of other tests.
-#[test]
-fn sync_call_flushes_the_primary_without_waiting_for_the_secondary() {
-    run_volume_scenario_in_guest("sync-call", Kernel::Linux6_1, 1536, 2 * LIMIT, |lab| {
-        let mut rig = Rig::create(lab, Ack::Fsync, Storage::Directory).start();
-        rig.cut_link();
-        let has_file = |dir: &Path| fs::read(dir.join("f")).is_ok_and(|data| data == b"1\n");
-        run_script(&rig.pair.mount_path(), "echo 1 > f; sync --file-system f");
-        assert_eq!(rig.inspect_disks(has_file), [false, false]);
-        rustix::fs::sync();
-        assert_eq!(rig.inspect_disks(has_file), [true, false]);
     });
 }
 

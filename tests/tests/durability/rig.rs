@@ -33,6 +33,8 @@ pub struct Rig {
     pub storage: Storage,
     pub disks: [Disk; 2],
     pub volume_size: &'static str,
+    /// Keeps the flushes that replace `syncfs` on some hosts. They would hide a missing flush.
+    pub has_periodic_flush: bool,
 }
 
 impl Rig {
@@ -52,6 +54,7 @@ impl Rig {
             storage,
             disks,
             volume_size: "16MiB",
+            has_periodic_flush: false,
         }
     }
 
@@ -75,6 +78,9 @@ impl Rig {
             .args(options)
             // A checkpoint would hide a missing flush.
             .env("UNDERSTUDY_TEST_CHECKPOINT", "1h");
+        if !self.has_periodic_flush {
+            mount = mount.env("UNDERSTUDY_TEST_NO_PERIODIC_FLUSH", "1");
+        }
         if self.storage == Storage::Volume {
             mount = mount
                 .args(["--volume", self.volume_size, "--mount-point"])

@@ -44,7 +44,7 @@ mount -t tmpfs none /dev/understudy
         run("mv app moved; mv decoy app");
 
         let is_engine_mount = |line: &&str| {
-            (line.starts_with("understudy ") || line.starts_with("/dev/loop"))
+            (line.starts_with("understudy") || line.starts_with("/dev/loop"))
                 && line.contains(&*host.dir.to_string_lossy())
                 && line.contains(&format!(" {fs_type} "))
         };

@@ -57,7 +57,8 @@ fn failed_backing_file_system_stops_primary() {
 fn aborted_fuse_connection_is_reported() {
     run_scenario("aborted", LIMIT, |lab| {
         let pair = Pair::start_in_sync(lab);
-        let abort = "mount -t fusectl none /mnt && echo 1 > /mnt/$(stat -c %Ld \"$1\")/abort";
+        let abort = "mount -t fusectl none /mnt
+            echo 1 > /mnt/$(($(stat -c '%Hd << 20 | %Ld' \"$1\")))/abort";
         pair.a.run([
             "sh",
             "-c",

@@ -157,7 +157,7 @@ fn check_snapshot_restore_after_primary_loss(
         // names, so a copy on another file system would compare as different.
         let before = |pair: &Pair| pair.replica_path().with_file_name("before");
         copy_tree(&pair.replica_path(), &before(&pair));
-        pair.b.run(["sync"]);
+        rustix::fs::syncfs(fs::File::open(pair.replica_path()).expect("open")).expect("flush");
 
         interrupt_resync(&mut pair);
         let torn = list_tree_differences(&before(&pair), &pair.replica_path(), &Ignore::default());

@@ -109,10 +109,8 @@ fn changes_below_all_mounts_are_found_at_the_next_start() {
         pair.flush_both_nodes();
         let mut primary = pair.primary.take().expect("the primary was started");
         primary.freeze();
-        for _ in 0..3 {
-            pair.a
-                .run([Path::new("umount"), Path::new("-lic"), &pair.dir_a]);
-        }
+        let unmount = [Path::new("umount"), Path::new("-lic"), &pair.dir_a];
+        while pair.a.try_run(unmount).status.success() {}
         fs::write(&file, "new").expect("write to the backing directory");
         primary.thaw();
         primary.wait_exit(DEFAULT_TIMEOUT);

@@ -399,7 +399,7 @@ impl Workload for SmallFiles {
             let start = Instant::now();
             unpack_archive(archive, &dir)?;
             match rig.find_pair(config) {
-                // syncfs(2) does not reach a FUSE server.
+                // Before Linux 6.18, syncfs(2) does not reach a FUSE server.
                 Some(pair) if !config.is_volume() => pair.run_command(rig, "sync")?,
                 _ => rustix::fs::syncfs(File::open(&dir)?)?,
             }

@@ -104,6 +104,8 @@ enum MountStep {
     AbandonReplica,
     /// Unmount this mount, which is merely another view of the backing directory.
     Unmount(u64),
+    /// Unmount the marker of a replica that has been unmounted.
+    RemoveMarker(u64),
     /// Move this foreign mount elsewhere.
     Relocate(u64),
 }
@@ -337,6 +339,7 @@ impl MountGuard {
                     found.was_exposed = true;
                     mountinfo::lazy_unmount_if_topmost(dir, mount)?;
                 }
+                MountStep::RemoveMarker(mount) => mountinfo::lazy_unmount_if_topmost(dir, mount)?,
                 MountStep::Relocate(mount) => {
                     let kind = stack
                         .last()
@@ -379,6 +382,9 @@ impl MountGuard {
         let is_replica = |mount: &Mount| replica == Some(&mount.device);
         if is_replica(top) {
             return MountStep::Nothing;
+        }
+        if top.is_marker() {
+            return MountStep::RemoveMarker(top.id);
         }
         match later
             .iter()

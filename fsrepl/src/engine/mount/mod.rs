@@ -621,6 +621,7 @@ pub(super) fn find_protective_read_only_mount_id(dir: &Path) -> Result<Option<u6
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum StaleMountKind {
     Engine,
+    Marker,
     Cover,
     Scratch,
 }
@@ -629,6 +630,7 @@ impl StaleMountKind {
     fn description(self) -> &'static str {
         match self {
             StaleMountKind::Engine => "the stale mount of a killed replication engine",
+            StaleMountKind::Marker => "the marker mount of a killed replication engine",
             StaleMountKind::Cover => "the read-only mount",
             StaleMountKind::Scratch => "the scratch layer for package scripts",
         }
@@ -643,6 +645,9 @@ fn find_topmost_stale_mount(dir: &Path) -> Result<Option<(StaleMountKind, u64)>,
     let Some(top) = stack.last() else {
         return Ok(None);
     };
+    if top.is_marker() {
+        return Ok(Some((StaleMountKind::Marker, top.id)));
+    }
     if top.fs_type == FUSE_FS_TYPE {
         return Ok(Some((StaleMountKind::Engine, top.id)));
     }

@@ -1,5 +1,6 @@
 //! The mount table of the calling thread, and the stack of mounts on a directory.
 
+use crate::fuse::{BLOCK_FS_TYPE, MARKER_SOURCE};
 use crate::os::resolved_dir::{ResolvedDir, build_moved_error};
 use crate::os::sys::fd_path;
 use fsrepl_types::report::{Failure, FailureKind};
@@ -36,12 +37,20 @@ pub struct Mount {
     pub attributes: u64,
     /// True if the superblock's options contain `ro`, which affects every mount of the file system.
     pub superblock_read_only: bool,
-    /// The file system type, including the subtype (`fuse.understudy`).
+    /// The file system type, including the subtype (`fuse.understudy`). It is [`FUSE_FS_TYPE`]
+    /// for every mount of an engine, with or without a block device.
     pub fs_type: String,
     /// The device or name from which the file system was mounted.
     pub source: PathBuf,
     /// The layers of an overlay. It is empty for other file systems.
     pub layers: OverlayLayers,
+}
+
+impl Mount {
+    /// Returns true for the mount below a replica that exists only so that `findmnt` lists it.
+    pub fn is_marker(&self) -> bool {
+        self.fs_type == FUSE_FS_TYPE && self.source == Path::new(MARKER_SOURCE)
+    }
 }
 
 /// The directories of an overlay, as they were specified when it was mounted. They may be relative.
@@ -146,7 +155,10 @@ pub(super) fn parse_line(line: &[u8]) -> Option<Mount> {
     let read_only = attributes & libc::MOUNT_ATTR_RDONLY != 0;
     // The optional propagation fields end with a single dash, which is followed by the type.
     fields.by_ref().find(|field| *field == b"-")?;
-    let fs_type = String::from_utf8_lossy(fields.next()?).into_owned();
+    let fs_type = match &*String::from_utf8_lossy(fields.next()?) {
+        BLOCK_FS_TYPE => FUSE_FS_TYPE.to_owned(),
+        other => other.to_owned(),
+    };
     let source = unescape_path(fields.next().unwrap_or_default());
     // The superblock's options start with `ro` or `rw`.
     let options = fields.next().unwrap_or_default();

@@ -5,23 +5,30 @@
 //! run in [`helper`] processes: an engine that was killed during such a call could never exit.
 
 pub mod helper;
+mod watchdog;
 
 use super::private::clone_mount;
 use crate::apply::ReplicatedDir;
 use crate::engine::helper_command::build_helper_command;
+use crate::fuse::limits::WATCHDOG_HEARTBEAT_INTERVAL;
 use crate::id::ObjectId;
 use crate::limits::{WRITEBACK_ERROR_BYTES, WRITEBACK_RESTART_BACKOFF};
 use crate::os::resolved_dir::{MountedInode, ResolvedDir};
+use crate::wakeup::align_delay;
 use crossbeam::channel::{RecvTimeoutError, bounded};
 use fsrepl_types::report::{Failure, FailureKind};
 use parking_lot::Mutex;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fd::OwnedFd;
 use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::io::{ioctl_fionbio, retry_on_intr};
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
 use std::process::{Child, ChildStdin, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+const OPERATION: &str = "cannot write back memory-mapped files";
 
 /// Controls the writeback of one mount. It is inactive before [`Writeback::start`] and after
 /// [`Writeback::stop`].
@@ -32,9 +39,14 @@ struct Active {
     /// A detached clone of the mount. It keeps the FUSE connection open, but does not make the
     /// visible mount busy.
     mount: OwnedFd,
-    /// The periodic helper exits when this pipe is closed.
-    lifeline: Option<ChildStdin>,
+    periodic_helper: Option<PeriodicHelper>,
     volume: Arc<ReplicatedDir>,
+}
+
+struct PeriodicHelper {
+    pid: u32,
+    /// Carries the engine's heartbeats. The helper exits when this pipe is closed.
+    lifeline: Option<ChildStdin>,
 }
 
 impl Writeback {
@@ -55,7 +67,7 @@ impl Writeback {
         }
         *self.0.lock() = Some(Active {
             mount,
-            lifeline: None,
+            periodic_helper: None,
             volume,
         });
         let writeback = self.clone();
@@ -73,39 +85,58 @@ impl Writeback {
         drop(active);
     }
 
-    /// Writes back every page that is dirty now, and waits until the engine has acknowledged the
-    /// writes.
-    ///
-    /// # Errors
-    /// The helper failed or exceeded `timeout`, or a writeback has failed since the previous call.
+    /// Returns true if `pid` is the process that calls `syncfs` periodically.
+    pub(crate) fn is_periodic_helper(&self, pid: u32) -> bool {
+        let active = self.0.lock();
+        let helper = active
+            .as_ref()
+            .and_then(|active| active.periodic_helper.as_ref());
+        helper.is_some_and(|helper| helper.pid == pid)
+    }
+
+    /// Like [`Writeback::write_back_mapped_pages`], but also fails if a writeback has failed since
+    /// the previous call.
     pub(crate) fn flush_mapped_pages(&self, timeout: Duration) -> Result<(), Failure> {
-        let Some(volume) = self.0.lock().as_ref().map(|active| active.volume.clone()) else {
+        let Some(volume) = self.replicated_dir() else {
             return Ok(());
         };
-        let flushed = self.flush_files(
-            &volume.objects.table.list_files_with_cached_pages(),
-            timeout,
-        );
-        let failure = |kind, cause: String, hint| {
-            Failure::new(kind, "cannot write back memory-mapped files", cause, hint)
-        };
+        let written_back = self.write_back_mapped_pages(timeout);
         // Prefer the writeback error that the engine recorded, because the kernel reduces it to EIO
         // or ENOSPC.
         if let Some((id, err)) = volume.writeback_error.lock().take() {
-            return Err(failure(
+            return Err(Failure::new(
                 FailureKind::Failed,
+                OPERATION,
                 format!("modified pages of inode {} were not stored: {err}", id.0),
                 "check the disk and its free space, then have the application write the data \
                  again",
             ));
         }
-        flushed.map_err(|err| {
+        written_back
+    }
+
+    /// Writes back every page that is dirty now, and waits until the engine has acknowledged the
+    /// writes.
+    ///
+    /// # Errors
+    /// The helper failed or exceeded `timeout`.
+    pub(crate) fn write_back_mapped_pages(&self, timeout: Duration) -> Result<(), Failure> {
+        let Some(volume) = self.replicated_dir() else {
+            return Ok(());
+        };
+        let files = volume.objects.table.list_files_with_cached_pages();
+        self.flush_files(&files, timeout).map_err(|err| {
             let kind = match err.kind() {
                 io::ErrorKind::TimedOut => FailureKind::TimedOut,
                 _ => FailureKind::Failed,
             };
-            failure(kind, err.to_string(), "check `understudy status` and retry")
+            let hint = "check `understudy status` and retry";
+            Failure::new(kind, OPERATION, err.to_string(), hint)
         })
+    }
+
+    fn replicated_dir(&self) -> Option<Arc<ReplicatedDir>> {
+        self.0.lock().as_ref().map(|active| active.volume.clone())
     }
 
     /// Runs a helper that flushes `files`. Each call has its own process, so it does not depend on
@@ -172,17 +203,55 @@ impl Writeback {
     }
 
     fn run_periodic_helper(&self) -> io::Result<()> {
-        let Some(mount) = self.duplicate_mount_fd()? else {
+        let Some(child) = self.spawn_periodic_helper()? else {
             return Ok(());
         };
-        let mut child = spawn_helper(helper::PERIODIC, Stdio::piped(), mount)?;
+        let sent = self.send_heartbeats_until_exit(&child);
+
+        // If the helper is still running, it exits now.
         if let Some(active) = self.0.lock().as_mut() {
-            active.lifeline = child.stdin.take();
+            active.periodic_helper = None;
         }
-        // If `stop` was called before the helper started, this closes the pipe and the helper
-        // exits.
-        drop(child.stdin.take());
-        wait_for_helper(child)
+        wait_for_helper(child).and(sent)
+    }
+
+    /// Returns `None` if inactive.
+    fn spawn_periodic_helper(&self) -> io::Result<Option<Child>> {
+        // The helper's first `syncfs` waits for this lock, and is therefore recognised.
+        let mut active = self.0.lock();
+        let Some(active) = active.as_mut() else {
+            return Ok(None);
+        };
+        let mut child = spawn_helper(helper::PERIODIC, Stdio::piped(), active.mount.try_clone()?)?;
+        active.periodic_helper = Some(PeriodicHelper {
+            pid: child.id(),
+            lifeline: child.stdin.take(),
+        });
+        Ok(Some(child))
+    }
+
+    /// Tells the helper's [`watchdog`] that the engine is running, until `child` exits or fails.
+    fn send_heartbeats_until_exit(&self, child: &Child) -> io::Result<()> {
+        let Some(stderr) = &child.stderr else {
+            return Ok(());
+        };
+        loop {
+            let delay = align_delay(WATCHDOG_HEARTBEAT_INTERVAL);
+            let delay = Timespec::try_from(delay).map_err(io::Error::other)?;
+            let mut events = [PollFd::new(stderr, PollFlags::IN)];
+            if retry_on_intr(|| poll(&mut events, Some(&delay)))? != 0 {
+                return Ok(());
+            }
+
+            if let Some(active) = self.0.lock().as_ref()
+                && let Some(helper) = &active.periodic_helper
+                && let Some(lifeline) = &helper.lifeline
+            {
+                // The pipe of a stopped helper may be full.
+                ioctl_fionbio(lifeline, true)?;
+                let _ = rustix::io::write(lifeline, &[0]);
+            }
+        }
     }
 }
 

@@ -1,12 +1,13 @@
 //! The primary's handlers for requests on the control socket.
 
+use super::flush::flush_all_writes;
 use super::supervise::{PrimaryDirectory, PrimaryShared};
 use super::verify_job::VerifyJob;
 use super::write_probe::WriteProbe;
 use crate::engine::control::api::{
     AddressedRequest, ConflictCopies, DONE, EngineView, Lag, MergeResponses, RecordResponse,
-    Request, Resync, ResyncPhase, SCHEMA, Status, Suspension, SyncResponse, VerifyRequest,
-    VerifyStopped, WaiveResponse, encode_response,
+    Request, Resync, ResyncPhase, SCHEMA, Status, Suspension, VerifyRequest, VerifyStopped,
+    WaiveResponse, encode_response,
 };
 use crate::engine::control::conflict_commands::{self, CopyLocation};
 use crate::engine::control::estimate::{Estimate, estimate_resync};
@@ -17,10 +18,7 @@ use crate::engine::control::responses::{
 use crate::engine::options::{FenceEvent, select_directories};
 use crate::engine::preconditions::check_metadata;
 use crate::engine::volume::Volume;
-use crate::op::kind;
-use crate::parallel::map_in_parallel;
 use crate::replica::primary::Mode;
-use crossbeam::channel::bounded;
 use fsrepl_types::identity::{IdentityChange, Role};
 use fsrepl_types::report::{EngineReason, Failure, FailureKind, State};
 use serde_json::Value;
@@ -378,54 +376,5 @@ fn build_status(shared: &Arc<PrimaryShared>, selected: &[usize]) -> Status {
             build_status(shared, &[index])
         }),
         ..build_role_independent_status(line, since)
-    }
-}
-
-/// Flushes all writes so far to stable storage, on both nodes if the pair is in sync.
-fn flush_all_writes(shared: &Arc<PrimaryShared>) -> Result<SyncResponse, Failure> {
-    let failed = |err: String| {
-        Failure::new(
-            FailureKind::Failed,
-            "cannot flush the writes to disk",
-            err,
-            "check the disks and the logs of both nodes",
-        )
-    };
-    // Write back pages modified through shared mappings or inside volumes first, so that the flush
-    // below covers them. That flush is useful even if the writeback fails.
-    let written_back = map_in_parallel(&shared.directories, |directory| match &directory.volume {
-        Some(volume) => volume.flush(),
-        None => directory
-            .writeback
-            .flush_mapped_pages(crate::limits::SYNC_TIMEOUT),
-    });
-    let written_back: Result<(), Failure> = written_back.into_iter().collect();
-    let high_water: Vec<_> = shared
-        .directories
-        .iter()
-        .map(|directory| directory.objects().table.id_high_water())
-        .collect();
-    let (sender, receiver) = bounded(1);
-    let was_in_sync = shared.primary.mode() == Mode::Mirror;
-    shared
-        .primary
-        .request_secondary_flush(kind::SYNC_ALL, &high_water, 0, sender);
-    shared.flush_backing_fs()?;
-    match receiver.recv_timeout(crate::limits::SYNC_TIMEOUT) {
-        Ok(Ok(())) => written_back.map(|()| SyncResponse {
-            schema: SCHEMA,
-            nodes: if was_in_sync && shared.primary.mode() == Mode::Mirror {
-                2
-            } else {
-                1
-            },
-        }),
-        Ok(Err(err)) => Err(failed(err.to_string())),
-        Err(_) => Err(Failure::new(
-            FailureKind::TimedOut,
-            "cannot flush the writes to disk",
-            "timed out waiting for the secondary to flush its disk",
-            "try again",
-        )),
     }
 }

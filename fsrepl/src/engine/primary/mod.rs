@@ -1,6 +1,7 @@
 //! The lifecycle of a primary: startup, mounting the replicated directories, and shutdown.
 
 mod connect;
+mod flush;
 mod handlers;
 mod supervise;
 mod verify;
@@ -80,7 +81,7 @@ fn run_without_replication(
     report: &Reporter,
 ) -> EngineResult {
     let volume = Arc::new(open_replicated_dir(&options.directories[0], 1, tree, None)?);
-    let mut mounted = fuse::mount(volume.clone(), tree.mount_point(), options.idmap)
+    let mut mounted = fuse::mount(volume.clone(), tree.mount_point(), options.idmap, None)
         .map_err(|err| replication_failure(options.first_path(), err))?;
     report(EngineEvent::Ready);
     while stop.wait(LAZY_MTIME_DELAY).is_none() && !mounted.has_exited() {
@@ -806,6 +807,7 @@ fn mount_replica(
         directory.replicated_dir.clone(),
         tree.mount_point(),
         options.idmap,
+        flush::start_syncfs_thread(shared, index).map_err(failed)?,
     )
     .map_err(failed)?;
     guard.keep_replica_mounted(mounted.device())?;

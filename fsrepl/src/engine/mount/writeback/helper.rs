@@ -4,13 +4,14 @@
 //! mount as standard output. The helper has no descriptor of the FUSE device, so all its requests
 //! fail as soon as the engine exits. It reports an error on standard error and exits with 1.
 
+use super::watchdog::watch_engine;
+use crate::fuse::limits::WRITEBACK_BATCH_FILES;
 use crate::limits::WRITEBACK_INTERVAL;
 use crate::os::sys::{self, Handle, Sys};
 use crate::wakeup::align_delay;
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::fd::{AsFd, BorrowedFd};
+use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::{Mode, OFlags, openat};
-use rustix::io::{Errno, retry_on_intr};
+use rustix::io::Errno;
 use rustix::process::{Signal, set_parent_process_death_signal};
 use std::io::{self, Read, Write};
 use std::process::ExitCode;
@@ -35,13 +36,16 @@ pub fn run_if_requested() -> Option<ExitCode> {
         ONCE => flush_listed_files,
         _ => return None,
     };
-    Some(match run_helper(mode) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(err) => {
-            let _ = writeln!(io::stderr(), "{err}");
-            ExitCode::FAILURE
-        }
-    })
+    Some(report_result(run_helper(mode)).into())
+}
+
+/// Prints any error, and returns the exit status.
+fn report_result(result: io::Result<()>) -> u8 {
+    let Err(err) = result else {
+        return 0;
+    };
+    let _ = writeln!(io::stderr(), "{err}");
+    1
 }
 
 fn run_helper(mode: fn(BorrowedFd<'_>) -> io::Result<()>) -> io::Result<()> {
@@ -56,59 +60,73 @@ fn run_helper(mode: fn(BorrowedFd<'_>) -> io::Result<()>) -> io::Result<()> {
     mode(root.as_fd())
 }
 
+/// Calls `syncfs` in the main thread, whose ID the engine knows, until the watchdog ends the
+/// process.
 fn write_back_periodically(root: BorrowedFd<'_>) -> io::Result<()> {
-    let stdin = io::stdin();
-    let mut lifeline = [PollFd::new(&stdin, PollFlags::IN)];
+    std::thread::Builder::new().spawn(|| {
+        let result = watch_engine(io::stdin().as_fd(), io::stdout().as_fd());
+        std::process::exit(report_result(result).into());
+    })?;
     loop {
-        let delay =
-            Timespec::try_from(align_delay(WRITEBACK_INTERVAL)).map_err(io::Error::other)?;
-        if retry_on_intr(|| poll(&mut lifeline, Some(&delay)))? != 0 {
-            return Ok(());
-        }
-        // On FUSE this only starts writeback: it flushes no disk, and sends no request if no page
-        // is dirty. Its errors are those of earlier writes, which the engine has recorded.
+        // This flushes no disk. Its errors are those of earlier writes, which the engine has
+        // recorded.
         let _ = sys::syncfs(root);
+        std::thread::sleep(align_delay(WRITEBACK_INTERVAL));
     }
 }
 
 /// Flushes every listed file, even after an error, and returns the first error.
+///
+/// This must not call `syncfs`, because it runs while the engine serves such a call.
 fn flush_listed_files(root: BorrowedFd<'_>) -> io::Result<()> {
     let mut list = Vec::new();
     io::stdin().read_to_end(&mut list)?;
-    // Start the writeback of all files at once, so that the loop does not wait for a round trip per
-    // file.
-    let _ = sys::syncfs(root);
+    let (ids, _) = list.as_chunks();
+
     let mut result = Ok(());
-    let mut rest = list.as_slice();
-    while let Some((id, tail)) = rest.split_first_chunk() {
-        let id = u64::from_ne_bytes(*id);
-        let flushed = flush_file(root, id)
-            .map_err(|err| io::Error::other(format!("cannot flush inode {id}: {err}")));
-        (result, rest) = (result.and(flushed), tail);
+    for batch in ids.chunks(WRITEBACK_BATCH_FILES) {
+        // Start the writeback of many files at once, so that the loop does not wait for a round
+        // trip per file.
+        let start = |id: &[u8; 8]| {
+            let id = u64::from_ne_bytes(*id);
+            let file = open_file(root, id);
+            if let Ok(file) = &file {
+                // The wait below reports any error.
+                let _ = sys::start_writeback(file);
+            }
+            (id, file)
+        };
+        for (id, file) in Vec::from_iter(batch.iter().map(start)) {
+            let flushed = match file {
+                // The file has been deleted.
+                Err(Errno::STALE | Errno::NOENT) => Ok(()),
+                file => file.and_then(|file| flush_file(root, id, file)),
+            };
+            let describe = |err| io::Error::other(format!("cannot flush inode {id}: {err}"));
+            result = result.and(flushed.map_err(describe));
+        }
     }
     result
 }
 
-/// Writes back the dirty pages of one file and waits for the engine's replies. Unlike `fsync`, this
-/// does not flush the disks.
-fn flush_file(root: BorrowedFd<'_>, id: u64) -> Sys<()> {
+fn open_file(root: BorrowedFd<'_>, id: u64) -> Sys<OwnedFd> {
     // A FUSE file handle consists of the two halves of the FUSE node ID and the inode generation,
     // which is always 0.
     let handle_fields = [(id >> 32) as u32, id as u32, 0].map(u32::to_ne_bytes);
     let handle =
         Handle::from_parts(FUSE_HANDLE_TYPE, handle_fields.as_flattened()).ok_or(Errno::INVAL)?;
-    let open = || sys::open_by_handle(root, &handle, libc::O_RDONLY);
-    let file = match open() {
-        // The file has been deleted.
-        Err(Errno::STALE | Errno::NOENT) => return Ok(()),
-        file => file?,
-    };
+    sys::open_by_handle(root, &handle, libc::O_RDONLY)
+}
+
+/// Writes back the dirty pages of one file and waits for the engine's replies. Unlike `fsync`, this
+/// does not flush the disks.
+fn flush_file(root: BorrowedFd<'_>, id: u64, file: OwnedFd) -> Sys<()> {
     // Before Linux 6.16, a page counts as written once it has been copied into a request. Only
     // `close` waits until the engine has replied to those FUSE requests.
     let written = sys::write_back_and_wait(&file);
     written.and(sys::close(file)).inspect_err(|_| {
         // `close` does not mark an error as reported, so the next flush would fail with it again.
         // Descriptors that are already open, such as the application's, still receive the error.
-        let _ = open().and_then(sys::write_back_and_wait);
+        let _ = open_file(root, id).and_then(sys::write_back_and_wait);
     })
 }
