@@ -23,6 +23,11 @@ impl EventFlag {
         *self.is_set.lock() = false;
     }
 
+    /// Clears the flag, and returns true if it was set.
+    pub fn take(&self) -> bool {
+        std::mem::take(&mut *self.is_set.lock())
+    }
+
     /// Blocks until the flag is set or `timeout` expires. Returns true if the flag is set.
     pub fn wait(&self, timeout: Duration) -> bool {
         let deadline = Instant::now() + timeout;

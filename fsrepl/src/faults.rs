@@ -105,14 +105,23 @@ pub fn inject_disk_fault_at(name: &str) -> Result<(), Errno> {
 
 /// Returns the checkpoint interval. `UNDERSTUDY_TEST_CHECKPOINT=300ms` overrides it.
 pub fn checkpoint_interval() -> Duration {
-    static INTERVAL: OnceLock<Duration> = OnceLock::new();
+    checkpoint_interval_override().unwrap_or(crate::limits::CHECKPOINT_INTERVAL)
+}
+
+/// Returns the interval of light checkpoints. `UNDERSTUDY_TEST_CHECKPOINT` overrides it too.
+pub fn light_checkpoint_interval() -> Duration {
+    checkpoint_interval_override().unwrap_or(crate::limits::LIGHT_CHECKPOINT_INTERVAL)
+}
+
+fn checkpoint_interval_override() -> Option<Duration> {
+    static INTERVAL: OnceLock<Option<Duration>> = OnceLock::new();
     *INTERVAL.get_or_init(|| {
         let interval = read_test_variable("UNDERSTUDY_TEST_CHECKPOINT")
             .and_then(|text| humantime::parse_duration(&text).ok());
         if let Some(interval) = interval {
             tracing::warn!(?interval, "fault injection: checkpoint interval overridden");
         }
-        interval.unwrap_or(crate::limits::CHECKPOINT_INTERVAL)
+        interval
     })
 }
 

@@ -5,11 +5,13 @@
 //! describes the file.
 
 mod cache_marker;
+mod checkpoint_file;
 mod file;
 mod location;
 mod store;
 
 pub use crate::objects::META_DIR;
+pub use checkpoint_file::CheckpointRecord;
 pub(crate) use file::{FILE, parse_directory_id, parse_identity, read_identity_file};
 pub use file::{Record, create_meta_dir, open_meta_dir};
 pub use location::Location;

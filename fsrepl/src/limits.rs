@@ -449,6 +449,8 @@ pub const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
 pub const STOP_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often both disks are flushed so that dirty regions can be cleared from the activity log.
 pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(30);
+/// The shortest time between two light checkpoints. A disk image that is younger may go undetected.
+pub const LIGHT_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 /// The secondary's receive thread runs flushes inline as long as they take at most this many
 /// microseconds.
 pub const INLINE_FLUSH_US: u64 = 2_000;

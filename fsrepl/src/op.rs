@@ -22,7 +22,7 @@ pub mod kind {
     /// Flushes one object to stable storage.
     pub const FSYNC: u8 = 12;
     /// Flushes all replicated directories to stable storage. The body lists their ID high-water
-    /// marks.
+    /// marks. See [`super::VARIANT`] for a light checkpoint.
     pub const SYNC_ALL: u8 = 13;
     /// Announces a clean shutdown of the primary. The body is as for [`SYNC_ALL`].
     pub const LEAVE: u8 = 14;
@@ -87,7 +87,8 @@ pub const STORE_FAILED: u32 = 1;
 /// directory follow, each as a separate operation.
 pub const MORE: u8 = 1;
 /// For UNLINK, the name refers to a directory. For FSYNC, `fdatasync` is sufficient. For WRITE with
-/// [`STABLE`], only the written range must be flushed.
+/// [`STABLE`], only the written range must be flushed. For SYNC_ALL, only the checkpoint number
+/// must be recorded.
 pub const VARIANT: u8 = 2;
 /// The operation is acknowledged only once it is on stable storage.
 pub const STABLE: u8 = 4;
@@ -154,6 +155,15 @@ impl<'a> Op<'a> {
     /// Returns true if this is an [`Op::barrier`].
     pub fn is_barrier(&self) -> bool {
         self.kind == kind::FSYNC && self.flags & STABLE == 0
+    }
+
+    /// Returns true if this is a checkpoint, including the end of a resync and a clean stop.
+    pub fn is_checkpoint(&self) -> bool {
+        match self.kind {
+            kind::SYNC_ALL => self.aux != 0,
+            kind::LEAVE | kind::SYNC_DONE => true,
+            _ => false,
+        }
     }
 
     /// Returns the size in bytes of the header, body and payload.

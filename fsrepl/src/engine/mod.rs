@@ -19,6 +19,7 @@
 //!            volume         probe a volume through its helper process
 //!            supervisor     connect, resync, and handle the loss of the secondary
 //!            housekeeping   write deferred mtimes and the object table; take checkpoints
+//!            checkpoint     take light checkpoints
 //!            acks           the only reader of the ordered connection
 //!            send           finish short sends and flush deferred writes
 //!            link-switch    test another network before leaving a lossy one

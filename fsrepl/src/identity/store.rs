@@ -9,6 +9,7 @@
 //! Each copy also lists the revision that every directory was known to have. A directory with a
 //! lower one has been rolled back.
 
+use super::checkpoint_file::{self, CheckpointRecord};
 use super::file::{self, Placement, Record};
 use super::location::Location;
 use super::{boot_id, cache_marker};
@@ -145,6 +146,10 @@ impl IdentityStore {
             Some(record) => record.has_lost_cache_marker,
             None => location.root.is_none(),
         };
+        if let Some((identity, newest)) = identity.as_mut().zip(newest_record.as_ref()) {
+            identity.checkpoint =
+                read_checkpoint_number(&newest.identity, locations.iter().chain(&sources));
+        }
         if let Some(identity) = &mut identity {
             // Ignore a missing page cache marker on a newly added directory, which holds no
             // replicated data yet. The source of a new volume does.
@@ -247,6 +252,32 @@ impl IdentityStore {
     /// even while a write is waiting for a disk.
     pub fn last_stored(&self) -> Option<Identity> {
         self.last_stored.lock().clone()
+    }
+
+    /// Writes a light checkpoint durably to all directories. It needs no lock on the identity, and
+    /// [`IdentityStore::publish_checkpoint`] must follow.
+    ///
+    /// Returns false after a failure, for example of the file's sector. The caller must then store
+    /// the number with the whole identity, which reports any problem of the disk.
+    pub fn try_write_checkpoint(&self, record: CheckpointRecord) -> bool {
+        let write = |directory: &StoredDirectory| {
+            let Some(root) = &directory.root else {
+                return false;
+            };
+            record
+                .write(root.as_fd())
+                .inspect_err(|err| tracing::debug!(%err, "failed to write a light checkpoint"))
+                .is_ok()
+        };
+        !map_in_parallel(&self.directories, write).contains(&false)
+    }
+
+    /// Applies a light checkpoint that is durable to `identity`, which the caller has locked.
+    pub fn publish_checkpoint(&self, record: CheckpointRecord, identity: &mut Identity) {
+        identity.checkpoint = record.advance(identity);
+        if let Some(stored) = &mut *self.last_stored.lock() {
+            stored.checkpoint = record.advance(stored);
+        }
     }
 
     /// Applies `change` to `identity` and stores the result. On failure, `identity` is unchanged.
@@ -422,6 +453,35 @@ impl StoredDirectory {
             "make sure that the directory is writable",
         )
     }
+}
+
+/// Returns the last checkpoint that all available directories of `identity` have, so that the
+/// replica is behind its peer even if only one disk was rolled back.
+fn read_checkpoint_number<'a>(
+    identity: &Identity,
+    locations: impl Iterator<Item = &'a Location>,
+) -> u64 {
+    let read_number = |location: &Location| {
+        let id = location.placement()?.directory;
+        if !identity.directories.iter().any(|member| member.id == id) {
+            return None;
+        }
+        match CheckpointRecord::read(location.root.as_ref()?.as_fd()) {
+            Ok(Some(record)) => Some(record.advance(identity)),
+            Ok(None) => Some(identity.checkpoint),
+            Err(err) => {
+                let path = location.path.join(super::META_DIR);
+                tracing::warn!(
+                    %err,
+                    path = %path.join(checkpoint_file::FILE).display(),
+                    "failed to read the last checkpoint; this copy may count as older than its peer"
+                );
+                Some(identity.checkpoint)
+            }
+        }
+    };
+    let numbers = locations.filter_map(read_number);
+    numbers.min().unwrap_or(identity.checkpoint)
 }
 
 /// Returns the metadata from the `newest` copy, with its directory list updated to match

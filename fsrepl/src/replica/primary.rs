@@ -554,6 +554,30 @@ impl Primary {
         checkpoint: u32,
         reply: Sender<crate::os::sys::Sys<()>>,
     ) {
+        let op = Op {
+            aux: checkpoint,
+            ..build_flush_all_op(kind, high_water)
+        };
+        self.send_flush_all_op_if_in_sync(op, reply);
+    }
+
+    /// Like [`Primary::request_secondary_flush`], but the secondary need only record the number of
+    /// the checkpoint. `high_water` must be durable on both nodes already.
+    pub fn request_light_checkpoint(
+        &self,
+        high_water: &[ObjectId],
+        checkpoint: u32,
+        reply: Sender<crate::os::sys::Sys<()>>,
+    ) {
+        let op = Op {
+            flags: op::STABLE | op::VARIANT,
+            aux: checkpoint,
+            ..build_flush_all_op(kind::SYNC_ALL, high_water)
+        };
+        self.send_flush_all_op_if_in_sync(op, reply);
+    }
+
+    fn send_flush_all_op_if_in_sync(&self, op: Op<'_>, reply: Sender<crate::os::sys::Sys<()>>) {
         let done: Completion = Box::new(move |result| {
             // The requester may have stopped waiting.
             let _ = reply.try_send(result);
@@ -563,10 +587,6 @@ impl Primary {
             drop(stream);
             return done(Ok(()));
         }
-        let op = Op {
-            aux: checkpoint,
-            ..build_flush_all_op(kind, high_water)
-        };
         self.send_flush_all_op(stream, op, done);
     }
 
@@ -637,6 +657,9 @@ impl Primary {
                     0
                 };
             }
+        }
+        if flags & op::STABLE != 0 && !op.is_checkpoint() {
+            self.checkpoints.record_sent_flush(seq);
         }
         // The disks should work on a direct write at the same time, because a flush may follow.
         if early_completion.is_some() && flags & op::DIRECT == 0 {

@@ -56,6 +56,8 @@ pub trait SessionObserver: Send + Sync {
     /// Records checkpoint `number`: this disk has all earlier operations, with all objects up to
     /// `high_water`.
     fn record_checkpoint(&self, high_water: &[ObjectId], number: u32) -> Result<(), RecordError>;
+    /// Records checkpoint `number`, for which no data has been flushed.
+    fn record_light_checkpoint(&self, number: u32) -> Result<(), RecordError>;
     /// Records that the primary shut down cleanly at checkpoint `number`. This disk has everything,
     /// with all objects up to `high_water`.
     fn record_clean_shutdown(
@@ -201,6 +203,8 @@ enum FlushScope {
     Objects(FlushSet, FlushTarget),
     /// Flushes all directories. The list holds the ID high-water mark of each.
     All(Barrier, Vec<ObjectId>),
+    /// Records only the checkpoint with this number.
+    LightCheckpoint(u32),
 }
 
 /// The purpose of a flush of all directories.
@@ -786,8 +790,10 @@ impl Session {
     fn run_queued_flush(&self, job: &Flush) {
         match job.scope {
             // Nothing waits for these flushes any more, and they would delay a takeover.
-            FlushScope::Objects(..) if self.has_ended() => {}
-            FlushScope::Objects(..) => drop(self.flush_and_acknowledge(job)),
+            FlushScope::Objects(..) | FlushScope::LightCheckpoint(_) if self.has_ended() => {}
+            FlushScope::Objects(..) | FlushScope::LightCheckpoint(_) => {
+                drop(self.flush_and_acknowledge(job))
+            }
             FlushScope::All(..) => {
                 if !self.has_flush_failed.load(SeqCst) && self.flush_and_acknowledge(job).is_err() {
                     self.has_flush_failed.store(true, SeqCst);
@@ -823,7 +829,9 @@ impl Session {
     /// Performs a flush and acknowledges it. Closes the connection if either step fails.
     fn flush_and_acknowledge(&self, job: &Flush) -> Result<(), SessionEnd> {
         let began = Instant::now();
-        crate::faults::delay_flush(&self.directories[job.directory].name);
+        if !matches!(job.scope, FlushScope::LightCheckpoint(_)) {
+            crate::faults::delay_flush(&self.directories[job.directory].name);
+        }
         self.perform_flush(job).map_err(|err| {
             self.close_after_flush_failure(job.directory, &err);
             SessionEnd::FlushFailed
@@ -871,6 +879,9 @@ impl Session {
                     return Err(FlushError::SessionFailed);
                 }
                 return Ok(());
+            }
+            FlushScope::LightCheckpoint(number) => {
+                return Ok(self.observer.record_light_checkpoint(*number)?);
             }
             FlushScope::All(barrier, high_water) => (*barrier, high_water),
         };
@@ -1127,7 +1138,10 @@ impl Applier<'_> {
             // the primary.
             let pool = match flush.scope {
                 FlushScope::All(..) => &self.flushes.all,
-                FlushScope::Objects(..) => &self.flushes.directories[flush.directory],
+                // A light checkpoint must not wait behind the flush of a whole file system.
+                FlushScope::Objects(..) | FlushScope::LightCheckpoint(_) => {
+                    &self.flushes.directories[flush.directory]
+                }
             };
             let session = self.session.clone();
             pool.wait_and_submit(POOL_JOBS, move || session.run_queued_flush(&flush));
@@ -1303,6 +1317,10 @@ impl Applier<'_> {
 
     /// Applies one frame. Returns the flush that is needed to complete the operation, if any.
     fn apply_frame(&mut self, op: &Incoming<'_>) -> Result<Option<FlushScope>, SessionEnd> {
+        // A light checkpoint depends on no earlier operation, so direct writes stay in flight.
+        if op.kind == kind::SYNC_ALL && op.flags & op::VARIANT != 0 {
+            return Ok(Some(FlushScope::LightCheckpoint(op.aux)));
+        }
         let barrier = match op.kind {
             kind::SYNC_DONE => Some(Barrier::InSync),
             kind::SYNC_ALL => Some(Barrier::Checkpoint(op.aux)),

@@ -58,8 +58,9 @@ pub struct Identity {
     /// The kernel's boot ID at the time when the node last began a generation, began a resync or
     /// became in sync.
     pub boot_id: String,
-    /// The number of checkpoints that both nodes completed together. It never decreases, so a disk
-    /// that was rolled back has a lower count than its peer.
+    /// The number of checkpoints that both nodes completed together. A light checkpoint follows
+    /// each flush within about a second, so a disk that was rolled back has a lower count than its
+    /// peer.
     pub checkpoint: u64,
     /// The sequence number of the last replication session with the peer. Both nodes record it
     /// before the session starts, which exposes a disk that was rolled back to an earlier time.

@@ -276,6 +276,7 @@ fn fuzz_replica_metadata_file(input: &[u8]) -> bool {
     scratch.write(".understudy/identity", input);
     let _ = open();
     scratch.write(".understudy/identity", append_checksum_line(input));
+    scratch.write(".understudy/checkpoint", input);
     let Ok((store, Some(identity))) = open() else {
         return false;
     };

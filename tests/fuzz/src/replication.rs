@@ -251,6 +251,10 @@ impl SessionObserver for NoRecords {
         Ok(())
     }
 
+    fn record_light_checkpoint(&self, _: u32) -> Result<(), RecordError> {
+        Ok(())
+    }
+
     fn record_clean_shutdown(&self, _: &[ObjectId], _: u32) -> Result<(), RecordError> {
         Ok(())
     }

@@ -48,7 +48,7 @@ impl ResyncState {
         };
         ResyncState {
             session: number("session"),
-            checkpoint: number("checkpoint"),
+            checkpoint: number("checkpoint").max(read_light_checkpoint(root, number("session"))),
             base: text_field("base"),
             current: text_field("current"),
         }
@@ -68,6 +68,17 @@ impl ResyncState {
             }
             _ => Some(FullCompareReason::UnusableActivityLog),
         }
+    }
+}
+
+/// Returns the last light checkpoint of `session` (see `docs/formats.md`), or 0 if it has none.
+fn read_light_checkpoint(root: &Path, session: u64) -> u64 {
+    let record = std::fs::read(root.join(".understudy/checkpoint")).unwrap_or_default();
+    match record.as_chunks().0 {
+        [_magic, _, _, recorded, number, ..] if u64::from_le_bytes(*recorded) == session => {
+            u64::from_le_bytes(*number)
+        }
+        _ => 0,
     }
 }
 

@@ -7,6 +7,7 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 use tests::cluster::site::REACTION_TIMEOUT;
 use tests::cluster::vip_monitor::has_address;
 use tests::cluster::{MODULE, Node, Setup};
@@ -56,14 +57,15 @@ fn commit(node: &Node, value: &str) {
     file.sync_all().expect("flush the value");
 }
 
+fn read_checkpoint(node: &Node) -> u64 {
+    let view = node.query_engine_view().expect("query the engine");
+    view["identity"]["checkpoint"]
+        .as_u64()
+        .expect("a checkpoint number")
+}
+
 /// Commits `new`, and returns the number of a checkpoint that both nodes have completed since.
 fn commit_until_checkpoint(rig: &Rig) -> u64 {
-    let read_checkpoint = |node: &Node| {
-        let view = node.query_engine_view().expect("query the engine");
-        view["identity"]["checkpoint"]
-            .as_u64()
-            .expect("a checkpoint number")
-    };
     let [primary, secondary] = &rig.site.nodes;
     let before = read_checkpoint(secondary);
     commit(primary, "new");
@@ -145,6 +147,54 @@ fn newer_secondary_serves_after_the_primary_is_restored() {
         (0..2).for_each(|node| rig.boot(node));
         assert_serves(&rig.site.nodes[rig.site.wait_for_primary()], "new");
     });
+}
+
+/// Commits `value` with the default intervals, and waits until both nodes have taken the two light
+/// checkpoints that follow it.
+fn commit_until_light_checkpoints(rig: &Rig, value: &str) {
+    let [primary, secondary] = &rig.site.nodes;
+    let before = read_checkpoint(secondary);
+    commit(primary, value);
+    // Full checkpoints need at least 30 s to advance the number by two.
+    let has_advanced = || (read_checkpoint(primary) >= before + 2).then_some(());
+    poll_until_some(Duration::from_secs(25), has_advanced).expect("two light checkpoints");
+}
+
+/// Regression test: an image from after the last full checkpoint won, and the status was OK.
+fn assert_recent_image_loses(name: &'static str, ack: AckMode, restored: usize) {
+    run_scenario(name, SCENARIO_TIMEOUT, move |lab| {
+        let mut rig = Rig::start(lab, ack, 1, true);
+        rig.site.wait_in_sync_with_primary(0);
+        commit_until_light_checkpoints(&rig, "old");
+        let image = take_image(&rig, restored);
+        commit_until_light_checkpoints(&rig, "new");
+
+        rig.cut_power(&[0, 1]);
+        // The peer alone must have enough evidence.
+        rig.kill_witness();
+        rig.data_disk(restored, 0).restore_image(&image);
+        (0..2).for_each(|node| rig.boot(node));
+        assert_eq!(rig.site.wait_for_primary(), 1 - restored);
+        assert_serves(&rig.site.nodes[1 - restored], "new");
+        let replicated = fs::read_to_string(rig.replica_paths(restored)[0].join("value"));
+        assert_eq!(replicated.expect("read the value"), "new");
+    });
+}
+
+#[test]
+fn recent_image_of_the_primary_loses() {
+    assert_recent_image_loses("c-image-recent", AckMode::Fsync, 0);
+}
+
+#[test]
+fn recent_image_of_either_node_loses_in_every_mode() {
+    if !SITE_POWER_CUTS.should_run() {
+        return;
+    }
+    for ack in [AckMode::Memory, AckMode::Disk, AckMode::Async] {
+        assert_recent_image_loses("c-image-modes", ack, 0);
+    }
+    assert_recent_image_loses("c-image-modes", AckMode::Fsync, 1);
 }
 
 #[test]

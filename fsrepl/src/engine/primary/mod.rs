@@ -167,6 +167,7 @@ fn run_replicated(
         primary,
         identity: Mutex::new(identity),
         identity_store,
+        checkpoint_lock: Mutex::default(),
         arbiter: options.clustered.as_ref().map_or_else(
             || Arc::new(AlwaysConsents) as _,
             |clustered| clustered.arbiter.clone(),
@@ -876,6 +877,10 @@ fn shut_down_cleanly(shared: &Arc<PrimaryShared>, drained: bool) -> EngineResult
     let (sender, reply) = bounded(1);
     let mirrored = shared.primary.mode() == Mode::Mirror;
     let highest_ids = shared.highest_ids();
+    // No light checkpoint may overtake the stop, but one that hangs must not prevent it.
+    let _guard = shared
+        .checkpoint_lock
+        .try_lock_for(crate::limits::STOP_CHECKPOINT_TIMEOUT);
     // The stop counts as a checkpoint, because the cleared log covers no earlier image of the peer.
     let checkpoint = shared.identity.lock().checkpoint + 1;
     shared

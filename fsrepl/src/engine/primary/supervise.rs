@@ -11,6 +11,7 @@
 mod checkpoint;
 mod degraded;
 mod keepalive;
+mod light_checkpoint;
 mod link_switch;
 mod resync_checkpoint;
 mod resync_failure;
@@ -246,6 +247,9 @@ pub(crate) struct PrimaryShared {
     /// lock held.
     pub identity: Mutex<Identity>,
     pub identity_store: IdentityStore,
+    /// Held during a light checkpoint, and while any other checkpoint or a handshake reads the
+    /// checkpoint number. It is taken before any other lock.
+    pub checkpoint_lock: Mutex<()>,
     pub arbiter: Arc<dyn Arbiter>,
     /// The start time and the reason, while I/O is suspended.
     pub suspension: Mutex<Option<(Instant, String)>>,
@@ -500,6 +504,7 @@ impl PrimaryShared {
     pub fn begin_shutdown(&self) {
         self.stopping.store(true, SeqCst);
         self.retry.set();
+        self.primary.checkpoints.flushed.set();
         self.verify.request_stop();
         self.primary
             .disconnect_peer("this node is stopping", EngineReason::Stopping);
@@ -572,7 +577,7 @@ fn spawn_named_thread(
     std::thread::Builder::new().name(name.into()).spawn(work)
 }
 
-/// Starts the supervisor and housekeeping threads. `first_contact` is notified when the secondary
+/// Starts the supervisor and its helper threads. `first_contact` is notified when the secondary
 /// first accepts a session, and `stop` receives fatal errors.
 pub(crate) fn start_supervisor(
     shared: Arc<PrimaryShared>,
@@ -583,6 +588,10 @@ pub(crate) fn start_supervisor(
     let housekeeping = shared.clone();
     spawn_named_thread("housekeeping", move || {
         checkpoint::run_housekeeping(&housekeeping)
+    })?;
+    let checkpoints = shared.clone();
+    spawn_named_thread("checkpoint", move || {
+        light_checkpoint::follow_flushes(&checkpoints)
     })?;
     spawn_named_thread("supervisor", move || {
         let mut supervisor = Supervisor {
@@ -643,6 +652,8 @@ impl Supervisor {
             if self.shared.is_stopping() {
                 break;
             }
+            // The secondary adopts the number in the hello, so no light checkpoint may be open.
+            drop(self.shared.checkpoint_lock.lock());
             let identity = self.shared.identity.lock().clone();
             let record_session = |welcome: &Welcome| {
                 // Every mark that an image with the new session number lacks must be counted.

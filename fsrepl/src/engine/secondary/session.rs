@@ -15,7 +15,7 @@ mod view;
 pub(crate) use directory::SecondaryDirectory;
 
 use self::error::{IdentityChangeError, QuiesceError, ResyncBlocked};
-use crate::identity::{IdentityStore, boot_id};
+use crate::identity::{CheckpointRecord, IdentityStore, boot_id};
 use crate::objects::image::VolumeLayout;
 use fsrepl_types::identity::{Cache, Identity, IdentityChange, Role, Side};
 
@@ -961,7 +961,8 @@ impl SessionObserver for Secondary {
     fn record_checkpoint(&self, high_water: &[ObjectId], number: u32) -> Result<(), RecordError> {
         self.raise_id_high_water(high_water)?;
         self.update_identity(|identity| {
-            identity.checkpoint = u64::from(number);
+            // Light checkpoints may have overtaken this one.
+            identity.checkpoint = identity.checkpoint.max(number.into());
             if identity.data_state() == DataState::Uptodate {
                 identity.last_sync = Some(crate::engine::control::responses::format_rfc3339(
                     std::time::SystemTime::now(),
@@ -970,6 +971,18 @@ impl SessionObserver for Secondary {
         })?;
         self.advance_identity_revision();
         // The daemon needs the number to recognise an older image of the primary.
+        self.status.notify_watchers();
+        Ok(())
+    }
+
+    fn record_light_checkpoint(&self, number: u32) -> Result<(), RecordError> {
+        let identity = self.identity().ok_or(RecordError::NotAReplica)?;
+        let record = CheckpointRecord::new(&identity, number.into());
+        if !self.identity_store.try_write_checkpoint(record) {
+            self.update_identity(|identity| identity.checkpoint = record.advance(identity))?;
+        } else if let Some(identity) = &mut *self.identity.lock() {
+            self.identity_store.publish_checkpoint(record, identity);
+        }
         self.status.notify_watchers();
         Ok(())
     }

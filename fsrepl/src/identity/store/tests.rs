@@ -445,3 +445,47 @@ fn disk_restored_from_recent_image_is_detected() {
     fs::write(disks.identity_file("wal"), &image[1]).unwrap();
     assert_eq!(states(&disks.load(&ALL))[1], MemberState::RolledBack);
 }
+
+/// Writes light checkpoint `number` to all directories.
+fn write_light_checkpoint(disks: &Disks, number: u64) {
+    let (store, identity) = disks.open(&ALL).unwrap();
+    assert!(store.try_write_checkpoint(CheckpointRecord::new(&identity.unwrap(), number)));
+}
+
+#[test]
+fn light_checkpoint_counts_only_in_its_session() {
+    let disks = Disks::in_sync(Side::Secondary);
+    write_light_checkpoint(&disks, 7);
+    assert_eq!(disks.load(&ALL).checkpoint, 7);
+    assert_eq!(disks.open_without("wal").1.checkpoint, 7);
+
+    disks.update(&ALL, |identity| identity.checkpoint = 8);
+    assert_eq!(disks.load(&ALL).checkpoint, 8);
+
+    disks.update(&ALL, |identity| {
+        identity.session += 1;
+        identity.checkpoint = 3;
+    });
+    assert_eq!(disks.load(&ALL).checkpoint, 3);
+}
+
+#[test]
+fn light_checkpoint_counts_only_if_it_is_intact_in_every_directory() {
+    let disks = Disks::in_sync(Side::Primary);
+    let path = disks.identity_file("wal").with_file_name("checkpoint");
+    write_light_checkpoint(&disks, 7);
+    let image = fs::read(&path).unwrap();
+    write_light_checkpoint(&disks, 8);
+    fs::write(&path, &image).unwrap();
+    assert_eq!(disks.load(&ALL).checkpoint, 7);
+
+    // The record and its digest, from `docs/formats.md`.
+    for at in 0..72 {
+        let mut damaged = image.clone();
+        damaged[at] ^= 1;
+        fs::write(&path, damaged).unwrap();
+        assert_eq!(disks.load(&ALL).checkpoint, 0, "byte {at}");
+        fs::write(&path, &image[..at / 2]).unwrap();
+        assert_eq!(disks.load(&ALL).checkpoint, 0, "{} bytes", at / 2);
+    }
+}

@@ -58,7 +58,8 @@ impl Primary {
                 kind::ACK => {
                     let (stable, _) = frame.body.as_chunks();
                     let stable = stable.iter().copied().map(Seq::from_le_bytes);
-                    self.acks.acknowledge(applied, stable, &mut completed);
+                    self.acks
+                        .acknowledge(applied, stable.clone(), &mut completed);
                     if !frame.body.is_empty() || frame.header.aux.get() == op::PROBE_FLUSHED {
                         self.record_secondary_flush();
                     }
@@ -82,6 +83,7 @@ impl Primary {
                     }));
                     completed.drain(..).for_each(|done| done(Ok(())));
                     ACK_TIMES.set(None);
+                    self.checkpoints.record_stable(stable);
                 }
                 kind::FAILED => {
                     let failed: op::Failed = op::decode(frame.body)

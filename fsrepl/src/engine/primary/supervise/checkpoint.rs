@@ -1,5 +1,6 @@
 //! The primary's periodic work: writing deferred modification times, and taking checkpoints.
 
+use super::light_checkpoint::take_light_checkpoint;
 use super::{PrimaryDirectory, PrimaryShared};
 use crate::faults;
 use crate::id::ObjectId;
@@ -82,15 +83,18 @@ fn take_checkpoint(shared: &PrimaryShared) -> bool {
     let mirrored = shared.in_sync_session_epoch();
     let (seq, _) = shared.primary.assigned_and_acked_seq();
     let (sender, remote_result) = bounded(1);
+    let guard = shared.checkpoint_lock.lock();
     let number = shared.identity.lock().checkpoint + 1;
     shared
         .primary
         .request_secondary_flush(kind::SYNC_ALL, &highest_ids, number as u32, sender);
+    drop(guard);
     let local_flush = shared.flush_backing_fs();
     let remote_flush = remote_result.recv_timeout(CHECKPOINT_TIMEOUT);
     let both_flushed = matches!(remote_flush, Ok(Ok(())))
         && mirrored.is_some()
-        && shared.in_sync_session_epoch() == mirrored;
+        && shared.in_sync_session_epoch() == mirrored
+        && renumber_if_overtaken(shared, number);
     faults::inject_fault_at("checkpoint");
     // Commit the object IDs in degraded mode too, because applications see them as inode numbers.
     let commit = |(directory, highest_id): (&PrimaryDirectory, ObjectId)| {
@@ -106,7 +110,7 @@ fn take_checkpoint(shared: &PrimaryShared) -> bool {
         .and_then(|()| directories().try_for_each(commit));
     faults::inject_fault_at("checkpoint-committed");
     let record = |identity: &mut Identity| {
-        identity.checkpoint = number;
+        identity.checkpoint = identity.checkpoint.max(number);
         identity.last_sync = Some(humantime::format_rfc3339_millis(started).to_string());
     };
     if !both_flushed {
@@ -127,6 +131,15 @@ fn take_checkpoint(shared: &PrimaryShared) -> bool {
         tracing::error!(%err, "failed to trim the activity log");
     }
     both_flushed
+}
+
+/// Takes a light checkpoint if another one has used `number` while the disks were flushing. An
+/// image of the secondary from that time must be behind before the activity logs stop covering it.
+/// Returns false after a failure.
+fn renumber_if_overtaken(shared: &PrimaryShared, number: u64) -> bool {
+    let guard = shared.checkpoint_lock.lock();
+    let is_overtaken = shared.identity.lock().checkpoint >= number;
+    !is_overtaken || take_light_checkpoint(shared, &guard)
 }
 
 /// Waits until all operations that began before this checkpoint (in the activity logs' previous
