@@ -83,6 +83,8 @@ pub const STOP_CHECKPOINT: u32 = 5;
 /// to being stopped or declining the session. The header's `directory` and `object` identify the
 /// affected object; `object` is 0 if there is none.
 pub const STORE_FAILED: u32 = 1;
+/// A bit in `aux` of an ANSWER: the secondary knows the queries about [`KnownDifferences`].
+pub const RECORDS_DIFFERENCES: u32 = 1;
 /// For WRITE, more frames of the same operation follow. For SYNC_NAMES, more parts of the same
 /// directory follow, each as a separate operation.
 pub const MORE: u8 = 1;
@@ -383,6 +385,22 @@ pub enum QueryRequest {
     /// Requests file data from the disk: object, offset, and a length of at most
     /// [`crate::limits::FETCH_BYTES`].
     Read(ObjectId, u64, u32),
+    /// Replaces the secondary's record of differences. It requires [`RECORDS_DIFFERENCES`].
+    RecordDifferences(Option<KnownDifferences>),
+    /// Adds to that record before a resync, and requests a conflict copy of its regions. It
+    /// requires [`RECORDS_DIFFERENCES`].
+    PreserveDifferences(KnownDifferences),
+}
+
+/// The regions of a directory in which a verify has found the copies to differ.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KnownDifferences {
+    /// Identifies these findings on both nodes.
+    pub id: uuid::Uuid,
+    /// The regions, encoded as in [`crate::activity_log::RegionKey`].
+    pub regions: Vec<(u64, u64)>,
+    /// The ID of a conflict copy of the regions, on the node that stores this record.
+    pub conflict_copy: Option<String>,
 }
 
 /// The objects of one replica that go into a conflict copy.
@@ -505,6 +523,8 @@ pub enum QueryResult {
     /// The secondary cannot read the object of an `Entries`, `Data` or `Read` query, or the first
     /// object of a `Details` query.
     Unreadable,
+    /// Success once the record and any conflict copy are flushed, or the reason for the failure.
+    DifferencesRecorded(Result<(), String>),
 }
 
 /// All metadata of one object that must be equal on both replicas.

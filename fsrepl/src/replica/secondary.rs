@@ -453,6 +453,11 @@ impl Session {
         self.has_ended.load(SeqCst)
     }
 
+    /// Returns true once the preparations for the resync are complete, and operations are applied.
+    pub fn has_begun_applying(&self) -> bool {
+        !self.pending_objects.lock().is_empty()
+    }
+
     /// Waits up to `timeout` for the session to end. Returns true if it has ended.
     pub fn wait_for_end(&self, timeout: Duration) -> bool {
         self.end_flag.wait(timeout)

@@ -1,7 +1,7 @@
 //! The result of a verification: a bounded list of differences, and the regions that a repair must
 //! mark dirty.
 
-use crate::activity_log::{Aspect, Level, RegionKey};
+use crate::activity_log::{Aspect, DirtySet, Level, RegionKey};
 use crate::apply::{ReplicatedDir, read_directory};
 use crate::id::{IdSet, ObjectId};
 use crate::limits::{
@@ -280,6 +280,22 @@ impl Differences {
             .into_iter()
             .map(RegionKey::for_all_objects)
             .collect()
+    }
+
+    /// Returns the number of regions that differ. It never decreases.
+    pub(super) fn count_regions(&self) -> usize {
+        self.keys.len()
+    }
+
+    /// Returns the regions that a resync must not overwrite without a conflict copy. Differing
+    /// attributes may include the size, so they stand for the whole content too.
+    pub fn regions_to_preserve(&self) -> DirtySet {
+        let mut keys = self.repair_regions();
+        let attributes = self.keys.iter().filter(|key| key.aspect() == Aspect::Attrs);
+        keys.extend(
+            attributes.map(|key| RegionKey::for_object(Aspect::Content, key.object_id_range().0)),
+        );
+        DirtySet::new(keys, ObjectId::ROOT)
     }
 
     /// Returns the byte ranges that a repair overwrites in any file, sorted and disjoint, or `None`

@@ -156,6 +156,9 @@ struct PendingDetails {
     content: content::ContentComparison,
 }
 
+/// Receives all findings of a running verification whenever they have grown.
+pub type FindingsObserver = Box<dyn Fn(&Differences)>;
+
 /// One comparison of both replicas.
 pub struct Verifier<'a> {
     replicated_dir: &'a ReplicatedDir,
@@ -165,6 +168,9 @@ pub struct Verifier<'a> {
     progress: &'a VerifyProgress,
     stop: &'a AtomicBool,
     found: Differences,
+    observer: Option<FindingsObserver>,
+    /// The number of differing regions at the last call of `observer`.
+    observed_regions: usize,
     /// Objects that the secondary does not have.
     absent: IdSet,
     /// Objects for which a missing or replaced name has been reported.
@@ -199,6 +205,8 @@ impl<'a> Verifier<'a> {
             progress,
             stop,
             found,
+            observer: None,
+            observed_regions: 0,
             absent,
             reported_by_name,
             differing: IdSet::default(),
@@ -207,6 +215,24 @@ impl<'a> Verifier<'a> {
             responses,
             pacer: Pacer::new(Instant::now()),
         }
+    }
+
+    /// Reports findings to `observer` while the comparison runs, which may take hours and may be
+    /// interrupted. No object is locked during the call.
+    #[must_use]
+    pub fn with_observer(mut self, observer: FindingsObserver) -> Verifier<'a> {
+        self.observer = Some(observer);
+        self
+    }
+
+    fn report_new_findings(&mut self) {
+        let regions = self.found.count_regions();
+        if let Some(observer) = &self.observer
+            && regions > self.observed_regions
+        {
+            observer(&self.found);
+        }
+        self.observed_regions = regions;
     }
 
     /// Compares all objects.
@@ -357,6 +383,7 @@ impl<'a> Verifier<'a> {
             }
             remaining.drain(..remote.len());
         }
+        self.report_new_findings();
         self.compare_content(content)?;
         self.progress.objects.1.fetch_add(count, Relaxed);
         Ok(())
@@ -562,6 +589,7 @@ impl<'a> Verifier<'a> {
     /// Ends a round that has read `bytes`, and sleeps as the rate limit and a busy application
     /// require. Must not be called with a lock held.
     fn throttle(&mut self, bytes: u64) -> Result<(), VerifyError> {
+        self.report_new_findings();
         let read = self.progress.bytes.fetch_add(bytes, Relaxed) + bytes;
         let due = match self.options.max_rate {
             0 => Duration::ZERO,

@@ -332,7 +332,9 @@ fn run_query(objects: &Objects, request: &QueryRequest) {
             block,
             ranges,
         } => drop(digest::compute_digests(objects, *direct, *block, ranges)),
-        QueryRequest::PreserveModified { .. } => {}
+        QueryRequest::PreserveModified { .. }
+        | QueryRequest::RecordDifferences(_)
+        | QueryRequest::PreserveDifferences(_) => {}
         QueryRequest::Stats(ids) => drop(digest::stat_files(objects, ids)),
         QueryRequest::Details(ids) => drop(verify::build_details_response(objects, ids)),
         QueryRequest::Entries { dir, after } => {

@@ -2,11 +2,14 @@
 
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use serde_json::{Value, json};
-use std::fs;
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use tests::cluster::site::REACTION_TIMEOUT;
 use tests::cluster::{MODULE, Node, Setup, Site};
 use tests::engine::poll_until_some;
+use tests::fault_injection::check::AckMode;
+use tests::fault_injection::rig::Rig;
 use tests::files::{corrupt_file_preserving_mtime, patterned_bytes};
 use tests::lab::run_scenario;
 
@@ -94,6 +97,49 @@ fn repair_from_secondary_switches_over_without_data_loss() {
         assert_eq!(site.nodes[1].module_state(), "PRIM");
         clients.wait_for_acks_from("b", 100, WORK_TIMEOUT);
         site.stop_and_assert_no_data_loss(1, clients, Some(watch));
+    });
+}
+
+/// Regression test: after a failover to the damaged copy, the resync overwrote the only good block.
+#[test]
+fn good_block_survives_a_failover_to_the_damaged_copy() {
+    run_scenario("c-differ-failover", SCENARIO_TIMEOUT, |lab| {
+        let mut rig = Rig::start(lab, AckMode::Fsync, 1, true);
+        rig.site.wait_in_sync_with_primary(0);
+        let mut good = patterned_bytes(SIZE);
+        let victim = rig.site.nodes[0].mounted_dir().join("victim");
+        fs::write(&victim, &good).expect("write");
+        rig.site.nodes[0].run_cli(["sync", MODULE]);
+        corrupt_file_preserving_mtime(&rig.replica_paths(1)[0].join("victim"), 70_000);
+        assert_eq!(run_verify(&rig.site, 0, &[]).0, Some(5));
+
+        good[100] ^= 1;
+        let file = File::options().write(true).open(victim).expect("open");
+        file.write_all_at(&good[100..101], 100).expect("write");
+        file.sync_all().expect("flush");
+        drop(file);
+        rig.cut_power(&[0]);
+        rig.site.nodes[1].wait_phase("Alone", REACTION_TIMEOUT);
+        rig.boot(0);
+        rig.site.wait_in_sync_with_primary(1);
+
+        let listed = rig.site.nodes[0].run_cli(["conflicts", MODULE, "--json"]);
+        let listed: Value = serde_json::from_str(&listed).expect("JSON");
+        let id = listed["conflict_copies"][0]["id"].as_str();
+        let id = id.expect("a conflict copy");
+        let copy = rig.replica_paths(0)[0]
+            .join(".understudy/conflicts")
+            .join(id);
+        assert!(fs::read(copy.join("tree/victim")).expect("read") == good);
+
+        // Both copies have the damaged block now, so only the conflict copy is evidence of it.
+        assert_eq!(run_verify(&rig.site, 1, &[]).0, Some(0));
+        for node in &rig.site.nodes {
+            node.wait_for_status("the conflict copy", REACTION_TIMEOUT, |status| {
+                status["summary"]["code"] == "conflict_copies"
+            });
+            assert_eq!(node.try_run_cli(["status", "--check"]).0, Some(1));
+        }
     });
 }
 

@@ -33,6 +33,7 @@ mod initial_copy;
 mod kernels;
 mod kill9_primary;
 mod kill9_secondary;
+mod known_differences;
 mod link_cut_both;
 mod link_cut_one_way;
 mod log_unwritable;

@@ -195,6 +195,7 @@ pub fn connect_to_secondary(
             recipients: Mutex::default(),
             session: OnceLock::new(),
             flushed: OnceLock::new(),
+            features: OnceLock::new(),
         })),
         welcome,
         timeout,
@@ -266,6 +267,8 @@ struct BulkConnection {
     session: OnceLock<(Arc<Primary>, u32)>,
     /// See [`BulkClient::secondary_flushed_seq`].
     flushed: OnceLock<Seq>,
+    /// The `aux` of the first response, which shows the optional queries that the secondary knows.
+    features: OnceLock<u32>,
 }
 
 /// One user of the bulk connection. It receives only the responses to its own queries.
@@ -315,6 +318,18 @@ impl BulkClient {
             .get()
             .copied()
             .filter(|seq| *seq > 0)
+    }
+
+    /// Returns true if the secondary knows the queries about known differences. Sends an empty
+    /// query if it has not responded to any yet.
+    pub fn can_record_differences(&mut self) -> Result<bool, BulkError> {
+        if self.connection.features.get().is_none() {
+            let request = QueryRequest::Stats(Vec::new());
+            self.send(&Query { number: 0, request }, 0)?;
+            self.receive()?;
+        }
+        let features = self.connection.features.get();
+        Ok(features.is_some_and(|features| features & op::RECORDS_DIFFERENCES != 0))
     }
 
     /// Returns the underlying link.
@@ -367,6 +382,9 @@ impl BulkClient {
             self.connection
                 .flushed
                 .get_or_init(|| frame.header.after.get());
+            self.connection
+                .features
+                .get_or_init(|| frame.header.aux.get());
             let recipient = self.connection.recipients.lock().pop_front();
             let recipient = recipient.ok_or(BulkError::UnexpectedResponse)?;
             // The client may have stopped waiting.

@@ -10,6 +10,7 @@
 
 mod checkpoint;
 mod degraded;
+pub(super) mod differences;
 mod keepalive;
 mod light_checkpoint;
 mod link_switch;
@@ -972,6 +973,7 @@ impl Supervisor {
         compare: Compare,
     ) -> Result<(), ResyncStepError> {
         let (plan, full_reason) = directory.build_resync_plan(bulk, compare)?;
+        differences::request_conflict_copy(&self.shared, directory, &plan.dirty, bulk)?;
         if let Some(reason) = full_reason {
             self.report_full_comparison(directory, progress, reason);
         }

@@ -6,12 +6,13 @@
 //! secondary is not modified until the conflict copies of all selected directories are durable or
 //! have been waived (ADR 62).
 
+use super::supervise::differences::{add_findings, replace_on_primary, replace_on_secondary};
 use super::supervise::{PrimaryDirectory, PrimaryShared};
 use super::verify_job::{VerifyJob, build_cannot_verify_error};
 use crate::engine::control::api::{self, ConflictCopy, VerifyPhase as Phase, VerifyRequest};
 use crate::faults;
 use crate::limits::{VERIFY_RECHECKS, VERIFY_REPAIR_TIMEOUT};
-use crate::op::{PreserveError, PreserveFailure, Preserved, Selection};
+use crate::op::{KnownDifferences, PreserveError, PreserveFailure, Preserved, Selection};
 use crate::preserve::conflict_copy;
 use crate::verify::{
     Differences, PeerError, Side, Verifier, VerifyError, VerifyOptions, VerifyProgress,
@@ -134,7 +135,11 @@ fn run_verify_jobs(
             .iter()
             .map(|job| (&**job, Differences::default()))
             .collect();
-        return overwrite_secondary_by_resync(shared, &findings);
+        overwrite_secondary_by_resync(shared, &findings)?;
+        for job in jobs {
+            record_differences(shared, job, &Differences::default());
+        }
+        return Ok(());
     }
     let mut findings = Vec::new();
     for job in jobs {
@@ -143,7 +148,8 @@ fn run_verify_jobs(
             // that only the remaining, unexpected differences are saved as a conflict copy.
             wait_until_in_sync(shared, job)?;
         }
-        let differences = with_verifier(shared, job, &job.progress, |verify| verify.run())?;
+        let differences = compare_directory(shared, job)?;
+        record_differences(shared, job, &differences);
         job.state.lock().listed.clone_from(&differences.listed);
         log_result(job, &differences);
         if differences.count > differences.unreadable || request.full {
@@ -157,6 +163,9 @@ fn run_verify_jobs(
     }
     for (job, differences) in &findings {
         create_conflict_copies(shared, job, differences)?;
+        if !job.state.lock().conflict_copies.is_empty() {
+            record_differences(shared, job, differences);
+        }
     }
     if !request.repair || findings.is_empty() {
         return Ok(());
@@ -164,9 +173,11 @@ fn run_verify_jobs(
     faults::inject_fault_at("repair-preserved");
     overwrite_secondary_by_resync(shared, &findings)?;
     for (job, differences) in &findings {
+        let remaining = compare_repaired_objects(shared, job, differences)?;
+        record_differences(shared, job, &remaining);
         let Differences {
             count, unreadable, ..
-        } = compare_repaired_objects(shared, job, differences)?;
+        } = remaining;
         tracing::info!(
             repaired = differences.count.saturating_sub(count),
             remaining = count,
@@ -175,6 +186,38 @@ fn run_verify_jobs(
         job.state.lock().remaining = Some((count - unreadable, unreadable));
     }
     Ok(())
+}
+
+fn compare_directory(
+    shared: &Arc<PrimaryShared>,
+    job: &VerifyJob,
+) -> Result<Differences, VerifyError> {
+    let observer_shared = shared.clone();
+    let directory = job.directory;
+    let observer = Box::new(move |found: &Differences| {
+        add_findings(&observer_shared, directory, &found.regions_to_preserve());
+    });
+    with_verifier(shared, job, &job.progress, |verify| {
+        verify.with_observer(observer).run()
+    })
+}
+
+/// Records the result of a complete comparison on both nodes, each with the conflict copy that
+/// `job` has made there.
+fn record_differences(shared: &PrimaryShared, job: &VerifyJob, differences: &Differences) {
+    let regions = differences.regions_to_preserve();
+    let known = (!regions.is_empty()).then(|| KnownDifferences::new(&regions));
+    let copies = job.state.lock().conflict_copies.clone();
+    let describe_for = |side: Side| {
+        let copy = copies.iter().find(|copy| copy.side == side);
+        Some(KnownDifferences {
+            conflict_copy: copy.map(|copy| copy.copy.id.clone()),
+            ..known.clone()?
+        })
+    };
+
+    replace_on_primary(shared, job.directory, describe_for(Side::Primary));
+    replace_on_secondary(shared, job.directory, describe_for(Side::Secondary));
 }
 
 fn log_result(job: &VerifyJob, differences: &Differences) {
@@ -348,6 +391,9 @@ fn overwrite_secondary_by_resync(
     let previous = shared.in_sync_session_epoch();
     for ((job, differences), directory) in findings.iter().zip(directories()) {
         job.state.lock().phase = Phase::Repairing;
+        // The secondary's version is saved or waived. This node keeps its record until the end,
+        // because a failover would reverse the direction.
+        replace_on_secondary(shared, job.directory, None);
         if job.request.full {
             directory.full_resync_requested.store(true, SeqCst);
         } else {

@@ -2,6 +2,7 @@
 //! replica's state at each step and after the session has ended.
 
 mod admit;
+mod differences;
 mod directory;
 mod error;
 mod image;
@@ -23,8 +24,8 @@ use crate::activity_log::{DirtySet, PeerPosition};
 use crate::apply::Exclude;
 use crate::engine::admission::UnusedSession;
 use crate::engine::options::ReceiveOptions;
-use crate::engine::records::consistency;
 use crate::engine::records::registry::Registry;
+use crate::engine::records::{self, consistency};
 use crate::engine::rollback;
 use crate::engine::status::StatusCell;
 use crate::id::{ObjectId, Seq};
@@ -469,6 +470,8 @@ impl Secondary {
                 return Ok(());
             };
             for (directory, admitted) in self.directories.iter().zip(&current.directories) {
+                let needs_conflict_copy = needs_conflict_copy
+                    || records::differences::load(&directory.meta_dir).is_some();
                 match directory.discard_object_ids_that_may_differ_on_primary(
                     admitted,
                     current.incarnation,
@@ -646,6 +649,7 @@ impl Secondary {
                 removed,
                 &admitted.exclude,
             )?;
+            self.save_threatened_differences(directory, admitted, session)?;
             let objects = &session.directories()[directory.index].objects;
             self.prepare_image(directory, admitted, objects)?;
         }
@@ -789,6 +793,14 @@ impl Secondary {
                         self.status.notify_watchers();
                         QueryResult::Preserved(copy)
                     }
+                    QueryRequest::RecordDifferences(known) => {
+                        let stored = directory.replace_differences(known.clone());
+                        QueryResult::DifferencesRecorded(stored.map_err(|err| err.to_string()))
+                    }
+                    QueryRequest::PreserveDifferences(known) => {
+                        let saved = self.save_reported_differences(directory, &session, known);
+                        QueryResult::DifferencesRecorded(saved.map_err(|err| err.to_string()))
+                    }
                 };
                 let response = QueryResponse {
                     number: query.number,
@@ -797,7 +809,9 @@ impl Secondary {
                 out.clear();
                 sealer
                     .seal(
-                        &mut Header::new(kind::ANSWER).with_sequence(0, flushed.unwrap_or(0)),
+                        &mut Header::new(kind::ANSWER)
+                            .with_sequence(0, flushed.unwrap_or(0))
+                            .with_kind_specific_fields(op::RECORDS_DIFFERENCES, 0),
                         &op::encode(&response),
                         &[],
                         &mut out,

@@ -160,7 +160,7 @@ impl CopyBuilder {
 }
 
 /// Opens the directory of each large file of a copy.
-fn open_blocks_dirs(
+pub(super) fn open_blocks_dirs(
     meta_dir: BorrowedFd<'_>,
     manifest: &Manifest,
 ) -> impl Iterator<Item = Sys<OwnedFd>> {

@@ -256,7 +256,7 @@ fn open_copies_dir(meta_dir: impl AsFd) -> Sys<OwnedFd> {
 }
 
 /// Returns a new ID, which consists of the current time and the first digits of `generation`.
-fn generate_copy_id(generation: Uuid) -> String {
+pub fn generate_copy_id(generation: Uuid) -> String {
     let time = humantime::format_rfc3339_seconds(SystemTime::now())
         .to_string()
         .replace([':', '-'], "");
@@ -437,6 +437,26 @@ pub fn resume_image_copies(objects: &Objects, meta_dir: &OwnedFd) -> io::Result<
         }
     }
     Ok(result?)
+}
+
+/// Returns true if the conflict copy `id` exists, and a resync cannot overwrite any data that it
+/// was made for. A copy that saves blocks ends their protection when its own resync completes.
+pub fn is_copy_protecting(meta_dir: &OwnedFd, id: &str) -> io::Result<bool> {
+    let Some(manifest) = list_copies(meta_dir)?
+        .into_iter()
+        .find(|copy| copy.id == id)
+    else {
+        return Ok(false);
+    };
+    let image_dir = manifest
+        .image_size
+        .map(|_| image::open_copy_dir(meta_dir.as_fd(), id));
+    for dir in large_files::open_blocks_dirs(meta_dir.as_fd(), &manifest).chain(image_dir) {
+        if !crate::image_copy::has_protected_ranges(&dir?) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 /// Returns the conflict copies of a replica, oldest first. A copy without a manifest is unfinished

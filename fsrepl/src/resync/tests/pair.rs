@@ -255,7 +255,9 @@ impl BulkChannel for TestBulkChannel<'_> {
                 QueryResult::Digests(digest::compute_digests(objects, false, *block, ranges))
             }
             QueryRequest::Stats(ids) => QueryResult::Stats(digest::stat_files(objects, ids)),
-            QueryRequest::PreserveModified { .. } => {
+            QueryRequest::PreserveModified { .. }
+            | QueryRequest::RecordDifferences(_)
+            | QueryRequest::PreserveDifferences(_) => {
                 return Err(io::Error::other("requires an engine").into());
             }
             QueryRequest::Created => {

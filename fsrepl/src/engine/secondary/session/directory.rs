@@ -67,6 +67,8 @@ pub(crate) struct SecondaryDirectory {
     /// The timestamp that identifies the primary's last completed request for a conflict copy, so
     /// that a repeated request makes no second copy. The lock is held while copying.
     pub(super) preserved_request: Mutex<Option<Timestamp>>,
+    /// Held while the record of known differences is changed, or its conflict copy is made.
+    pub(super) differences_lock: Mutex<()>,
     /// The objects, opened on first use and shared by consecutive sessions.
     pub(super) objects: Mutex<Option<Arc<Objects>>>,
     pub(super) copy_attempt: Mutex<CopyAttempt>,
@@ -108,6 +110,7 @@ impl SecondaryDirectory {
             activity_log: Arc::new(activity_log),
             out_of_band_keys: Mutex::default(),
             preserved_request: Mutex::default(),
+            differences_lock: Mutex::default(),
             objects: Mutex::default(),
             copy_attempt: Mutex::default(),
             scan,
