@@ -166,12 +166,24 @@ fn classify_generations(sender: &Identity, local: &Local) -> Relation {
     ) {
         _ if local_identity.current.is_nil() => Relation::Unfinished,
         (true, _, _) => Relation::Same,
+        (_, true, false) if has_served_from_image(sender, local_identity) => Relation::Diverged,
+        (_, false, true) if has_served_from_image(local_identity, sender) => Relation::Diverged,
         (_, true, false) => Relation::Older,
         (_, false, true) => Relation::Newer,
         // Two generations cannot each precede the other. Treat this contradiction like diverged
         // histories.
         (_, true, true) | (_, false, false) => Relation::Diverged,
     }
+}
+
+/// Returns true if `successor` has continued alone from an older image of the generation that
+/// `peer` is in. Each then has flushed writes that the other lacks, unless an operator has given up
+/// those of the peer. The cluster's election has the same rule.
+fn has_served_from_image(successor: &Identity, peer: &Identity) -> bool {
+    successor.state.has_run_degraded()
+        && successor.state.origin() != Origin::Forced
+        && peer.data_state() != DataState::Inconsistent
+        && peer.checkpoint.saturating_sub(successor.checkpoint) > 1
 }
 
 /// Decides whether a receiver in state `local` accepts the data of `sender`. The decision depends
@@ -674,6 +686,24 @@ mod tests {
     }
 
     #[test]
+    fn image_that_has_served_needs_a_choice_in_either_direction() {
+        let (mut image, mut secondary) = create_in_sync_pair();
+        continue_degraded(&mut image);
+        secondary.checkpoint = image.checkpoint + 2;
+        for (sender, receiver) in [(&image, &secondary), (&secondary, &image)] {
+            let local = build_receiver_state(receiver);
+            assert_refuses(sender, local.clone(), false, EngineReason::Diverged);
+            let code = EngineReason::LocalDiscarded;
+            let preserve = assert_accepts(sender, local, true, code, Compare::Content);
+            assert_eq!(preserve, Preserve::Conflict(ConflictScope::Everything));
+        }
+
+        image.mark_force_promoted();
+        let scope = conflict_copy_scope_on_admission(&image, &secondary);
+        assert_eq!(scope, Some(ConflictScope::Everything));
+    }
+
+    #[test]
     fn intact_secondary_refuses_primary_that_lost_unflushed_writes() {
         let (mut primary, mut secondary) = create_in_sync_pair();
         primary.state = primary.state.mark_page_cache_lost();
@@ -1156,6 +1186,10 @@ mod tests {
                 );
                 assert_eq!(preserve, expected);
                 continue_degraded(&mut sender);
+                if checkpoints > 1 {
+                    // Such an image is refused unless an operator has chosen it.
+                    sender.mark_force_promoted();
+                }
             }
         }
     }

@@ -197,6 +197,63 @@ fn recent_image_of_either_node_loses_in_every_mode() {
     assert_recent_image_loses("c-image-modes", AckMode::Fsync, 1);
 }
 
+/// Returns a pair whose node 0 serves `image` from an image, while node 1 waits with `new`.
+fn serve_from_image(lab: &Arc<Lab>) -> Rig {
+    let mut rig = Rig::start(lab, AckMode::Disk, 1, true);
+    rig.site.wait_in_sync_with_primary(0);
+    commit_until_light_checkpoints(&rig, "old");
+    // The witness misses the later checkpoints, so it lets the image start.
+    rig.kill_witness();
+    let image = rig.data_disk(0, 0).read_live_image(&rig.site.nodes[0].host);
+    commit_until_light_checkpoints(&rig, "new");
+    rig.cut_power(&[0, 1]);
+    rig.start_witness();
+
+    rig.data_disk(0, 0).restore_image(&image);
+    rig.boot(0);
+    assert_serves(&rig.site.nodes[0], "old");
+    commit(&rig.site.nodes[0], "image");
+    rig.boot(1);
+    rig.site.nodes[1].wait_for_status("a split brain", REACTION_TIMEOUT, |status| {
+        status["reason_code"] == "split"
+    });
+    let found = fs::read_to_string(rig.replica_paths(1)[0].join("value"));
+    assert_eq!(found.expect("read the value"), "new");
+    rig
+}
+
+fn assert_operator_chooses_after_image_has_served(name: &'static str, chosen: usize) {
+    run_scenario(name, SCENARIO_TIMEOUT, move |lab| {
+        let rig = serve_from_image(lab);
+        let values = ["image", "new"];
+        let node = &rig.site.nodes[chosen];
+        if chosen == 1 {
+            node.run_cli(["stop", MODULE, "--node", "a"]);
+        }
+        node.run_cli(["promote", MODULE, "--node", node.name, "--accept", "split"]);
+        node.run_cli(["start", MODULE, "--node", "a"]);
+        rig.site.wait_in_sync_with_primary(chosen);
+        assert_serves(node, values[chosen]);
+
+        let copies = rig.replica_paths(1 - chosen)[0].join(".understudy/conflicts");
+        let copy = &list_entries_with_prefix(&copies, "")[0];
+        let saved = fs::read_to_string(copy.join("tree/value"));
+        assert_eq!(saved.expect("read the conflict copy"), values[1 - chosen]);
+    });
+}
+
+#[test]
+fn operator_chooses_the_peer_after_an_image_has_served() {
+    assert_operator_chooses_after_image_has_served("c-image-served-b", 1);
+}
+
+#[test]
+fn operator_chooses_the_image_after_it_has_served() {
+    if SITE_POWER_CUTS.should_run() {
+        assert_operator_chooses_after_image_has_served("c-image-served-a", 0);
+    }
+}
+
 #[test]
 fn generation_that_only_the_witness_knows_needs_confirmation() {
     run_scenario("c-image-generation", SCENARIO_TIMEOUT, |lab| {

@@ -360,7 +360,9 @@ impl Policy {
     /// let both nodes continue. The rule never overrides a forced promotion.
     pub fn auto_resolves_split_brain(&self, local: &Replica, peer: &Replica) -> bool {
         let permits_split = matches!(self.kind, QuorumKind::None | QuorumKind::Tiebreaker);
-        self.is_dataless || permits_split && !local.is_forced && !peer.is_forced
+        let is_forced = local.is_forced || peer.is_forced;
+        let has_image = local.has_served_from_image(peer) || peer.has_served_from_image(local);
+        self.is_dataless || permits_split && !is_forced && !has_image
     }
 
     /// Returns the duration of a timer. The restart delay depends on the failure history instead

@@ -267,7 +267,7 @@ pub enum Relation {
     Unrelated,
 }
 
-/// Compares two histories. Only generations are used, never timestamps.
+/// Compares two histories. Only generations and checkpoints are used, never timestamps.
 pub fn compare_generation_histories(local: &Replica, remote: &Replica) -> Relation {
     let (local_generation, remote_generation) = match (local.current, remote.current) {
         (None, None) => return Relation::Empty,
@@ -282,6 +282,15 @@ pub fn compare_generation_histories(local: &Replica, remote: &Replica) -> Relati
         is_generation_in_history(remote, local_generation),
         is_generation_in_history(local, remote_generation),
     ) {
+        (true, false) if remote.has_served_from_image(local) => Relation::Diverged {
+            was_primary: local.role == Role::Primary,
+        },
+        (false, true) if local.has_served_from_image(remote) => Relation::Diverged {
+            was_primary: local
+                .history
+                .iter()
+                .any(|past| past.generation == remote_generation && past.was_primary),
+        },
         (true, false) => Relation::Behind,
         (false, true) => Relation::Ahead,
         // If each generation is in the other's history, the records are contradictory. That is as
@@ -296,6 +305,25 @@ pub fn compare_generation_histories(local: &Replica, remote: &Replica) -> Relati
             },
             None => Relation::Unrelated,
         },
+    }
+}
+
+impl Replica {
+    /// Returns true if this replica has continued alone from an older image of `peer`'s generation.
+    /// Each then has flushed writes that the other lacks, unless an operator has given up those of
+    /// the peer.
+    ///
+    /// The checkpoint number stands still while a node is alone, and a crash explains a difference
+    /// of only one. The engine's admission has the same rule.
+    pub fn has_served_from_image(&self, peer: &Replica) -> bool {
+        let is_successor = peer
+            .current
+            .is_some_and(|generation| is_generation_in_history(self, generation));
+        is_successor
+            && self.alone
+            && !self.is_forced
+            && peer.data != DataState::Inconsistent
+            && self.checkpoints_behind(peer) > 1
     }
 }
 

@@ -55,6 +55,28 @@ fn last_primary_wins_when_in_sync() {
 }
 
 #[test]
+fn image_that_has_served_has_diverged_from_its_peer() {
+    let (mut image, mut secondary) = create_in_sync_pair();
+    image.begin_generation(generation_id(2), &[]);
+    secondary.checkpoint = Some(1);
+    assert_election(&image, &secondary, false, Election::Local);
+
+    secondary.checkpoint = Some(2);
+    let split = Election::NoWinner(NoWinnerReason::SplitBrain);
+    assert_election(&image, &secondary, false, split);
+    assert_election(&image, &secondary, true, Election::Local);
+
+    let chosen = Replica {
+        is_forced: true,
+        ..image.clone()
+    };
+    assert_election(&chosen, &secondary, false, Election::Local);
+
+    secondary.begin_generation(generation_id(3), &[generation_id(2)]);
+    assert_election(&image, &secondary, false, Election::Peer);
+}
+
+#[test]
 fn election_prefers_node_that_kept_its_page_cache() {
     let (mut primary, mut secondary) = create_in_sync_pair();
     primary.simulate_reboot(false);
