@@ -368,7 +368,7 @@ fn check_fence_settings(cluster: &Cluster, findings: &mut ConfigFindings<'_>) {
         findings.add(
             Severity::Warning,
             "the tiebreaker arbitrates instead of [fence], and can allow both nodes to continue",
-            "remove the tiebreaker: in [quorum], set `kind = \"none\"` and delete `address`",
+            "remove the tiebreaker: delete the table [quorum]",
         );
     }
     let Some(fence) = cluster.fence_config_if_used_instead_of_quorum() else {

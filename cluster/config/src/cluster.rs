@@ -20,8 +20,8 @@ pub struct Cluster {
     /// The nodes with `removed = true`. They keep their place in the file, so that the IDs of the
     /// others do not change and their servers are refused.
     pub removed_nodes: Vec<NodeConfig>,
-    /// The quorum that arbitrates between isolated nodes. `None` means that none is configured and
-    /// the operator has not confirmed this with `kind = "none"`.
+    /// The quorum that arbitrates between isolated nodes. `None` if the table is missing,
+    /// which leaves a takeover to fencing or to the operator.
     pub quorum: Option<Quorum>,
     /// The ports on which the nodes listen.
     pub ports: Ports,

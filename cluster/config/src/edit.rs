@@ -290,7 +290,7 @@ const TEMPLATE_OPTIONAL_TABLES: &str = "
 
 # A fence agent powers off the node named in UNDERSTUDY_NODE before its modules are taken over.
 # Without a quorum, it also arbitrates between isolated nodes: the second node waits for `delay`,
-# so the first survives. A tiebreaker would arbitrate instead, so replace it with the kind \"none\".
+# so the first survives. A tiebreaker would arbitrate instead, so delete its table.
 # [fence]
 # command = [\"/usr/local/sbin/power-off\"]
 # monitor = [\"/usr/local/sbin/power-status\"]   # tests the fence device every 30 s

@@ -73,7 +73,6 @@ fn change_that_one_node_cannot_use_is_rejected_before_anything_changes() {
             a.host.run(["install", "--mode=600", "/dev/null", &path]);
         }
         let console = "[console]\ncertificate = \"own.pem\"\nkey = \"own.key\"\n";
-        let witness = render_witness_quorum_toml(bench.site.host_address(9), &bench.site.keys[1]);
         for (text, cause) in [
             (original.clone() + console, "cannot be used on b"),
             (
@@ -84,7 +83,6 @@ fn change_that_one_node_cannot_use_is_rejected_before_anything_changes() {
                 original.replace(":7409", ":7410"),
                 "cannot query the witness",
             ),
-            (original.replace(&witness, ""), "no [quorum] table"),
         ] {
             a.edit_config("cluster.toml", |_| text);
             let (code, output) = a.try_run_cli(["config", "apply", "--yes"]);

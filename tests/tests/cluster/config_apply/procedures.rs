@@ -230,6 +230,29 @@ fn quorum_is_replaced_by_fencing_and_back() {
     });
 }
 
+/// Regression test: the command refused this, and suggested a quorum that permits a split brain.
+#[test]
+fn deleting_the_quorum_leaves_the_failover_to_the_operator() {
+    run_scenario("c-apply-no-quorum", SCENARIO_TIMEOUT, |lab| {
+        let bench = Bench::start(lab, "c-apply-no-quorum", with_witness());
+        let witness = render_witness_quorum_toml(bench.site.host_address(9), &bench.site.keys[1]);
+        bench.site.nodes[0].edit_config("cluster.toml", |text| text.replace(&witness, ""));
+        bench.site.nodes[0].run_cli(["config", "apply", "--yes"]);
+        bench.site.nodes[0].wait_for_status("the manual failover", REACTION_TIMEOUT, |status| {
+            status["can_fail_over"]["reason_code"] == "no_quorum"
+        });
+
+        let monitor = bench.site.start_vip_monitor();
+        bench.site.set_inbound_blocked(1, 0, true);
+        bench.site.nodes[0].wait_phase("Alone", REACTION_TIMEOUT);
+        bench.site.nodes[1].wait_phase("Waiting", REACTION_TIMEOUT);
+        bench.site.set_inbound_blocked(1, 0, false);
+        bench.site.nodes[0].wait_phase("Prim", REACTION_TIMEOUT);
+        monitor.stop().assert_vip_never_on_both_hosts();
+        bench.assert_takeover_by(0);
+    });
+}
+
 /// A node that gets another arbiter by a restart of its daemon must not use it alone.
 #[test]
 fn node_with_another_arbiter_than_its_peer_does_not_take_over() {

@@ -12,7 +12,7 @@ use cluster_api::apply::{NodePreview, PreviewedChange};
 use cluster_config::check::{self, ConfigFinding, Severity};
 use cluster_config::push::{Candidate, FileImage, compute_revision};
 use cluster_config::topology::list_mirror_nodes;
-use cluster_config::{Cluster, Module, Problem, Quorum};
+use cluster_config::{Cluster, Module, Problem};
 use fsrepl_net::wire::KeyRing;
 use fsrepl_types::report::Failure;
 
@@ -240,19 +240,11 @@ fn check_cluster_key(node: &Node, cluster: &Cluster) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Rejects a new quorum that does not respond, and the accidental removal of the current one.
+/// Rejects a new quorum that does not respond.
 fn check_quorum(node: &Node, cluster: &Cluster) -> Result<(), Failure> {
     let running = &node.config.cluster.quorum;
     let Some(quorum) = &cluster.quorum else {
-        if matches!(running, None | Some(Quorum::Disabled)) {
-            return Ok(());
-        }
-        let hint = "to remove the quorum, keep the table and set `kind = \"none\"`";
-        return Err(build_unusable_config_failure(
-            node,
-            "it has no [quorum] table",
-            hint,
-        ));
+        return Ok(());
     };
     let client = QuorumClient::from_config(quorum, &cluster.name, &node.config.paths.state)
         .map_err(|err| build_unusable_config_failure(node, err.to_string(), ""))?;
