@@ -577,9 +577,9 @@ conditions! {
     Outdated: Critical, Prompt,
         "the module may be down, because the newest data may be unreachable",
         "The unreachable peer has newer data, or may have.",
-        "Bring {peer} back, and {module} starts automatically. Only if that node is permanently \
-         lost, {switch_off}, then run `understudy promote {module} --node {node} --accept \
-         outdated`, which gives up any changes that only {peer} has.";
+        "Bring {peer} back, and {module} starts automatically. Only if that node will not \
+         return in time, {switch_off}, then run `understudy promote {module} --node {node} \
+         --accept outdated`, which gives up any changes that only {peer} has.";
     Incomplete: Critical, Prompt,
         "no available copy is complete",
         "No available copy is complete and up to date: a resync was interrupted, or a disk was \

@@ -391,7 +391,7 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
             "One node's changes must be replaced; they are saved as a conflict copy.",
             Some(
                 "Compare the data on both nodes, then promote the node whose changes you want to \
-             keep: `understudy promote {module} --node {node} --accept split`.",
+             keep: `understudy promote {module} --node NODE --accept split`.",
             ),
         ),
 
@@ -471,8 +471,8 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
              start on its outdated copy.",
             "Whether data is lost is unknown until {peer} is back.",
             Some(
-                "Bring {peer} back, and {module} starts automatically. Only if that node is \
-             permanently lost, {switch_off}, then run `understudy promote {module} --node {node} \
+                "Bring {peer} back, and {module} starts automatically. Only if that node will not \
+             return in time, {switch_off}, then run `understudy promote {module} --node {node} \
              --accept outdated`, which gives up the changes that only {peer} has.",
             ),
         ),

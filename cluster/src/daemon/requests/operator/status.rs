@@ -498,7 +498,11 @@ fn assess_failover_readiness(
     let veto = other.map(|other| other.can_fail_over).filter(|other| {
         let is_veto = matches!(
             other.reason_code.known(),
-            Some(FailoverReason::CannotQueryQuorum | FailoverReason::ArbiterChanging)
+            Some(
+                FailoverReason::CannotQueryQuorum
+                    | FailoverReason::ArbiterChanging
+                    | FailoverReason::NoQuorum
+            )
         );
         one.can_fail_over.now && is_veto
     });
