@@ -12,6 +12,7 @@ use fsrepl::engine::mount::guard::record::GuardRecord;
 use fsrepl::engine::mount::mountinfo::{self, Mount, MountTableWatch};
 use fsrepl::engine::mount::{self, attachments, scratch};
 use fsrepl::engine::out_of_band::boot::mark_boot_as_handled;
+use fsrepl::engine::out_of_band::ctime_scan::record_late_protection;
 use fsrepl::engine::records::registry::Registry;
 use fsrepl::identity::open_meta_dir;
 use fsrepl::os::resolved_dir::ResolvedDir;
@@ -146,9 +147,12 @@ impl BootGuard<'_> {
         let meta_dir = dir.open().and_then(open_meta_dir);
         ReadOnlyCover::attach_missing(dir)?;
 
-        if self.is_early
-            && let Err(err) = meta_dir.and_then(|meta_dir| Ok(mark_boot_as_handled(&meta_dir)?))
-        {
+        let record = if self.is_early {
+            mark_boot_as_handled
+        } else {
+            record_late_protection
+        };
+        if let Err(err) = meta_dir.and_then(|meta_dir| Ok(record(&meta_dir)?)) {
             tracing::warn!(
                 %err,
                 "failed to record the protection of {}, so it will be scanned for changes",

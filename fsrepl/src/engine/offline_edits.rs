@@ -8,7 +8,9 @@
 use super::admission::contains_application_data;
 use super::offline::OfflineReplica;
 use super::options::DirectoryOptions;
-use super::out_of_band::ctime_scan::{ctime, find_change_since, period_from_unix_epoch_to_now};
+use super::out_of_band::ctime_scan::{
+    ctime, find_change_since, is_created_at_boot, period_from_unix_epoch_to_now,
+};
 use super::out_of_band::markers::{Marker, Span};
 use super::records::registry::Registry;
 use super::volume::has_user_files;
@@ -247,23 +249,19 @@ impl EditRecord {
         })
     }
 
-    /// Returns true if only the daemon has written to the metadata,
-    /// which it does to record consent.
+    /// Returns true if only understudy has written to the metadata, which it does to record consent
+    /// and the write protection at boot.
     fn is_metadata_intact(&self, directory: &DirectoryRecord, root: &File) -> bool {
         let position = |text: &str| {
-            identity::parse_identity(text.as_bytes()).map(|identity| {
-                (
-                    identity.node,
-                    identity.current,
-                    identity.session,
-                    identity.checkpoint,
-                )
-            })
+            let identity = identity::parse_identity(text.as_bytes())?;
+            let session = (identity.node, identity.current, identity.session);
+            Some((session, identity.checkpoint))
         };
         let check = || -> io::Result<bool> {
             let meta_dir = open_meta_dir(root)?;
             for name in list_names(&meta_dir)? {
                 let is_exempt = name.to_bytes().starts_with(identity::FILE.as_bytes())
+                    || is_created_at_boot(&name)
                     || name.to_bytes() == CONFLICT_COPIES.as_bytes();
                 if !is_exempt
                     && ctime(&statat(&meta_dir, &*name, AtFlags::SYMLINK_NOFOLLOW)?) > self.since()
@@ -273,8 +271,16 @@ impl EditRecord {
             }
             Ok(true)
         };
-        read_identity_text(root).and_then(|text| position(&text)) == position(&directory.identity)
-            && check().unwrap_or(false)
+
+        // The daemon's write also moves the number of a light checkpoint into the identity file.
+        let found = read_identity_text(root).and_then(|text| position(&text));
+        let is_same_replica = match (found, position(&directory.identity)) {
+            (Some((session, checkpoint)), Some((recorded_session, recorded_checkpoint))) => {
+                session == recorded_session && checkpoint >= recorded_checkpoint
+            }
+            (found, recorded) => found == recorded,
+        };
+        is_same_replica && check().unwrap_or(false)
     }
 
     /// Returns the recorded identity if the one on disk has been replaced or removed.

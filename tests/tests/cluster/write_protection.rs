@@ -127,7 +127,21 @@ fn program_on_the_secondary_does_not_block_replication() {
 /// Regression test: the nodes served different data after such a write, and the status was OK.
 #[test]
 fn writes_between_a_power_cut_and_the_daemon_are_preserved_and_reported() {
-    run_scenario("c-boot-writes", SCENARIO_TIMEOUT, |lab| {
+    assert_writes_after_a_power_cut_are_found("c-boot-writes", |_, _| {});
+}
+
+/// Regression test: only an engine recorded the unprotected time, so a second boot hid it.
+#[test]
+fn writes_before_a_late_protection_are_found_after_another_boot() {
+    assert_writes_after_a_power_cut_are_found("c-boot-twice", |site, index| {
+        site.nodes[index].run_cli(["guard-at-boot"]);
+        site.power_off(index);
+        site.boot(index);
+    });
+}
+
+fn assert_writes_after_a_power_cut_are_found(name: &str, after_job: fn(&mut Site, usize)) {
+    run_scenario(name, SCENARIO_TIMEOUT, move |lab| {
         let mut site = Site::start_in_sync(lab, Setup::default());
         for name in ["a", "b"] {
             fs::write(site.nodes[0].mounted_dir().join(name), "flushed").expect("write a file");
@@ -146,6 +160,7 @@ fn writes_between_a_power_cut_and_the_daemon_are_preserved_and_reported() {
             let (name, dir) = (node.name, node.data[0].display());
             let job = format!("cd {dir}; echo edit-{name} > {name}; echo new-{name} > {name}.new");
             node.host.run(["sh", "-ec", &job]);
+            after_job(&mut site, index);
         }
         site.nodes.iter_mut().for_each(|node| node.start_daemon());
         let primary = site.wait_for_primary();

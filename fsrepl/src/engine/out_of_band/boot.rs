@@ -17,7 +17,7 @@ use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags, openat, statat, statx, unlin
 use rustix::io::Errno;
 
 /// The start of the marker's name, which ends with the boot ID.
-const MARKER_PREFIX: &str = "boot_";
+pub(super) const MARKER_PREFIX: &str = "boot_";
 
 fn build_marker_name() -> Sys<String> {
     let boot = boot_id().map_err(|err| to_errno(&err))?;

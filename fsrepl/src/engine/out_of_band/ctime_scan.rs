@@ -91,6 +91,25 @@ pub fn record_start_and_list_downtimes_to_scan(meta_dir: &OwnedFd) -> Sys<Vec<Sp
     Marker::Unscanned.list_marked_periods(meta_dir)
 }
 
+/// Records the period between the boot and a late write protection. Otherwise, another boot before
+/// the next engine would hide it.
+pub fn record_late_protection(meta_dir: &OwnedFd) -> Sys<()> {
+    match statat(meta_dir, STOPPED, AtFlags::SYMLINK_NOFOLLOW) {
+        // The period since a clean stop includes every later boot.
+        Ok(_) => Ok(()),
+        Err(Errno::NOENT) => record_period_since_unprotected_boot(meta_dir),
+        Err(err) => Err(err),
+    }
+}
+
+/// Returns true if the write protection at boot may have created the metadata file `name`.
+pub(crate) fn is_created_at_boot(name: &CStr) -> bool {
+    let text = name.to_string_lossy();
+    name == STARTED
+        || text.starts_with(boot::MARKER_PREFIX)
+        || Marker::Unscanned.parse_file_name(&text).is_some()
+}
+
 fn record_period_since_unprotected_boot(meta_dir: &OwnedFd) -> Sys<()> {
     let Some(after) = boot::find_unprotected_boot(meta_dir)? else {
         return Ok(());

@@ -48,7 +48,7 @@ impl Marker {
         format!("{}{}_{}", self.prefix(), stamp(after), stamp(before))
     }
 
-    fn parse_file_name(self, name: &str) -> Option<Span> {
+    pub(super) fn parse_file_name(self, name: &str) -> Option<Span> {
         let stamp = |text: &str| {
             let (sec, nsec) = text.split_once('.')?;
             Some(Timestamp {

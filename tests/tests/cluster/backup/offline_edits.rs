@@ -27,6 +27,8 @@ fn edited_node_becomes_primary() {
         let site = Site::start_in_sync(lab, with_witness());
         let [a, b] = &site.nodes;
         run(a, &format!("echo original > $DATA/note; {UNGUARD}"));
+        // Regression test: the marker that a boot leaves after `guard` counted as an edit.
+        run(b, "touch $DATA/.understudy/boot_0");
         start_and_expect(&site, "", 0, "original");
         run(a, "understudy conflicts ledger | grep 'no conflict copies'");
 
