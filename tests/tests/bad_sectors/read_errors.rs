@@ -85,6 +85,24 @@ fn file_that_is_known_to_differ_is_not_supplied() {
     });
 }
 
+/// Regression test: the verify erased the record that protects both versions from a resync.
+#[test]
+fn difference_stays_known_after_a_verify_that_cannot_read_it() {
+    run("bs-still-differs", DIRECTORY, |rig| {
+        rig.create_file("file");
+        corrupt_file_preserving_mtime(&rig.backing(B, "file"), MIDDLE);
+        assert_eq!(rig.try_cli(A, "verify ledger").0, Some(5));
+
+        rig.damage(B, "file", MIDDLE, Defect::Unreadable);
+        rig.damage(A, "file", MIDDLE, Defect::Unreadable);
+        let (code, output) = rig.try_cli(A, "verify ledger");
+        assert!(code == Some(5) && output.contains("unreadable"), "{output}");
+        for node in [A, B] {
+            assert!(rig.backing(node, ".understudy/differences").exists());
+        }
+    });
+}
+
 #[test]
 fn difference_is_still_known_after_a_switchover() {
     run("bs-differs-swap", DIRECTORY, |rig| {

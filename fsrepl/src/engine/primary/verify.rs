@@ -10,6 +10,7 @@ use super::supervise::differences::{add_findings, replace_on_primary, replace_on
 use super::supervise::{PrimaryDirectory, PrimaryShared};
 use super::verify_job::{VerifyJob, build_cannot_verify_error};
 use crate::engine::control::api::{self, ConflictCopy, VerifyPhase as Phase, VerifyRequest};
+use crate::engine::records::differences;
 use crate::faults;
 use crate::limits::{VERIFY_RECHECKS, VERIFY_REPAIR_TIMEOUT};
 use crate::op::{KnownDifferences, PreserveError, PreserveFailure, Preserved, Selection};
@@ -206,7 +207,16 @@ fn compare_directory(
 /// `job` has made there.
 fn record_differences(shared: &PrimaryShared, job: &VerifyJob, differences: &Differences) {
     let regions = differences.regions_to_preserve();
-    let known = (!regions.is_empty()).then(|| KnownDifferences::new(&regions));
+    let mut known = (!regions.is_empty()).then(|| KnownDifferences::new(&regions));
+    if differences.unreadable > 0 {
+        // An object that could not be compared may still differ as it did before.
+        let earlier = differences::load(&shared.directories[job.directory].meta_dir);
+        known = match known {
+            Some(known) => Some(known.merge(earlier)),
+            None => earlier,
+        };
+    }
+
     let copies = job.state.lock().conflict_copies.clone();
     let describe_for = |side: Side| {
         let copy = copies.iter().find(|copy| copy.side == side);
