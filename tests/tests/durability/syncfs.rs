@@ -77,27 +77,43 @@ fn syncfs_waits_for_the_secondary_unless_replication_is_asynchronous() {
         return;
     }
     for ack in [Ack::Fsync, Ack::Async] {
-        run_scenario("syncfs-waits", LIMIT, move |lab| {
-            let mut rig = Rig::create(lab, ack, Storage::Directory).start();
-            let has_file = |dir: &Path| fs::read(dir.join("f")).is_ok_and(|data| data == b"1");
-            let hold = rig.pair.b.dir.join("hold-syncfs");
-            fs::write(&hold, "").expect("hold the secondary's flush");
-
-            let mount = rig.pair.mount_path();
-            fs::write(mount.join("f"), "1").expect("write");
-            let caller = std::thread::spawn(move || sync_file_system(&mount));
-            let is_held = || fs::read(&hold).ok().filter(|text| !text.is_empty());
-            poll_until_some(DEFAULT_TIMEOUT, is_held).expect("the flush reaches the secondary");
-            let is_ready = || {
-                let may_return = ack == Ack::Async;
-                (rig.inspect_disks(has_file)[0] && caller.is_finished() == may_return).then_some(())
-            };
-            poll_until_some(3 * DEFAULT_TIMEOUT, is_ready).expect("only `async` returns early");
-
-            fs::remove_file(&hold).expect("release the flush");
-            caller.join().expect("no panic").expect("flush");
-        });
+        assert_flush_reaches_the_secondary(ack, sync_file_system);
     }
+}
+
+#[test]
+fn sync_waits_for_the_secondary() {
+    if !require_syncfs_support() {
+        return;
+    }
+    assert_flush_reaches_the_secondary(Ack::Fsync, |_| {
+        rustix::fs::sync();
+        Ok(())
+    });
+}
+
+/// Holds the secondary's flush, and checks that `flush` waits for it unless `ack` is asynchronous.
+fn assert_flush_reaches_the_secondary(ack: Ack, flush: fn(&Path) -> rustix::io::Result<()>) {
+    run_scenario("syncfs-waits", LIMIT, move |lab| {
+        let mut rig = Rig::create(lab, ack, Storage::Directory).start();
+        let has_file = |dir: &Path| fs::read(dir.join("f")).is_ok_and(|data| data == b"1");
+        let hold = rig.pair.b.dir.join("hold-syncfs");
+        fs::write(&hold, "").expect("hold the secondary's flush");
+
+        let mount = rig.pair.mount_path();
+        fs::write(mount.join("f"), "1").expect("write");
+        let caller = std::thread::spawn(move || flush(&mount));
+        let is_held = || fs::read(&hold).ok().filter(|text| !text.is_empty());
+        poll_until_some(DEFAULT_TIMEOUT, is_held).expect("the flush reaches the secondary");
+        let is_ready = || {
+            let may_return = ack == Ack::Async;
+            (rig.inspect_disks(has_file)[0] && caller.is_finished() == may_return).then_some(())
+        };
+        poll_until_some(3 * DEFAULT_TIMEOUT, is_ready).expect("only `async` returns early");
+
+        fs::remove_file(&hold).expect("release the flush");
+        caller.join().expect("no panic").expect("flush");
+    });
 }
 
 #[test]
