@@ -182,9 +182,20 @@ fn classify_generations(sender: &Identity, local: &Local) -> Relation {
 fn has_served_from_image(successor: &Identity, peer: &Identity) -> bool {
     successor.state.has_run_degraded()
         && successor.state.origin() != Origin::Forced
-        && peer.data_state() != DataState::Inconsistent
-        && peer.checkpoint.saturating_sub(successor.checkpoint) > 1
+        && lacks_checkpoints_of(successor, peer)
 }
+
+/// Returns true if `peer` is usable, and further ahead of `replica` than a crash can explain.
+fn lacks_checkpoints_of(replica: &Identity, peer: &Identity) -> bool {
+    peer.data_state() != DataState::Inconsistent
+        && peer.checkpoint.saturating_sub(replica.checkpoint) > 1
+}
+
+/// The next step if the receiver's data is newer than the sender's.
+const REVERSE_ROLES_OR_DISCARD: &str = "reverse the roles: run `understudy mount` on the current \
+    secondary and `understudy receive` on the current primary. To discard the newer data instead, \
+    move .understudy out of the secondary's directory and run `understudy receive` there with \
+    --discard-local";
 
 /// Decides whether a receiver in state `local` accepts the data of `sender`. The decision depends
 /// on generations, never on timestamps.
@@ -195,6 +206,10 @@ pub fn decide_admission(sender: &Sender<'_>, local: &Local, discard_local: bool)
     let full = find_full_compare_reason(sender, local);
     let compare_mode = full.map_or(Compare::Changed, |_| Compare::Content);
     let relation = classify_generations(sender.identity, local);
+    let is_behind_by_checkpoints = local
+        .identity
+        .as_ref()
+        .is_some_and(|local| lacks_checkpoints_of(sender.identity, local));
     let preserving = |admission| {
         let scope = required_conflict_copy_scope(
             sender,
@@ -257,6 +272,11 @@ pub fn decide_admission(sender: &Sender<'_>, local: &Local, discard_local: bool)
             "reverse the roles: run `understudy mount` on the current secondary and `understudy \
              receive` on the current primary",
         ),
+        (Relation::Same, _) if is_behind_by_checkpoints => refuse(
+            EngineReason::LocalNewer,
+            "the primary's disk is an older image: the secondary has flushed writes that it lacks",
+            REVERSE_ROLES_OR_DISCARD,
+        ),
         (Relation::Same, _) => preserving(accept(
             EngineReason::SameGeneration,
             append_resync_scope_to_reason("both nodes have the same data generation", full),
@@ -271,10 +291,7 @@ pub fn decide_admission(sender: &Sender<'_>, local: &Local, discard_local: bool)
             EngineReason::LocalNewer,
             "the secondary's data is newer than the primary's, because the secondary ran as a \
              standalone primary after the nodes were last in sync",
-            "reverse the roles: run `understudy mount` on the current secondary and `understudy \
-             receive` on the current primary. To discard the newer data instead, move .understudy \
-             out of the secondary's directory and run `understudy receive` there with \
-             --discard-local",
+            REVERSE_ROLES_OR_DISCARD,
         ),
         (Relation::Diverged, true) => {
             let reason = append_resync_scope_to_reason(
@@ -904,12 +921,11 @@ mod tests {
             EngineReason::SameGeneration,
             Compare::Content,
         );
-        assert_accepts(
+        assert_refuses(
             &receiver,
             build_receiver_state(&sender),
             false,
-            EngineReason::SameGeneration,
-            Compare::Content,
+            EngineReason::LocalNewer,
         );
         sender.checkpoint = receiver.checkpoint + 1;
         assert_accepts(
@@ -1177,14 +1193,13 @@ mod tests {
                 DataState::Inconsistent => receiver.state.begin_receiving(),
             };
             for code in [EngineReason::SameGeneration, EngineReason::LocalOutdated] {
-                let preserve = assert_accepts(
-                    &sender,
-                    build_receiver_state(&receiver),
-                    false,
-                    code,
-                    Compare::Content,
-                );
-                assert_eq!(preserve, expected);
+                let local = build_receiver_state(&receiver);
+                if checkpoints > 1 && code == EngineReason::SameGeneration {
+                    assert_refuses(&sender, local, true, EngineReason::LocalNewer);
+                } else {
+                    let preserve = assert_accepts(&sender, local, false, code, Compare::Content);
+                    assert_eq!(preserve, expected);
+                }
                 continue_degraded(&mut sender);
                 if checkpoints > 1 {
                     // Such an image is refused unless an operator has chosen it.

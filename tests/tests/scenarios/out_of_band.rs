@@ -530,8 +530,18 @@ fn a_primary_restored_from_an_image_does_not_destroy_the_secondary() {
         stop_both_engines(&mut pair);
         let newer = Versions::read_from_tree(&pair.replica_path());
         disk.restore(&pair.a, &image);
+
+        // Regression test: the image served, and the newer files were only in a conflict copy.
+        pair.secondary = Some(pair.secondary_engine_command().spawn());
+        pair.secondary().wait_ready();
+        let mut older = pair.primary_engine_command().spawn();
+        assert_eq!(older.wait_exit(DEFAULT_TIMEOUT).code(), Some(3));
+        assert!(older.stderr().contains("older image"), "{}", older.stderr());
+        pair.secondary.take().expect("it is running").stop();
+
+        pair.swap_primary_and_secondary_hosts();
         pair.start();
-        newer.assert_in_replica_or_conflict_copy(&pair.replica_path());
+        assert!(newer.find_missing_from(&[pair.mount_path()]).is_empty());
         pair.stop_and_compare();
     });
 }
