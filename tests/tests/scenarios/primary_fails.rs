@@ -52,11 +52,12 @@ fn failed_backing_file_system_stops_primary() {
     });
 }
 
-/// Regression test: the engine mistook an externally aborted FUSE connection for a clean shutdown.
+/// Regression tests: the engine mistook an externally aborted FUSE connection for a clean shutdown.
+/// Later, it left the directory writable, and no resync found the application's further writes.
 #[test]
 fn aborted_fuse_connection_is_reported() {
     run_scenario("aborted", LIMIT, |lab| {
-        let pair = Pair::start_in_sync(lab);
+        let mut pair = Pair::start_in_sync(lab);
         let abort = "mount -t fusectl none /mnt
             echo 1 > /mnt/$(($(stat -c '%Hd << 20 | %Ld' \"$1\")))/abort";
         pair.a.run([
@@ -77,5 +78,11 @@ fn aborted_fuse_connection_is_reported() {
             "{}",
             pair.primary().stderr()
         );
+
+        let mut primary = pair.primary.take().expect("it was started");
+        assert!(!primary.wait_exit(DEFAULT_TIMEOUT).success());
+        let written = fs::write(pair.mount_path().join("late"), "unreplicated");
+        let kind = written.map_err(|err| err.kind());
+        assert_eq!(kind, Err(ErrorKind::ReadOnlyFilesystem));
     });
 }

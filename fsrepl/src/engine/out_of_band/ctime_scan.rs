@@ -67,8 +67,7 @@ fn create_timestamp_file(meta_dir: &OwnedFd, name: &CStr) -> Sys<Timestamp> {
     Ok(ctime(&fstat(&file)?))
 }
 
-/// Records a clean shutdown. Call it when the engine will make no further changes to the tree and
-/// all data is durable.
+/// Records a clean shutdown. Call it when the engine will make no further changes to the tree.
 pub fn record_clean_stop(meta_dir: &OwnedFd) -> Sys<()> {
     create_timestamp_file(meta_dir, STOPPED).map(drop)
 }

@@ -256,16 +256,22 @@ fn run_replicated(
     let served = serve_until_stopped(&shared, trees, stop, &report, losses);
     let mut outcome = served.clone();
     for (directory, tree) in shared.directories.iter().zip(trees) {
-        if served.is_ok() {
-            // A primary that has served returns `Ok` only after `shut_down_cleanly` has flushed it.
-            if shared.serving.load(SeqCst) {
-                super::records::consistency::record_clean_primary_stop(
-                    &directory.meta_dir,
-                    &shared.identity.lock(),
-                );
-            }
-            let recorded = ctime_scan::record_clean_stop(&directory.meta_dir);
-            outcome = outcome.and(recorded.map_err(|err| replication_failure(tree.path(), err)));
+        let has_served = shared.serving.load(SeqCst);
+        if served.is_err() && (has_served || options.clustered.is_some()) {
+            // The directory stays read-only, because the application may still be running.
+            continue;
+        }
+        // A primary that has served returns `Ok` only after `shut_down_cleanly` has flushed it.
+        if has_served {
+            super::records::consistency::record_clean_primary_stop(
+                &directory.meta_dir,
+                &shared.identity.lock(),
+            );
+        }
+        if let Err(err) = ctime_scan::record_clean_stop(&directory.meta_dir) {
+            // The next start would not find the changes to a writable directory.
+            outcome = outcome.and(Err(replication_failure(tree.path(), err)));
+            continue;
         }
         // In a cluster, only the daemon removes the write protection. A program that has
         // unmounted the directory may still be trying to delete it.

@@ -105,7 +105,8 @@ pub fn run(options: ReceiveOptions, report: Reporter) -> EngineResult {
         outcome
     });
     let release = |(directory, guard): (&Arc<SecondaryDirectory>, &Arc<MountGuard>)| {
-        if outcome.is_ok() {
+        // Without a cluster, the directory becomes writable even after a failure.
+        if outcome.is_ok() || !is_clustered {
             ctime_scan::record_clean_stop(&directory.meta_dir)
                 .map_err(|err| build_receive_failure(&directory.path, err))?;
         }
