@@ -257,19 +257,21 @@ impl IdentityStore {
     /// Writes a light checkpoint durably to all directories. It needs no lock on the identity, and
     /// [`IdentityStore::publish_checkpoint`] must follow.
     ///
-    /// Returns false after a failure, for example of the file's sector. The caller must then store
-    /// the number with the whole identity, which reports any problem of the disk.
-    pub fn try_write_checkpoint(&self, record: CheckpointRecord) -> bool {
+    /// # Errors
+    /// A write has failed, for example because of the file's sector. The number can then be stored
+    /// with the whole identity, which reports any problem of the disk.
+    pub fn write_checkpoint(&self, record: CheckpointRecord) -> std::io::Result<()> {
         let write = |directory: &StoredDirectory| {
-            let Some(root) = &directory.root else {
-                return false;
-            };
-            record
-                .write(root.as_fd())
-                .inspect_err(|err| tracing::debug!(%err, "failed to write a light checkpoint"))
-                .is_ok()
+            let root = directory
+                .root
+                .as_ref()
+                .ok_or(std::io::ErrorKind::NotFound)?;
+            record.write(root.as_fd())
         };
-        !map_in_parallel(&self.directories, write).contains(&false)
+        map_in_parallel(&self.directories, write)
+            .into_iter()
+            .collect::<std::io::Result<()>>()
+            .inspect_err(|err| tracing::debug!(%err, "failed to write a light checkpoint"))
     }
 
     /// Applies a light checkpoint that is durable to `identity`, which the caller has locked.

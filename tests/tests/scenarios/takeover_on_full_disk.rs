@@ -15,9 +15,11 @@ use tests::pair::Pair;
 
 const FILE_BYTES: usize = 4 << 20;
 
-fn start_pair_with_a_file(lab: &Arc<Lab>, fs_type: &str) -> Pair {
+/// `wrapper` is a command that runs both engines.
+fn start_pair_with_a_file(lab: &Arc<Lab>, fs_type: &str, wrapper: &[&str]) -> Pair {
     let megabytes = if fs_type == "ext4" { 48 } else { 400 };
     let mut pair = Pair::create_on_small_disks(lab, [fs_type; 2], megabytes);
+    pair.wrapper = wrapper.iter().map(ToString::to_string).collect();
     pair.start_with_mount_options(&["--peer-timeout", "15s"]);
     fs::write(pair.mount_path().join("file"), vec![7; FILE_BYTES]).expect("write");
     pair.flush_both_nodes();
@@ -51,7 +53,10 @@ fn run_takeover(fs_type: &'static str, fills_metadata: bool) {
         &format!("full-{fs_type}-{fills_metadata}"),
         LIMIT,
         move |lab| {
-            let mut pair = start_pair_with_a_file(lab, fs_type);
+            // A secondary must record every checkpoint, and the filler would take the reserve
+            // that it releases for that.
+            let wrapper = ["env", "UNDERSTUDY_TEST_CHECKPOINT=30s"];
+            let mut pair = start_pair_with_a_file(lab, fs_type, &wrapper);
             let filler = fill_disk(&pair.b, fs_type, fills_metadata);
             pair.primary.take().expect("running").kill();
             pair.secondary().wait_state("WAIT", "uptodate");
@@ -90,7 +95,7 @@ fn takeover_on_xfs_without_blocks_and_inodes() {
 #[test]
 fn primary_degrades_on_btrfs_without_metadata_space() {
     run_scenario("full-btrfs-degrade", LIMIT, |lab| {
-        let mut pair = start_pair_with_a_file(lab, "btrfs");
+        let mut pair = start_pair_with_a_file(lab, "btrfs", &[]);
         let filler = fill_disk(&pair.a, "btrfs", true);
         pair.kill_secondary_and_wait_degraded();
         read_and_delete_the_file(&pair);

@@ -992,7 +992,7 @@ impl SessionObserver for Secondary {
     fn record_light_checkpoint(&self, number: u32) -> Result<(), RecordError> {
         let identity = self.identity().ok_or(RecordError::NotAReplica)?;
         let record = CheckpointRecord::new(&identity, number.into());
-        if !self.identity_store.try_write_checkpoint(record) {
+        if self.identity_store.write_checkpoint(record).is_err() {
             self.update_identity(|identity| identity.checkpoint = record.advance(identity))?;
         } else if let Some(identity) = &mut *self.identity.lock() {
             self.identity_store.publish_checkpoint(record, identity);

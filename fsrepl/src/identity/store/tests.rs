@@ -449,7 +449,8 @@ fn disk_restored_from_recent_image_is_detected() {
 /// Writes light checkpoint `number` to all directories.
 fn write_light_checkpoint(disks: &Disks, number: u64) {
     let (store, identity) = disks.open(&ALL).unwrap();
-    assert!(store.try_write_checkpoint(CheckpointRecord::new(&identity.unwrap(), number)));
+    let record = CheckpointRecord::new(&identity.unwrap(), number);
+    store.write_checkpoint(record).unwrap();
 }
 
 #[test]

@@ -9,6 +9,7 @@ use super::PrimaryShared;
 use crate::faults;
 use crate::identity::CheckpointRecord;
 use crate::limits::{CHECKPOINT_INTERVAL, CHECKPOINT_TIMEOUT};
+use crate::os::reserve::DiskError;
 use crossbeam::channel::bounded;
 use fsrepl_types::identity::Activity;
 use parking_lot::MutexGuard;
@@ -68,15 +69,19 @@ pub(super) fn take_light_checkpoint(shared: &PrimaryShared, _guard: &MutexGuard<
 
 fn record_on_primary(shared: &PrimaryShared, record: CheckpointRecord) -> bool {
     let store = &shared.identity_store;
-    if store.try_write_checkpoint(record) {
-        store.publish_checkpoint(record, &mut shared.identity.lock());
-        // The daemon passes the number on to the witness.
-        shared.status.notify_watchers();
-        return true;
+    match store.write_checkpoint(record) {
+        Ok(()) => {
+            store.publish_checkpoint(record, &mut shared.identity.lock());
+            // The daemon passes the number on to the witness.
+            shared.status.notify_watchers();
+            true
+        }
+        // Storing the identity would risk the reserve, which continuing alone needs. This node
+        // stays one behind, as after a crash, and the next attempt repeats the number.
+        Err(err) if err.is_out_of_space() => false,
+        Err(_) => shared
+            .store_identity(|identity| identity.checkpoint = record.advance(identity))
+            .inspect_err(|err| tracing::error!(%err, "failed to record the checkpoint"))
+            .is_ok(),
     }
-
-    shared
-        .store_identity(|identity| identity.checkpoint = record.advance(identity))
-        .inspect_err(|err| tracing::error!(%err, "failed to record the checkpoint"))
-        .is_ok()
 }
