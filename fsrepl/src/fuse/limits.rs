@@ -17,5 +17,6 @@ pub const WATCHDOG_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(4);
 pub const WATCHDOG_PERIOD: Duration = Duration::from_secs(5);
 /// The number of consecutive periods without a heartbeat after which the engine counts as frozen.
 pub const WATCHDOG_SILENT_PERIODS: u32 = 6;
-/// The number of files whose writeback a helper starts before it waits for them.
-pub const WRITEBACK_BATCH_FILES: usize = 256;
+/// The number of files whose writeback a helper starts before it waits for them. It keeps them
+/// open, so the number must stay below any limit on descriptors with which the engine runs.
+pub const WRITEBACK_BATCH_FILES: usize = 64;
