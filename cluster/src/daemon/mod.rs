@@ -124,7 +124,6 @@ pub fn run(
     }
     let faults = AuxiliaryFaults::default();
     let cluster = load_config(&options.config, &faults)?;
-    crate::redaction::refresh_secrets();
     let local_id = find_local_node(&cluster, options.node.as_deref())?;
     require_local_address(&cluster, local_id)?;
     // Override the caller's umask, so that files created by root are not writable by others and
@@ -238,12 +237,14 @@ fn load_config(directory: &Path, faults: &AuxiliaryFaults) -> Result<Cluster, Fa
             "failed to complete an interrupted installation of the configuration"
         );
     }
+
+    crate::redaction::refresh_secrets();
     let (cluster, skipped) = load_cluster_for_startup(directory).map_err(|problems| {
         let hint = "correct the configuration; `understudy config check` lists all problems";
         Failure::new(
             FailureKind::Usage,
             "cannot use the configuration",
-            Problem::summarize(&problems),
+            crate::redaction::mask(&Problem::summarize(&problems)),
             hint,
         )
     })?;

@@ -159,14 +159,34 @@ fn planted_secrets_reach_neither_notifications_nor_logs() {
         });
         assert_masked_in("the engine's log", "-p (removed)", || read(&engine_log));
 
-        // Only the copies of the settings have secrets.
-        let search = r#"cd "$0" && grep -rl zq state run | sort"#;
+        // Only the copies of the settings have secrets. A certificate may match by chance.
+        let search = r#"cd "$0" && grep -rl --exclude='*.pem' zq state run | sort"#;
         let found = a
             .host
             .run(["sh", "-c", search, &a.host.dir.display().to_string()]);
         let is_settings = |file: &str| file.ends_with(".engine.json") || file.contains("applied");
         assert!(found.lines().all(is_settings), "{found}");
         assert_masked_in("the webhook", rejected, read_webhook);
+    });
+}
+
+/// Regression test: the daemon's log quoted the invalid value.
+#[test]
+fn invalid_module_is_logged_without_its_secrets() {
+    run_scenario("c-secret-invalid", SCENARIO_TIMEOUT, |lab| {
+        let mut site = Site::create_without_starting(lab, Setup::default());
+        let node = &mut site.nodes[0];
+        let module = node.config_file("modules/broken");
+        fs::create_dir(&module).expect("create the module");
+        let text = "schema = 1\nkind = \"service\"\nnodes = [\"a\"]\n\
+                    [application]\nrun = \"/bin/app --password zqinvalid\"\n";
+        append(&module.join("module.toml"), text);
+        node.start_daemon();
+
+        let log = node.host.dir.with_file_name("a-daemon.log");
+        assert_masked_in("the daemon's log", "(removed)", || {
+            fs::read_to_string(&log).unwrap_or_default()
+        });
     });
 }
 

@@ -88,6 +88,9 @@ impl Values<'_> {
             let value = line.split_once('=').map_or(line, |(_, value)| value);
             let quoted = value.split(['"', '\'']).map(str::to_owned);
             self.secret.extend(quoted);
+            // A shell that reads the file removes escapes and comments, and joins quoted parts.
+            self.secret
+                .extend(shlex::split(value).map(|words| words.join(" ")));
         }
     }
 
@@ -166,6 +169,10 @@ impl Values<'_> {
             ("check", "contains") => {}
             ("variables", _) if text.is_empty() && self.variable_mask.is_some() => return None,
             ("variables", name) if is_plain_template_variable(name) => {
+                // Messages need a port or a path, even if it is also part of a command.
+                if !may_embed_credentials(&text) {
+                    self.public.insert(text.clone());
+                }
                 let mask = self.variable_mask.filter(|_| !may_embed_credentials(&text));
                 if let Some(mask) = mask {
                     return Some(mask(&text));

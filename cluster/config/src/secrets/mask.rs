@@ -71,8 +71,8 @@ impl Secrets {
             let matches = matches.map(|(at, _)| (at, at + pattern.len()));
             ranges.extend(matches.filter(|&(start, end)| {
                 pattern.len() >= DISTINCTIVE_LEN
-                    || !(text[..start].ends_with(char::is_alphanumeric)
-                        || text[end..].starts_with(char::is_alphanumeric))
+                    || (can_precede_value(&text[..start])
+                        && !text[end..].starts_with(char::is_alphanumeric))
             }));
             for &(at, ellipsis) in &ellipses {
                 let after = at + ellipsis.len();
@@ -102,6 +102,21 @@ impl Secrets {
     }
 }
 
+/// Returns true if `text` ends between words, with a short option such as `-p`, or with the escape
+/// sequence of a colour.
+fn can_precede_value(text: &str) -> bool {
+    let Some(rest) = text.strip_suffix(char::is_alphanumeric) else {
+        return true;
+    };
+    let is_option = rest
+        .strip_suffix('-')
+        .is_some_and(|before| !before.ends_with(char::is_alphanumeric) && !before.ends_with('-'));
+    let is_colour = rest
+        .trim_end_matches(|c: char| c.is_ascii_digit() || c == ';')
+        .ends_with("\x1b[");
+    is_option || is_colour
+}
+
 /// Returns `value` and those of its parts that a program may print on their own, such as the
 /// password in a URL or a command line.
 fn list_parts(value: &str) -> Vec<&str> {
@@ -129,7 +144,7 @@ fn list_parts(value: &str) -> Vec<&str> {
                 parts.extend(word.get(2..));
             }
         }
-        follows_option = word.starts_with('-') || word.ends_with([':', '=']);
+        follows_option = word.starts_with('-') || word.ends_with([':', '=']) || word == "Bearer";
     }
     parts
 }

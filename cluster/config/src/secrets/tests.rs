@@ -92,6 +92,35 @@ fn paths_stay_readable_unlike_passwords_that_begin_with_a_slash() {
     );
 }
 
+/// Regression test: each of these reached the log.
+#[test]
+fn secrets_are_masked_as_a_shell_reads_them_and_programs_print_them() {
+    let settings = r#"notify.command = ["send", "Authorization: Bearer abcdefg"]"#;
+    let environment = r#"A=hunter # production
+B=Tr0ub4dor\&3
+C="Sup3r\$ecret99"
+export D="ab'cd'ef7"
+"#;
+    let dir = TempConfigDir::new();
+    dir.write_file("cluster.toml", settings);
+    dir.write_file(".env", environment);
+
+    let secrets = SecretSources::read(dir.path()).extract_secrets();
+    for secret in [
+        "hunter",
+        "Tr0ub4dor&3",
+        "Sup3r$ecret99",
+        "ab'cd'ef7",
+        "abcdefg",
+    ] {
+        for prefix in ["", "login ", "mysql -p", "\x1b[1;31m"] {
+            let masked = secrets.mask(&format!("{prefix}{secret}"));
+            assert_eq!(masked, format!("{prefix}(removed)"));
+        }
+    }
+    assert_eq!(secrets.mask("--shunter headhunter"), "--shunter headhunter");
+}
+
 #[test]
 fn words_of_our_own_messages_stay_readable() {
     let settings = r#"

@@ -345,13 +345,10 @@ pub fn remove_module(node: &Node, name: &str) -> String {
     "removed".into()
 }
 
-/// Joins all problems into one line.
+/// Joins all problems into one line, without the secrets that they may quote.
 pub fn format_config_problems(problems: &[cluster_config::Problem]) -> String {
-    problems
-        .iter()
-        .map(ToString::to_string)
-        .collect::<Vec<_>>()
-        .join("; ")
+    let lines: Vec<String> = problems.iter().map(ToString::to_string).collect();
+    crate::redaction::mask(&lines.join("; "))
 }
 
 /// Stops the module threads. Applications and engines keep running.
