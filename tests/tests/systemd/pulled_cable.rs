@@ -33,12 +33,12 @@ pub fn run_with_tiebreaker(lab: &Arc<Lab>, image: &Path) {
 }
 
 /// Returns the journal's warnings since the previous call, except those that the test machine
-/// causes: it may lack `CAP_SYS_RESOURCE`, or be overloaded.
+/// causes: it has no loop devices, and may lack `CAP_SYS_RESOURCE` or be overloaded.
 fn read_new_warnings(node: &Machine) -> String {
     node.run_shell_command(
         "set -e; journalctl --sync
         journalctl -q -u understudy -p warning --cursor-file /run/cursor > /run/warnings
-        sed '/engine::privilege/d; /did not run for a while/d' /run/warnings",
+        sed '/engine::privilege/d; /on a loop device/d; /did not run for a while/d' /run/warnings",
     )
 }
 

@@ -80,3 +80,14 @@ impl ClientView {
         })
     }
 }
+
+/// Returns true if the peer reports that its application does not serve. Its advertised state is
+/// that of a primary during a start and a switchover too, when clients are refused by design.
+pub(super) fn is_peer_starting_or_stopping(ctx: &ModuleContext) -> bool {
+    ctx.status_store
+        .remote_status(ctx.peer)
+        .is_some_and(|remote| {
+            let module = remote.modules.get(&ctx.module.name);
+            module.is_some_and(|module| !module.snapshot.serves)
+        })
+}

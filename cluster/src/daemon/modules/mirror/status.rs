@@ -2,6 +2,7 @@
 
 use super::Mirror;
 use super::application::Application;
+use super::client_view::is_peer_starting_or_stopping;
 use super::context::ModuleContext;
 use super::data::LocalReplica;
 use super::readiness::{add_dependencies_to_status, assess_failover_readiness};
@@ -30,7 +31,8 @@ impl Mirror {
             .as_ref()
             .is_some_and(|peer| matches!(peer.state, State::Prim | State::Alone));
         let peer_is_serving = serves && machine.phase() == Phase::Second;
-        self.client_view.set_peer_serving(peer_is_serving);
+        self.client_view
+            .set_peer_serving(peer_is_serving && !is_peer_starting_or_stopping(ctx));
         let mut snapshot = build_module_status(
             controller,
             &ctx.module,
