@@ -109,6 +109,27 @@ fn writes_to_the_mount_point_at_boot_are_refused_or_reported() {
     });
 }
 
+/// Regression test: the move changes the default of `ack`, which was refused as a second edit.
+#[test]
+fn directory_of_a_running_module_without_an_ack_setting_moves_into_a_volume() {
+    run_scenario("v-default-ack", SCENARIO_TIMEOUT, |lab| {
+        let site = create_site(lab, Setup::DEFAULT);
+        let [a, b] = &site.nodes;
+        run(a, &format!("promote {MODULE} --accept first"));
+        site.wait_in_sync_with_primary(0);
+        a.edit_config(&format!("modules/{MODULE}/module.toml"), |text| {
+            text.replace("\nack = ", "\n# ack = ")
+        });
+        run(a, "config apply --yes");
+        site.wait_in_sync_with_primary(0);
+
+        fs::write(a.mounted_dir().join("file"), "text").unwrap();
+        site.move_directory_into_volume("--size 32MiB");
+        swap(&site, 1);
+        assert_eq!(fs::read(b.mounted_dir().join("file")).unwrap(), b"text");
+    });
+}
+
 /// Moves a file into a volume, changes it there, and stops the module.
 fn supersede_file(lab: &Arc<Lab>) -> Site {
     let site = create_site(lab, Setup::DEFAULT);

@@ -67,14 +67,18 @@ impl Survey {
 
     /// Returns a changed key or script that is not part of adding the storage in `added`.
     fn find_other_change(&self, added: &[(&String, &AddedStorage)]) -> Option<&String> {
+        let gains_storage = |change: &PreviewedChange| {
+            added
+                .iter()
+                .any(|(_, storage)| change.module.as_ref() == Some(&storage.module))
+        };
         let is_part = |change: &PreviewedChange| match change.key.split_once('.') {
             // A volume may take the place of a directory.
             Some(("replicate" | "volume", _)) => {
-                change.change != ChangeKind::Changed
-                    && added
-                        .iter()
-                        .any(|(_, storage)| change.module.as_ref() == Some(&storage.module))
+                change.change != ChangeKind::Changed && gains_storage(change)
             }
+            // Its default depends on whether the module has a directory.
+            None if change.key == "ack" => gains_storage(change),
             // An engine reports its storage as one key. Of other files, only the scripts matter.
             _ => matches!(&*change.key, "replicate" | "files"),
         };
