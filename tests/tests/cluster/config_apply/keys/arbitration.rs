@@ -115,7 +115,12 @@ pub(super) const QUORUM: Suite = Suite {
             change: |rig| replace_quorum(rig, "kind = 'tiebreaker'\naddress = '$NET.9'"),
             observe: |rig| {
                 rig.servers.remove(0).kill();
-                assert_quorum_decides(rig);
+                // A frozen primary would still answer ARP, which a tiebreaker does not overrule.
+                rig.wait_until_ok();
+                let primary = rig.primary();
+                rig.fail_over();
+                rig.site.power_on(primary);
+                rig.site.wait_in_sync_with_primary(1 - primary);
             },
         },
         Case {
