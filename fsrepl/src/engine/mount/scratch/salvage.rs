@@ -1,7 +1,7 @@
 //! Removes an unmounted scratch layer, and keeps the content that was written to it.
 //!
 //! Package scripts usually change only owners, modes and names, which have no meaning without the
-//! replica below them. Content may be the only copy of a write that succeeded, whoever made it.
+//! replica below them. Content is kept, because it may be the only copy of a successful write.
 
 use super::{DIRECTORY_LINK, UPPER};
 use crate::limits::OUT_OF_BAND_PATHS;
