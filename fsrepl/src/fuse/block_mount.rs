@@ -88,15 +88,9 @@ impl PlaceholderDevice {
         &self,
         mount: impl FnOnce() -> io::Result<T> + Send,
     ) -> io::Result<T> {
-        std::thread::scope(|scope| {
-            let thread = std::thread::Builder::new().spawn_scoped(scope, || {
-                sys::unshare_fs_attributes()?;
-                rustix::process::fchdir(&self.node_dir)?;
-                mount()
-            })?;
-            thread
-                .join()
-                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        sys::run_in_disposable_thread(|| {
+            rustix::process::fchdir(&self.node_dir)?;
+            mount()
         })
     }
 }
