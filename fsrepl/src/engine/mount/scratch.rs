@@ -74,7 +74,8 @@ pub fn attach(dir: &Path, storage: &Path) -> io::Result<()> {
             .create(&path)?;
         File::open(path)
     };
-    let (upper, work) = (create(UPPER)?, create("work")?);
+    let upper = create(UPPER)?;
+    let work = create("work")?;
     symlink(std::path::absolute(dir)?, storage.join(DIRECTORY_LINK))?;
     let path_of = |fd: &OwnedFd| format!("/proc/self/fd/{}", fd.as_raw_fd());
     // The root of an overlay has the permissions of the upper directory.

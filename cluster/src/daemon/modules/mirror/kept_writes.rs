@@ -127,7 +127,12 @@ impl KeptWrites {
             };
             match storage.salvage_and_list(unmounted) {
                 Ok(found) => *listed.lock() = found,
-                Err(err) => tracing::warn!(%err, "failed to list the scratch layers"),
+                Err(err) => {
+                    tracing::warn!(%err, "failed to list the scratch layers");
+                    // Files may be hidden there, and only a reported directory is checked again.
+                    let places = storage.bases.iter().chain([&storage.kept]);
+                    *listed.lock() = places.filter(|path| path.exists()).cloned().collect();
+                }
             }
         };
 

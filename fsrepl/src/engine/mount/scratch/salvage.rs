@@ -68,7 +68,13 @@ pub fn salvage_layer(storage: &Path, destination: &Path, writers: Writers) -> io
     if salvage.has_kept_files {
         let mut target = destination.to_owned();
         target.extend(salvage.directory.iter().skip(1));
-        move_durably(&upper, &target)?;
+        if let Err(err) = move_durably(&upper, &target) {
+            // Each retry has a new destination, so partial copies would fill the disk.
+            if upper.exists() {
+                let _ = fs::remove_dir_all(destination);
+            }
+            return Err(err);
+        }
     }
     fs::remove_dir_all(storage)?;
     Ok(salvage)
