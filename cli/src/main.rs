@@ -19,6 +19,7 @@ use std::process::ExitCode;
 fn main() -> ExitCode {
     fsrepl::panics::install_exit_on_panic_hook();
     if let Some(code) = fsrepl::engine::mount::writeback::helper::run_if_requested()
+        .or_else(fsrepl::fuse::run_doorbell_if_requested)
         .or_else(fsrepl::engine::volume::helper::run_if_requested)
         .or_else(fsrepl_tools::backup::helper::run_if_requested)
         .or_else(cluster::module::hostname::run_if_requested)

@@ -125,9 +125,16 @@ fn checkpoint_interval_override() -> Option<Duration> {
     })
 }
 
-/// Returns true if `UNDERSTUDY_TEST_NO_PERIODIC_FLUSH` is set. That flush would hide a missing one.
+/// Returns true if `UNDERSTUDY_TEST_NO_PERIODIC_FLUSH` is set. That flush would hide a missing one,
+/// and so would the periodic rings of a doorbell.
 pub fn is_periodic_flush_disabled() -> bool {
     read_test_variable("UNDERSTUDY_TEST_NO_PERIODIC_FLUSH").is_some()
+}
+
+/// Returns true if `UNDERSTUDY_TEST_DOORBELL` is set. The engine then receives `syncfs` as it does
+/// on old kernels.
+pub fn is_doorbell_forced() -> bool {
+    read_test_variable("UNDERSTUDY_TEST_DOORBELL").is_some()
 }
 
 /// Delays a flush that the primary waits for, if `UNDERSTUDY_TEST_FSYNC_DELAY` is set.

@@ -1,5 +1,5 @@
-//! Collects the objects that await the periodic flush of a mount to which the kernel passes neither
-//! `sync` nor `syncfs`.
+//! Collects the objects that await the periodic flush of a mount that has no loop device, and
+//! therefore receives neither `sync` nor `syncfs`.
 //!
 //! Flushing single objects leaves the data of other services on the same file system alone. With
 //! many objects, one flush of the whole file system is cheaper.

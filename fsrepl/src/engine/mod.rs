@@ -16,6 +16,8 @@
 //!            link           a pool that sends a large O_TMPFILE file at its first link
 //!            invalidate     a pool that invalidates stale pages in the kernel's cache
 //!            writeback      wait for a writeback helper process; never joined
+//!            syncfs         flush both nodes for `sync` and `syncfs`, one for each directory
+//!            doorbell       receive those calls on kernels that do not pass them on
 //!            volume         probe a volume through its helper process
 //!            supervisor     connect, resync, and handle the loss of the secondary
 //!            housekeeping   write deferred mtimes and the object table; take checkpoints
@@ -46,7 +48,6 @@ pub mod admission;
 pub mod backup_lock;
 pub mod control;
 mod disk_probe;
-mod helper_command;
 pub mod mount;
 pub mod offline;
 pub mod offline_edits;

@@ -1,11 +1,13 @@
 //! Mounts a directory as `fuseblk`, the only type of FUSE mount that receives `sync` and `syncfs`.
 //!
-//! That type needs a block device, which is never read or written. It is a loop device over one
-//! page of memory, and the kernel detaches it when the file system ends.
+//! That type needs a block device, which stores nothing. It is a loop device over one page of
+//! memory, or over the file of a [`Doorbell`] if the kernel is too old to send those calls. The
+//! kernel detaches it when the file system ends.
 //!
 //! Cron jobs and unit guards look for the type `fuse.understudy` with `findmnt`, which also lists
 //! hidden mounts. A [`Marker`] of that type therefore lies directly below the replica.
 
+use super::doorbell::Doorbell;
 use super::limits::LOOP_ATTACH_ATTEMPTS;
 use crate::os::kernel::KernelVersion;
 use crate::os::resolved_dir::{MountedInode, ResolvedDir};
@@ -13,9 +15,7 @@ use crate::os::sys::{self, Sys};
 use rustix::fd::{AsFd, OwnedFd};
 use rustix::fs::{FileType, MemfdFlags, Mode, OFlags, memfd_create, mknodat, openat};
 use rustix::io::Errno;
-use rustix::mount::{
-    FsMountFlags, FsOpenFlags, MountAttrFlags, UnmountFlags, fsconfig_create, fsmount, fsopen,
-};
+use rustix::mount::UnmountFlags;
 use std::fs::File;
 use std::io;
 
@@ -36,23 +36,38 @@ pub(super) struct PlaceholderDevice {
     /// A private directory in which the device's node has the name [`SOURCE`].
     node_dir: OwnedFd,
     /// Keeps the device attached until it is mounted.
-    _device: OwnedFd,
+    pub file: File,
+    pub doorbell: Option<Doorbell>,
 }
 
-/// Returns true if this kernel sends SYNCFS to a mount with a block device.
-pub(super) fn is_useful() -> bool {
-    SYNCFS_FOR_FUSEBLK.is_reached()
+/// Returns true unless this kernel sends SYNCFS to a mount with a block device.
+pub(crate) fn needs_doorbell() -> bool {
+    !SYNCFS_FOR_FUSEBLK.is_reached() || crate::faults::is_doorbell_forced()
 }
 
 impl PlaceholderDevice {
     pub fn attach() -> io::Result<PlaceholderDevice> {
-        let control = File::open("/dev/loop-control")?;
+        let control = File::open(sys::LOOP_CONTROL_DEVICE)?;
+        if needs_doorbell() {
+            let (doorbell, image) = Doorbell::start()?;
+            let mut device = PlaceholderDevice::attach_image(&control, &image)?;
+            Doorbell::test(&device.file)?;
+            device.doorbell = Some(doorbell);
+            return Ok(device);
+        }
+
         let memory = File::from(memfd_create(SOURCE, MemfdFlags::CLOEXEC)?);
         memory.set_len(BLOCK_BYTES)?;
+        let mut device = PlaceholderDevice::attach_image(&control, &memory)?;
+        // A kernel without `CONFIG_BLK_DEV_WRITE_MOUNTED` mounts no device that has a writer.
+        device.file = open_node(&device.node_dir, OFlags::RDONLY)?;
+        Ok(device)
+    }
 
+    fn attach_image(control: &File, image: &File) -> io::Result<PlaceholderDevice> {
         for _ in 0..LOOP_ATTACH_ATTEMPTS {
             let index = sys::find_free_loop_device(control.as_fd())?;
-            match PlaceholderDevice::attach_at(index, &memory) {
+            match PlaceholderDevice::attach_at(index, image) {
                 // Another process has taken or removed the device.
                 Err(Errno::BUSY | Errno::NXIO) => {}
                 result => return Ok(result?),
@@ -61,25 +76,20 @@ impl PlaceholderDevice {
         Err(io::Error::other("other processes take every free device"))
     }
 
-    fn attach_at(index: u32, memory: &File) -> Sys<PlaceholderDevice> {
+    fn attach_at(index: u32, image: &File) -> Sys<PlaceholderDevice> {
         // The minor number differs from the index if the driver reserves numbers for partitions.
         let number = rustix::fs::stat(format!("/dev/loop{index}"))?.st_rdev;
 
-        let context = fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
-        fsconfig_create(&context)?;
-        let flags = FsMountFlags::FSMOUNT_CLOEXEC;
-        let node_dir = fsmount(&context, flags, MountAttrFlags::empty())?;
+        let node_dir = sys::mount_detached("tmpfs", &[])?;
         let mode = Mode::RUSR | Mode::WUSR;
         mknodat(&node_dir, SOURCE, FileType::BlockDevice, mode, number)?;
 
-        let open = |access| openat(&node_dir, SOURCE, access | OFlags::CLOEXEC, Mode::empty());
-        let writable = open(OFlags::RDWR)?;
-        sys::attach_loop_device(writable.as_fd(), memory.as_fd())?;
-        // A kernel without `CONFIG_BLK_DEV_WRITE_MOUNTED` mounts no device that has a writer.
-        let device = open(OFlags::RDONLY)?;
+        let file = open_node(&node_dir, OFlags::RDWR)?;
+        sys::attach_loop_device(file.as_fd(), image.as_fd())?;
         Ok(PlaceholderDevice {
             node_dir,
-            _device: device,
+            file,
+            doorbell: None,
         })
     }
 
@@ -93,6 +103,10 @@ impl PlaceholderDevice {
             mount()
         })
     }
+}
+
+fn open_node(node_dir: &OwnedFd, access: OFlags) -> Sys<File> {
+    openat(node_dir, SOURCE, access | OFlags::CLOEXEC, Mode::empty()).map(File::from)
 }
 
 /// A FUSE mount without a server, on which every access fails. Dropping this unmounts it if it is

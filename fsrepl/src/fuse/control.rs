@@ -1,12 +1,13 @@
 //! A FUSE connection's directory in `fusectl`. Nothing here sends a request to the file system.
 
-use crate::os::sys::Sys;
-use rustix::fd::{AsFd, OwnedFd};
+use super::limits::{QUEUED_WRITEBACK_POLL_INTERVAL, QUEUED_WRITEBACK_TIMEOUT};
+use crate::os::sys::{self, Sys};
+use rustix::fd::OwnedFd;
 use rustix::fs::{Mode, OFlags, openat};
 use rustix::io::Errno;
-use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
 use std::fs::File;
 use std::io;
+use std::time::Instant;
 
 /// The number of bits of the minor number in the kernel's internal form of a device number.
 const MINOR_BITS: u32 = 20;
@@ -37,6 +38,19 @@ impl ConnectionControl {
         }
     }
 
+    /// Waits for a moment at which exactly `count` requests are pending. Returns false if there is
+    /// none within [`QUEUED_WRITEBACK_TIMEOUT`].
+    pub(super) fn wait_for_request_count(&self, count: u64) -> bool {
+        let deadline = Instant::now() + QUEUED_WRITEBACK_TIMEOUT;
+        while self.count_pending_requests().ok() != Some(count) {
+            if Instant::now() >= deadline {
+                return false;
+            }
+            std::thread::sleep(QUEUED_WRITEBACK_POLL_INTERVAL);
+        }
+        true
+    }
+
     /// Makes all pending and future requests fail.
     pub fn abort(&self) -> Sys<()> {
         rustix::io::write(self.abort.as_ref().map_err(|err| *err)?, b"1").map(drop)
@@ -53,13 +67,7 @@ pub fn abort_connection(device: &str) -> Sys<()> {
 }
 
 fn open_directory(connection: u32) -> Sys<OwnedFd> {
-    let context = fsopen("fusectl", FsOpenFlags::FSOPEN_CLOEXEC)?;
-    fsconfig_create(context.as_fd())?;
-    let control = fsmount(
-        context.as_fd(),
-        FsMountFlags::FSMOUNT_CLOEXEC,
-        MountAttrFlags::empty(),
-    )?;
+    let control = sys::mount_detached("fusectl", &[])?;
     openat(
         &control,
         connection.to_string(),

@@ -7,7 +7,7 @@ use super::attr::{
 use super::dispatch::Dispatcher;
 use super::invalidate::{Invalidator, Pages};
 use super::open::OpenPolicy;
-use super::{Bridge, Transfer};
+use super::{Bridge, SyncfsCall, Transfer};
 use crate::apply::{
     Caller, NewObject, ObjectStat, SetAttrRequest, WriteOptions, failed_fallocate_may_have_zeroed,
 };
@@ -825,7 +825,11 @@ impl Filesystem for Device {
             Ok(()) => reply.ok(),
             Err(err) => reply.error(to_fuse_errno(err)),
         };
-        handler(request.pid(), Box::new(done));
+        handler(SyncfsCall {
+            caller: Some(request.pid()),
+            needs_writeback: true,
+            done: Box::new(done),
+        });
     }
 
     fn readdir(

@@ -8,17 +8,11 @@
 //! the writeback helper cannot be used, because its `close` takes that lock in old kernels.
 
 use super::Bridge;
-use super::limits::{QUEUED_WRITEBACK_POLL_INTERVAL, QUEUED_WRITEBACK_TIMEOUT};
 use crate::id::ObjectId;
-use crate::os::kernel::KernelVersion;
+use crate::os::kernel::SYNCHRONOUS_WRITEBACK;
 use crate::os::sys::Sys;
 use crate::ranges::Range;
 use rustix::io::Errno;
-use std::time::Instant;
-
-/// The first kernel in which a page is under writeback until the engine has replied. Earlier ones
-/// copy it into a request, and can then drop it while that request is still queued.
-const SYNCHRONOUS_WRITEBACK: KernelVersion = KernelVersion(6, 16);
 
 /// The first data at or after an offset.
 enum NextData {
@@ -82,7 +76,8 @@ impl Bridge {
         for &(from, to) in &cached {
             self.invalidate_kernel_cache(id, from as i64, (to - from) as i64);
         }
-        if SYNCHRONOUS_WRITEBACK.is_reached() || self.wait_for_other_requests() {
+        // One request is the caller's own.
+        if SYNCHRONOUS_WRITEBACK.is_reached() || self.control.wait_for_request_count(1) {
             return self.find_stored_data(id, offset);
         }
 
@@ -98,18 +93,5 @@ impl Bridge {
             Err(Errno::NXIO) => Ok(NextData::None),
             found => found.map(NextData::Stored),
         }
-    }
-
-    /// Waits for a moment at which the caller's request is the only one of the mount. Returns false
-    /// if there is none within [`QUEUED_WRITEBACK_TIMEOUT`].
-    fn wait_for_other_requests(&self) -> bool {
-        let deadline = Instant::now() + QUEUED_WRITEBACK_TIMEOUT;
-        while !matches!(self.control.count_pending_requests(), Ok(1)) {
-            if Instant::now() >= deadline {
-                return false;
-            }
-            std::thread::sleep(QUEUED_WRITEBACK_POLL_INTERVAL);
-        }
-        true
     }
 }

@@ -2,18 +2,18 @@
 
 use std::time::Duration;
 
-/// How long a search for holes waits for the writeback that an old kernel may have queued. After
-/// that, the pages in question count as data.
+/// How long the engine waits to rule out that an old kernel has queued the writeback of a mapping.
+/// After that, it assumes that there is one.
 pub const QUEUED_WRITEBACK_TIMEOUT: Duration = Duration::from_millis(5);
 /// The interval at which the kernel's number of pending requests is read during that wait.
 pub const QUEUED_WRITEBACK_POLL_INTERVAL: Duration = Duration::from_micros(100);
 /// The number of free loop devices that a mount tries to attach, in a race with other processes.
 pub const LOOP_ATTACH_ATTEMPTS: u32 = 64;
-/// The interval at which changes are flushed if the kernel does not pass `syncfs` on.
+/// The interval at which changes are flushed if `syncfs` cannot reach the engine.
 pub const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval of the engine's heartbeats to its periodic writeback helper.
+/// The interval of the engine's heartbeats to the helpers that watch it.
 pub const WATCHDOG_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(4);
-/// The time for which that helper waits for a heartbeat.
+/// The time for which such a helper waits for a heartbeat.
 pub const WATCHDOG_PERIOD: Duration = Duration::from_secs(5);
 /// The number of consecutive periods without a heartbeat after which the engine counts as frozen.
 pub const WATCHDOG_SILENT_PERIODS: u32 = 6;

@@ -9,15 +9,20 @@ pub mod attr;
 mod block_mount;
 mod control;
 mod device;
+mod dirty_inodes;
 mod dispatch;
+mod doorbell;
 mod holes;
 mod invalidate;
 pub(crate) mod limits;
 mod open;
 mod session;
 
+pub(crate) use block_mount::needs_doorbell;
 pub use block_mount::{BLOCK_FS_TYPE, MARKER_SOURCE};
 pub use control::{ConnectionControl, abort_connection};
+pub(crate) use dirty_inodes::DirtyInodes;
+pub use doorbell::helper::run_if_requested as run_doorbell_if_requested;
 pub use session::{FuseMount, mount};
 
 use crate::apply::{
@@ -36,8 +41,17 @@ use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::{Arc, OnceLock};
 
-/// Serves a call of `sync` or `syncfs` by the thread with the given ID. It must not block.
-pub type SyncfsHandler = Box<dyn Fn(u32, Completion) + Send + Sync>;
+/// A call of `sync` or `syncfs` that waits for the engine.
+pub struct SyncfsCall {
+    /// The ID of the calling thread, if the kernel reports it.
+    pub caller: Option<u32>,
+    /// False if all earlier stores to shared mappings are known to have been applied.
+    pub needs_writeback: bool,
+    pub done: Completion,
+}
+
+/// Serves a call of `sync` or `syncfs`. It must not block.
+pub type SyncfsHandler = Box<dyn Fn(SyncfsCall) + Send + Sync>;
 
 /// Connects a replicated directory to the kernel's FUSE caches.
 struct Bridge {

@@ -1,10 +1,11 @@
 //! Mounts and unmounts the FUSE file system that covers a replicated directory.
 
 use super::block_mount::{
-    self, BLOCK_BYTES, BLOCK_FS_TYPE, MARKER_SOURCE, Marker, PlaceholderDevice, SOURCE,
+    BLOCK_BYTES, BLOCK_FS_TYPE, MARKER_SOURCE, Marker, PlaceholderDevice, SOURCE,
 };
 use super::device::Device;
-use super::{Bridge, ConnectionControl, SyncfsHandler};
+use super::doorbell::{Doorbell, MountedDir};
+use super::{Bridge, ConnectionControl, DirtyInodes, SyncfsHandler};
 use crate::apply::ReplicatedDir;
 use crate::limits::FUSE_THREADS_EXTRA;
 use crate::os::resolved_dir::{MountedInode, ResolvedDir, build_moved_error};
@@ -32,6 +33,7 @@ pub struct FuseMount {
     control: Arc<ConnectionControl>,
     /// The mount below this one, if this one has a block device.
     marker: Option<Marker>,
+    doorbell: Option<Doorbell>,
     session_thread: Option<JoinHandle<io::Result<()>>>,
 }
 
@@ -60,7 +62,7 @@ pub fn mount(
     let flags = inherited_mount_flags(root)?;
     let context = selinux_mount_option(root);
     let mut block_mount = None;
-    if syncfs_handler.is_some() && block_mount::is_useful() {
+    if syncfs_handler.is_some() {
         match mount_on_block_device(dir, &target_path, flags, &context) {
             Ok(mounted) => block_mount = Some(mounted),
             Err(err) => tracing::warn!(
@@ -70,16 +72,23 @@ pub fn mount(
             ),
         }
     }
-    let (connection, marker) = match block_mount {
-        Some((connection, marker)) => (connection, Some(marker)),
+    let (connection, marker, device) = match block_mount {
+        Some((connection, marker, device)) => (connection, Some(marker), Some(device)),
         None => {
             let connection =
                 mount_new_fuse_connection(SOURCE, &target_path, PLAIN_FS_TYPE, flags, &context)?;
-            (connection, None)
+            (connection, None, None)
         }
     };
 
-    let started = start_fuse_session(replicated_dir, connection, dir, idmap, syncfs_handler);
+    let started = start_fuse_session(
+        replicated_dir,
+        connection,
+        dir,
+        idmap,
+        syncfs_handler,
+        device,
+    );
     let mut mounted = started.inspect_err(|_| {
         // Without request threads the mount is unusable, so it must not keep covering the
         // directory.
@@ -95,7 +104,7 @@ fn mount_on_block_device(
     target: &Path,
     flags: MountFlags,
     context: &str,
-) -> io::Result<(OwnedFd, Marker)> {
+) -> io::Result<(OwnedFd, Marker, PlaceholderDevice)> {
     let device = PlaceholderDevice::attach()?;
 
     // Closing the marker's connection makes every access to it fail.
@@ -110,7 +119,8 @@ fn mount_on_block_device(
 
     let options = format!(",blksize={BLOCK_BYTES}{context}");
     let mount = || mount_new_fuse_connection(SOURCE, target, BLOCK_FS_TYPE, flags, &options);
-    Ok((device.run_beside_node(mount)?, marker))
+    let connection = device.run_beside_node(mount)?;
+    Ok((connection, marker, device))
 }
 
 /// Completes the FUSE handshake on `connection` and starts the request threads.
@@ -119,11 +129,27 @@ fn start_fuse_session(
     connection: OwnedFd,
     dir: &ResolvedDir,
     idmap: bool,
-    syncfs_handler: Option<SyncfsHandler>,
+    mut syncfs_handler: Option<SyncfsHandler>,
+    block_device: Option<PlaceholderDevice>,
 ) -> io::Result<FuseMount> {
     let root = dir.look_up()?;
     let device = root.format_device();
     let control = Arc::new(ConnectionControl::open(root.device));
+
+    let mut doorbell = None;
+    if let Some(block_device) = block_device
+        && let Some(unarmed) = block_device.doorbell
+        && let Some(handler) = syncfs_handler.take()
+    {
+        let mount = MountedDir {
+            handler,
+            control: control.clone(),
+            dirty_inodes: DirtyInodes::open(root.device),
+        };
+        unarmed.arm(block_device.file, mount)?;
+        doorbell = Some(unarmed);
+    }
+
     let bridge = Arc::new(Bridge {
         replicated_dir,
         idmap,
@@ -151,6 +177,7 @@ fn start_fuse_session(
         device,
         control,
         marker: None,
+        doorbell,
         session_thread: Some(session_thread),
     })
 }
@@ -229,6 +256,21 @@ impl FuseMount {
         self.dir.unmount(flags)?;
         self.marker = None;
         Ok(())
+    }
+
+    /// Stops making `sync` and `syncfs` wait. Call this before the file system ends, once no
+    /// process uses it.
+    pub fn disarm_doorbell(&self) {
+        if let Some(doorbell) = &self.doorbell {
+            doorbell.disarm();
+        }
+    }
+
+    /// Fails the calls of `sync` and `syncfs` that are waiting.
+    pub fn close_doorbell(&self) {
+        if let Some(doorbell) = &self.doorbell {
+            doorbell.close();
+        }
     }
 
     /// Returns true if this is the topmost mount on its directory, wherever that has been moved.

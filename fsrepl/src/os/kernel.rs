@@ -1,5 +1,9 @@
 //! The version of the running kernel, for behaviour that cannot be probed.
 
+/// The first kernel in which a FUSE page is under writeback until the engine has replied. Earlier
+/// ones copy it into a request, and can then drop it while that request is still queued.
+pub const SYNCHRONOUS_WRITEBACK: KernelVersion = KernelVersion(6, 16);
+
 /// A kernel's major and minor version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct KernelVersion(pub u32, pub u32);

@@ -6,6 +6,7 @@ pub(crate) mod block_device;
 pub mod durable;
 pub mod free_space;
 pub mod fs_limits;
+pub(crate) mod helper_command;
 pub mod inode_flags;
 pub(crate) mod kernel;
 pub mod media;

@@ -359,6 +359,21 @@ pub fn run_in_disposable_thread<T: Send>(
     })
 }
 
+/// Mounts a file system without attaching it anywhere, and returns its root.
+pub fn mount_detached(fs_type: &str, options: &[(&str, &str)]) -> Sys<OwnedFd> {
+    use rustix::mount::{self, FsMountFlags, FsOpenFlags, MountAttrFlags};
+    let context = mount::fsopen(fs_type, FsOpenFlags::FSOPEN_CLOEXEC)?;
+    for (key, value) in options {
+        mount::fsconfig_set_string(&context, *key, *value)?;
+    }
+    mount::fsconfig_create(&context)?;
+    mount::fsmount(
+        &context,
+        FsMountFlags::FSMOUNT_CLOEXEC,
+        MountAttrFlags::empty(),
+    )
+}
+
 /// Moves the calling thread into a copy of its mount namespace, from which no mount propagates.
 pub fn enter_new_mount_namespace() -> Sys<()> {
     unshare_mount_namespace(rustix::mount::MountPropagationFlags::PRIVATE)
@@ -652,6 +667,9 @@ pub fn find_free_loop_device(control: BorrowedFd<'_>) -> Sys<u32> {
     let index = unsafe { libc::ioctl(control.as_raw_fd(), LOOP_CTL_GET_FREE, 0) };
     int_result_or_errno(index).map(i32::cast_unsigned)
 }
+
+/// The device through which loop devices are found, added and removed.
+pub const LOOP_CONTROL_DEVICE: &str = "/dev/loop-control";
 
 /// Attaches `image` to the loop `device`, with 512-byte sectors and direct I/O. The kernel detaches
 /// it when the device is closed for the last time.

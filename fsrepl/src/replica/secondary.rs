@@ -928,8 +928,8 @@ impl Session {
     }
 
     fn flush_file_systems(&self) -> Result<(), FlushError> {
-        // The flush monitor does not count these flushes. They block no application, and a device
-        // with a large write cache may complete nothing else while it empties that cache.
+        // The flush monitor does not count these flushes, because a device with a large write
+        // cache may complete nothing else while it empties that cache.
         let results = map_in_parallel(&self.directories, |directory| {
             directory.objects.write_pending_mtimes(0);
             crate::faults::block_while_held("syncfs");

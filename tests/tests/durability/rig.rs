@@ -24,6 +24,18 @@ pub enum Storage {
     Volume,
 }
 
+/// How `sync` and `syncfs` reach the primary.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SyncfsRoute {
+    /// As a FUSE request, or not at all. The other routes flush by themselves, and would hide a
+    /// missing flush.
+    Request,
+    /// As on kernels before 6.18.
+    Doorbell,
+    /// As the engine chooses.
+    Automatic,
+}
+
 /// Keeps the pair in sync while a test withholds the secondary's responses.
 const PEER_TIMEOUT: [&str; 2] = ["--peer-timeout", "60s"];
 
@@ -33,8 +45,7 @@ pub struct Rig {
     pub storage: Storage,
     pub disks: [Disk; 2],
     pub volume_size: &'static str,
-    /// Keeps the flushes that replace `syncfs` on some hosts. They would hide a missing flush.
-    pub has_periodic_flush: bool,
+    pub syncfs_route: SyncfsRoute,
 }
 
 impl Rig {
@@ -54,7 +65,7 @@ impl Rig {
             storage,
             disks,
             volume_size: "16MiB",
-            has_periodic_flush: false,
+            syncfs_route: SyncfsRoute::Request,
         }
     }
 
@@ -78,8 +89,11 @@ impl Rig {
             .args(options)
             // A checkpoint would hide a missing flush.
             .env("UNDERSTUDY_TEST_CHECKPOINT", "1h");
-        if !self.has_periodic_flush {
+        if self.syncfs_route != SyncfsRoute::Automatic {
             mount = mount.env("UNDERSTUDY_TEST_NO_PERIODIC_FLUSH", "1");
+        }
+        if self.syncfs_route == SyncfsRoute::Doorbell {
+            mount = mount.env("UNDERSTUDY_TEST_DOORBELL", "1");
         }
         if self.storage == Storage::Volume {
             mount = mount

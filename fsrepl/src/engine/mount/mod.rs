@@ -415,6 +415,7 @@ pub(super) fn unmount(
         }
         pause = (pause * 2).min(UNMOUNT_BACKOFF.1);
     };
+    fuse_mount.close_doorbell();
     writeback.stop();
     fuse_mount
         .join()
@@ -467,6 +468,7 @@ fn disconnect_fuse_in_other_namespaces(
                 force_disconnect(fuse_mount, writeback, dir, report)?;
                 return Ok(Some(users));
             }
+            fuse_mount.disarm_doorbell();
             writeback.stop();
             if !fuse_mount.wait_for_exit(FUSE_SESSION_END_TIMEOUT) {
                 tracing::info!(
@@ -507,6 +509,7 @@ fn force_disconnect(
     if let Err(failure) = writeback.flush_mapped_pages(FORCED_WRITEBACK_TIMEOUT) {
         report(EngineEvent::Notice(failure.to_string()));
     }
+    fuse_mount.close_doorbell();
     writeback.stop();
     fuse_mount
         .abort()

@@ -9,10 +9,10 @@ mod watchdog;
 
 use super::private::clone_mount;
 use crate::apply::ReplicatedDir;
-use crate::engine::helper_command::build_helper_command;
 use crate::fuse::limits::WATCHDOG_HEARTBEAT_INTERVAL;
 use crate::id::ObjectId;
 use crate::limits::{WRITEBACK_ERROR_BYTES, WRITEBACK_RESTART_BACKOFF};
+use crate::os::helper_command::build_helper_command;
 use crate::os::resolved_dir::{MountedInode, ResolvedDir};
 use crate::wakeup::align_delay;
 use crossbeam::channel::{RecvTimeoutError, bounded};

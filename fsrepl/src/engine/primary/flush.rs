@@ -1,21 +1,23 @@
 //! Flushes of everything that the application has written: for `understudy sync`, and for the
 //! system calls `sync` and `syncfs`.
 //!
-//! Each directory has a thread that serves those calls. Until the kernel has passed one on, which
-//! some never do, the thread flushes the directory's changes every [`FLUSH_INTERVAL`] instead.
+//! Each directory has a thread that serves those calls. Until one has arrived, which never happens
+//! without a loop device, the thread flushes the directory's changes every [`FLUSH_INTERVAL`]
+//! instead.
 
 use super::supervise::{PrimaryDirectory, PrimaryShared};
-use crate::apply::{Completion, Unflushed};
+use crate::apply::Unflushed;
 use crate::engine::control::api::{SCHEMA, SyncResponse};
-use crate::fuse::SyncfsHandler;
+use crate::faults;
 use crate::fuse::limits::FLUSH_INTERVAL;
+use crate::fuse::{SyncfsCall, SyncfsHandler, needs_doorbell};
 use crate::limits::SYNC_TIMEOUT;
 use crate::op::kind;
 use crate::os::sys::Sys;
 use crate::parallel::map_in_parallel;
 use crate::replica::primary::Mode;
 use crate::wakeup::{align_delay, receive_without_spinning};
-use crossbeam::channel::{Receiver, RecvTimeoutError, bounded, unbounded};
+use crossbeam::channel::{Receiver, RecvTimeoutError, bounded, never, select, unbounded};
 use fsrepl_types::report::{Failure, FailureKind};
 use rustix::io::Errno;
 use std::io;
@@ -45,17 +47,18 @@ pub(super) fn flush_all_writes(shared: &PrimaryShared) -> Result<SyncResponse, F
 
 /// Flushes this node's backing file systems, and returns the future result of the secondary's.
 fn flush_file_systems(shared: &PrimaryShared) -> Result<Receiver<Sys<()>>, Failure> {
-    let high_water: Vec<_> = shared
-        .directories
-        .iter()
-        .map(|directory| directory.objects().table.id_high_water())
-        .collect();
-    let (sender, remote_result) = bounded(1);
+    let remote_result = request_secondary_flush(shared);
+    shared.flush_backing_fs()?;
+    Ok(remote_result)
+}
+
+fn request_secondary_flush(shared: &PrimaryShared) -> Receiver<Sys<()>> {
+    let high_water = shared.list_id_high_water();
+    let (sender, result) = bounded(1);
     shared
         .primary
         .request_secondary_flush(kind::SYNC_ALL, &high_water, 0, sender);
-    shared.flush_backing_fs()?;
-    Ok(remote_result)
+    result
 }
 
 fn wait_for_secondary(result: &Receiver<Sys<()>>) -> Result<(), Failure> {
@@ -87,8 +90,11 @@ pub(super) fn start_syncfs_thread(
     if directory.volume.is_some() {
         return Ok(None);
     }
-    let changes = &directory.replicated_dir.changes;
-    changes.set_enabled(!crate::faults::is_periodic_flush_disabled());
+    if !faults::is_periodic_flush_disabled() {
+        directory.replicated_dir.changes.set_enabled(true);
+    } else if needs_doorbell() && !faults::is_doorbell_forced() {
+        return Ok(None);
+    }
 
     // Each waiting call blocks a thread of its caller, which bounds the queue.
     let (sender, calls) = unbounded();
@@ -98,20 +104,24 @@ pub(super) fn start_syncfs_thread(
         index,
         calls,
         is_syncfs_received: is_syncfs_received.clone(),
+        unawaited: None,
     };
     std::thread::Builder::new()
         .name("syncfs".into())
         .spawn(move || flusher.run())?;
 
     let writeback = directory.writeback.clone();
-    Ok(Some(Box::new(move |caller, done| {
+    Ok(Some(Box::new(move |call| {
         is_syncfs_received.store(true, SeqCst);
         // The helper only starts the writeback of mapped pages, and needs no flush of the disks.
-        if writeback.is_periodic_helper(caller) {
-            return done(Ok(()));
+        if call
+            .caller
+            .is_some_and(|caller| writeback.is_periodic_helper(caller))
+        {
+            return (call.done)(Ok(()));
         }
-        if let Err(unsent) = sender.send(done) {
-            unsent.into_inner()(Err(Errno::IO));
+        if let Err(unsent) = sender.send(call) {
+            (unsent.into_inner().done)(Err(Errno::IO));
         }
     })))
 }
@@ -119,9 +129,18 @@ pub(super) fn start_syncfs_thread(
 struct Flusher {
     shared: Arc<PrimaryShared>,
     index: usize,
-    /// The completions of the `sync` and `syncfs` calls that are waiting.
-    calls: Receiver<Completion>,
+    /// The `sync` and `syncfs` calls that are waiting.
+    calls: Receiver<SyncfsCall>,
     is_syncfs_received: Arc<AtomicBool>,
+    unawaited: Option<UnawaitedFlush>,
+}
+
+/// A flush of the secondary with `ack = "async"`. Only one runs at a time, so that they cannot pile
+/// up there.
+struct UnawaitedFlush {
+    result: Receiver<Sys<()>>,
+    /// True if a later call needs another flush after this one.
+    needs_repeat: bool,
 }
 
 impl Flusher {
@@ -129,7 +148,7 @@ impl Flusher {
         &self.shared.directories[self.index]
     }
 
-    fn run(self) {
+    fn run(mut self) {
         let mut next_flush = Instant::now() + align_delay(FLUSH_INTERVAL);
         while !self.is_syncfs_received.load(SeqCst) {
             match receive_without_spinning(&self.calls, next_flush) {
@@ -146,18 +165,34 @@ impl Flusher {
         }
 
         self.directory().replicated_dir.changes.set_enabled(false);
-        for call in &self.calls {
-            self.serve_calls(call);
+        loop {
+            let unawaited = self.unawaited.as_ref();
+            let remote_result = unawaited.map_or_else(never, |flush| flush.result.clone());
+            select! {
+                recv(self.calls) -> call => match call {
+                    Ok(call) => self.serve_calls(call),
+                    Err(_) => return,
+                },
+                // A secondary that cannot flush ends the session.
+                recv(remote_result) -> _ => {
+                    if self.unawaited.take().is_some_and(|flush| flush.needs_repeat) {
+                        self.request_unawaited_flush();
+                    }
+                }
+            }
         }
     }
 
     /// Serves `first` and all other waiting calls with one flush.
-    fn serve_calls(&self, first: Completion) {
-        let calls: Vec<Completion> = self.calls.try_iter().chain([first]).collect();
-        let result = self.flush_for_application().map_err(|failure| {
-            tracing::error!(%failure, "a call of `sync` or `syncfs` has failed");
-            Errno::IO
-        });
+    fn serve_calls(&mut self, first: SyncfsCall) {
+        let calls: Vec<SyncfsCall> = self.calls.try_iter().chain([first]).collect();
+        let needs_writeback = calls.iter().any(|call| call.needs_writeback);
+        let result = self
+            .flush_for_application(needs_writeback)
+            .map_err(|failure| {
+                tracing::error!(%failure, "a call of `sync` or `syncfs` has failed");
+                Errno::IO
+            });
         // The kernel reports a disk error only once, and `sync` discards it.
         let result = match result {
             Ok(()) if self.shared.has_failed_flush() => Err(Errno::IO),
@@ -166,24 +201,41 @@ impl Flusher {
 
         // Without its secondary, this node may acknowledge a flush only when the arbiter agrees.
         let complete_all = move |granted: Sys<()>| {
-            for done in calls {
-                done(result.and(granted));
+            for call in calls {
+                (call.done)(result.and(granted));
             }
         };
         let replicated_dir = &self.directory().replicated_dir;
         replicated_dir.submit_barrier(Box::new(complete_all));
     }
 
-    fn flush_for_application(&self) -> Result<(), Failure> {
+    fn flush_for_application(&mut self, needs_writeback: bool) -> Result<(), Failure> {
         let directory = self.directory();
-        let written_back = directory.writeback.write_back_mapped_pages(SYNC_TIMEOUT);
+        let written_back = if needs_writeback {
+            directory.writeback.write_back_mapped_pages(SYNC_TIMEOUT)
+        } else {
+            Ok(())
+        };
 
-        let remote_result = flush_file_systems(&self.shared)?;
         let sink = directory.replicated_dir.sink.as_ref();
         if sink.is_some_and(|sink| sink.are_flushes_awaited()) {
-            wait_for_secondary(&remote_result)?;
+            wait_for_secondary(&flush_file_systems(&self.shared)?)?;
+        } else {
+            self.request_unawaited_flush();
+            self.shared.flush_backing_fs()?;
         }
         written_back
+    }
+
+    fn request_unawaited_flush(&mut self) {
+        if let Some(running) = &mut self.unawaited {
+            running.needs_repeat = true;
+            return;
+        }
+        self.unawaited = Some(UnawaitedFlush {
+            result: request_secondary_flush(&self.shared),
+            needs_repeat: false,
+        });
     }
 
     /// Flushes what has changed since the last call. Waits for the secondary, so that flushes

@@ -338,6 +338,14 @@ impl PrimaryShared {
         *self.bulk.lock() = bulk;
     }
 
+    /// Returns the high-water mark of the object IDs of each directory.
+    pub fn list_id_high_water(&self) -> Vec<ObjectId> {
+        self.directories
+            .iter()
+            .map(|directory| directory.objects().table.id_high_water())
+            .collect()
+    }
+
     /// Flushes the backing file systems concurrently.
     ///
     /// The kernel reports a writeback error once and may drop the affected pages, so a later

@@ -2,8 +2,8 @@
 
 use super::protocol::{COMMAND, HelperRequest, VolumeSpec};
 use crate::engine::control::call_engine;
-use crate::engine::helper_command::build_helper_command;
 use crate::limits::{VOLUME_REQUEST_TIMEOUT, VOLUME_WAIT_INTERVAL};
+use crate::os::helper_command::build_helper_command;
 use crate::os::process::signal_group;
 use crossbeam::channel::{RecvTimeoutError, bounded};
 use fsrepl_types::report::{Failure, FailureKind};

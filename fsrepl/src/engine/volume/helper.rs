@@ -11,12 +11,12 @@ use crate::engine::control::ControlServer;
 use crate::engine::control::api::encode_response;
 use crate::engine::mount::volume_users::HELPER_PROCESS_NAME;
 use crate::limits::{LOOP_DETACH_POLL_INTERVAL, VOLUME_HELPER_EXIT_TIMEOUT};
+use crate::os::helper_command::ignore_stop_signals;
 use crate::os::process::signal_group;
 use fsrepl_types::report::{Failure, FailureKind};
 use parking_lot::RwLock;
 use rustix::process::Signal;
 use serde_json::Value;
-use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use std::io::{self, Write};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -43,10 +43,7 @@ struct VolumeServer {
 fn serve_engine() -> io::Result<()> {
     // The process name would otherwise be `exe`, from `/proc/self/exe`.
     let _ = rustix::thread::set_name(HELPER_PROCESS_NAME);
-    // A service manager signals all processes at once, but the engine needs this one to unmount.
-    for signal in [SIGTERM, SIGINT, SIGHUP] {
-        signal_hook::flag::register(signal, Arc::default())?;
-    }
+    ignore_stop_signals()?;
     let mut line = String::new();
     io::stdin().read_line(&mut line)?;
     let server = Arc::new(VolumeServer {

@@ -17,7 +17,6 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-pub(super) const CONTROL_DEVICE: &str = "/dev/loop-control";
 pub(super) const CONTROL_MINOR: u32 = 237;
 /// The indexes for volumes. They are far above those that `losetup` assigns, and valid with any
 /// `max_part` parameter of the driver.
@@ -37,7 +36,7 @@ impl LoopDevice {
     /// Attaches `image` with direct I/O. The index is derived from `name`, so that a volume
     /// normally has the same device number on both nodes and at every start.
     pub fn attach(image: &File, name: &Path) -> io::Result<LoopDevice> {
-        let control = File::open(CONTROL_DEVICE)?;
+        let control = File::open(sys::LOOP_CONTROL_DEVICE)?;
         let [low, high, ..] = *blake3::hash(name.as_os_str().as_bytes()).as_bytes();
         let first = u32::from(u16::from_le_bytes([low, high]));
         for offset in first..first + ATTACH_ATTEMPTS {
@@ -149,7 +148,7 @@ impl LoopDevice {
     /// [`LOOP_DETACH_TIMEOUT`]. udev opens a device briefly after every change.
     pub fn remove(self) {
         drop(self.file);
-        let Ok(control) = File::open(CONTROL_DEVICE) else {
+        let Ok(control) = File::open(sys::LOOP_CONTROL_DEVICE) else {
             return;
         };
         let deadline = Instant::now() + LOOP_DETACH_TIMEOUT;

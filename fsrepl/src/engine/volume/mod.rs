@@ -37,6 +37,7 @@ use crate::objects::image::stat_image;
 use crate::os::access::{check_creatable, check_misc_device};
 use crate::os::block_device::{WriteProgress, count_completed_requests};
 use crate::os::resolved_dir::ResolvedDir;
+use crate::os::sys::LOOP_CONTROL_DEVICE;
 use client::HelperClient;
 use fsrepl_types::report::{EngineEvent, Failure, FailureKind, Reporter};
 use fsrepl_types::volume::{IMAGE_FILE, VolumeOptions, device_path};
@@ -53,7 +54,7 @@ use std::time::{Duration, Instant};
 
 /// Names a package or driver that this node lacks in order to serve `volume`, if there is one.
 pub fn find_missing_prerequisite(volume: &VolumeOptions) -> Option<String> {
-    if !Path::new(loop_device::CONTROL_DEVICE).exists() {
+    if !Path::new(LOOP_CONTROL_DEVICE).exists() {
         return Some("the kernel's loop driver (`modprobe loop`)".into());
     }
     let package = filesystem::find_missing_package(volume.filesystem?)?;
@@ -70,7 +71,7 @@ pub fn check_activation(module: &str, name: &str, volume: &VolumeOptions) -> Eng
             hint,
         )
     };
-    let control = loop_device::CONTROL_DEVICE;
+    let control = LOOP_CONTROL_DEVICE;
     check_misc_device(control, loop_device::CONTROL_MINOR)
         .map_err(|err| failure(format!("{control}: {err}"), "run `modprobe loop`"))?;
     let (node, records) = (

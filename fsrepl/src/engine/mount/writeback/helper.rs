@@ -6,7 +6,9 @@
 
 use super::watchdog::watch_engine;
 use crate::fuse::limits::WRITEBACK_BATCH_FILES;
+use crate::fuse::{DirtyInodes, needs_doorbell};
 use crate::limits::WRITEBACK_INTERVAL;
+use crate::os::resolved_dir::MountedInode;
 use crate::os::sys::{self, Handle, Sys};
 use crate::wakeup::align_delay;
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -67,11 +69,26 @@ fn write_back_periodically(root: BorrowedFd<'_>) -> io::Result<()> {
         let result = watch_engine(io::stdin().as_fd(), io::stdout().as_fd());
         std::process::exit(report_result(result).into());
     })?;
+
+    // A doorbell cannot tell this process from an application, and would flush the disks for it.
+    let mut dirty_inodes = None;
+    if needs_doorbell() {
+        dirty_inodes = Some(DirtyInodes::open(MountedInode::look_up(root, "")?.device));
+    }
+
+    // The first call also shows the engine that such calls reach it.
     loop {
-        // This flushes no disk. Its errors are those of earlier writes, which the engine has
-        // recorded.
+        // Its errors are those of earlier writes, which the engine has recorded.
         let _ = sys::syncfs(root);
-        std::thread::sleep(align_delay(WRITEBACK_INTERVAL));
+        loop {
+            std::thread::sleep(align_delay(WRITEBACK_INTERVAL));
+            if !dirty_inodes
+                .as_ref()
+                .is_some_and(DirtyInodes::check_for_none)
+            {
+                break;
+            }
+        }
     }
 }
 

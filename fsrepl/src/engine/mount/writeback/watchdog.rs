@@ -1,11 +1,13 @@
 //! Keeps a frozen engine from blocking the host's `sync` indefinitely.
 //!
-//! The kernel waits for the reply to SYNCFS without a limit, and only the end of the connection
-//! releases the caller. The engine therefore sends heartbeats to the periodic helper, from a thread
-//! that waits for neither a disk nor the peer. A slow engine is thus never taken for a frozen one.
+//! The kernel waits for the reply to SYNCFS or to a writeback without a limit, and only the end of
+//! the connection releases the caller. The engine therefore sends heartbeats to the periodic
+//! helper, from a thread that waits for neither a disk nor the peer. A slow engine is thus never
+//! taken for a frozen one.
 
-use crate::fuse::ConnectionControl;
 use crate::fuse::limits::{WATCHDOG_PERIOD, WATCHDOG_SILENT_PERIODS};
+use crate::fuse::{ConnectionControl, needs_doorbell};
+use crate::os::kernel::SYNCHRONOUS_WRITEBACK;
 use crate::os::resolved_dir::MountedInode;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fd::BorrowedFd;
@@ -21,7 +23,10 @@ const ANONYMOUS_MAJOR: u32 = 0;
 /// The connection of `mount` had to be aborted, or a system call has failed.
 pub(super) fn watch_engine(lifeline: BorrowedFd<'_>, mount: BorrowedFd<'_>) -> io::Result<()> {
     let device = MountedInode::look_up(mount, "")?.device;
-    let receives_syncfs = device.0 != ANONYMOUS_MAJOR;
+    // On older kernels, `sync` waits only for the doorbell, whose helper releases it.
+    let can_block_sync = device.0 != ANONYMOUS_MAJOR && SYNCHRONOUS_WRITEBACK.is_reached();
+    // Without a doorbell, one request is this helper's SYNCFS.
+    let own_requests = u64::from(!needs_doorbell());
     let control = ConnectionControl::open(device);
     let period = Timespec::try_from(WATCHDOG_PERIOD).map_err(io::Error::other)?;
 
@@ -38,10 +43,9 @@ pub(super) fn watch_engine(lifeline: BorrowedFd<'_>, mount: BorrowedFd<'_>) -> i
         }
 
         silent_periods = silent_periods.saturating_add(1);
-        // One of the requests is this helper's own.
-        if receives_syncfs
+        if can_block_sync
             && silent_periods >= WATCHDOG_SILENT_PERIODS
-            && control.count_pending_requests()? > 1
+            && control.count_pending_requests()? > own_requests
         {
             control.abort()?;
             return Err(io::Error::other(format!(

@@ -52,8 +52,7 @@ pub(super) fn take_light_checkpoint(shared: &PrimaryShared, _guard: &MutexGuard<
     }
 
     let number = identity.checkpoint + 1;
-    let directories = shared.directories.iter();
-    let high_water = Vec::from_iter(directories.map(|it| it.objects().table.id_high_water()));
+    let high_water = shared.list_id_high_water();
     let (sender, reply) = bounded(1);
     shared
         .primary

@@ -1,0 +1,143 @@
+//! The helper process that serves the file behind a doorbell's block device.
+//!
+//! The engine runs its own executable as `understudy doorbell`, with the FUSE connection as
+//! standard input and a socket as standard output.
+//!
+//! Whoever releases the device or the directory's file system last must wait for a write to this
+//! file, even while exiting. The helper therefore holds neither, not even through its mount
+//! namespace. Otherwise it could wait for itself, and could never be killed.
+
+use super::{RING, Response};
+use crate::fuse::attr::negative_entry_attr;
+use crate::fuse::block_mount::BLOCK_BYTES;
+use crate::fuse::limits::{WATCHDOG_PERIOD, WATCHDOG_SILENT_PERIODS};
+use crate::os::helper_command::ignore_stop_signals;
+use crate::os::sys;
+use fuser::{
+    Config, Errno, FileAttr, FileHandle, Filesystem, INodeNo, LockOwner, OpenFlags, ReplyAttr,
+    ReplyData, ReplyWrite, Request, Session, SessionACL, WriteFlags,
+};
+use parking_lot::Mutex;
+use rustix::fd::AsFd;
+use rustix::mount::{UnmountFlags, unmount};
+use rustix::process::{Signal, set_parent_process_death_signal};
+use std::io::{self, ErrorKind, Read, Write};
+use std::os::unix::net::UnixStream;
+use std::process::ExitCode;
+use std::time::Duration;
+
+/// The subcommand that makes the executable run as this helper.
+pub(super) const COMMAND: &str = "doorbell";
+
+/// Runs the helper if this process was started as one, and returns `None` otherwise.
+pub fn run_if_requested() -> Option<ExitCode> {
+    std::env::args_os().nth(1).filter(|name| name == COMMAND)?;
+    let Err(err) = serve_file() else {
+        return Some(ExitCode::SUCCESS);
+    };
+    let _ = writeln!(io::stderr(), "the helper for `syncfs` has failed: {err}");
+    Some(ExitCode::FAILURE)
+}
+
+fn serve_file() -> io::Result<()> {
+    set_parent_process_death_signal(Some(Signal::KILL))?;
+    ignore_stop_signals()?;
+    // The process name would otherwise be `exe`, from `/proc/self/exe`.
+    let _ = rustix::thread::set_name(c"understudy-sync");
+    sys::enter_new_mount_namespace()?;
+    unmount("/", UnmountFlags::DETACH)?;
+
+    let socket = UnixStream::from(io::stdout().as_fd().try_clone_to_owned()?);
+    socket.set_read_timeout(Some(WATCHDOG_PERIOD))?;
+    let file = DoorbellFile(Mutex::new(Engine {
+        socket,
+        unanswered_rings: 0,
+    }));
+    let connection = io::stdin().as_fd().try_clone_to_owned()?;
+    Session::from_fd(file, connection, SessionACL::All, Config::default())?.run()
+}
+
+struct Engine {
+    socket: UnixStream,
+    /// Exceeds one if the helper has given up waiting for an engine that later continues.
+    unanswered_rings: u32,
+}
+
+impl Engine {
+    /// Rings, and returns true once the engine has flushed.
+    fn ring(&mut self) -> io::Result<bool> {
+        self.socket.write_all(&[RING])?;
+        self.unanswered_rings += 1;
+        loop {
+            let response = self.receive()?;
+            if response != Response::Working as u8 {
+                self.unanswered_rings -= 1;
+            }
+            if self.unanswered_rings == 0 {
+                return Ok(response == Response::Flushed as u8);
+            }
+        }
+    }
+
+    /// Receives one response, unless the engine is frozen.
+    fn receive(&mut self) -> io::Result<u8> {
+        let mut response = [0];
+        // Periods are counted instead of time, so that a pause of the whole host counts only once.
+        for _ in 0..WATCHDOG_SILENT_PERIODS {
+            match self.socket.read_exact(&mut response) {
+                Err(err) if err.kind() == ErrorKind::WouldBlock => {}
+                result => return result.map(|()| response[0]),
+            }
+        }
+        Err(ErrorKind::TimedOut.into())
+    }
+}
+
+/// A file of zeros, each write to which waits for the engine.
+struct DoorbellFile(Mutex<Engine>);
+
+impl Filesystem for DoorbellFile {
+    fn getattr(&self, _: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
+        let attr = FileAttr {
+            ino,
+            size: BLOCK_BYTES,
+            perm: 0o600,
+            nlink: 1,
+            ..negative_entry_attr()
+        };
+        reply.attr(&Duration::from_secs(u32::MAX.into()), &attr);
+    }
+
+    fn read(
+        &self,
+        _request: &Request,
+        _ino: INodeNo,
+        _handle: FileHandle,
+        offset: u64,
+        size: u32,
+        _flags: OpenFlags,
+        _owner: Option<LockOwner>,
+        reply: ReplyData,
+    ) {
+        let length = BLOCK_BYTES.saturating_sub(offset).min(size.into());
+        reply.data(&vec![0; length as usize]);
+    }
+
+    fn write(
+        &self,
+        _request: &Request,
+        _ino: INodeNo,
+        _handle: FileHandle,
+        _offset: u64,
+        data: &[u8],
+        _write_flags: WriteFlags,
+        _flags: OpenFlags,
+        _owner: Option<LockOwner>,
+        reply: ReplyWrite,
+    ) {
+        match self.0.lock().ring() {
+            Ok(true) => reply.written(data.len() as u32),
+            Ok(false) | Err(_) => reply.error(Errno::EIO),
+        }
+    }
+}
