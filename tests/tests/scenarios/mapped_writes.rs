@@ -12,6 +12,7 @@ use std::path::Path;
 use std::sync::Arc;
 use tests::cluster::node::fill_file_system;
 use tests::engine::{DEFAULT_TIMEOUT, poll_until_some, understudy_command};
+use tests::fault_injection::loop_disk::LoopDisk;
 use tests::hosts::send_signal;
 use tests::lab::{Lab, run_scenario};
 use tests::mapping::{
@@ -294,4 +295,36 @@ pub fn check_cached_holes(lab: &Arc<Lab>) {
 #[test]
 fn holes_that_have_only_been_read_remain_holes() {
     run_scenario("cached-holes", LIMIT, check_cached_holes);
+}
+
+/// Regression test: one thread that waited in the kernel kept the connection open, so that every
+/// user of the directory waited too. A frozen disk makes that certain.
+#[test]
+fn killed_engine_that_cannot_exit_releases_its_users() {
+    run_scenario("killed-but-blocked", LIMIT, |lab| {
+        let [a, b] = ["a", "b"].map(|name| lab.start_host(name));
+        let disk = LoopDisk::create(a.dir.join("disk"), 64);
+        disk.mount(&a);
+        let dir_a = disk.mount_point().join("data");
+        let dir_b = b.dir.join("data");
+        let mut pair = Pair::create_on_hosts(lab, a, b, dir_a, dir_b);
+        pair.start_with_mount_options(&[]);
+        let engine = pair.primary().pid();
+        let path = pair.mount_path().join("file");
+
+        let freeze = disk.freeze(&pair.a, LIMIT);
+        let writer = std::thread::spawn(move || fs::write(path, "1"));
+        let find_blocked_thread = || {
+            let threads = fs::read_dir(format!("/proc/{engine}/task")).ok()?;
+            let mut states = threads.flat_map(|thread| fs::read(thread?.path().join("stat")));
+            states.find(|stat| String::from_utf8_lossy(stat).contains(") D "))
+        };
+        poll_until_some(DEFAULT_TIMEOUT, find_blocked_thread).expect("the engine blocks");
+        send_signal(engine, Signal::KILL);
+
+        let has_returned = poll_until_some(DEFAULT_TIMEOUT, || writer.is_finished().then_some(()));
+        drop(freeze);
+        has_returned.expect("the write returns while the disk is frozen");
+        assert!(writer.join().expect("no panic").is_err());
+    });
 }

@@ -255,7 +255,7 @@ impl Writeback {
     }
 }
 
-/// Starts a writeback helper process. The kernel kills it when the calling thread exits.
+/// Starts a writeback helper process.
 fn spawn_helper(mode: &str, input: Stdio, mount: OwnedFd) -> io::Result<Child> {
     build_helper_command(helper::COMMAND)
         .arg(mode)

@@ -51,9 +51,9 @@ fn report_result(result: io::Result<()>) -> u8 {
 }
 
 fn run_helper(mode: fn(BorrowedFd<'_>) -> io::Result<()>) -> io::Result<()> {
-    // The helper normally exits by itself when the engine is gone. The parent-death signal also
-    // ends a helper that is stopped (SIGSTOP).
-    set_parent_process_death_signal(Some(Signal::KILL))?;
+    // The helper exits by itself when the engine is gone, unless it is stopped (SIGSTOP). It must
+    // not be killed, because the engine may need its watchdog to exit.
+    set_parent_process_death_signal(Some(Signal::CONT))?;
     // The process name would otherwise be `exe`, from `/proc/self/exe`.
     let _ = rustix::thread::set_name(c"understudy-wb");
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;

@@ -1,4 +1,4 @@
-//! Keeps a frozen engine from blocking the host's `sync` indefinitely.
+//! Keeps a frozen or dying engine from blocking the host's `sync` indefinitely.
 //!
 //! The kernel waits for the reply to SYNCFS or to a writeback without a limit, and only the end of
 //! the connection releases the caller. The engine therefore sends heartbeats to the periodic
@@ -8,11 +8,13 @@
 use crate::fuse::limits::{WATCHDOG_PERIOD, WATCHDOG_SILENT_PERIODS};
 use crate::fuse::{ConnectionControl, needs_doorbell};
 use crate::os::kernel::SYNCHRONOUS_WRITEBACK;
+use crate::os::process::ProcessStat;
 use crate::os::resolved_dir::MountedInode;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fd::BorrowedFd;
 use rustix::io::retry_on_intr;
 use std::io;
+use std::os::unix::process::parent_id;
 
 /// The major number of every file system without a block device.
 const ANONYMOUS_MAJOR: u32 = 0;
@@ -40,6 +42,12 @@ pub(super) fn watch_engine(lifeline: BorrowedFd<'_>, mount: BorrowedFd<'_>) -> i
             }
             silent_periods = 0;
             continue;
+        }
+
+        // A killed engine keeps the connection open while one of its threads waits in the kernel:
+        // for a disk, or for a writeback that the other threads would have served.
+        if ProcessStat::read(parent_id()).is_some_and(|engine| engine.state == 'Z') {
+            return Ok(control.abort()?);
         }
 
         silent_periods = silent_periods.saturating_add(1);
