@@ -71,9 +71,11 @@
           changed_when: false
           no_log: true
 
+        # Every user of the machine could see the code in an argument.
         - name: Join with the code
-          ansible.builtin.command: >-
-            {{ (invited.stdout | from_json).command }} --address {{ ansible_host }}
+          ansible.builtin.command:
+            cmd: understudy join {{ (invited.stdout | from_json).address }} --address {{ ansible_host }}
+            stdin: "{{ (invited.stdout | from_json).code }}"
           no_log: true
 
         - name: Wait for the end of the invitation

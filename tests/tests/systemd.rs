@@ -889,9 +889,11 @@ impl Pair {
                     (Some("init"), Arbiter::None) => APPEND_NO_QUORUM,
                     _ => "",
                 };
-                node.run_shell_command(&(line.replace("CODE", &code) + suffix));
                 if line.starts_with("understudy join ") {
+                    node.run_shell_command(&format!("echo {code} | {line}"));
                     self.nodes[0].wait_for_invite_exit();
+                } else {
+                    node.run_shell_command(&format!("{line}{suffix}"));
                 }
             }
         }
@@ -916,7 +918,7 @@ impl Pair {
         witness.copy_to_root(&PACKAGE, "understudy.deb");
         witness.run_shell_command("apt install ./understudy.deb");
         let code = self.nodes[0].start_invitation("--witness");
-        witness.run_shell_command(&format!("understudy join 10.0.0.1 {code}"));
+        witness.run_shell_command(&format!("echo {code} | understudy join 10.0.0.1"));
         self.nodes[0].wait_for_invite_exit();
         witness
     }
@@ -1137,15 +1139,8 @@ impl Machine {
              (understudy invite {options}; echo ended with $?) >> /run/invite 2>&1 &"
         ));
         let code = || {
-            self.run_shell_command("cat /run/invite")
-                .lines()
-                .find_map(|line| {
-                    Some(
-                        line.trim()
-                            .strip_prefix("understudy join 10.0.0.1 ")?
-                            .to_owned(),
-                    )
-                })
+            let found = self.run_shell_command("grep -Eow '[0-9]{4}-[0-9]{4}' /run/invite || true");
+            found.lines().next().map(str::to_owned)
         };
         poll_until_some(REACTION_TIMEOUT, code)
             .unwrap_or_else(|| panic!("no code: {}", self.run_shell_command("cat /run/invite")))

@@ -196,9 +196,9 @@ const LIMITATIONS: &str = "\n\
 const SETUP_COMMANDS: &[(&str, &str)] = &[
     ("node1", "understudy init --name demo --address 10.0.0.1"),
     ("node1", "understudy invite"),
-    ("node2", "understudy join 10.0.0.1 CODE"),
+    ("node2", "understudy join 10.0.0.1"),
     ("node1", "understudy invite --witness"),
-    ("node3", "understudy join 10.0.0.1 CODE"),
+    ("node3", "understudy join 10.0.0.1"),
     (
         "node1",
         "understudy protect postgresql --name pg --address 10.0.0.100 --set clients=10.0.0.0/24",

@@ -397,7 +397,7 @@ const NODE_REPLACE_EXAMPLES: &str = "\
 Examples:
   After node2 is destroyed, on a surviving node:   understudy node replace node2
   Then invite the new server:                      understudy invite
-  On the new server, with the printed code:        understudy join 10.0.0.1 CODE
+  On the new server, with the printed code:        understudy join 10.0.0.1
 
 Use this if a server's disk is lost or cannot be trusted. A server that was only powered off \
 needs no replacement: it is resynchronised when it returns.";

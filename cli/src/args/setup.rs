@@ -327,9 +327,9 @@ Examples:
   Invite a second node:                   understudy invite
   Invite a witness on a third machine:    understudy invite --witness
 
-This prints the command to run on the other machine, and waits. The code is valid for one \
-machine and ten minutes. It is safe to read it out, because it is useless once it has been used. \
-Five wrong codes cancel the invitation.";
+This prints the command to run on the other machine and the code to enter there, and waits. The \
+code is valid for one machine and ten minutes. Keep it secret until it has been used. Five wrong \
+codes cancel the invitation.";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = INVITE_EXAMPLES)]
@@ -345,10 +345,12 @@ pub struct InviteArgs {
 
 const JOIN_EXAMPLES: &str = "\
 Examples:
-  As printed by `understudy invite`:
-    understudy join 10.0.0.1 4821-7093
+  As printed by `understudy invite`; the command asks for the code:
+    understudy join 10.0.0.1
   With several networks:
-    understudy join 10.0.0.1 4821-7093 --address 10.0.0.2,10.1.0.2";
+    understudy join 10.0.0.1 --address 10.0.0.2,10.1.0.2
+  In a script:
+    understudy join 10.0.0.1 < FILE";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = JOIN_EXAMPLES)]
@@ -356,9 +358,9 @@ pub struct JoinArgs {
     /// Address of the node on which `understudy invite` is running
     #[arg(value_name = "IP[:PORT]", value_parser = cluster::invite::parse_inviting_node_address)]
     pub to: SocketAddr,
-    /// Invitation code that it printed
+    /// Invitation code; other users can see an argument [default: read from the standard input]
     #[arg(value_name = "CODE")]
-    pub code: Code,
+    pub code: Option<Code>,
     /// Name of this node [default: the host name]
     #[arg(long, value_name = "NAME", value_parser = parse_node_name)]
     pub name: Option<String>,

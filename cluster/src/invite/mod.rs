@@ -44,6 +44,29 @@ impl Code {
         ))
     }
 
+    /// Returns the code in a pasted line, which may also have a label, quotes or the whole command.
+    ///
+    /// # Errors
+    /// The line contains no code.
+    pub fn find_in_line(line: &str) -> Result<Code, JoinInputError> {
+        // A terminal may mark the ends of pasted text, and a word processor replaces the hyphen.
+        let line = line
+            .replace("\x1b[200~", "")
+            .replace("\x1b[201~", "")
+            .replace(['\u{2010}', '\u{2011}', '\u{2013}', '\u{2212}'], "-");
+
+        let parse = |text: &str| {
+            text.trim_matches(|c: char| !c.is_alphanumeric())
+                .parse()
+                .ok()
+        };
+        let after_label = line.rsplit(':').take(1);
+        let mut candidates = after_label.chain(line.split_whitespace());
+        candidates
+            .find_map(parse)
+            .ok_or(JoinInputError::InvalidCode)
+    }
+
     fn as_bytes(&self) -> &[u8] {
         self.0.as_bytes()
     }

@@ -157,6 +157,24 @@ fn invitation_codes_parse_with_or_without_separators() {
 }
 
 #[test]
+fn code_is_found_in_a_pasted_line() {
+    for line in [
+        "  4821-7093\r\n",
+        "48217093",
+        "Code: 4821 7093\n",
+        "`4821\u{2013}7093`.",
+        "\x1b[200~4821-7093\x1b[201~\n",
+        "understudy join 10.0.0.1:7400 4821-7093 --name b",
+    ] {
+        let code = Code::find_in_line(line).map(|code| code.to_string());
+        assert_eq!(code.as_deref(), Ok("4821-7093"), "{line:?}");
+    }
+    for line in ["", "4821-709", "4821-70934", "understudy join 10.10.10.10"] {
+        assert!(Code::find_in_line(line).is_err(), "{line:?}");
+    }
+}
+
+#[test]
 fn joining_node_receives_all_files_and_invitation_is_single_use() {
     let pair = Pair::new(1);
     let host = pair.open_invitation(InvitedAs::Node);

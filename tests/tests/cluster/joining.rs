@@ -4,6 +4,7 @@
 //! The first node's daemon runs throughout and picks up each machine that joins.
 
 use crate::SCENARIO_TIMEOUT;
+use crate::backup::{run, wait_until};
 use serde_json::json;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -138,6 +139,39 @@ fn nodes_join_cluster_by_invitation() {
             site.nodes[0].logged_reason_codes()
         );
         site.nodes[0].run_cli(["stop", MODULE]);
+    });
+}
+
+/// Regression test: the printed command had the code as an argument, which every user can see.
+#[test]
+fn printed_command_reads_the_code_from_a_pipe_or_a_terminal() {
+    run_scenario("c-joining-input", SCENARIO_TIMEOUT, |lab| {
+        let site = create_bare_site(lab);
+        let [a, b] = &site.nodes;
+        a.run_cli(["init", "--name", "demo", "--node", "a=10.77.0.1"]);
+        run(
+            b,
+            "fails 2 'input has ended' understudy join 10.77.0.1 < /dev/null
+            echo 1234 | fails 2 '8 digits' understudy join 10.77.0.1",
+        );
+
+        for join in [
+            r#"printf '\n %s \r\n' $code | $U $command --name b"#,
+            r#"printf 'mistake\n%s\n' $code | script -qec "$U $command --name b --replace" terminal
+            [ $(grep -o 'Invitation code: ' terminal | wc -l) = 2 ]"#,
+        ] {
+            run(
+                a,
+                ": > invited; (understudy invite && echo finished) >> invited 2>&1 &",
+            );
+            wait_until(a, "grep 'The code is valid' invited");
+            let read_invitation = r#"command=$(sed -n 's/^  understudy //p' invited)
+                [ "$command" = 'join 10.77.0.1' ]
+                code=$(grep -Ex ' *[0-9]{4}-[0-9]{4}' invited)"#;
+            run(b, &format!("{read_invitation}\n{join}"));
+            wait_until(a, "grep finished invited");
+        }
+        run(b, "cmp a/config/cluster.key b/config/cluster.key");
     });
 }
 

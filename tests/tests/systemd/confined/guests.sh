@@ -79,7 +79,7 @@ create_cluster() {
     on 1 "printf '[times]\ndegrade = \"30s\"\npromote = \"35s\"\n' >> /etc/understudy/cluster.toml"
     on 1 "printf '[quorum]\nkind = \"none\"\n' >> /etc/understudy/cluster.toml"
     on 1 'understudy invite' > "$WORK/invitation" &
-    on 2 "$(eventually grep -o 'understudy join .*' "$WORK/invitation")"
+    on 2 "echo $(eventually grep -Eow '[0-9]{4}-[0-9]{4}' "$WORK/invitation") | understudy join 10.0.0.1"
     wait $!
     on_both 'systemctl is-active understudy understudy.socket understudy-ports'
 }
