@@ -5,8 +5,9 @@
 //! the access to it.
 
 use crate::lookup::none_if_missing;
-use crate::system;
+use crate::{Module, system};
 use fsrepl::os::sys::is_media_error;
+use rustix::fs::{Mode, OFlags, XattrFlags, fsetxattr};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -24,10 +25,20 @@ pub(crate) const STICKY: u32 = 0o1000;
 /// The mode of a new `module.toml`. Its commands, URLs and variables may contain passwords, also
 /// after a later edit by hand, and only understudy reads it.
 pub(crate) const MODULE_FILE_MODE: u32 = 0o600;
+/// The variable that names the user as whom a template runs the operator's commands.
+const APPLICATION_USER_VARIABLE: &str = "APP_USER";
 
-/// Returns the mode that a `cluster.toml` or `module.toml` may have instead of `mode`. A file that
-/// all users can read has the default of some tool, so only its owner keeps that right. Access for
-/// a group alone is a choice, and stays.
+/// The tags of the entries of an ACL, in the order that the kernel requires.
+const OWNER: u8 = 0x01;
+const NAMED_USER: u8 = 0x02;
+const OWNING_GROUP: u8 = 0x04;
+const NAMED_GROUP: u8 = 0x08;
+const MASK: u8 = 0x10;
+const OTHERS: u8 = 0x20;
+
+/// Returns the mode that a `cluster.toml`, `module.toml` or `.env` may have instead of `mode`. A
+/// file that all users can read has the default of some tool, so only its owner keeps that right.
+/// Access for a group alone is a choice, and stays.
 pub(crate) fn restrict_settings_mode(mode: u32) -> u32 {
     const READABLE_BY_GROUP: u32 = 0o040;
     const READABLE_BY_OTHERS: u32 = 0o004;
@@ -50,6 +61,54 @@ pub fn restrict_settings_file(path: &Path) -> io::Result<bool> {
     }
     fs::set_permissions(path, Permissions::from_mode(mode))?;
     Ok(true)
+}
+
+/// Like [`restrict_settings_file`], for the `.env` of `module`. The application's user can still
+/// read it, because its commands may do that. A symbolic link is left alone, because its target
+/// may belong to the application.
+pub fn restrict_environment_file(path: &Path, module: Option<&Module>) -> io::Result<bool> {
+    let Some(metadata) = none_if_missing(fs::symlink_metadata(path))? else {
+        return Ok(false);
+    };
+    let mode = restrict_settings_mode(metadata.mode());
+    if !metadata.is_file() || mode == metadata.mode() {
+        return Ok(false);
+    }
+
+    let reader = module
+        .and_then(|module| module.variables.get(APPLICATION_USER_VARIABLE))
+        .and_then(|user| system::lookup_account_id("passwd", user))
+        .filter(|&uid| uid != 0 && uid != metadata.uid());
+
+    let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let file = File::from(rustix::fs::open(path, flags, Mode::empty())?);
+    file.set_permissions(Permissions::from_mode(mode))?;
+    if let Some(uid) = reader {
+        let acl = encode_acl_with_reader(mode, uid);
+        fsetxattr(&file, ACCESS_ACL, &acl, XattrFlags::empty())?;
+    }
+    Ok(true)
+}
+
+/// Returns the ACL that grants `mode`, and lets the user `uid` read. A change of the file's group
+/// would admit the other members too, and its owner could change what root's scripts execute.
+fn encode_acl_with_reader(mode: u32, uid: u32) -> Vec<u8> {
+    const VERSION: u32 = 2;
+    const READ: u32 = 0o4;
+    const NO_ID: u32 = u32::MAX;
+
+    let mut acl = VERSION.to_le_bytes().to_vec();
+    for (tag, granted, id) in [
+        (OWNER, mode >> 6, NO_ID),
+        (NAMED_USER, READ, uid),
+        (OWNING_GROUP, mode >> 3, NO_ID),
+        (MASK, mode >> 3 | READ, NO_ID),
+        (OTHERS, mode, NO_ID),
+    ] {
+        acl.extend([tag, 0, (granted & 0o7) as u8, 0]);
+        acl.extend(id.to_le_bytes());
+    }
+    acl
 }
 
 /// The user and group of a file, by name, because IDs may differ between nodes. An ID that has no
@@ -185,9 +244,6 @@ fn ignore_group(mode: u32) -> u32 {
 /// Returns a mode that grants no user more than `mode` with `acl` does. With an ACL, the group bits
 /// are only a mask, and an entry may deny what the mode grants to other users.
 fn restrict_mode_by_acl(mode: u32, acl: &[u8]) -> u32 {
-    const OWNING_GROUP: u8 = 0x04;
-    const NAMED_USER: u8 = 0x02;
-    const NAMED_GROUP: u8 = 0x08;
     let mask = (mode >> 3) & 0o7;
     // A 4-byte version is followed by entries with a 16-bit tag, 16-bit permissions and an ID.
     let entries = acl.get(4..).unwrap_or_default().chunks_exact(8);

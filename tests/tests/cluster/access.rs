@@ -1,6 +1,7 @@
 //! Secrets stay out of every output and of the files that other users can read, and unsafe scripts
 //! are reported without affecting the service.
 
+use crate::backup::{run, wait_until};
 use crate::console::{call_api_as_admin, create_user, run_curl, wait_for_user};
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use serde_json::json;
@@ -364,6 +365,53 @@ fn passwords_are_in_no_file_that_other_users_can_read() {
             (mode & 0o077 == 0).then_some(())
         };
         poll_until_some(WORK_TIMEOUT, is_private).expect("the daemon restricts the file");
+    });
+}
+
+/// Regression test: a `.env` kept the mode 0644.
+#[test]
+fn environment_file_is_readable_only_by_root_and_the_applications_user() {
+    run_scenario("c-private-env", SCENARIO_TIMEOUT, |lab| {
+        let mut site = Site::create_without_starting(lab, Setup::default());
+        site.perform_first_start();
+        let a = &site.nodes[0];
+        run(
+            a,
+            r#"understudy module create web --from service --set node=a --set user=daemon \
+                --set command='sleep 3600'
+            cd $CONFIG; umask 022; mkdir modules/.old.removed
+            echo KEY=zqsecret | tee .env modules/{ledger,web,.old.removed}/.env"#,
+        );
+        let wait_until_private = || {
+            wait_until(
+                a,
+                r#"[ -z "$(find $CONFIG -name .env -type f -perm -o=r)" ]"#,
+            );
+            assert_private(a, "zqsecret");
+        };
+        wait_until_private();
+
+        run(
+            a,
+            r#"cd $CONFIG/modules
+            as_application() { setpriv --reuid=daemon --regid=daemon --clear-groups "$@"; }
+            as_application grep zqsecret web/.env
+            fails 2 denied as_application grep zqsecret ledger/.env
+            fails 2 denied as_application sh -c ': >> web/.env'
+            echo public > $LAB/target; chmod 644 $LAB/target; ln -sf $LAB/target ledger/.env"#,
+        );
+
+        // Only the mode changes, after the daemon has seen the last edit.
+        wait_until(
+            a,
+            "[ $(stat -c %Z $CONFIG/modules/ledger) -lt $(date -d '3 seconds ago' +%s) ]",
+        );
+        run(
+            a,
+            "understudy status --json; chmod 644 $CONFIG/modules/web/.env",
+        );
+        wait_until_private();
+        run(a, "[ $(stat -c %a target) = 644 ]");
     });
 }
 

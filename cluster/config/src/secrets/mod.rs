@@ -15,6 +15,8 @@ use crate::lookup::none_if_missing;
 use crate::read::read_text;
 use std::path::{Path, PathBuf};
 
+/// The file with variables for scripts, in the configuration directory or in that of a module.
+pub const ENV_FILE: &str = ".env";
 /// The text that replaces a secret.
 pub const REMOVED: &str = "(removed)";
 
@@ -74,7 +76,7 @@ impl SecretSources {
         };
         let mut read = |name: &String| read_source(dir.join(name), &mut unreadable);
         let settings = std::iter::once(CLUSTER_FILE.to_owned()).chain(in_modules(MODULE_FILE));
-        let environments = std::iter::once(".env".to_owned()).chain(in_modules(".env"));
+        let environments = std::iter::once(ENV_FILE.to_owned()).chain(in_modules(ENV_FILE));
         SecretSources {
             dir: dir.to_owned(),
             settings: settings

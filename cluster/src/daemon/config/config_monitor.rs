@@ -8,15 +8,16 @@ use super::pending_changes::{Files, list_pending_changes, list_unreported_engine
 use crate::daemon::node::Node;
 use crate::io_queue::IoQueue;
 use cluster_api::status::{ConfigStatus, PendingChange};
-use cluster_config::access::restrict_settings_file;
+use cluster_config::access::{restrict_environment_file, restrict_settings_file};
 use cluster_config::changes::KeyChange;
 use cluster_config::load::{CLUSTER_FILE, MODULE_FILE, MODULES_DIR, list_module_names};
 use cluster_config::push::{FileImage, pack_config_dir};
-use cluster_config::{Cluster, Quorum, limits};
+use cluster_config::secrets::ENV_FILE;
+use cluster_config::{Cluster, Module, Quorum, limits};
 use parking_lot::Mutex;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, SystemTime};
@@ -111,6 +112,7 @@ impl Cache {
             restrict_settings_files(&node.config.dir);
             crate::redaction::try_refresh_secrets();
             (self.stamp, self.files) = (stamp, Files::load(node));
+            restrict_environment_files(node, self.files.as_ref());
         } else if versions == self.versions && self.is_final {
             return;
         }
@@ -151,17 +153,40 @@ fn restrict_settings_files(dir: &Path) {
     }
 
     for path in paths {
-        let file = path.display();
-        match restrict_settings_file(&path) {
-            Ok(false) => {}
-            Ok(true) => tracing::info!(
-                "{file} was readable by all users, and is now readable only by its owner"
-            ),
-            Err(err) => tracing::warn!(
-                %err,
-                "failed to make {file} unreadable for other users; give it mode 0600"
-            ),
+        log_restriction(&path, restrict_settings_file(&path));
+    }
+}
+
+/// Closes each `.env` that all users can read, including those that removed modules have left.
+fn restrict_environment_files(node: &Node, files: Option<&Files>) {
+    let restrict = |dir: &Path, module: Option<&Module>| {
+        let path = dir.join(ENV_FILE);
+        log_restriction(&path, restrict_environment_file(&path, module));
+    };
+    restrict(&node.config.dir, None);
+
+    // A failure is reported as an invalid configuration.
+    let entries = node.config.dir.join(MODULES_DIR).read_dir();
+    for entry in entries.into_iter().flatten().flatten() {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let running = node.modules.get(&name).map(|handle| handle.module);
+        let edited = files.and_then(|files| files.find_module(&name));
+        if entry.path().is_dir() {
+            restrict(&entry.path(), edited.or(running.as_deref()));
         }
+    }
+}
+
+fn log_restriction(path: &Path, result: std::io::Result<bool>) {
+    let file = path.display();
+    match result {
+        Ok(false) => {}
+        Ok(true) => tracing::info!("{file} was readable by all users, and is now private"),
+        Err(err) => tracing::warn!(
+            %err,
+            "failed to restrict the access to {file}; give it mode 0600, or 0640 and the group \
+             that must read it"
+        ),
     }
 }
 
@@ -176,6 +201,8 @@ fn stamp_files(dir: &Path, cluster: &Cluster) -> Option<u64> {
     let roots = [dir.join(CLUSTER_FILE), dir.join(MODULES_DIR)];
     let roots = roots.into_iter().chain([cluster.key_file.clone()]);
     let mut paths: Vec<_> = roots.chain(witness_key).map(|path| (path, 0)).collect();
+    paths.extend(find_environment_file(dir).map(|path| (path, 0)));
+
     let mut hasher = DefaultHasher::new();
     while let Some((path, depth)) = paths.pop() {
         let Ok(found) = path.metadata() else { continue };
@@ -190,7 +217,14 @@ fn stamp_files(dir: &Path, cluster: &Cluster) -> Option<u64> {
             let visible = entries.filter(|entry| entry.file_name().as_encoded_bytes()[0] != b'.');
             let bounded = visible.take(limits::MAX_MODULE_FILES);
             paths.extend(bounded.map(|entry| (entry.path(), depth + 1)));
+            paths.extend(find_environment_file(&path).map(|path| (path, depth + 1)));
         }
     }
     Some(hasher.finish())
+}
+
+/// Returns the `.env` in `dir`, unless it is a link, which may lead into a suspended mount.
+fn find_environment_file(dir: &Path) -> Option<PathBuf> {
+    let path = dir.join(ENV_FILE);
+    path.symlink_metadata().ok()?.is_file().then_some(path)
 }

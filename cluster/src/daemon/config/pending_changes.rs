@@ -80,7 +80,12 @@ impl Files {
 
     /// Returns true if the files configure the module `name` on this node.
     pub fn has_module(&self, name: &str) -> bool {
-        self.modules.iter().any(|module| module.name == name)
+        self.find_module(name).is_some()
+    }
+
+    /// Returns the module `name`, if the files configure it on this node.
+    pub fn find_module(&self, name: &str) -> Option<&Module> {
+        self.modules.iter().find(|module| module.name == name)
     }
 }
 
