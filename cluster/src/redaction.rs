@@ -26,9 +26,6 @@ const MAX_REMEMBERED_SECRETS: usize = 16 * 1024;
 /// The JSON keys whose text may consist of nothing but a program's output.
 const OUTPUT_KEYS: [&str; 4] = ["output", "application_output", "reason", "error"];
 
-/// The JSON key of the settings that an audit script has printed, by name.
-const AUDIT_VALUES_KEY: &str = "drift_digests";
-
 /// The time for which [`try_refresh_secrets`] waits.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -121,13 +118,6 @@ pub(crate) fn edit_messages(value: &mut Value, edit: &impl Fn(&str) -> String) {
                 match field {
                     Value::String(text) if OUTPUT_KEYS.contains(&key.as_str()) => {
                         *text = edit(text);
-                    }
-                    Value::Object(settings) if key == AUDIT_VALUES_KEY => {
-                        for setting in settings.values_mut() {
-                            if let Value::String(text) = setting {
-                                *text = edit(text);
-                            }
-                        }
                     }
                     other => edit_messages(other, edit),
                 }

@@ -107,8 +107,11 @@ pub(super) fn spawn(node: &Arc<Node>) -> io::Result<()> {
 fn react_to_status(node: &Node, status: &ClusterStatus, tracker: &mut IncidentTracker) {
     let now = Instant::now();
     if status.nodes.iter().all(|member| member.reachable) {
-        node.health
-            .update_acknowledgements(|all| all.forget_ended(&status.conditions, now));
+        node.health.update_acknowledgements(|assessor| {
+            assessor
+                .acknowledgements
+                .forget_ended(&status.conditions, now)
+        });
     }
     let has_changed = node.timeline.access(|records| {
         tracker.record(status, crate::timeline::now(), records);

@@ -171,6 +171,51 @@ fn planted_secrets_reach_neither_notifications_nor_logs() {
     });
 }
 
+/// Regression test: the warning about a drift contained the values, also for every local user.
+#[test]
+fn settings_of_an_audit_are_compared_but_never_shown() {
+    run_scenario("c-secret-audit", SCENARIO_TIMEOUT, |lab| {
+        let mut site = Site::create_without_starting(lab, Setup::default());
+        for node in &site.nodes {
+            run(
+                node,
+                r#"cd $CONFIG/modules/ledger; sed -i '1a audit = "audit"' module.toml
+                echo KEY=zqknown > .env; echo "login with zqknown = zq$CONFIG" > .settings
+                printf '#!/bin/sh\ncat .settings\n' > audit; chmod 755 audit"#,
+            );
+        }
+        site.perform_first_start();
+        let [a, b] = &site.nodes;
+
+        let outputs = "understudy status --json; understudy log --json
+            curl -fsSm20 http://127.0.0.1:7480/api/v1/status";
+        for node in [a, b] {
+            assert_masked_in("the status", "login with (removed).", || run(node, outputs));
+        }
+
+        let wait_for_drift = |is_acknowledged: bool| {
+            let metric =
+                format!(r#"code="drift",level="warning",acknowledged="{is_acknowledged}""#);
+            let scrape = "curl -fsSm20 http://127.0.0.1:7480/metrics";
+            for node in [a, b] {
+                wait_until(node, &format!("{scrape} | grep '{metric}'"));
+            }
+        };
+        assert_masked_in("the response", "drift", || {
+            a.run_cli(["acknowledge", "drift", "--json"])
+        });
+        wait_for_drift(true);
+
+        // The acknowledgement ends with a change of the value. A new primary repeats its audit.
+        run(
+            b,
+            "echo 'login with zqknown = zqnew' > $CONFIG/modules/ledger/.settings
+            understudy swap ledger --yes",
+        );
+        wait_for_drift(false);
+    });
+}
+
 /// Regression test: the daemon's log quoted the invalid value.
 #[test]
 fn invalid_module_is_logged_without_its_secrets() {

@@ -243,7 +243,7 @@ pub fn describe_drift(
          {one} and {other}: {}.",
         join_first(&differing, MAX_NAMED_DIFFERENCES, 0)
     );
-    // The values are digests. An acknowledgement ends when one of them changes.
+    // An acknowledgement ends when one of the values changes.
     let stage = differing
         .iter()
         .flat_map(|name| [values.get(name), other_values.get(name)]);

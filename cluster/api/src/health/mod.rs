@@ -93,6 +93,25 @@ impl Assessor {
         conditions.sort_by_key(|condition| std::cmp::Reverse(condition.severity()));
         status.causes = group_by_cause(&conditions);
         self.previous.clone_from(&conditions);
+
+        // The stage of a drift quotes the settings that differ, which may be secrets.
+        for condition in &mut conditions {
+            if condition.code == ConditionCode::Drift {
+                condition.stage.clear();
+            }
+        }
         status.conditions = conditions;
+    }
+
+    /// Records or withdraws the acknowledgement of `condition`, which is from the status of any
+    /// node. The stage of a drift is in no status, so it is that of the last assessment.
+    pub fn acknowledge(&mut self, condition: &Condition, is_acknowledged: bool) {
+        let mut drifts = self
+            .previous
+            .iter()
+            .filter(|own| own.code == ConditionCode::Drift);
+        let own = drifts.find(|own| own.id() == condition.id());
+        self.acknowledgements
+            .set(own.unwrap_or(condition), is_acknowledged);
     }
 }

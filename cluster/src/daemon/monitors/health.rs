@@ -4,9 +4,10 @@ use super::{key_mismatch, packet_loss};
 use crate::daemon::config::session_renewal;
 use crate::daemon::node::Node;
 use crate::daemon::peers::outbox;
+use crate::redaction::mask;
 use cluster_api::health::store::Monitor;
 use cluster_api::health::{Condition, ConditionCode};
-use cluster_api::status::ClusterStatus;
+use cluster_api::status::{ClusterStatus, ModuleStatus};
 use std::time::Duration;
 
 /// The age from which the report of a reachable node counts as unknown.
@@ -14,10 +15,10 @@ const REMOTE_REPORT_LIFETIME: Duration = outbox::RESEND_INTERVAL.saturating_mul(
 
 /// Records or withdraws the acknowledgement of `conditions` on this node.
 pub fn store_acknowledgements(node: &Node, conditions: &[Condition], is_acknowledged: bool) {
-    node.health.update_acknowledgements(|all| {
-        conditions
-            .iter()
-            .for_each(|condition| all.set(condition, is_acknowledged));
+    node.health.update_acknowledgements(|assessor| {
+        for condition in conditions {
+            assessor.acknowledge(condition, is_acknowledged);
+        }
         true
     });
     node.status_store.record_change();
@@ -66,5 +67,22 @@ pub fn assess(node: &Node, status: &mut ClusterStatus) {
             }
         }
     }
+    status.modules.iter_mut().for_each(mask_names_of_settings);
     node.health.assess(status, published);
+}
+
+/// Masks the names of the audits' settings, which a warning quotes if they differ. The nodes send
+/// them unmasked, because they may know different secrets.
+fn mask_names_of_settings(module: &mut ModuleStatus) {
+    let mut pairs = module.nodes.windows(2);
+    if pairs.all(|pair| pair[0].drift_digests == pair[1].drift_digests) {
+        return;
+    }
+
+    for node in &mut module.nodes {
+        for (name, value) in std::mem::take(&mut node.drift_digests) {
+            // Several names may have the same masked form.
+            *node.drift_digests.entry(mask(&name)).or_default() += &value;
+        }
+    }
 }

@@ -55,12 +55,12 @@ impl HealthState {
     }
 
     /// Applies `change`, and queues a write of the file if it returns true.
-    pub fn update_acknowledgements(&self, change: impl FnOnce(&mut Acknowledgements) -> bool) {
-        let acknowledgements = &mut self.assessor.lock().acknowledgements;
-        if change(acknowledgements) {
+    pub fn update_acknowledgements(&self, change: impl FnOnce(&mut Assessor) -> bool) {
+        let mut assessor = self.assessor.lock();
+        if change(&mut assessor) {
             self.writer.push(AcknowledgementFile {
                 schema: SCHEMA,
-                acknowledgements: acknowledgements.clone(),
+                acknowledgements: assessor.acknowledgements.clone(),
             });
         }
     }

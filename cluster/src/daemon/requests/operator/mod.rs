@@ -219,6 +219,8 @@ pub fn execute_request_locally(node: &Arc<Node>, request: Request) -> Result<Val
             conditions,
             is_acknowledged,
         } => {
+            // A drift is acknowledged at the stage of this node's last assessment.
+            status::cached_status(node);
             crate::daemon::monitors::health::store_acknowledgements(
                 node,
                 &conditions,
