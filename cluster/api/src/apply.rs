@@ -1,10 +1,12 @@
 //! The configurations that `config apply` compares and installs (ADR 87).
 
+use crate::protect::DirectoryAccess;
 use cluster_config::changes::{Activation, ChangeKind, Coordination};
 use cluster_config::topology::TopologyEdit;
 use fsrepl_types::report::OpenEnum;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use uuid::Uuid;
 
 /// The pseudo-key for a module that is added to a node or removed from it.
@@ -195,6 +197,8 @@ pub struct NodePreview {
     /// The files of modules, other than `module.toml`, that were edited or removed since the last
     /// applied configuration.
     pub changed_scripts: Vec<String>,
+    /// The directories above the mount points of the node's volumes. `None` for a missing one.
+    pub mount_parents: BTreeMap<PathBuf, Option<DirectoryAccess>>,
 }
 
 /// A directory or volume that a configuration adds to a module that has data on the node.

@@ -1,10 +1,10 @@
 //! Reads and creates the directories above the replicated ones. They are not replicated, but decide
-//! who can reach the data. The application may own them, so no symbolic link is followed.
+//! who can reach the data. The application may own them, so only root's links are followed.
 
 use cluster_api::protect::{DirectoryAccess, DirectoryAccessMap};
 use cluster_config::lookup::none_if_missing;
 use fsrepl::apply::list_xattr_names;
-use fsrepl::os::resolved_dir::ResolvedDir;
+use fsrepl::os::resolved_dir::{ResolvedDir, open_configured_dir};
 use fsrepl::os::sys::{chmod, fd_path, remove_xattr};
 use rustix::fs::{Mode, mkdirat};
 use std::ffi::CString;
@@ -34,25 +34,35 @@ pub fn read_access(directories: &[PathBuf]) -> io::Result<DirectoryAccessMap> {
     let mut found = DirectoryAccessMap::new();
     for path in directories.iter().flat_map(|path| path.ancestors()) {
         if let Some(dir) = none_if_missing(open_without_links(path))? {
-            let stat = dir.metadata()?;
-            let access = DirectoryAccess {
-                uid: stat.uid(),
-                gid: stat.gid(),
-                mode: stat.mode() & 0o7777,
-                has_acl: !list_acls(&dir)?.is_empty(),
-            };
-            found.insert(path.to_owned(), access);
+            found.insert(path.to_owned(), describe_access(&dir)?);
         }
     }
     Ok(found)
+}
+
+/// Returns the access to the directory `path`, or `None` if it is missing.
+pub fn find_access(path: &Path) -> io::Result<Option<DirectoryAccess>> {
+    let dir = none_if_missing(open_configured_dir(path))?;
+    dir.as_ref().map(describe_access).transpose()
+}
+
+fn describe_access(dir: &File) -> io::Result<DirectoryAccess> {
+    let stat = dir.metadata()?;
+    Ok(DirectoryAccess {
+        uid: stat.uid(),
+        gid: stat.gid(),
+        mode: stat.mode() & 0o7777,
+        has_acl: !list_acls(dir)?.is_empty(),
+    })
 }
 
 /// Creates a directory without an ACL. Fails if it exists, because no plan has examined it then.
 pub fn create_directory(path: &Path, access: &DirectoryAccess) -> io::Result<()> {
     let parts = path.parent().zip(path.file_name());
     let (parent, name) = parts.ok_or(io::ErrorKind::InvalidInput)?;
-    mkdirat(open_without_links(parent)?, name, Mode::RWXU)?;
-    let dir = open_without_links(path)?;
+    let parent = ResolvedDir::resolve(parent)?;
+    mkdirat(parent.open()?, name, Mode::RWXU)?;
+    let dir = open_without_links(&parent.path().join(name))?;
     // The owner of a parent may have renamed another user's directory to this path.
     if fs::read_dir(fd_path(&dir))?.next().is_some() {
         return Err(io::ErrorKind::DirectoryNotEmpty.into());

@@ -16,6 +16,7 @@ use fsrepl_types::report::{OpenEnum, format_bytes};
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::fmt;
+use std::path::PathBuf;
 
 /// The state of the cluster, compared with a configuration.
 #[derive(Clone, Debug, Default)]
@@ -229,6 +230,8 @@ pub enum PlanError {
          a failure could not be rolled back"
     )]
     StorageNotAlone { module: String, other: String },
+    #[error("{node} lacks {}, which contains a mount point and has an ACL", .path.display())]
+    ParentWithAcl { node: String, path: PathBuf },
 }
 
 impl PlanError {
@@ -261,6 +264,9 @@ impl PlanError {
                 "move them to the primary, whose content is replicated, or elsewhere; if they are \
                  read-only, first run `understudy config apply` on the primary, without the change"
                     .into()
+            }
+            PlanError::ParentWithAcl { .. } => {
+                "create it there, with the owner, mode and ACL that it has on the other node".into()
             }
             PlanError::NoSpace { .. } => "free some space, or use another disk".into(),
             PlanError::StorageNotAlone { .. } => {

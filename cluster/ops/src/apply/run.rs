@@ -45,6 +45,8 @@ impl Steps<'_> {
         expected: &Expectation,
     ) -> Result<(), Failure> {
         self.watch_nodes(survey);
+        self.create_missing_parents(survey)?;
+
         let operation = self.operation;
         let has_changes = plan.has_changes() || operation.is_resumed();
         let mut is_committed = false;
@@ -90,6 +92,17 @@ impl Steps<'_> {
                 Step::ConfirmAlone { module, node } => self.confirm_alone(module, node)?,
                 Step::Confirm if has_changes => self.confirm(survey, plan, target, expected)?,
                 Step::Confirm => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn create_missing_parents(&self, survey: &Survey) -> Result<(), Failure> {
+        for (node, preview) in &survey.previews {
+            let missing = survey.list_missing_parents(preview);
+            if !missing.is_empty() {
+                self.operation
+                    .send_step(node, NodeStep::CreateDirectories { missing })?;
             }
         }
         Ok(())

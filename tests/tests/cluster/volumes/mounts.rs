@@ -37,6 +37,52 @@ fn unreplicated_mount_inside_a_volume_or_directory_is_reported() {
     });
 }
 
+/// Regression test: the secondary created the parents with mode 0755.
+#[test]
+fn missing_parents_of_a_mount_point_get_the_access_of_the_other_node() {
+    run_scenario("v-parents", SCENARIO_TIMEOUT, |lab| {
+        let site = create_site(lab, Setup::DEFAULT);
+        let [a, b] = &site.nodes;
+        let home = lab.dir.join("home").display().to_string();
+        let shell = |node, script: &str| run_shell(node, &format!("cd {home}; {script}"));
+        for node in [a, b] {
+            run_shell(
+                node,
+                &format!("mkdir -p {home}; mount -t tmpfs -o mode=755 none {home}"),
+            );
+        }
+        shell(
+            a,
+            "install -d -m 710 private; install -d -m 750 -o 5 -g 6 private/user",
+        );
+        let mount = format!("{home}/private/user/files");
+        run(
+            a,
+            &format!("volume create files data --size 16MiB --mount {mount} --nodes a,b"),
+        );
+
+        run(a, "config apply");
+        run(a, "promote files --accept first");
+        let is_in_sync = || {
+            let status = a.send_daemon_request("status", &serde_json::json!({ "module": "files" }));
+            (status.ok()?["modules"][0]["can_fail_over"]["now"] == true).then_some(())
+        };
+        poll_until_some(REACTION_TIMEOUT, is_in_sync).expect("the secondary is in sync");
+        let access = shell(b, "stat -c '%a %u:%g' private private/user");
+        assert_eq!(access, "710 0:0\n750 5:6\n");
+
+        run(a, "swap files");
+        shell(b, &format!("mountpoint {mount}"));
+        run(a, "stop files");
+
+        // An ACL cannot be copied.
+        shell(a, "mkdir shared; setfacl -m u:7:x shared");
+        let create = "volume create other data --size 16MiB --nodes a,b --mount";
+        run(a, &format!("{create} {home}/shared/other"));
+        assert_fails(a, "config apply", 3, "has an ACL");
+    });
+}
+
 /// Regression test: these processes survived a switchover, and kept the loop device attached.
 #[test]
 fn swap_terminates_indirect_users_of_a_volume() {

@@ -1,7 +1,8 @@
 //! The part of a plan that concerns added and removed directories and volumes (ADR 128).
 
 use super::{PlanError, Planner, Step, Survey};
-use cluster_api::apply::{AddedStorage, PreviewedChange, Purpose, RemovedStorage};
+use cluster_api::apply::{AddedStorage, NodePreview, PreviewedChange, Purpose, RemovedStorage};
+use cluster_api::protect::DirectoryAccessMap;
 use cluster_api::step::ModuleReport;
 use cluster_config::changes::ChangeKind;
 use cluster_core::replica::{DataState, Role};
@@ -37,6 +38,20 @@ impl Survey {
             }
         }
         modules
+    }
+
+    /// Returns the parents of mount points that `preview` lacks, with their access on another node.
+    /// The engine would create them for all users, although they may keep a volume private.
+    pub fn list_missing_parents(&self, preview: &NodePreview) -> DirectoryAccessMap {
+        let mut missing = DirectoryAccessMap::new();
+        for (_, other) in &self.previews {
+            for (path, access) in &other.mount_parents {
+                if let (Some(None), Some(access)) = (preview.mount_parents.get(path), access) {
+                    missing.insert(path.clone(), *access);
+                }
+            }
+        }
+        missing
     }
 
     /// Returns the node from which `module` would fill a new directory or volume.
@@ -103,6 +118,15 @@ impl Planner<'_> {
         if *self.purpose == Purpose::Rollback {
             return Ok(());
         }
+
+        for (node, preview) in &survey.previews {
+            let mut missing = survey.list_missing_parents(preview).into_iter();
+            if let Some((path, _)) = missing.find(|(_, access)| access.has_acl) {
+                let node = node.clone();
+                return Err(PlanError::ParentWithAcl { node, path });
+            }
+        }
+
         let (added, mut reserved) = (survey.list_added_storage(), BTreeMap::<_, u64>::new());
         for &(node, storage) in &added {
             // Once the source has used the storage, it is no longer listed there. The run that

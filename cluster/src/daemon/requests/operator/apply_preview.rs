@@ -8,6 +8,7 @@ use crate::daemon::config::pending_changes::{
 };
 use crate::daemon::node::Node;
 use crate::daemon::peers::quorum_poller::probe_quorum;
+use crate::protect::parents::find_access;
 use cluster_api::apply::{NodePreview, PreviewedChange};
 use cluster_config::check::{self, ConfigFinding, Severity};
 use cluster_config::push::{Candidate, FileImage, compute_revision};
@@ -15,6 +16,7 @@ use cluster_config::topology::list_mirror_nodes;
 use cluster_config::{Cluster, Module, Problem};
 use fsrepl_net::wire::KeyRing;
 use fsrepl_types::report::Failure;
+use std::collections::BTreeMap;
 
 /// Returns the effects of installing `files`. With `checks_node`, also checks that this machine
 /// meets the requirements of the files that have changed.
@@ -79,8 +81,12 @@ pub fn preview_config(
         removed_storage: Vec::new(),
         added_storage: Vec::new(),
         changed_scripts: list_changed_scripts(&applied, files),
+        mount_parents: BTreeMap::new(),
     };
     for mut module in staged_modules {
+        if module.nodes.contains(&node.config.local_id) {
+            add_mount_parents(&mut preview, &module);
+        }
         module.resolve_volume_directories(&node.config.paths.state);
         let removed = storage_changes::list_removed(node, &module);
         preview.removed_storage.extend(
@@ -110,6 +116,24 @@ pub fn preview_config(
         .unconfirmed_engines
         .retain(|name| query_engine(node, name).is_none());
     Ok(preview)
+}
+
+fn add_mount_parents(preview: &mut NodePreview, module: &Module) {
+    let volumes = module
+        .replicate
+        .iter()
+        .filter_map(|table| table.volume.as_ref());
+    let mount_points = volumes.filter_map(|volume| volume.mount.as_deref());
+    for parent in mount_points.flat_map(|path| path.ancestors().skip(1)) {
+        match find_access(parent) {
+            Ok(access) => drop(preview.mount_parents.insert(parent.to_owned(), access)),
+            // The engine cannot use such a path either, but other changes remain possible.
+            Err(err) => preview.warnings.push(format!(
+                "cannot inspect {}: {err}; correct it, or choose another `mount`",
+                parent.display()
+            )),
+        }
+    }
 }
 
 fn list_changed_scripts(applied: &[FileImage], files: &[FileImage]) -> Vec<String> {
