@@ -9,13 +9,13 @@ use cluster_api::apply::{Purpose, Source};
 use cluster_api::health::ConditionCode;
 use cluster_api::keys::KeyRotation;
 use cluster_api::step::{ModuleReport, NodeReport, NodeStep, StepRequest};
-use cluster_config::ModuleKind;
 use cluster_config::topology::TopologyEdit;
+use cluster_config::{ModuleKind, QuorumBackend};
 use cluster_core::failover::State;
 use cluster_ops::apply::plan::{Plan, Step};
 use cluster_ops::wait::{Progress, Wait};
 use fsrepl::engine::options::EngineResult;
-use fsrepl_types::report::{Failure, FailureKind};
+use fsrepl_types::report::Failure;
 use serde_json::json;
 use std::time::Instant;
 
@@ -25,52 +25,81 @@ pub fn remove_node(args: &NodeRemoveArgs, global: &Global) -> EngineResult {
     let plan = apply_config(source, Purpose::Change, &args.options, global)?.plan;
     let text = format!("{} is removed. Disable the daemon on its server", args.node);
     print_next_step(&text, &plan, &args.options, global);
-    match plan.has_changes() {
-        true => revoke_keys(args, global),
-        false => Ok(()),
+
+    // An earlier run may have removed the node, but failed to replace the keys.
+    let status = node::fetch_cluster_status(global, None)?;
+    let mut codes = status.conditions.iter().map(|condition| &condition.code);
+    if !plan.has_changes() && !codes.any(|code| *code == ConditionCode::KeyRotationDue) {
+        return Ok(());
     }
+
+    revoke_key(&CLUSTER_KEY, args, global)?;
+    if status.quorum.kind == QuorumBackend::Witness {
+        revoke_key(&WITNESS_KEY, args, global)?;
+    }
+    Ok(())
 }
 
-/// Replaces the keys that a removed node has. If the state of the cluster forbids that, the removal
-/// still counts as a success, and the status warns.
-fn revoke_keys(args: &NodeRemoveArgs, global: &Global) -> EngineResult {
-    const KEYS: &str = "the cluster key and the console's certificate authority";
+/// A key that a removed node still has.
+struct RevokedKey {
+    description: &'static str,
+    request: Request,
+    /// The JSON event after its rotation.
+    event: &'static str,
+    /// The next step after its rotation.
+    next_step: &'static str,
+    /// The next step if its rotation fails.
+    hint: &'static str,
+}
+
+const CLUSTER_KEY: RevokedKey = RevokedKey {
+    description: "the cluster key and the console's certificate authority",
+    request: Request::KeyRotate { dry_run: false },
+    event: "keys_rotated",
+    next_step: "Update any backup of the keys, and replace the authority in browsers that have \
+                imported it",
+    hint: "repeat the command when all nodes are reachable and in sync",
+};
+
+const WITNESS_KEY: RevokedKey = RevokedKey {
+    description: "the witness key",
+    request: Request::WitnessKeyRotate { dry_run: false },
+    event: "witness_key_rotated",
+    next_step: "Update any backup of it",
+    hint: "run `understudy key rotate --witness` when the witness and all nodes are reachable",
+};
+
+fn revoke_key(key: &RevokedKey, args: &NodeRemoveArgs, global: &Global) -> EngineResult {
+    let description = key.description;
     if args.options.dry_run {
         if !global.json {
-            output::print_line(&format!("{KEYS} would be replaced afterwards"));
+            output::print_line(&format!("{description} would be replaced afterwards"));
         }
         return Ok(());
     }
-    let request = Request::KeyRotate { dry_run: false };
-    let problem = format!("{} is removed, but its keys may still be valid", args.node);
-    let hint = "run `understudy key rotate` when all nodes are reachable and in sync";
-    let (event, text) = match node::call_daemon(global, &request, args.options.timeout) {
-        Ok(KeyRotation { fingerprint, .. }) => (
-            json!({ "event": "keys_rotated", "fingerprint": fingerprint }),
-            format!(
-                "replaced {KEYS}. Update any backup of the keys, and replace the authority in \
-                 browsers that have imported it. If the cluster has a witness, also run \
-                 `understudy key rotate --witness`"
-            ),
-        ),
-        Err(failure)
-            if matches!(
-                failure.kind,
-                FailureKind::Refused | FailureKind::Unreachable
-            ) =>
-        {
-            let reason = failure.without_hint();
-            let code = ConditionCode::KeyRotationDue.to_string();
-            (
-                json!({ "event": "keys_not_rotated", "reason": reason, "reason_code": code }),
-                format!("warning: {problem}: {reason}; {hint}"),
-            )
+
+    let result = node::call_daemon(global, &key.request, args.options.timeout);
+    let KeyRotation { fingerprint, .. } = result.map_err(|failure: Failure| {
+        if global.json {
+            output::print_json(&json!({
+                "event": "keys_not_rotated",
+                "reason": failure.without_hint(),
+                "reason_code": ConditionCode::KeyRotationDue.to_string(),
+            }));
         }
-        Err(failure) => return Err(failure.wrap(problem, hint)),
-    };
+        let problem = format!(
+            "{} is removed, but {description} may still be valid",
+            args.node
+        );
+        Failure {
+            hint: key.hint.into(),
+            ..failure.wrap(problem, "")
+        }
+    })?;
+
     match global.json {
-        true => output::print_json(&event),
-        false => output::print_line(&text),
+        true => output::print_json(&json!({ "event": key.event, "fingerprint": fingerprint })),
+        false => output::print_line(&format!("replaced {description}. {}", key.next_step)),
     }
     Ok(())
 }

@@ -38,9 +38,9 @@ fn join_new_node(site: &Site, inviter: &Node, name: &'static str, host: u8) -> N
     node
 }
 
-/// Returns the cluster key and the key of the console's authority.
-fn read_keys(node: &Node) -> [String; 2] {
-    ["cluster.key", "console-authority.key"]
+/// Returns the cluster key, the key of the console's authority, and the witness key.
+fn read_keys(node: &Node) -> [String; 3] {
+    ["cluster.key", "console-authority.key", "witness.key"]
         .map(|name| fs::read_to_string(node.config_file(name)).expect("read a key"))
 }
 
@@ -71,8 +71,14 @@ fn status_warns_until_the_keys_of_a_removed_node_are_replaced() {
         let c = join_new_node(site, a, "c", 3);
         a.run_cli(["config", "apply", "--yes"]);
         b.run_cli(["stop", "ledger", "--node", "b"]);
-        let output = a.run_cli(["node", "remove", "c"]);
-        assert!(output.contains("may still be valid"), "{output}");
+        // Regression test: the command exited with 0, and did nothing when it was repeated.
+        for _ in 0..2 {
+            let (code, output) = a.try_run_cli(["node", "remove", "c"]);
+            assert!(
+                code == Some(3) && output.contains("may still be valid"),
+                "{output}"
+            );
+        }
         assert_eq!(read_keys(a), read_keys(&c));
         b.run_cli(["start", "ledger", "--node", "b"]);
         site.wait_in_sync_with_primary(0);
@@ -87,13 +93,17 @@ fn status_warns_until_the_keys_of_a_removed_node_are_replaced() {
                 .status
         };
         assert!(connect().success());
-        b.run_cli(["key", "rotate"]);
+        b.run_cli(["node", "remove", "c"]);
         assert_keys_replaced([a, b], &c);
         // This is curl's exit code for a certificate that it cannot verify.
         let is_rejected = || (connect().code() == Some(60)).then_some(());
         poll_until_some(REACTION_TIMEOUT, is_rejected).expect("the console has a new authority");
 
-        let [_, renewed] = read_keys(a);
+        let keys = read_keys(a);
+        a.run_cli(["node", "remove", "c"]);
+        assert_eq!(read_keys(a), keys);
+
+        let [_, renewed, _] = keys;
         a.run_cli(["key", "rotate"]);
         assert_eq!(read_keys(a)[1], renewed);
         bench.site.nodes.iter_mut().for_each(Node::stop_daemon);
@@ -170,7 +180,6 @@ fn cluster_moves_to_two_new_servers_with_eight_commands() {
             bench.run_task("release the old copy", old, "understudy release db");
             fs::write(old.mounted_dir().join("local"), "").expect("a released copy is writable");
         }
-        bench.run_task("change the key", &c, "understudy key rotate --witness");
 
         bench.site.nodes = [c, d];
         bench.site.nodes[1].run_cli(["stop", "ledger", "--node", "d"]);
