@@ -31,8 +31,9 @@ pub struct BackupArgs {
     /// Space for the data that is overwritten during the backup [default: half of the free space]
     #[arg(long, value_name = "SIZE", value_parser = parse_size_limit)]
     pub max_size: Option<u64>,
-    /// Fail unless this node is the secondary (used by the daemon)
-    #[arg(long, hide = true, requires = "command")]
+    /// Fail unless this node is the secondary; the command may be in the environment (used by the
+    /// daemon)
+    #[arg(long, hide = true)]
     pub here: bool,
     /// Record the result for `understudy status` (used by the daemon)
     #[arg(long, hide = true, requires = "here")]

@@ -7,6 +7,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use cluster::daemon::AttemptRecord;
 use cluster_api::Request;
 use cluster_api::backup::{BackupJob, BackupLocation, BackupOutput, BackupRequest, BackupStep};
+use fsrepl::engine::backup_command;
 use fsrepl::engine::backup_lock::BackupLock;
 use fsrepl_tools::backup::{BackupOptions, run_backup};
 use fsrepl_types::report::{Failure, FailureKind};
@@ -28,11 +29,10 @@ const STATUS_DELAY: Duration = Duration::from_secs(3);
 
 pub fn run_backup_command(args: &BackupArgs, global: &Global) -> Result<ExitCode, Failure> {
     let client = Client { args, global };
+    let has_command = args.here || !args.command.is_empty();
     let location = match client.send::<BackupLocation>(None, BackupStep::Locate) {
         // A secondary's engine needs no daemon.
-        Err(failure)
-            if node::is_daemon_down(&failure) && !args.command.is_empty() && !args.record =>
-        {
+        Err(failure) if node::is_daemon_down(&failure) && has_command && !args.record => {
             return run_locally(args, global, "").map_err(|local| {
                 if local.kind == FailureKind::Unreachable {
                     failure
@@ -88,10 +88,14 @@ fn run_locally(args: &BackupArgs, global: &Global, node: &str) -> Result<ExitCod
         .then(|| AttemptRecord::begin(&global.state, name, node))
         .transpose()
         .map_err(fail)?;
+    let command = match args.command.is_empty() {
+        true => backup_command::read_from_environment(),
+        false => args.command.iter().map(Into::into).collect(),
+    };
     let options = BackupOptions {
         name: name.clone(),
         dirs: global.runtime_dirs(),
-        command: args.command.iter().map(Into::into).collect(),
+        command,
         max_bytes: args.max_size,
         timeout: args.timeout,
     };

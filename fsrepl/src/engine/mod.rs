@@ -45,6 +45,7 @@
 //! hangs.
 
 pub mod admission;
+pub mod backup_command;
 pub mod backup_lock;
 pub mod control;
 mod disk_probe;

@@ -1,11 +1,12 @@
 //! The helper process that runs a backup command in a mount namespace of its own.
 //!
 //! The process that serves the view must never access it: if it were killed during such a call, it
-//! could not exit. It therefore runs its own executable as `understudy backup-helper COMMAND...`,
-//! with a [`Channel`] as standard input. The helper terminates the command as soon as the channel
-//! is closed, which also happens if the serving process dies.
+//! could not exit. It therefore runs its own executable as `understudy backup-helper`, with a
+//! [`Channel`] as standard input. The helper terminates the command as soon as the channel is
+//! closed, which also happens if the serving process dies.
 
 use super::channel::{Channel, Instruction, Report};
+use fsrepl::engine::backup_command;
 use fsrepl::engine::volume::view::VolumeView;
 use fsrepl::limits::{BACKUP_STOP_TIMEOUT, VIEW_CHECK_INTERVAL};
 use fsrepl::os::process::{list_ancestry, list_other_pids, signal_if};
@@ -29,14 +30,17 @@ pub(super) const COMMAND: &str = "backup-helper";
 /// Runs the helper if this process was started as one, and returns `None` otherwise. A program that
 /// runs backups must call this at the start of `main`.
 pub fn run_if_requested() -> Option<ExitCode> {
-    let mut args = std::env::args_os().skip(1);
-    args.next().filter(|name| name == COMMAND)?;
+    std::env::args_os().nth(1).filter(|name| name == COMMAND)?;
     let Ok(channel) = io::stdin().as_fd().try_clone_to_owned().map(Channel) else {
         return Some(ExitCode::FAILURE);
     };
     let (channel, mut volumes) = (Arc::new(channel), Vec::new());
-    let report = run_command(&channel, &args.collect::<Vec<_>>(), &mut volumes)
-        .unwrap_or_else(|failed| failed);
+    let report = run_command(
+        &channel,
+        &backup_command::read_from_environment(),
+        &mut volumes,
+    )
+    .unwrap_or_else(|failed| failed);
     // Leave the volumes, in case the working directory is in one of them.
     let _ = std::env::set_current_dir("/");
     volumes.into_iter().rev().for_each(VolumeView::detach);
@@ -85,7 +89,11 @@ fn run_command(
     let hint = "check that the program is installed on both nodes";
     // A process that the command leaves behind then remains a descendant of this one.
     set_child_subreaper(Some(getpid())).map_err(describe_failure("become a subreaper", ""))?;
-    let child = Command::new(program)
+    let mut process = Command::new(program);
+    for name in backup_command::list_variables().take(command.len()) {
+        process.env_remove(name);
+    }
+    let child = process
         .args(args)
         .stdin(stdin)
         .spawn()

@@ -18,6 +18,7 @@ mod scratch;
 use channel::{Channel, Instruction, Report};
 use filesystem::{ErrorHandler, ViewFilesystem};
 use fsrepl::apply::Exclude;
+use fsrepl::engine::backup_command;
 use fsrepl::engine::backup_lock::BackupLock;
 use fsrepl::engine::control::api::{FreezeResponse, Request};
 use fsrepl::engine::control::call_engine;
@@ -199,7 +200,7 @@ fn spawn_helper(
     command
         .arg0("understudy")
         .arg(helper::COMMAND)
-        .args(&options.command);
+        .envs(backup_command::list_variables().zip(&options.command));
     command
         .env("UNDERSTUDY_MODULE", &options.name)
         .env("UNDERSTUDY_BACKUP_TIME", &view.time)

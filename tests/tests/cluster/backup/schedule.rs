@@ -59,6 +59,35 @@ fn missed_backup_is_reported_and_made_up_for() {
     });
 }
 
+/// Regression test: two of our processes repeated the arguments that the command had erased.
+#[test]
+fn arguments_are_passed_only_to_the_command() {
+    run_scenario("c-backup-arguments", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, with_witness());
+        let output = run(
+            &site.nodes[0],
+            r#"cd $CONFIG/modules/ledger
+            cat > backup << 'END'
+#!/bin/sh
+printf '[%s]' "$@"
+ps -ww -o args= -p $PPID,$(ps -o ppid= -p $PPID | xargs)
+env
+END
+            chmod 755 backup
+            printf '[backup]\nschedule = "@yearly"\ncommand = ["backup", "zqsecret", "a b"]\n' \
+                >> module.toml
+            understudy config apply > /dev/null
+            understudy backup ledger"#,
+        );
+
+        let (_, processes) = output.split_once("[zqsecret][a b]").expect(&output);
+        for expected in ["backup-helper", "--here"] {
+            assert!(processes.contains(expected), "{output}");
+        }
+        assert!(!processes.contains("zqsecret"), "{output}");
+    });
+}
+
 #[test]
 fn schedule_follows_the_secondary_and_reports_failures() {
     run_scenario("c-backup-schedule", SCENARIO_TIMEOUT, |lab| {

@@ -21,6 +21,7 @@ use cluster_api::status::ModuleOnNode;
 use cluster_api::{EngineRequest, SCHEMA};
 use cluster_config::{Module, ModuleKind};
 use cluster_core::failover::State;
+use fsrepl::engine::backup_command;
 use fsrepl::engine::control::api as engine;
 use fsrepl::engine::options::Ack;
 use fsrepl_types::report::{Failure, FailureKind};
@@ -167,15 +168,10 @@ fn build_command(node: &Node, module: &Module, job: &BackupJob) -> Result<Comman
         job.max_bytes.map(|bytes| format!("--max-size={bytes}")),
         job.timeout
             .map(|timeout| format!("--timeout={}ms", timeout.as_millis())),
-        Some("--".to_owned()),
     ];
-    command.extend(
-        options
-            .into_iter()
-            .flatten()
-            .chain(job.command)
-            .map(OsString::from),
-    );
+    command.extend(options.into_iter().flatten().map(OsString::from));
+    job.environment
+        .extend(backup_command::list_variables().zip(job.command));
     Ok(CommandSpec {
         command,
         environment: job.environment,
