@@ -22,12 +22,16 @@ struct Sandbox {
 const WITNESS: Sandbox = Sandbox {
     unit: "understudy-witness",
     prevents: &[
-        ("BindReadOnlyPaths", &["write_key", "read_local"]),
+        // Privileges.
         (
             "CapabilityBoundingSet",
             &["gain_capability", "bind_privileged_port"],
         ),
         ("DynamicUser", &["be_root"]),
+        ("NoNewPrivileges", &["gain_privileges"]),
+        ("RestrictSUIDSGID", &["create_setuid_file"]),
+        // Files.
+        ("BindReadOnlyPaths", &["write_key", "read_local"]),
         (
             "InaccessiblePaths",
             &[
@@ -37,33 +41,35 @@ const WITNESS: Sandbox = Sandbox {
                 "write_root_source",
             ],
         ),
-        ("LockPersonality", &["change_personality"]),
-        ("MemoryDenyWriteExecute", &["map_writable_code"]),
-        ("NoNewPrivileges", &["gain_privileges"]),
         ("PrivateDevices", &["see_device"]),
-        ("PrivateIPC", &["see_message_queue"]),
         ("PrivateTmp", &["read_temporary"]),
+        ("ProtectHome", &["read_home"]),
+        ("ProtectSystem", &["write_root", "write_system"]),
+        (
+            "RootDirectory",
+            &["read_shadow", "read_cluster_key", "read_data", "read_run"],
+        ),
+        ("UMask", &["create_public_file"]),
+        // Other processes.
+        ("PrivateIPC", &["see_message_queue"]),
+        ("ProtectControlGroups", &["write_control_group"]),
+        ("ProtectProc", &["see_process", "read_through_init"]),
+        // The kernel's state.
         ("ProcSubset", &["see_kernel_state"]),
         ("ProtectClock", &["adjtimex"]),
-        ("ProtectControlGroups", &["write_control_group"]),
-        ("ProtectHome", &["read_home"]),
         ("ProtectHostname", &["sethostname"]),
         ("ProtectKernelLogs", &["syslog"]),
         ("ProtectKernelModules", &["finit_module"]),
         ("ProtectKernelTunables", &["write_tunable"]),
-        ("ProtectProc", &["see_process", "read_through_init"]),
-        ("ProtectSystem", &["write_root", "write_system"]),
+        // System calls.
+        ("LockPersonality", &["change_personality"]),
+        ("MemoryDenyWriteExecute", &["map_writable_code"]),
         (
             "RestrictAddressFamilies",
             &["open_unix_socket", "open_netlink_socket"],
         ),
         ("RestrictNamespaces", &["create_namespace"]),
         ("RestrictRealtime", &["use_realtime"]),
-        ("RestrictSUIDSGID", &["create_setuid_file"]),
-        (
-            "RootDirectory",
-            &["read_shadow", "read_cluster_key", "read_data", "read_run"],
-        ),
         ("SystemCallArchitectures", &["call_other_abi"]),
         (
             "SystemCallFilter",
@@ -75,7 +81,6 @@ const WITNESS: Sandbox = Sandbox {
                 "open_by_handle_at",
             ],
         ),
-        ("UMask", &["create_public_file"]),
     ],
     allows: &[
         ("AmbientCapabilities", "read_key"),
