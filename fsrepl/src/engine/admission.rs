@@ -188,7 +188,13 @@ fn has_served_from_image(successor: &Identity, peer: &Identity) -> bool {
 /// Returns true if `peer` is usable, and further ahead of `replica` than a crash can explain.
 fn lacks_checkpoints_of(replica: &Identity, peer: &Identity) -> bool {
     peer.data_state() != DataState::Inconsistent
-        && peer.checkpoint.saturating_sub(replica.checkpoint) > 1
+        && exceeds_lag_of_crash(replica.checkpoint, peer.checkpoint)
+}
+
+/// Returns true if `checkpoint` is too far behind the peer's to be the result of a crash. The
+/// receiver records each number first, so a crash can leave it one ahead.
+fn exceeds_lag_of_crash(checkpoint: u64, peer_checkpoint: u64) -> bool {
+    peer_checkpoint.saturating_sub(checkpoint) > 1
 }
 
 /// The next step if the receiver's data is newer than the sender's.
@@ -409,12 +415,10 @@ impl Progress {
 
     /// Returns true if this sender's disk is an older image, regardless of its generation.
     fn is_older_image_than(self, receiver: Progress) -> bool {
-        // The receiver records the session and checkpoint numbers before the sender does, so a
-        // crash can leave it one checkpoint ahead. It can also have a higher session number from
-        // sessions that never got in sync, but its data is then inconsistent, which the caller has
-        // ruled out.
+        // The receiver can have a higher session number from sessions that never got in sync, but
+        // its data is then inconsistent, which the caller has ruled out.
         receiver.session > self.session
-            || receiver.checkpoint.saturating_sub(self.checkpoint) > 1
+            || exceeds_lag_of_crash(self.checkpoint, receiver.checkpoint)
             || self.is_rolled_back(receiver)
     }
 }
