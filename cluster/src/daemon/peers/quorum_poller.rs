@@ -127,22 +127,35 @@ struct Contact {
     replies: ReplySeries,
 }
 
-/// The intervals between queries.
+/// The timing of the queries.
 #[derive(Clone, Copy)]
-struct Intervals {
+struct Schedule {
     /// The interval while a module has subscribed.
     busy: Duration,
     idle: Duration,
     /// The time after which a subscription that was not renewed expires.
     subscription: Duration,
+    /// True if a late query has consequences, so that the thread needs a raised priority.
+    is_time_critical: bool,
 }
 
-impl Intervals {
-    fn from_poll_interval(interval: Duration) -> Intervals {
-        Intervals {
+impl Schedule {
+    fn for_witness(interval: Duration) -> Schedule {
+        Schedule {
             busy: interval,
             idle: interval * IDLE_POLL_INTERVALS,
             subscription: interval * SUBSCRIPTION_TTL_INTERVALS,
+            is_time_critical: false,
+        }
+    }
+
+    /// A gap of `degrade` between two replies counts as an isolation, even without subscribers.
+    fn for_tiebreaker(profile: &Profile) -> Schedule {
+        Schedule {
+            busy: profile.resend.min(profile.degrade / 4),
+            idle: Duration::ZERO,
+            subscription: profile.witness_poll_interval * SUBSCRIPTION_TTL_INTERVALS,
+            is_time_critical: true,
         }
     }
 }
@@ -173,25 +186,22 @@ pub struct QuorumPoller {
 impl QuorumPoller {
     /// Starts the polling thread. Returns `None` if there is no quorum.
     pub fn start(quorum: QuorumHandle, profile: Profile) -> std::io::Result<Option<QuorumPoller>> {
-        if matches!(quorum, QuorumHandle::NoQuorum) {
-            return Ok(None);
-        }
+        let schedule = match quorum {
+            QuorumHandle::NoQuorum => return Ok(None),
+            QuorumHandle::Witness(_) => Schedule::for_witness(profile.witness_poll_interval),
+            QuorumHandle::Tiebreaker(_) => Schedule::for_tiebreaker(&profile),
+        };
+
         let (wake_tx, wake_rx) = bounded(1);
         let subscriptions = Subscriptions::default();
         let last_contact = create_last_contact(profile.degrade);
-        let mut intervals = Intervals::from_poll_interval(profile.witness_poll_interval);
-        let is_tiebreaker = matches!(quorum, QuorumHandle::Tiebreaker(_));
-        if is_tiebreaker {
-            intervals.busy = profile.resend.min(profile.degrade / 4);
-            intervals.idle = Duration::ZERO;
-        }
         let shared = (subscriptions.clone(), last_contact.clone());
         let query = move |sets: &[Uuid]| query_quorum(&quorum, sets, &profile);
         std::thread::Builder::new()
             .name("quorum".into())
             .spawn(move || {
-                let _priority = is_tiebreaker.then(RaisedPriority::acquire);
-                run_poll_loop(&shared, &wake_rx, intervals, &query)
+                let _priority = schedule.is_time_critical.then(RaisedPriority::acquire);
+                run_poll_loop(&shared, &wake_rx, schedule, &query)
             })?;
         let failure_timeout = profile
             .witness_timeout
@@ -279,10 +289,10 @@ impl QuorumPoller {
 fn run_poll_loop(
     (subscriptions, last_contact): &(Subscriptions, LastContact),
     wake_rx: &Receiver<()>,
-    intervals: Intervals,
+    schedule: Schedule,
     query: &dyn Fn(&[Uuid]) -> PollResult,
 ) {
-    let mut next = Instant::now() + intervals.busy.min(intervals.idle);
+    let mut next = Instant::now() + schedule.busy.min(schedule.idle);
     let mut last = Instant::now();
     loop {
         if wake_rx.recv_deadline(next) == Err(RecvTimeoutError::Disconnected) {
@@ -291,10 +301,10 @@ fn run_poll_loop(
         // A wake-up for a new subscriber must not postpone the periodic poll of the others.
         let is_full_poll = Instant::now() >= next;
         if is_full_poll {
-            next = Instant::now() + intervals.busy;
+            next = Instant::now() + schedule.busy;
             subscriptions.lock().retain(|_, subscription| {
                 subscription.response.is_none()
-                    || subscription.renewed_at.elapsed() < intervals.subscription
+                    || subscription.renewed_at.elapsed() < schedule.subscription
             });
         }
         let sets: Vec<Uuid> = subscriptions
@@ -303,7 +313,7 @@ fn run_poll_loop(
             .filter(|(_, subscription)| is_full_poll || subscription.response.is_none())
             .map(|(set, _)| *set)
             .collect();
-        let idle = sets.is_empty() && is_full_poll && last.elapsed() >= intervals.idle;
+        let idle = sets.is_empty() && is_full_poll && last.elapsed() >= schedule.idle;
         for sets in sets
             .chunks(MAX_SETS_PER_QUERY)
             .chain(idle.then_some(&[][..]))
@@ -349,7 +359,7 @@ mod tests {
         let (wake_tx, wake_rx) = bounded(1);
         let (subscriptions, last_contact) =
             (Subscriptions::default(), create_last_contact(interval));
-        let intervals = Intervals::from_poll_interval(interval);
+        let schedule = Schedule::for_witness(interval);
         let shared = (subscriptions.clone(), last_contact.clone());
         (
             QuorumPoller {
@@ -358,7 +368,7 @@ mod tests {
                 last_contact,
                 failure_timeout: interval * 2,
             },
-            std::thread::spawn(move || run_poll_loop(&shared, &wake_rx, intervals, &query)),
+            std::thread::spawn(move || run_poll_loop(&shared, &wake_rx, schedule, &query)),
         )
     }
 
