@@ -122,6 +122,35 @@ fn difference_is_still_known_after_a_switchover() {
     });
 }
 
+/// Regression test: only the daemons remembered the difference. Without their record, the status
+/// was OK, and read repair replaced the page with the differing one.
+#[test]
+fn difference_is_still_known_without_the_record_of_the_daemons() {
+    run("bs-differs-restart", DIRECTORY, |rig| {
+        rig.create_file("file");
+        rig.restart_module();
+        corrupt_file_preserving_mtime(&rig.backing(B, "file"), MIDDLE);
+        assert_eq!(rig.try_cli(A, "verify ledger").0, Some(5));
+
+        rig.site.stop_module_on_both_nodes();
+        for node in &mut rig.site.nodes {
+            node.stop_daemon();
+            fs::remove_file(node.host.dir.join("state/desired/ledger.json")).unwrap();
+        }
+        for node in &mut rig.site.nodes {
+            node.start_daemon();
+        }
+        for node in &rig.site.nodes {
+            node.run_cli(["start", "ledger", "--node", node.name, "--no-wait"]);
+        }
+        rig.wait_in_sync(A);
+
+        rig.damage(A, "file", MIDDLE, Defect::Curable);
+        assert_unreadable(rig, "file");
+        rig.wait_until_reported(A, "copies_differ");
+    });
+}
+
 /// The deadline of the scenario detects an unbounded wait.
 #[test]
 fn read_does_not_wait_for_a_frozen_secondary() {

@@ -362,7 +362,8 @@ pub struct EngineView {
     /// cannot keep up.
     #[serde(default)]
     pub congestion: Option<Lag>,
-    /// Differences that the last verify has found so far and has not repaired.
+    /// Differences that the last verify has found so far and has not repaired. The findings of an
+    /// earlier engine count as one.
     #[serde(default)]
     pub unrepaired_differences: u64,
     /// A flush of the primary's file system has failed, so its disk may lack acknowledged writes.

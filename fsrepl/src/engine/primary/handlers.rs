@@ -241,6 +241,12 @@ fn wait_for_status_change(shared: &Arc<PrimaryShared>, seen: u64, timeout: Durat
     let all: Vec<usize> = (0..shared.directories.len()).collect();
     let resync_failure = shared.resync_failure.lock().current();
     let verified = shared.verify.list_outcomes();
+    let differences: u64 = verified.values().map(|outcome| outcome.differences).sum();
+    let has_earlier_differences = shared
+        .directories
+        .iter()
+        .any(|directory| directory.has_earlier_differences.load(SeqCst));
+
     let mut view = EngineView {
         congestion: congested.then_some(Lag {
             bytes: backlog.bytes,
@@ -253,7 +259,7 @@ fn wait_for_status_change(shared: &Arc<PrimaryShared>, seen: u64, timeout: Durat
                 directory.objects().disk_errors.report()?,
             ))
         })),
-        unrepaired_differences: verified.values().map(|outcome| outcome.differences).sum(),
+        unrepaired_differences: differences.max(has_earlier_differences.into()),
         verified,
         verify_failed: shared.verify.has_job(VerifyJob::has_read_error),
         verifying_automatically: shared

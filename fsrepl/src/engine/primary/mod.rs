@@ -20,6 +20,7 @@ use super::options::{EngineResult, MountOptions};
 use super::out_of_band::ctime_scan;
 use super::out_of_band::{self, OutOfBand};
 use super::privilege::LowLatency;
+use super::records::differences;
 use super::records::registry::Registry;
 use super::status::StatusCell;
 use super::stop::{StopReason, StopSignal};
@@ -377,13 +378,19 @@ fn open_directory(
     replicated_dir.activity_log = Some(activity_log.clone());
     replicated_dir.has_loop_device = directory.volume.is_some();
     replicated_dir.sink = Some(stream.clone());
-    if options
-        .clustered
-        .as_ref()
-        .is_some_and(|cluster| cluster.promotion.copies_differ)
-    {
+
+    // The IDs in the record may have been discarded since, so any object may be the differing one.
+    // Only the daemon remembers the findings of version 0.1.0.
+    let has_earlier_differences = differences::load(&meta_dir).is_some();
+    let cluster = options.clustered.as_ref();
+    if has_earlier_differences || cluster.is_some_and(|cluster| cluster.promotion.copies_differ) {
+        tracing::warn!(
+            directory = directory.name,
+            "the copies are known to differ, so read repair is disabled; run `understudy verify`"
+        );
         *replicated_dir.differing_objects.get_mut() = None;
     }
+
     let limits = FsLimits::measure(&meta_dir);
     if let Some(peer) = load_peer_limits(&meta_dir).or(limits) {
         replicated_dir.peer_limits.set(limits, peer);
@@ -398,6 +405,7 @@ fn open_directory(
         writeback: Writeback::default(),
         volume,
         out_of_band,
+        has_earlier_differences: AtomicBool::new(has_earlier_differences),
         full_resync_requested: AtomicBool::new(false),
         repair_regions: Mutex::default(),
     };

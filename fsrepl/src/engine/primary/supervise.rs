@@ -140,6 +140,8 @@ pub(crate) struct PrimaryDirectory {
     pub volume: Option<Arc<Volume>>,
     /// Modifications to the tree that did not go through the mount.
     pub out_of_band: Arc<OutOfBand>,
+    /// True while the record of known differences is that of an earlier engine.
+    pub has_earlier_differences: AtomicBool,
     /// True if the next resync must compare everything. A verify sets it after saving the differing
     /// files as a conflict copy.
     pub full_resync_requested: AtomicBool,

@@ -228,6 +228,8 @@ fn record_differences(shared: &PrimaryShared, job: &VerifyJob, differences: &Dif
 
     replace_on_primary(shared, job.directory, describe_for(Side::Primary));
     replace_on_secondary(shared, job.directory, describe_for(Side::Secondary));
+    let directory = &shared.directories[job.directory];
+    directory.has_earlier_differences.store(false, SeqCst);
 }
 
 fn log_result(job: &VerifyJob, differences: &Differences) {
