@@ -4,7 +4,7 @@
 //! data roll back together and an unmounted disk is recognised as missing. `docs/formats.md`
 //! describes the file.
 
-mod cache_marker;
+pub(crate) mod cache_marker;
 mod checkpoint_file;
 mod file;
 mod location;

@@ -16,7 +16,7 @@ use std::os::fd::BorrowedFd;
 /// No engine has recorded an intact cache since the file system was mounted.
 const ABSENT: u64 = 0; // RWH_WRITE_LIFE_NOT_SET
 const PRESENT: u64 = 1; // RWH_WRITE_LIFE_NONE
-/// The marker was present, but a flush has failed since.
+/// The cache was lost, or a flush has failed, since the file system was mounted.
 const REVOKED: u64 = 2; // RWH_WRITE_LIFE_SHORT
 
 /// Sets or revokes the page cache marker, an in-memory write hint, on the directory `root`. This
@@ -25,7 +25,21 @@ pub(super) fn set(root: BorrowedFd<'_>, is_present: bool) {
     if !is_present && was_never_set(root) {
         return;
     }
-    if let Err(err) = sys::set_write_hint(root, if is_present { PRESENT } else { REVOKED }) {
+    write_hint(root, if is_present { PRESENT } else { REVOKED });
+}
+
+/// Records that a flush has failed, even if the marker has never been set.
+pub(super) fn revoke(root: BorrowedFd<'_>) {
+    write_hint(root, REVOKED);
+}
+
+/// Returns true if the page cache may hold pages that look clean, but are not on disk.
+pub(crate) fn is_revoked(root: BorrowedFd<'_>) -> bool {
+    sys::get_write_hint(root) == Ok(REVOKED)
+}
+
+fn write_hint(root: BorrowedFd<'_>, hint: u64) {
+    if let Err(err) = sys::set_write_hint(root, hint) {
         tracing::debug!(
             %err,
             "failed to update the in-memory inode marker that shows whether the page cache was \

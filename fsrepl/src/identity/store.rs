@@ -353,6 +353,14 @@ impl IdentityStore {
     /// The change applies in memory and to later loads even if it cannot be written, which is
     /// likely on a failing disk.
     pub fn record_failed_flush(&self, identity: &mut Identity) {
+        for root in self
+            .directories
+            .iter()
+            .flat_map(|directory| &directory.root)
+        {
+            cache_marker::revoke(root.as_fd());
+        }
+
         if identity.state.page_cache_state() != Some(Cache::Intact) {
             return;
         }

@@ -338,3 +338,26 @@ fn read_after_a_lost_write_fails_without_a_trustworthy_copy() {
         }
     });
 }
+
+/// Regression test: the restarted engine served and replicated a cached page that its disk lacked.
+#[test]
+fn restart_after_a_lost_write_leaves_the_copies_equal() {
+    run("bs-lost-alone", DIRECTORY, |rig| {
+        rig.run_cli(A, "failover off ledger");
+        rig.stop_secondary();
+        rig.run_cli(A, "stop ledger --node a");
+        rig.run_cli(A, "start ledger --node a");
+        let mut content = rig.create_file("file");
+        rig.damage(A, "file", MIDDLE, Defect::Unwritable);
+        let flush = overwrite(&rig.mounted(A, "file"), &mut content, MIDDLE, PAGE).sync_all();
+        assert!(flush.is_err());
+
+        rig.disks[A].heal().unwrap();
+        rig.run_cli(A, "stop ledger --node a");
+        rig.run_cli(A, "start ledger --node a");
+        let served = fs::read(rig.mounted(A, "file")).unwrap();
+        rig.run_cli(B, "start ledger --node b");
+        rig.wait_in_sync(A);
+        rig.assert_on_both_disks("file", &served);
+    });
+}

@@ -27,7 +27,7 @@ use super::stop::{StopReason, StopSignal};
 use super::volume::{Volume, VolumeEvent};
 use super::{control, privilege, startup_probe};
 use crate::activity_log::{self, ActivityLog, DirtySet};
-use crate::identity::{IdentityStore, boot_id};
+use crate::identity::{IdentityStore, boot_id, cache_marker};
 use crate::objects::image::Provisioning;
 use crate::os::resolved_dir::ResolvedDir;
 use fsrepl_types::identity::{Activity, Cache, Identity, Side};
@@ -40,6 +40,7 @@ use crate::io::page_cache;
 use crate::limits::{
     FAILED_MOUNT_CONNECT_TIMEOUT, IDS_SKIPPED, LAZY_MTIME_DELAY, LEAVE_TIMEOUT, MOUNT_POLL_INTERVAL,
 };
+use crate::objects::trees::{open_file_or_dir, walk_tree};
 use crate::objects::{Kind, Objects};
 use crate::op::kind;
 use crate::os::fs_limits::{FsLimits, load_peer_limits};
@@ -346,7 +347,12 @@ fn open_directory(
     objects
         .init_unlinked_files_dir(&meta_dir)
         .map_err(|err| replication_failure(&directory.path, err))?;
-    if identity.state.page_cache_state() == Some(Cache::Lost) {
+    // The identity of a node that is alone omits a failed flush, because no other copy is better.
+    if cache_marker::is_revoked(objects.root()) {
+        if let Err(err) = evict_all_files(objects) {
+            tracing::warn!(%err, "failed to drop the cached pages after a failed flush");
+        }
+    } else if identity.state.page_cache_state() == Some(Cache::Lost) {
         evict_cached_pages(objects, &activity_log.dirty_regions());
     }
     // IDs must never be reused, because dirty regions of an earlier run and the handles of file
@@ -410,6 +416,18 @@ fn open_directory(
         repair_regions: Mutex::default(),
     };
     Ok((opened, spans))
+}
+
+/// Like [`evict_cached_pages`], for the whole tree. The IDs of new files are not saved after a
+/// failed flush, so the dirty regions do not lead to them.
+fn evict_all_files(objects: &Objects) -> std::io::Result<()> {
+    walk_tree(objects.root(), |dir, name, _| {
+        let Some(file) = open_file_or_dir(dir, name)? else {
+            return Ok(false);
+        };
+        page_cache::evict_all(&file);
+        Ok(Kind::from_mode(rustix::fs::fstat(&file)?.st_mode) == Kind::Directory)
+    })
 }
 
 /// Drops the cached pages of the files in `dirty`. After a writeback error, pages that never
