@@ -424,7 +424,11 @@ impl StatusStore {
         if self.is_desired_state_unreadable(module) {
             return None;
         }
-        serde_json::from_slice(&state_file::read(&self.desired_state_path(module)).ok()??).ok()
+
+        // An error becomes the condition `record_unreadable`, which prevents a start.
+        let path = self.desired_state_path(module);
+        let load = || Ok(serde_json::from_slice(&std::fs::read(&path)?)?);
+        state_file::read_with(&path, load).ok()?
     }
 
     /// Returns true if the module may have a saved desired state that could not be read. This

@@ -264,6 +264,30 @@ fn unreadable_desired_state_is_reported_and_prevents_a_start() {
     });
 }
 
+/// Regression test: invalid content counted as a missing file, and was replaced without a warning.
+#[test]
+fn corrupt_desired_state_counts_as_unreadable() {
+    run_scenario("bs-corrupt-record", LIMIT, |lab| {
+        let mut site = Site::start_in_sync(lab, Setup::DEFAULT);
+        let node = &mut site.nodes[A];
+        let application = node.application_pid();
+        node.kill_daemon();
+        let path = node.host.dir.join("state/desired/ledger.json");
+        fs::write(&path, "").unwrap();
+        node.start_daemon();
+        node.wait_phase("Prim", REACTION_TIMEOUT);
+        assert_eq!(node.application_pid(), application);
+
+        wait_until("the record is reported", || {
+            node.try_run_cli(["status"]).1.contains("record_unreadable")
+        });
+        node.run_cli(["stop", "ledger", "--node", "a"]);
+        let start = node.try_run_cli(["start", "ledger", "--node", "a"]);
+        assert_output(start, 3, &["unreadable"]);
+        assert_eq!(fs::read(&path).unwrap(), b"");
+    });
+}
+
 /// Regression test: the errors remained unless all disks of the module were replaced.
 #[test]
 fn replaced_disk_does_not_inherit_errors() {

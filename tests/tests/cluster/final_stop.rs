@@ -116,7 +116,7 @@ fn stop_of_a_mirror_and_a_farm_survives_the_daemon() {
 
         // The loss of the desired state is not a stop.
         a.kill_daemon();
-        fs::write(a.host.dir.join(format!("state/desired/{MODULE}.json")), "").unwrap();
+        fs::remove_file(a.host.dir.join(format!("state/desired/{MODULE}.json"))).unwrap();
         a.start_daemon();
         a.wait_phase("Prim", REACTION_TIMEOUT);
         a.send_local_module_request("start");
