@@ -97,6 +97,8 @@ impl ReplicatedDir {
             .flush_history
             .lock()
             .is_durable(guard.change_count(), kind);
+        file.flush_errors
+            .poll(|| self.objects.disk_errors.take_deferred_error(id));
         let ticket = file.flush_errors.take_ticket_for_earlier_writes();
         if is_durable && !file.flush_errors.has_failed_since(ticket) {
             // The kernel follows a blocking synchronous write with an FSYNC. It cannot be told from
@@ -156,6 +158,7 @@ impl ReplicatedDir {
                     %err,
                     "failed to flush a file to the local disk"
                 );
+                self.objects.disk_errors.defer_writeback_error(file.id, err);
                 self.report_failed_flush(err);
             }
         });

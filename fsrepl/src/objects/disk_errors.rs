@@ -9,9 +9,10 @@ use crate::limits::LOGGED_DISK_ERRORS;
 use crate::os::block_device::name_devices;
 use crate::os::free_space::is_file_system_full;
 use crate::os::media::is_transfer_error;
-use crate::os::sys;
+use crate::os::sys::{self, Sys};
 use fsrepl_types::report::DiskErrors;
 use parking_lot::Mutex;
+use rustc_hash::FxHashMap;
 use rustix::fd::BorrowedFd;
 use rustix::io::Errno;
 use std::sync::OnceLock;
@@ -23,6 +24,9 @@ pub struct DiskErrorLog {
     errors: Mutex<DiskErrors>,
     /// The number of flushes that have failed, for any reason, since the last clean verify.
     failed_flushes: AtomicU64,
+    /// The writeback errors that the engine has taken from the kernel, and still owes to an `fsync`
+    /// of the application. They must outlast the object's cached descriptor. A leaf lock.
+    unreported: Mutex<FxHashMap<ObjectId, Errno>>,
     listener: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
 
@@ -36,6 +40,7 @@ impl DiskErrorLog {
                 ..DiskErrors::default()
             }),
             failed_flushes: AtomicU64::new(0),
+            unreported: Mutex::default(),
             listener: OnceLock::new(),
         }
     }
@@ -98,6 +103,16 @@ impl DiskErrorLog {
         }
     }
 
+    /// Keeps a writeback error of object `id` for the application's next `fsync`.
+    pub fn defer_writeback_error(&self, id: ObjectId, err: Errno) {
+        self.unreported.lock().insert(id, err);
+    }
+
+    /// Returns and clears the deferred writeback error of object `id`.
+    pub fn take_deferred_error(&self, id: ObjectId) -> Sys<()> {
+        self.unreported.lock().remove(&id).map_or(Ok(()), Err)
+    }
+
     /// Returns true if the disk may hold older data than was written to it.
     pub fn has_failed_flush(&self) -> bool {
         self.count_failed_flushes() > 0
@@ -129,6 +144,7 @@ impl Objects {
     pub fn poll_writeback_error(&self, file: &OpenObject) {
         file.flush_errors.poll(|| {
             sys::take_writeback_error(file)
+                .inspect_err(|err| self.disk_errors.defer_writeback_error(file.id, *err))
                 .inspect_err(|err| self.disk_errors.record_failed_flush(*err))
                 .inspect_err(|_| file.discard_direct_writeback_error())
         });

@@ -361,3 +361,24 @@ fn restart_after_a_lost_write_leaves_the_copies_equal() {
         rig.assert_on_both_disks("file", &served);
     });
 }
+
+/// Regression test: the error was lost with the engine's cached descriptor, so the flush of a write
+/// that was on no disk succeeded.
+#[test]
+fn fsync_reports_a_lost_write_after_the_engine_has_reopened_the_file() {
+    run("bs-reopened", DIRECTORY, |rig| {
+        let mut content = rig.create_file("file");
+        rig.stop_secondary();
+        let file = fs::File::open(rig.mounted(A, "file")).unwrap();
+        lose_write(rig, A, &mut content, Writeback::ByKernel);
+        // A read takes the error from the kernel.
+        wait_until("the engine has noticed the error", || {
+            rig.evict_data(A, "file");
+            fs::read(rig.mounted(A, "file")).is_ok_and(|found| found != content)
+        });
+
+        // This closes the descriptor, as the use of many other files would.
+        rig.run_shell(A, "chattr +A $DATA/file");
+        assert!(file.sync_all().is_err());
+    });
+}
