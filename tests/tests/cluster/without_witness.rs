@@ -152,6 +152,7 @@ fn default_cluster_hands_over_by_itself_and_fails_over_by_command() {
         wait_until_waiting(&site, 0, "may have continued");
         let output = site.nodes[0].run_cli(["promote", MODULE, "--accept", "outdated"]);
         assert!(output.contains("switched off"), "{output}");
+        assert!(output.contains("only its changed files"), "{output}");
         clients.wait_for_acks_from("a", 50, WORK_TIMEOUT);
 
         site.power_on(1);

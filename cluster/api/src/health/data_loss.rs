@@ -7,18 +7,31 @@ use cluster_core::failover::{Accept, ReasonCode};
 use fsrepl::engine::control::api::ConflictCopies;
 use fsrepl_types::report::format_bytes;
 
+const VOLUME_COPY_LIMIT: &str = "export the conflict copy of a volume at once, because a database \
+    cannot use it after its node has become primary, crashed or run short of space";
+const DIRECTORY_COPY_LIMIT: &str = "if a directory is too large to copy, the conflict copy has \
+    only its changed files or blocks, on which a database cannot start";
+
 /// Like [`describe_data_loss`], with the details that the engine of `target` has reported
-/// as `copies`.
+/// as `copies`. `has_volume` is true if the module has a volume.
 pub fn describe_promotion_loss(
     accept: Accept,
     module: &ModuleStatus,
     target: &str,
     copies: &ConflictCopies,
+    has_volume: bool,
 ) -> String {
     let mut text = describe_data_loss(accept, module, target, copies.last_sync.as_deref());
     if module.dataless {
         return text;
     }
+
+    let limit = if has_volume {
+        VOLUME_COPY_LIMIT
+    } else {
+        DIRECTORY_COPY_LIMIT
+    };
+    text = format!("{text}; {limit}");
 
     if let Some(note) = build_snapshot_warning_before_promotion(&module.name, copies) {
         text = format!("{text}; {note}");

@@ -157,11 +157,14 @@ pub fn route_command(
             && accept != Accept::First
         {
             let copies = query_conflict_copies(node, module, &target.node);
+            let mut directories = handle.module.replicate.iter();
+            let has_volume = directories.any(|entry| entry.volume.is_some());
             response.loss = Some(describe_promotion_loss(
                 accept,
                 &status,
                 &target.node,
                 &copies,
+                has_volume,
             ));
         }
     }
