@@ -197,6 +197,23 @@ fn exceeds_lag_of_crash(checkpoint: u64, peer_checkpoint: u64) -> bool {
     peer_checkpoint.saturating_sub(checkpoint) > 1
 }
 
+/// Returns true if `local` has acknowledged writes alone that `sender` never received. `boot` is
+/// the current boot ID.
+///
+/// A node stops being alone before its peer gets in sync. If the sender has been in sync in that
+/// generation or a later one, `local` is thus an image from before that resync. It has nothing of
+/// its own, unless it was restored with its memory and has continued to serve.
+pub fn has_lost_split_brain(local: &Identity, sender: &Identity, boot: &str) -> bool {
+    let was_resynced = std::iter::once(&sender.current)
+        .chain(&sender.history)
+        .skip_while(|generation| **generation != sender.base)
+        .any(|generation| *generation == local.current);
+    let was_alone = matches!(local.state.last_activity(), Some(Activity::Alone(_)));
+    let is_idle_image = was_alone && was_resynced && local.boot_id != boot;
+
+    local.state.has_run_degraded() && !is_idle_image
+}
+
 /// The next step if the receiver's data is newer than the sender's.
 const REVERSE_ROLES_OR_DISCARD: &str = "reverse the roles: run `understudy mount` on the current \
     secondary and `understudy receive` on the current primary. To discard the newer data instead, \
@@ -1300,6 +1317,24 @@ mod tests {
             ),
             Preserve::Conflict(ConflictScope::Changes)
         );
+    }
+
+    #[test]
+    fn idle_image_of_a_lone_primary_has_lost_no_split_brain() {
+        let (mut primary, mut peer) = create_in_sync_pair();
+        continue_degraded(&mut primary);
+        let image = primary.clone();
+
+        let mut winner = peer.clone();
+        continue_degraded(&mut winner);
+        winner.supersede_generations(&[image.current]);
+        assert!(has_lost_split_brain(&image, &winner, "a later boot"));
+
+        peer.adopt_history(&primary);
+        peer.record_in_sync(Side::Secondary, BOOT.into());
+        continue_degraded(&mut peer);
+        assert!(!has_lost_split_brain(&image, &peer, "a later boot"));
+        assert!(has_lost_split_brain(&image, &peer, BOOT));
     }
 
     #[test]

@@ -197,6 +197,32 @@ fn recent_image_of_either_node_loses_in_every_mode() {
     assert_recent_image_loses("c-image-modes", AckMode::Fsync, 1);
 }
 
+/// Regression test: the status claimed that the writes of the image were out of service.
+#[test]
+fn image_from_a_time_without_the_secondary_is_no_split_brain() {
+    run_scenario("c-image-maintenance", SCENARIO_TIMEOUT, |lab| {
+        let mut rig = Rig::start(lab, AckMode::Fsync, 1, true);
+        rig.site.wait_in_sync_with_primary(0);
+        rig.site.nodes[1].run_cli(["maintenance", "on"]);
+        rig.site.nodes[0].wait_phase("Alone", REACTION_TIMEOUT);
+        commit(&rig.site.nodes[0], "old");
+        let image = rig.data_disk(0, 0).read_live_image(&rig.site.nodes[0].host);
+        rig.site.nodes[1].run_cli(["maintenance", "off"]);
+        rig.site.wait_in_sync_with_primary(0);
+        commit_until_light_checkpoints(&rig, "new");
+
+        rig.cut_power(&[0, 1]);
+        rig.data_disk(0, 0).restore_image(&image);
+        (0..2).for_each(|node| rig.boot(node));
+        rig.site.wait_in_sync_with_primary(1);
+        assert_serves(&rig.site.nodes[1], "new");
+        let status = rig.site.nodes[0].wait_for_status("the copy", REACTION_TIMEOUT, |status| {
+            status["conflict_copies"][0].is_object()
+        });
+        assert_ne!(status["conflict_copies"][0]["after_split_brain"], true);
+    });
+}
+
 /// Returns a pair whose node 0 serves `image` from an image, while node 1 waits with `new`.
 fn serve_from_image(lab: &Arc<Lab>) -> Rig {
     let mut rig = Rig::start(lab, AckMode::Disk, 1, true);

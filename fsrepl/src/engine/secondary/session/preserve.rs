@@ -4,6 +4,7 @@ use super::directory::CopyAttempt;
 use super::error::{ConflictCopyError, ResyncBlocked};
 use super::{AdmittedDirectory, Secondary, SecondaryDirectory};
 use crate::activity_log::DirtySet;
+use crate::engine::admission::has_lost_split_brain;
 use crate::identity::boot_id;
 use crate::limits::{CONFLICT_COPY_BACKOFF, CONFLICT_COPY_RETRY_SPACE};
 use crate::objects::Objects;
@@ -43,6 +44,10 @@ impl Secondary {
                 scope,
                 session: number,
             } => {
+                let after_split_brain = match &*self.current.lock() {
+                    Some(primary) => has_lost_split_brain(&identity, &primary.sender, &boot),
+                    None => return Err(ResyncBlocked::SessionClosed),
+                };
                 let id = conflict_copy::choose_copy_id_for_all_directories(
                     self.directories.iter().map(|directory| &directory.meta_dir),
                     identity.current,
@@ -56,7 +61,7 @@ impl Secondary {
                         generation: identity.current,
                         session: Some(number),
                         after_power_cut,
-                        after_split_brain: identity.state.has_run_degraded(),
+                        after_split_brain,
                         reason: if after_power_cut {
                             "both nodes lost power, and their unflushed writes may differ"
                         } else {
