@@ -161,6 +161,28 @@ fn default_cluster_hands_over_by_itself_and_fails_over_by_command() {
     });
 }
 
+/// Regression test: the status ended with the earlier failover, in the opposite direction.
+#[test]
+fn status_omits_a_failover_that_a_forced_promotion_has_reversed() {
+    run_scenario("c-forced-status", SCENARIO_TIMEOUT, |lab| {
+        let mut site = Site::start_in_sync(lab, DEFAULT);
+        site.nodes[0].kill_named_process("engine");
+        site.wait_in_sync_with_primary(1);
+        site.nodes[0].wait_for_status("the failover", REACTION_TIMEOUT, |status| {
+            status["recent_failover"]["single_copy_seconds"].is_number()
+        });
+
+        site.power_off(1);
+        site.nodes[0].stop_daemon();
+        site.nodes[0].start_daemon();
+        site.nodes[0].run_cli(["start", MODULE, "--node", "a", "--no-wait"]);
+        wait_until_waiting(&site, 0, "may have continued");
+        site.nodes[0].run_cli(["promote", MODULE, "--accept", "outdated"]);
+        let (_, status) = site.nodes[0].try_run_cli(["status"]);
+        assert!(!status.contains("moved from a to b"), "{status}");
+    });
+}
+
 /// Regression test: the former primary won by rule, and everything that was written since the
 /// promotion left the service.
 #[test]

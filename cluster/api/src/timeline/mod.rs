@@ -236,11 +236,29 @@ impl Records {
         }
     }
 
-    pub fn find_recent_failover(&self, module: &str, now: Timestamp) -> Option<Record> {
-        let is_match = |one: &&Record| one.kind == RecordKind::Failover && one.modules == [module];
+    /// Returns the last failover of `module` if it is recent. Returns `None` if the module has
+    /// reached its current `primary` by a later move that has no record, as after a reboot.
+    pub fn find_recent_failover(
+        &self,
+        module: &str,
+        primary: Option<&str>,
+        now: Timestamp,
+    ) -> Option<Record> {
         let is_recent = |ended| now.seconds_since(ended).abs() < RECENT_SECONDS;
-        let mut recent = self.iter().filter(|one| one.ended.is_some_and(is_recent));
-        recent.rfind(is_match).cloned().map(Record::with_text)
+        let moves: Vec<&Record> = self
+            .iter()
+            .filter(|one| one.modules == [module] && one.ended.is_some_and(is_recent))
+            .filter(|one| one.kind == RecordKind::Failover || one.kind == RecordKind::Switchover)
+            .collect();
+
+        let destination = &moves.last()?.node;
+        if primary.is_some_and(|primary| primary != destination) {
+            return None;
+        }
+        let failover = moves
+            .into_iter()
+            .rfind(|one| one.kind == RecordKind::Failover)?;
+        Some(failover.clone().with_text())
     }
 }
 

@@ -64,8 +64,12 @@ fn conditions_do_not_displace_a_failover() {
         records.put(Record::new(RecordKind::Condition, "a", at(second), ""));
     }
     assert_eq!(records.iter().count(), MAX_PER_KIND + 1);
-    assert!(records.find_recent_failover("db", at(500)).is_some());
-    assert!(records.find_recent_failover("db", at(90_000)).is_none());
+    assert!(records.find_recent_failover("db", None, at(500)).is_some());
+    assert!(
+        records
+            .find_recent_failover("db", None, at(90_000))
+            .is_none()
+    );
     let part = LocalTimeline {
         node: "a".into(),
         time: at(500),
@@ -194,7 +198,7 @@ fn records_from_the_future_do_not_hide_new_ones() {
         });
     }
     assert_eq!(records.iter().count(), 4);
-    let failover = records.find_recent_failover("db", at(10)).unwrap();
+    let failover = records.find_recent_failover("db", None, at(10)).unwrap();
     assert_eq!(failover.began, at(0));
 }
 

@@ -299,16 +299,26 @@ fn build_module_status(
 ) -> api::ModuleStatus {
     let module = &handle.module;
     let snapshot = &stored.snapshot;
+    let nodes: Vec<_> = module
+        .nodes
+        .iter()
+        .map(|&id| build_module_state_on_node(node, id, &module.name, stored))
+        .collect();
+    let primaries: Vec<_> = nodes.iter().filter(|member| member.is_primary()).collect();
+    let primary = match primaries[..] {
+        [only] => Some(only.node.as_str()),
+        _ => None,
+    };
+    let recent_failover = node.timeline.access(|records| {
+        records.find_recent_failover(&module.name, primary, crate::timeline::now())
+    });
+
     let mut value = api::ModuleStatus {
         name: module.name.clone(),
         kind: module.kind.into(),
         node: node.name().to_owned(),
         local: snapshot.here.clone(),
-        nodes: module
-            .nodes
-            .iter()
-            .map(|&id| build_module_state_on_node(node, id, &module.name, stored))
-            .collect(),
+        nodes,
         resync: snapshot.resync.clone(),
         can_fail_over: assess_failover_readiness(node, handle, stored),
         guarantee: (module.kind == ModuleKind::Mirror)
@@ -318,9 +328,7 @@ fn build_module_status(
             .status_store
             .last_served_at(&module.name)
             .map(format_rfc3339),
-        recent_failover: node
-            .timeline
-            .access(|records| records.find_recent_failover(&module.name, crate::timeline::now())),
+        recent_failover,
         checks: snapshot.checks.clone(),
         failover: snapshot.failover_on,
         checks_on: snapshot.checks_on,
