@@ -56,6 +56,8 @@ pub struct Goal {
     /// How long to wait for the second half of a handover: after a stop, for the other node to
     /// serve; after a switchover, for the old primary to be in sync.
     pub handover_timeout: Duration,
+    /// True if a promotion is complete only when the other node has stopped being primary.
+    pub ends_split_brain: bool,
     /// True if only an obstacle that needs an operator blocks a start.
     is_patient: bool,
     /// True once the old primary is known to have stopped serving in a switchover.
@@ -69,6 +71,7 @@ impl Goal {
             targets,
             before,
             handover_timeout: HANDOVER_TIMEOUT,
+            ends_split_brain: false,
             is_patient: false,
             has_handover_begun: false,
         }
@@ -133,7 +136,11 @@ impl Goal {
         waited: Duration,
     ) -> Progress {
         let is_running = node_status.is_serving() || node_status.is_drained();
+        let peer = status.other_node(&node_status.node);
         match self.kind {
+            _ if self.ends_split_brain && peer.is_some_and(ModuleOnNode::is_primary) => {
+                Progress::Working("the other node is still primary".into())
+            }
             CommandKind::Start if is_running || is_replicating(node_status) => Progress::Done,
             CommandKind::Promote if node_status.is_serving() => Progress::Done,
             CommandKind::Start | CommandKind::Promote => {

@@ -214,6 +214,39 @@ fn no_rule_overrides_a_forced_promotion() {
     });
 }
 
+/// Regression test: the status blamed an unknown host for the second virtual IP, and `promote`
+/// announced a split brain, mentioned a quorum, and returned while both nodes were primary.
+#[test]
+fn status_and_promote_describe_two_primaries() {
+    run_scenario("c-split-texts", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, DEFAULT);
+        let node = &site.nodes[1];
+        site.set_links_up(0, false);
+        wait_until_waiting(&site, 1, "may have continued");
+        node.run_cli(["promote", MODULE, "--accept", "outdated"]);
+        site.nodes[0].wait_state("ALONE", REACTION_TIMEOUT);
+        site.set_links_up(0, true);
+        node.wait_for_status("the split brain", REACTION_TIMEOUT, |status| {
+            status["reason_code"] == "split_serving"
+        });
+
+        let find_conflict = || {
+            let (_, status) = node.try_run_cli(["status"]);
+            status.contains("address_conflict").then_some(status)
+        };
+        let status = tests::engine::poll_until_some(REACTION_TIMEOUT, find_conflict).unwrap();
+        let preview = node.run_cli(["promote", MODULE, "--accept", "split", "--dry-run"]);
+        let output = node.run_cli(["promote", MODULE, "--accept", "split"]);
+
+        assert!(!status.contains("another host"), "{status}");
+        for misleading in ["both nodes are primary", "quorum"] {
+            assert!(!preview.contains(misleading), "{preview}");
+        }
+        assert!(!output.contains("ALONE on a"), "{output}");
+        site.wait_in_sync_with_primary(1);
+    });
+}
+
 #[test]
 fn lease_stays_with_the_primary_while_one_node_runs_0_1_0() {
     if !MIXED_VERSIONS.should_run() {

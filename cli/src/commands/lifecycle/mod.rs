@@ -220,6 +220,7 @@ impl<'a> Invocation<'a> {
             self.kind
         };
         let mut goal = Goal::new(kind, targets, before);
+        goal.ends_split_brain = self.accept == Some(Accept::Split);
         let is_unchanged = response.changed == Some(false);
         let loss = loss.as_deref().filter(|_| !is_unchanged);
         if is_unchanged && !global.json {

@@ -40,6 +40,7 @@ pub(super) fn filter_published(
             Some(Code::AddressConflict | Code::ApplicationUnreachable) if !is_served(module) => {
                 None
             }
+            Some(Code::AddressConflict) => Some(attribute_conflict_to_peer(module, condition)),
             // The secondary cannot reach the application. If a check on the primary does not pass
             // either, it is probably unreachable for all clients.
             Some(Code::ApplicationUnreachable) if has_failing_check => {
@@ -55,6 +56,34 @@ pub(super) fn filter_published(
         }
     };
     published.into_iter().filter_map(interpret).collect()
+}
+
+/// Names the peer in an address conflict if it serves too, or may. The reporting node knows only
+/// a MAC address.
+fn attribute_conflict_to_peer(module: &ModuleStatus, conflict: Condition) -> Condition {
+    let peer = module.other_node(&conflict.node);
+    let Some(peer) = peer.filter(|_| module.is_mirror()) else {
+        return conflict;
+    };
+    let name = &module.name;
+    let other = &peer.node;
+
+    if peer.is_primary() {
+        let text = format!(
+            "Virtual address {} of {name} is on both {} and {other}, because both are primary.",
+            conflict.item, conflict.node
+        );
+        let next_step = format!("Resolve the split brain; see `understudy status {name}`.");
+        return Condition { text, ..conflict }.with_next_step(next_step);
+    }
+    if !peer.reachable {
+        let next_step = format!(
+            "That host may be {other}, which is unreachable: run `understudy status` there. \
+             Otherwise, find it in the switch's MAC address table, and remove the address there."
+        );
+        return conflict.with_next_step(next_step);
+    }
+    conflict
 }
 
 /// Returns the condition of a node that has `address` and has seen it on the hosts with

@@ -404,7 +404,7 @@ impl Action {
             Action::FencePeer => "fence the peer",
             Action::PromoteEngine => "start the engine as primary",
             Action::CreateSet => "create replica set",
-            Action::OverrideQuorum => "override the quorum's record",
+            Action::OverrideQuorum => "record the forced choice",
             Action::RecordOutdated => "mark the local data as outdated",
             Action::AddAddresses => "add the virtual addresses",
             Action::RemoveAddresses => "remove the virtual addresses",

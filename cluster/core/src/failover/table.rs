@@ -276,7 +276,7 @@ const COMMAND_ROWS: &[Row] = rows_of![
         [CreateSet, FencePeer, PromoteEngine],
         "first start: the operator chose this node's data", FirstStart;
     &[Alone, Prim], Promote, ACCEPT_SPLIT_SERVING => None,
-        [OverrideQuorum], "split brain: the operator chose this node's data", SplitAccepted;
+        [OverrideQuorum], "the operator ended the split brain with this node's data", SplitAccepted;
     &[Stopped, Waiting, AwaitingGrant], Promote, PEER_IS_PRIMARY => None,
         [Refuse], "{peer} is primary; stop the module there, or use `understudy swap`", PeerServing;
     &[Joining, Second], Promote, ALWAYS => None,

@@ -335,10 +335,15 @@ impl Mirror {
     }
 
     fn dry_run_command(&self, command: Command) -> Result<(String, Option<ReasonCode>), Refusal> {
-        let steps = self
+        let mut steps = self
             .controller
             .dry_run(self.ctx.node.time_since_daemon_start(), command)
             .map_err(|refusal| self.name_incomplete_directories(refusal))?;
+        // A dry run does not record the operator's choice, so its later steps still see the split.
+        if steps.first().map(|step| step.reason_code) == Some(ReasonCode::SplitAccepted) {
+            steps.truncate(1);
+        }
+
         let describe = |step: &Step| {
             if step.actions.is_empty() {
                 step.reason.clone()
