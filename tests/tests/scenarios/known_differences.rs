@@ -3,6 +3,7 @@
 
 use crate::LIMIT;
 use crate::conflict_blocks::{MIB, fill};
+use crate::first_checkpoint::wait_for_first_checkpoint;
 use crate::repair::{bind_mount_backing_dir, run_understudy, start_pair_with_files};
 use crate::verify::run_verify;
 use serde_json::Value;
@@ -119,5 +120,26 @@ fn nothing_is_saved_after_the_copies_have_been_found_equal() {
         write_alone_and_crash(&mut pair, "victim");
         assert!(export_conflict_copies(&pair).is_empty());
         pair.stop_and_compare();
+    });
+}
+
+/// Regression test: each round with a new finding flushed both file systems.
+#[test]
+fn findings_in_old_files_cause_no_checkpoint() {
+    run_scenario("differ-no-checkpoint", LIMIT, |lab| {
+        let mut pair = Pair::create_without_starting(lab);
+        pair.wrapper = vec!["env".into(), "UNDERSTUDY_TEST_CHECKPOINT=1h".into()];
+        let dir = pair.a.path_from_test_process(&pair.dir_a);
+        fs::write(dir.join("victim"), vec![1; MIB as usize]).expect("write");
+        pair.start();
+        wait_for_first_checkpoint(&pair);
+        damage_primary(&pair, "victim");
+
+        // On an idle pair, only a checkpoint takes a sequence number.
+        let before = pair.read_counter("sequence");
+        for _ in 0..3 {
+            assert_eq!(run_verify(&pair.a, &[]).0, Some(5));
+        }
+        assert_eq!(pair.read_counter("sequence"), before);
     });
 }

@@ -27,10 +27,20 @@ pub(crate) fn replace_on_primary(
     directory: usize,
     known: Option<KnownDifferences>,
 ) {
-    if known.is_some() {
-        // The regions name object IDs, which survive a crash only after a checkpoint.
+    // The regions name object IDs, which survive a crash only after a checkpoint. One covers all
+    // objects that a running verify can still report.
+    let durable = shared.directories[directory]
+        .objects()
+        .table
+        .id_high_water();
+    let has_new_id = |known: &KnownDifferences| {
+        let regions = known.decode_regions(durable);
+        regions.keys().any(|key| key.object_id_range().0 > durable)
+    };
+    if known.as_ref().is_some_and(has_new_id) {
         shared.primary.checkpoints.due.set();
     }
+
     if let Err(err) = differences::store(&shared.directories[directory].meta_dir, known) {
         tracing::error!(
             %err,
