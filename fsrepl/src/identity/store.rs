@@ -274,7 +274,7 @@ impl IdentityStore {
             .inspect_err(|err| tracing::debug!(%err, "failed to write a light checkpoint"))
     }
 
-    /// Applies a light checkpoint that is durable to `identity`, which the caller has locked.
+    /// Applies a light checkpoint to `identity`, which the caller has locked.
     pub fn publish_checkpoint(&self, record: CheckpointRecord, identity: &mut Identity) {
         identity.checkpoint = record.advance(identity);
         if let Some(stored) = &mut *self.last_stored.lock() {

@@ -5,9 +5,11 @@
 //! exhaust the secondary first, which would then be outdated.
 
 use crate::LIMIT;
+use crate::first_checkpoint::wait_for_first_checkpoint;
 use std::fs::{self, File};
 use std::path::PathBuf;
 use std::sync::Arc;
+use tests::engine::{DEFAULT_TIMEOUT, poll_until_some};
 use tests::hostile::{exhaust_blocks, exhaust_metadata};
 use tests::hosts::Host;
 use tests::lab::{Lab, run_scenario};
@@ -15,11 +17,9 @@ use tests::pair::Pair;
 
 const FILE_BYTES: usize = 4 << 20;
 
-/// `wrapper` is a command that runs both engines.
-fn start_pair_with_a_file(lab: &Arc<Lab>, fs_type: &str, wrapper: &[&str]) -> Pair {
+fn start_pair_with_a_file(lab: &Arc<Lab>, fs_type: &str) -> Pair {
     let megabytes = if fs_type == "ext4" { 48 } else { 400 };
     let mut pair = Pair::create_on_small_disks(lab, [fs_type; 2], megabytes);
-    pair.wrapper = wrapper.iter().map(ToString::to_string).collect();
     pair.start_with_mount_options(&["--peer-timeout", "15s"]);
     fs::write(pair.mount_path().join("file"), vec![7; FILE_BYTES]).expect("write");
     pair.flush_both_nodes();
@@ -53,10 +53,7 @@ fn run_takeover(fs_type: &'static str, fills_metadata: bool) {
         &format!("full-{fs_type}-{fills_metadata}"),
         LIMIT,
         move |lab| {
-            // A secondary must record every checkpoint, and the filler would take the reserve
-            // that it releases for that.
-            let wrapper = ["env", "UNDERSTUDY_TEST_CHECKPOINT=30s"];
-            let mut pair = start_pair_with_a_file(lab, fs_type, &wrapper);
+            let mut pair = start_pair_with_a_file(lab, fs_type);
             let filler = fill_disk(&pair.b, fs_type, fills_metadata);
             pair.primary.take().expect("running").kill();
             pair.secondary().wait_state("WAIT", "uptodate");
@@ -95,12 +92,35 @@ fn takeover_on_xfs_without_blocks_and_inodes() {
 #[test]
 fn primary_degrades_on_btrfs_without_metadata_space() {
     run_scenario("full-btrfs-degrade", LIMIT, |lab| {
-        let mut pair = start_pair_with_a_file(lab, "btrfs", &[]);
+        let mut pair = start_pair_with_a_file(lab, "btrfs");
         let filler = fill_disk(&pair.a, "btrfs", true);
         pair.kill_secondary_and_wait_degraded();
         read_and_delete_the_file(&pair);
         fs::remove_dir_all(filler).expect("free the space");
         pair.restart_secondary();
         pair.stop_and_compare();
+    });
+}
+
+/// Regression test: the secondary stored its identity instead, for which it releases its reserve.
+#[test]
+fn light_checkpoint_without_space_leaves_the_identity_of_the_secondary_alone() {
+    run_scenario("full-light-checkpoint", LIMIT, |lab| {
+        let mut pair = Pair::create_without_starting(lab);
+        let fault = "UNDERSTUDY_TEST_STEP=light-checkpoint:1,2,3,4,5,6:enospc";
+        pair.wrapper = vec!["env".into(), fault.into()];
+        pair.start();
+        wait_for_first_checkpoint(&pair);
+        let identity = pair.dir_b.join(".understudy/identity");
+        let before = fs::read(&identity).expect("read");
+
+        let count_faults = || pair.secondary().stderr().matches("test fault").count();
+        let earlier = count_faults();
+        let file = File::create(pair.mount_path().join("file")).expect("create");
+        file.sync_all().expect("flush");
+        // The second attempt shows that the first has been acknowledged.
+        let has_repeated = || (count_faults() >= earlier + 2).then_some(());
+        poll_until_some(DEFAULT_TIMEOUT, has_repeated).expect("two light checkpoints");
+        assert!(fs::read(&identity).expect("read") == before);
     });
 }

@@ -35,6 +35,7 @@ use crate::limits::{
 };
 use crate::objects::Housekeeper;
 use crate::op::{self, Query, QueryRequest, QueryResponse, QueryResult, kind};
+use crate::os::reserve::DiskError;
 use crate::parallel::map_in_parallel;
 use crate::preserve::snapshot;
 use crate::replica::secondary::{RecordError, Session, SessionDirectory, SessionObserver};
@@ -992,7 +993,12 @@ impl SessionObserver for Secondary {
     fn record_light_checkpoint(&self, number: u32) -> Result<(), RecordError> {
         let identity = self.identity().ok_or(RecordError::NotAReplica)?;
         let record = CheckpointRecord::new(&identity, number.into());
-        if self.identity_store.write_checkpoint(record).is_err() {
+
+        // Without space, storing the identity would risk the reserve, which a takeover needs. The
+        // number then becomes durable with the next full checkpoint or at the end of the session.
+        // A crash before that makes this node look older than it is, which is safe.
+        let written = self.identity_store.write_checkpoint(record);
+        if written.is_err_and(|err| !err.is_out_of_space()) {
             self.update_identity(|identity| identity.checkpoint = record.advance(identity))?;
         } else if let Some(identity) = &mut *self.identity.lock() {
             self.identity_store.publish_checkpoint(record, identity);
