@@ -9,6 +9,7 @@ mod declines;
 mod fence;
 mod help;
 mod import;
+mod invitation_code;
 mod key;
 mod lifecycle;
 mod log;

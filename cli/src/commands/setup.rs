@@ -13,9 +13,8 @@ use crate::{engine, node, output};
 use cluster::invite::guest::{self, JoinOptions, Joined};
 use cluster::invite::host::Host;
 use cluster::invite::tiebreaker;
-use cluster::invite::{self, Code, InvitedAs};
+use cluster::invite::{self, InvitedAs};
 use cluster::module::systemd::{Systemd, is_known_virtual_machine};
-use cluster::net::limits::INVITATION_LIFETIME;
 use cluster_api::codes::FailureCode;
 use cluster_api::setup::{NewCluster, Step};
 use cluster_api::{ConsoleLink, NodeReplaceResponse, Request, ShutdownResponse};
@@ -30,19 +29,16 @@ use fsrepl::os::sys::is_media_error;
 use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::{Value, json};
 use std::fs;
-use std::io::{self, BufRead, IsTerminal, Read, Write};
+use std::io::{self, IsTerminal, Write};
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::process::Child;
-use std::sync::mpsc;
 
 /// An unassigned address (TEST-NET-1). The source address of the route to it is this machine's
 /// default address.
 const ROUTE_PROBE_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 /// The name of the key file in the configuration template.
 const KEY_FILE: &str = "cluster.key";
-/// The amount of input in which `join` looks for the invitation code.
-const MAX_CODE_INPUT_BYTES: u64 = 4096;
 /// The explanation that `init` gives on a terminal.
 const FAILOVER_CHOICES: &str = "
 A node cannot tell a failed peer from a failed network. Choose who decides in that case:
@@ -442,54 +438,10 @@ fn format_next_step_hint(
     }
 }
 
-/// Reads the invitation code from the standard input, which other users cannot see.
-fn read_invitation_code() -> Result<Code, Failure> {
-    let fail = |kind, reason: String| {
-        let hint = "enter the code that `understudy invite` printed, or pass it as one line of \
-                    the standard input";
-        Failure::new(kind, "cannot read the invitation code", reason, hint)
-    };
-
-    let (sender, results) = mpsc::channel();
-    std::thread::Builder::new()
-        .spawn(move || sender.send(prompt_for_code()))
-        .map_err(|err| fail(FailureKind::Failed, err.to_string()))?;
-
-    match results.recv_timeout(INVITATION_LIFETIME) {
-        Ok(result) => result.map_err(|err| fail(FailureKind::Usage, err.to_string())),
-        Err(_) => {
-            let reason = "none was entered before the invitation expired";
-            Err(fail(FailureKind::TimedOut, reason.into()))
-        }
-    }
-}
-
-/// Returns the code in the first line that is not blank. A terminal is asked again after a mistake.
-fn prompt_for_code() -> io::Result<Code> {
-    let is_terminal = io::stdin().is_terminal();
-    let mut input = io::stdin().lock().take(MAX_CODE_INPUT_BYTES);
-    loop {
-        if is_terminal {
-            write!(io::stderr(), "Invitation code: ")?;
-        }
-        let mut line = String::new();
-        if input.read_line(&mut line)? == 0 {
-            return Err(io::Error::other("the input has ended"));
-        }
-
-        match Code::find_in_line(&line) {
-            Ok(code) => return Ok(code),
-            Err(_) if line.trim().is_empty() => {}
-            Err(err) if is_terminal => writeln!(io::stderr(), "{err}")?,
-            Err(err) => return Err(io::Error::other(err)),
-        }
-    }
-}
-
 pub fn run_join(args: &JoinArgs, global: &Global) -> EngineResult {
     let code = match &args.code {
         Some(code) => code.clone(),
-        None => read_invitation_code()?,
+        None => super::invitation_code::read_invitation_code()?,
     };
     let joined = guest::join_cluster(&JoinOptions {
         to: args.to,
