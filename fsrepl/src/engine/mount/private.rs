@@ -132,16 +132,27 @@ impl DetachedView {
 /// Opens the former replicated directory `dir` for reading, even if a volume is mounted over it.
 /// Returns `None` if its metadata is not found, as when its disk is not mounted.
 pub fn open_superseded_directory(dir: &Path) -> Option<OwnedFd> {
-    let open_below_mounts = || {
+    open_below_mounts(dir, super::has_identity_file)
+}
+
+/// Opens the directory that the covers of `dir` protect for reading, even if a volume or a scratch
+/// layer is mounted over them. Returns `None` if `dir` is missing or has no cover.
+pub fn open_covered_directory(dir: &Path) -> Option<OwnedFd> {
+    open_below_mounts(dir, |dir| super::has_protective_read_only_mount(dir.path()))
+}
+
+/// Opens the topmost of the directories at the path `dir` for which `is_wanted` returns true.
+fn open_below_mounts(dir: &Path, is_wanted: fn(&ResolvedDir) -> bool) -> Option<OwnedFd> {
+    let open = || {
         enter_new_mount_namespace()?;
         let dir = ResolvedDir::resolve(dir)?;
         // Each round removes a mount from this thread's copy of the namespace, or fails.
-        while !super::has_identity_file(&dir) {
+        while !is_wanted(&dir) {
             dir.unmount(UnmountFlags::DETACH)?;
         }
         Ok(dir.open()?.into())
     };
-    run_in_disposable_thread(open_below_mounts).ok()
+    run_in_disposable_thread(open).ok()
 }
 
 /// Clones the mount and opens its root for reading, because `open_by_handle_at` rejects `O_PATH`

@@ -11,6 +11,7 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 use uuid::Uuid;
 
 const SCHEMA: u64 = 1;
@@ -139,6 +140,14 @@ impl Registry {
     /// Returns the record of `dir`, or `None` if it is not registered.
     pub fn lookup(&self, dir: &Path) -> Result<Option<ReplicaRecord>, Failure> {
         self.read_record(&self.record_file_path(dir))
+    }
+
+    /// Returns the time at which `dir` was registered or retired, or `None` if it has no record.
+    pub fn read_change_time(&self, dir: &Path) -> io::Result<Option<SystemTime>> {
+        match fs::metadata(self.record_file_path(dir)) {
+            Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(None),
+            metadata => metadata?.modified().map(Some),
+        }
     }
 
     fn read_record(&self, path: &Path) -> Result<Option<ReplicaRecord>, Failure> {

@@ -106,6 +106,24 @@ fn writes_to_the_mount_point_at_boot_are_refused_or_reported() {
         wait_for_check(&site.nodes[0], 1, "stray_writes");
         let file = site.nodes[1].mounted_dir().join("file");
         assert_eq!(fs::read(file).unwrap(), b"job\n");
+
+        // Regression tests: the next boot ended the warning, and so did a restart of the daemon
+        // while the volume was mounted.
+        site.power_off(1);
+        site.boot(1);
+        site.nodes[1].start_daemon();
+        site.wait_in_sync_with_primary(0);
+        wait_for_check(&site.nodes[1], 1, "stray_writes");
+        swap(&site, 1);
+        let b = &site.nodes[1];
+        b.reexecute_daemon();
+        wait_for_check(b, 1, "stray_writes");
+
+        run(b, &format!("stop {MODULE}"));
+        run(b, &format!("unguard {MODULE} --node b"));
+        fs::remove_file(b.mounted_dir().join("file")).unwrap();
+        run(b, &format!("start {MODULE}"));
+        wait_for_check(b, 0, "OK");
     });
 }
 

@@ -28,7 +28,7 @@
 //! - `mount_problems` finds unreplicated mounts and stale loop devices.
 //! - `protection` keeps the directories read-only while no engine is running.
 //! - `publisher` publishes the transitions and the status.
-//! - `hidden_writes` finds files that were written to the mount point of a volume at boot.
+//! - `hidden_writes` finds files that were written below the mount point of a volume.
 //! - `scratch` lets package scripts write to a temporary layer over the replica, and
 //!   `kept_writes` keeps the files from it.
 //! - `secondary_probe` delays a switchover until the disks of the secondary have been probed.
@@ -178,7 +178,7 @@ impl Mirror {
             secondary_probe: SecondaryProbe::default(),
             configuration: ConfigComparison::default(),
             protection: WriteProtection::new(&ctx, desired().guard),
-            hidden_writes: HiddenWrites::start_search(&ctx),
+            hidden_writes: HiddenWrites::new(&ctx),
             mount_problems: MountProblems::default(),
             verification: Verification::new(desired().verify_record),
             takeover: Takeover::start(&ctx, desired().takeover_record)?,
@@ -404,9 +404,7 @@ impl Mirror {
 
         self.application.set_drop_ins_enabled(!is_unguarded);
         self.protection.record_for_boot(&self.ctx, !is_unguarded);
-        if is_unguarded {
-            self.hidden_writes.clear();
-        }
+        self.hidden_writes.update(is_unguarded);
     }
 
     /// Feeds an input to the controller and performs its effects, including any inputs that result

@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
 
 const SCHEMA: u32 = 1;
 /// The directory of the records, relative to the state directory.
@@ -82,11 +81,6 @@ impl GuardRecord {
             Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(err) => Err(err),
         }
-    }
-
-    /// Returns the time at which the record of `module` last changed.
-    pub fn read_change_time(state: &Path, module: &str) -> io::Result<SystemTime> {
-        fs::metadata(build_path(state, module))?.modified()
     }
 
     /// Durably stores the record, unless it is stored already.
