@@ -11,10 +11,8 @@ use fsrepl::engine::mount::guard::ReadOnlyCover;
 use fsrepl::engine::mount::guard::record::GuardRecord;
 use fsrepl::engine::mount::mountinfo::{self, Mount, MountTableWatch};
 use fsrepl::engine::mount::{self, attachments, scratch};
-use fsrepl::engine::out_of_band::boot::mark_boot_as_handled;
-use fsrepl::engine::out_of_band::ctime_scan::record_late_protection;
+use fsrepl::engine::out_of_band::boot::protect_replica;
 use fsrepl::engine::records::registry::Registry;
-use fsrepl::identity::open_meta_dir;
 use fsrepl::os::resolved_dir::ResolvedDir;
 use fsrepl_types::report::Failure;
 use std::collections::BTreeSet;
@@ -115,7 +113,9 @@ impl BootGuard<'_> {
         }
 
         match target {
-            Target::Replica(_) if mount::has_identity_file(&dir) => self.protect_replica(&dir)?,
+            Target::Replica(_) if mount::has_identity_file(&dir) => {
+                protect_replica(&dir, self.is_early)?
+            }
             // Before a volume's first start, its mount point may be in use.
             Target::MountPoint { replica, .. } if self.is_registered(replica, table)? => {
                 ReadOnlyCover::attach_missing(&dir)?
@@ -140,26 +140,6 @@ impl BootGuard<'_> {
         let dir = self.resolve_if_mounted(path, table);
         let canonical = dir.as_ref().map_or(path, ResolvedDir::path);
         Ok(Registry::new(self.state).lookup(canonical)?.is_some())
-    }
-
-    fn protect_replica(&self, dir: &ResolvedDir) -> Result<(), Failure> {
-        // The descriptor stays writable below the covers.
-        let meta_dir = dir.open().and_then(open_meta_dir);
-        ReadOnlyCover::attach_missing(dir)?;
-
-        let record = if self.is_early {
-            mark_boot_as_handled
-        } else {
-            record_late_protection
-        };
-        if let Err(err) = meta_dir.and_then(|meta_dir| Ok(record(&meta_dir)?)) {
-            tracing::warn!(
-                %err,
-                "failed to record the protection of {}, so it will be scanned for changes",
-                dir.path().display()
-            );
-        }
-        Ok(())
     }
 }
 

@@ -140,6 +140,23 @@ fn writes_before_a_late_protection_are_found_after_another_boot() {
     });
 }
 
+/// Regression test: the daemon protected the directory without recording the unprotected time.
+#[test]
+fn writes_before_a_daemon_without_an_engine_are_found_after_another_boot() {
+    assert_writes_after_a_power_cut_are_found("c-boot-daemon", |site, index| {
+        // Without its peer, the node starts no engine.
+        let node = &mut site.nodes[index];
+        node.start_daemon();
+        let identity = node.mounted_dir().join(".understudy/identity");
+        let is_protected = || rustix::fs::access(&identity, rustix::fs::Access::WRITE_OK).err();
+        poll_until_some(REACTION_TIMEOUT, is_protected).expect("the directory is protected");
+        node.stop_daemon();
+
+        site.power_off(index);
+        site.boot(index);
+    });
+}
+
 fn assert_writes_after_a_power_cut_are_found(name: &str, after_job: fn(&mut Site, usize)) {
     run_scenario(name, SCENARIO_TIMEOUT, move |lab| {
         let mut site = Site::start_in_sync(lab, Setup::default());

@@ -4,14 +4,18 @@
 //! record of a clean stop. The start of the boot then separates the previous engine's changes from
 //! those of other programs. A marker records that the current boot needs no further scan.
 
+use super::ctime_scan::record_late_protection;
 use crate::activity_log;
 use crate::engine::admission::contains_application_data;
+use crate::engine::mount::guard::ReadOnlyCover;
 use crate::id::Timestamp;
-use crate::identity::boot_id;
+use crate::identity::{boot_id, open_meta_dir};
 use crate::objects::trees::{list_names, open_directory};
 use crate::os::process::read_boot_time;
 use crate::os::reserve::retry_with_reserve;
+use crate::os::resolved_dir::ResolvedDir;
 use crate::os::sys::{Sys, to_errno};
+use fsrepl_types::report::Failure;
 use rustix::fd::OwnedFd;
 use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags, openat, statat, statx, unlinkat};
 use rustix::io::Errno;
@@ -24,9 +28,31 @@ fn build_marker_name() -> Sys<String> {
     Ok(format!("{MARKER_PREFIX}{boot}"))
 }
 
+/// Covers the replica `dir`, on which no engine is running. Unless it `is_early`, before the start
+/// of other services, the next engine scans it for the changes since the boot.
+pub fn protect_replica(dir: &ResolvedDir, is_early: bool) -> Result<(), Failure> {
+    // The descriptor stays writable below the covers.
+    let meta_dir = dir.open().and_then(open_meta_dir);
+    ReadOnlyCover::attach_missing(dir)?;
+
+    let record = if is_early {
+        mark_boot_as_handled
+    } else {
+        record_late_protection
+    };
+    if let Err(err) = meta_dir.and_then(|meta_dir| Ok(record(&meta_dir)?)) {
+        tracing::warn!(
+            %err,
+            "failed to record the protection of {}, so it will be scanned for changes",
+            dir.path().display()
+        );
+    }
+    Ok(())
+}
+
 /// Records that the time since the boot needs no scan, because the directory has been protected or
 /// a scan is recorded already. The marker need not be durable, because it ends with the boot.
-pub fn mark_boot_as_handled(meta_dir: &OwnedFd) -> Sys<()> {
+pub(super) fn mark_boot_as_handled(meta_dir: &OwnedFd) -> Sys<()> {
     let marker = build_marker_name()?;
     for name in list_names(meta_dir)? {
         let bytes = name.as_bytes();

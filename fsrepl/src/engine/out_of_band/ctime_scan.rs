@@ -92,7 +92,7 @@ pub fn record_start_and_list_downtimes_to_scan(meta_dir: &OwnedFd) -> Sys<Vec<Sp
 
 /// Records the period between the boot and a late write protection. Otherwise, another boot before
 /// the next engine would hide it.
-pub fn record_late_protection(meta_dir: &OwnedFd) -> Sys<()> {
+pub(super) fn record_late_protection(meta_dir: &OwnedFd) -> Sys<()> {
     match statat(meta_dir, STOPPED, AtFlags::SYMLINK_NOFOLLOW) {
         // The period since a clean stop includes every later boot.
         Ok(_) => Ok(()),

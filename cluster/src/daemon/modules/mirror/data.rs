@@ -24,6 +24,7 @@ use fsrepl::engine::mount::holders::{Holder, find_processes_using_device};
 use fsrepl::engine::mount::mountinfo::{canonicalize_mount_point, fuse_device_mounted_on};
 use fsrepl::engine::offline::OfflineReplica;
 use fsrepl::engine::options::DirectoryOptions;
+use fsrepl::engine::out_of_band::boot::protect_replica;
 use fsrepl::os::process::{ProcessIdentity, signal_process};
 use fsrepl::os::resolved_dir::ResolvedDir;
 use fsrepl::preserve::snapshot::RollbackReport;
@@ -386,9 +387,11 @@ impl LocalReplica {
             let path = dir.path();
             let protected = if mount::has_engine_mount(path) {
                 Ok(())
-            } else if mount::has_protective_read_only_mount(path) || mount::has_identity_file(&dir)
-            {
+            } else if mount::has_protective_read_only_mount(path) {
                 ReadOnlyCover::attach_missing(&dir)
+            } else if mount::has_identity_file(&dir) {
+                let is_early = false;
+                protect_replica(&dir, is_early)
             } else {
                 continue;
             };
