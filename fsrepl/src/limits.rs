@@ -269,6 +269,9 @@ pub const REMOUNT_BACKOFF: [Duration; 4] = [
 /// How far back to scan for out-of-band modifications after the directory's mounts had to be
 /// restored.
 pub const UNGUARDED_SCAN_WINDOW: Duration = Duration::from_secs(60);
+/// The time that the kernel may take between creating the init process and mounting `/proc`. A
+/// longer one is taken for a step of the clock.
+pub const KERNEL_STARTUP_TIME: Duration = Duration::from_secs(60);
 /// Maximum events that an engine buffers for the cluster daemon.
 pub const MAX_BUFFERED_EVENTS: usize = 8;
 /// Maximum size in bytes of an identity or registry file.

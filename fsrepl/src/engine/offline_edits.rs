@@ -8,6 +8,7 @@
 use super::admission::contains_application_data;
 use super::offline::OfflineReplica;
 use super::options::DirectoryOptions;
+use super::out_of_band::boot::BootTime;
 use super::out_of_band::ctime_scan::{
     ctime, find_change_since, is_created_at_boot, period_from_unix_epoch_to_now,
 };
@@ -15,7 +16,7 @@ use super::out_of_band::markers::{Marker, Span};
 use super::records::registry::Registry;
 use super::volume::has_user_files;
 use crate::id::Timestamp;
-use crate::identity::{self, META_DIR, create_meta_dir, open_meta_dir};
+use crate::identity::{self, META_DIR, boot_id, create_meta_dir, open_meta_dir};
 use crate::objects::trees::{list_names, remove_tree};
 use crate::os::durable;
 use crate::os::resolved_dir::{canonicalize_or_original, open_configured_dir};
@@ -61,6 +62,14 @@ struct DirectoryRecord {
     identity: String,
 }
 
+/// The boot in which the directories became writable.
+#[derive(Debug, Serialize, Deserialize)]
+struct BootRecord {
+    id: String,
+    /// The time of the boot in seconds since the epoch, which moves with each step of the clock.
+    started: i64,
+}
+
 /// The state of a replica when its directories became writable. `docs/formats.md`
 /// describes the file.
 #[derive(Debug, Serialize, Deserialize)]
@@ -68,6 +77,9 @@ pub struct EditRecord {
     schema: u32,
     /// The time in seconds and nanoseconds since the epoch.
     since: (i64, u32),
+    /// `None` in a record of version 0.1.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    boot: Option<BootRecord>,
     directories: Vec<DirectoryRecord>,
 }
 
@@ -93,6 +105,10 @@ impl EditRecord {
         let record = EditRecord {
             schema: SCHEMA,
             since: (now.as_secs() as i64, now.subsec_nanos()),
+            boot: Some(BootRecord {
+                id: boot_id()?,
+                started: Timestamp::from(BootTime::read()?.by_present_clock).sec,
+            }),
             directories: directories.iter().filter_map(read).collect(),
         };
         if record.directories.is_empty() || EditRecord::load(state, name, directories)?.is_some() {
@@ -178,6 +194,19 @@ impl EditRecord {
         }
     }
 
+    /// Returns true if an edit may have a change time before `since`.
+    fn has_clock_gone_back(&self) -> io::Result<bool> {
+        let boot = BootTime::read()?;
+        Ok(match &self.boot {
+            // The comparison allows for the rounding to seconds.
+            Some(recorded) if recorded.id == boot_id()? => {
+                Timestamp::from(boot.by_present_clock).sec + 1 < recorded.started
+            }
+            Some(_) => boot.earliest() < self.since(),
+            None => Timestamp::from(SystemTime::now()) < self.since(),
+        })
+    }
+
     /// Searches the directories for an edit, until `deadline`.
     pub fn find_edits(&self, deadline: Instant) -> Edits {
         let search = |directory: &DirectoryRecord| {
@@ -214,6 +243,12 @@ impl EditRecord {
         }
         let changed = find_change_since(&root, self.since(), Some(deadline))?
             .or_else(|| (!self.is_metadata_intact(directory, &root)).then(PathBuf::new));
+        if changed.is_none() && self.has_clock_gone_back()? {
+            let reason = "the clock was set back after `understudy unguard`, which can hide edits";
+            return Ok(Edits::Unknown {
+                reason: reason.into(),
+            });
+        }
         Ok(changed.map_or(Edits::None, |below| Edits::Found {
             path: directory.path.join(below).display().to_string(),
         }))
@@ -293,9 +328,11 @@ impl EditRecord {
     }
 
     /// Makes the next engine treat the edits as out-of-band modifications, and recreates metadata
-    /// that was edited too. Returns true if it has recreated any.
+    /// that was edited too. Returns true if a scan cannot find the edits, so that all files must be
+    /// compared.
     fn repair_metadata(&self, is_source: bool) -> io::Result<bool> {
-        let mut is_recreated = false;
+        let has_clock_gone_back = self.has_clock_gone_back()?;
+        let mut needs_full_resync = false;
         for directory in &self.directories {
             // An unreadable identity was not edited, and may hold a consent that the record lacks.
             if let Err(err) =
@@ -317,19 +354,22 @@ impl EditRecord {
             } else {
                 reset_meta_dir(&root, &directory.path)?
             };
-            if !is_intact {
-                // Without the object table, no file can be shown to be unmodified.
+            if !is_intact || has_clock_gone_back {
+                // Only the object table and a change time can show that a file is unmodified.
                 let everything = period_from_unix_epoch_to_now(&meta_dir)?;
                 if is_source {
                     Marker::Modified.create_for_periods(&meta_dir, &[everything])?;
                 }
+                needs_full_resync = true;
+            }
+
+            if !is_intact {
                 durable::replace_file_at(
                     &meta_dir,
                     identity::FILE,
                     directory.identity.as_bytes(),
                     0o600,
                 )?;
-                is_recreated = true;
             } else if statat(&meta_dir, "stopped", AtFlags::SYMLINK_NOFOLLOW).is_err() {
                 // After a crash, the engine would not scan for modifications.
                 let span = Span {
@@ -340,7 +380,7 @@ impl EditRecord {
             }
             crate::io::flush_file_system(&root)?;
         }
-        Ok(is_recreated)
+        Ok(needs_full_resync)
     }
 }
 
@@ -408,17 +448,17 @@ pub fn finish_edits(
         super::mount::remove_stale_mounts(&directory.path)?;
     }
     let record = EditRecord::load(state, name, directories).map_err(fail)?;
-    let is_recreated = record
+    let needs_full_resync = record
         .map_or(Ok(false), |record| record.repair_metadata(is_source))
         .map_err(fail)?;
-    if is_source || is_recreated {
+    if is_source || needs_full_resync {
         OfflineReplica::open(name, directories, state)?.update_identity(|identity| {
             if is_source {
                 identity.begin_generation(Uuid::new_v4(), &[], super::offline::current_boot_id());
             } else {
                 identity.require_conflict_copy(ConflictScope::Everything);
             }
-            if is_recreated {
+            if needs_full_resync {
                 identity.require_full_resync();
             }
             // The peer has not consented to a new generation, so this node must not start alone.

@@ -55,6 +55,12 @@ pub fn read_boot_time() -> io::Result<SystemTime> {
     Ok(now - uptime.saturating_sub(started))
 }
 
+/// Returns what the clock showed at the boot, when `/proc` was mounted. Unlike [`read_boot_time`],
+/// this does not follow later steps of the clock.
+pub fn read_clock_at_boot() -> io::Result<SystemTime> {
+    fs::metadata("/proc")?.modified()
+}
+
 /// Selected fields of `/proc/PID/stat`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProcessStat {

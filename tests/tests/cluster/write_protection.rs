@@ -157,6 +157,22 @@ fn writes_before_a_daemon_without_an_engine_are_found_after_another_boot() {
     });
 }
 
+/// Regression test: by its change time, a write before the step preceded the boot.
+#[test]
+fn writes_before_a_forward_step_of_the_clock_are_found() {
+    assert_writes_after_a_power_cut_are_found("c-boot-clock", |site, index| {
+        // The hosts share the machine's clock. Instead of a step, a later boot claims to have
+        // begun with the time of this one.
+        let clock_at_boot = site.nodes[index]
+            .host
+            .run(["date", "-r", "/proc", "+@%s.%N"]);
+        site.power_off(index);
+        site.boot(index);
+        let host = &site.nodes[index].host;
+        host.run(["touch", "-d", clock_at_boot.trim(), "/proc"]);
+    });
+}
+
 fn assert_writes_after_a_power_cut_are_found(name: &str, after_job: fn(&mut Site, usize)) {
     run_scenario(name, SCENARIO_TIMEOUT, move |lab| {
         let mut site = Site::start_in_sync(lab, Setup::default());

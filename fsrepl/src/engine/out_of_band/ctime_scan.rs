@@ -4,8 +4,8 @@
 //! A clean shutdown creates a marker file, which the file system timestamps. An object whose change
 //! time (`ctime`, which cannot be set) lies between that timestamp and the current start was
 //! modified out of band. This detects changes by administrators and backup tools. After a power
-//! cut, the period begins with the boot instead (`boot.rs`). The scan proves nothing if the clock
-//! was set back, or about the time between a crash and the next boot.
+//! cut, the period begins with the boot instead (`boot.rs`, which also allows for a step of the
+//! clock). The scan proves nothing about the time between a crash and the next boot.
 //!
 //! The tree is in use during the scan. Until it ends,
 //! [`Objects::start_checking_for_out_of_band_edits`] checks each object's `ctime` before the engine
@@ -72,14 +72,13 @@ pub fn record_clean_stop(meta_dir: &OwnedFd) -> Sys<()> {
     create_timestamp_file(meta_dir, STOPPED).map(drop)
 }
 
-/// Returns the periods that must be scanned: the one since the last clean stop or else since an
+/// Returns the periods that must be scanned: the ones since the last clean stop and since an
 /// unprotected boot, and those whose scan an earlier run did not complete. Call it before the tree
 /// is changed.
 pub fn record_start_and_list_downtimes_to_scan(meta_dir: &OwnedFd) -> Sys<Vec<Span>> {
-    match statat(meta_dir, STOPPED, AtFlags::SYMLINK_NOFOLLOW) {
-        Ok(stat) => record_period_since_clean_stop(meta_dir, ctime(&stat))?,
-        Err(Errno::NOENT) => record_period_since_unprotected_boot(meta_dir)?,
-        Err(err) => return Err(err),
+    record_unprotected_boot(meta_dir)?;
+    if let Some(stopped) = read_clean_stop_time(meta_dir)? {
+        record_period_since_clean_stop(meta_dir, stopped)?;
     }
 
     // Without the marker, the next engine could mistake this one's changes for out-of-band ones.
@@ -90,14 +89,21 @@ pub fn record_start_and_list_downtimes_to_scan(meta_dir: &OwnedFd) -> Sys<Vec<Sp
     Marker::Unscanned.list_marked_periods(meta_dir)
 }
 
-/// Records the period between the boot and a late write protection. Otherwise, another boot before
-/// the next engine would hide it.
-pub(super) fn record_late_protection(meta_dir: &OwnedFd) -> Sys<()> {
+/// Records the time since the boot, if the directory may have been writable in it. A late write
+/// protection must do so too, because another boot before the next engine would hide that time.
+pub(super) fn record_unprotected_boot(meta_dir: &OwnedFd) -> Sys<()> {
+    let stopped = read_clean_stop_time(meta_dir)?;
+    let Some(boot) = boot::find_unprotected_boot(meta_dir, stopped)? else {
+        return Ok(());
+    };
+    let now = create_timestamp_file(meta_dir, STARTED)?;
+    Marker::Unscanned.create_for_periods(meta_dir, &boot.list_periods(now))
+}
+
+fn read_clean_stop_time(meta_dir: &OwnedFd) -> Sys<Option<Timestamp>> {
     match statat(meta_dir, STOPPED, AtFlags::SYMLINK_NOFOLLOW) {
-        // The period since a clean stop includes every later boot.
-        Ok(_) => Ok(()),
-        Err(Errno::NOENT) => record_period_since_unprotected_boot(meta_dir),
-        Err(err) => Err(err),
+        Err(Errno::NOENT) => Ok(None),
+        stat => Ok(Some(ctime(&stat?))),
     }
 }
 
@@ -107,14 +113,6 @@ pub(crate) fn is_created_at_boot(name: &CStr) -> bool {
     name == STARTED
         || text.starts_with(boot::MARKER_PREFIX)
         || Marker::Unscanned.parse_file_name(&text).is_some()
-}
-
-fn record_period_since_unprotected_boot(meta_dir: &OwnedFd) -> Sys<()> {
-    let Some(after) = boot::find_unprotected_boot(meta_dir)? else {
-        return Ok(());
-    };
-    let before = create_timestamp_file(meta_dir, STARTED)?;
-    Marker::Unscanned.create_for_periods(meta_dir, &[Span { after, before }])
 }
 
 fn record_period_since_clean_stop(meta_dir: &OwnedFd, after: Timestamp) -> Sys<()> {

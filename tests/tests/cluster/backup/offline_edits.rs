@@ -56,6 +56,34 @@ fn edited_node_becomes_primary() {
     });
 }
 
+/// Regression test: the edit was older than the stop by its change time, so the nodes stayed
+/// different.
+#[test]
+fn edit_after_the_clock_was_set_back_is_replicated() {
+    run_scenario("c-edit-clock", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, with_witness());
+        let [a, b] = &site.nodes;
+        run(a, "echo original > $DATA/note; understudy stop ledger");
+        start_and_expect(&site, "", 0, "original");
+
+        // The hosts share the machine's clock. Instead of a step, the edit really precedes the
+        // stop, and the record claims that the clock was ahead.
+        std::fs::write(b.backing_dir().join("note"), "edited\n").unwrap();
+        run(a, UNGUARD);
+        run(
+            b,
+            r#"sed -i 's/"started":/&9/' $CONFIG/../state/unguarded/ledger.json"#,
+        );
+
+        run(
+            a,
+            "fails 3 'the clock was set back' understudy start ledger",
+        );
+        start_and_expect(&site, "--source b", 1, "edited");
+        run(a, "grep -r original $DATA/.understudy/conflicts");
+    });
+}
+
 /// Regression test: a daemon that had not received a heartbeat yet refused the start, and claimed
 /// that its peer was unreachable.
 #[test]
