@@ -446,6 +446,7 @@ pub fn finish_edits(
     };
     for directory in directories {
         super::mount::remove_stale_mounts(&directory.path)?;
+        super::mount::views::ensure_no_writable_view(directory)?;
     }
     let record = EditRecord::load(state, name, directories).map_err(fail)?;
     let needs_full_resync = record

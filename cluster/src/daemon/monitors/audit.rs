@@ -58,9 +58,7 @@ fn audit_scripts(node: &Node) {
 fn find_writable_views(node: &Node) -> BTreeMap<String, Vec<String>> {
     let (mut modules, mut directories) = (Vec::new(), Vec::new());
     for handle in node.modules.list() {
-        // Only root can open the image of a volume.
-        let options = handle.module.directory_options().into_iter();
-        for directory in options.filter(|directory| directory.volume.is_none()) {
+        for directory in handle.module.directory_options() {
             modules.push(handle.module.name.clone());
             directories.push(directory);
         }

@@ -72,25 +72,47 @@ pub(super) fn open_backing_dirs(
     };
     let trees: Vec<PrivateTree> = directories.iter().map(open).collect::<Result<_, _>>()?;
     ensure_no_overlap(&trees.iter().map(PrivateTree::path).collect::<Vec<_>>())?;
-    for tree in &trees {
+    for (directory, tree) in directories.iter().zip(&trees) {
+        if is_clustered && has_identity_file(tree.mount_point()) {
+            continue;
+        }
+
+        // The start of the volume refuses the mount point of another one, and names it.
+        let mount_point = directory
+            .volume_mount_point()
+            .filter(|path| attachments::find_mounted_volume(path).is_none());
+
         // Before the first start, the user is probably the application,
         // which must not be disturbed.
-        if !is_clustered || !has_identity_file(tree.mount_point()) {
-            ensure_not_in_use(tree.path(), &find_writable_users(tree.path(), None))?;
+        for path in std::iter::once(tree.path()).chain(mount_point) {
+            ensure_not_in_use(path, &find_writable_users(path, None))?;
+        }
+        if is_clustered {
+            views::ensure_no_writable_view(directory)?;
         }
     }
     privilege::raise_fd_limit_and_protect_from_oom();
     Ok(trees)
 }
 
-/// Locks other users out of the directories of a cluster's engine. Call this when their identity
-/// has been checked, and before anything is written. If the start fails, the daemon uncovers a
-/// directory that has not become a replica.
-pub(super) fn cover_backing_dirs(trees: &[PrivateTree]) -> EngineResult {
-    trees.iter().try_for_each(|tree| {
+/// Locks other users out of the directories of a cluster's engine, and out of the protected mount
+/// points of their volumes. Call this when their identity has been checked, and before anything is
+/// written. If the start fails, the daemon uncovers a directory that has not become a replica.
+pub(super) fn cover_backing_dirs(
+    directories: &[DirectoryOptions],
+    trees: &[PrivateTree],
+) -> EngineResult {
+    for (directory, tree) in directories.iter().zip(trees) {
         ReadOnlyCover::attach_missing(tree.mount_point())?;
-        ensure_not_in_use(tree.path(), &evict_unprivileged_users(tree.path()))
-    })
+
+        let mount_point = directory
+            .volume_mount_point()
+            .filter(|path| has_protective_read_only_mount(path));
+        for path in std::iter::once(tree.path()).chain(mount_point) {
+            ensure_not_in_use(path, &evict_unprivileged_users(path))?;
+        }
+    }
+    Ok(())
 }
 
 /// Refuses directories of which one is, or contains, another, even through a symbolic link or a

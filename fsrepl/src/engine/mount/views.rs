@@ -1,13 +1,19 @@
-//! Finds the containers that can write to a backing directory although it is covered (ADR 119).
+//! Finds the containers that can write to a backing directory, or below the mount point of a
+//! volume, although it is covered (ADR 119).
 //!
-//! A private mount namespace does not receive the covers. Its processes are stopped at the start of
-//! an engine only if they use the directory at that moment, and whatever they write later is
-//! not replicated.
+//! A private mount namespace does not receive the covers, and whatever it writes is not replicated.
+//! One that exists at the first start or at the end of `unguard` prevents that start. Any other is
+//! only reported, because it must not prevent a takeover.
 
+use super::guard::ReadOnlyCover;
 use super::holders::{find_visible_paths, list_mount_namespaces};
 use super::mountinfo::{self, Mount};
+use super::nested::find_application_path;
 use crate::apply::Exclude;
-use crate::engine::options::DirectoryOptions;
+use crate::engine::options::{DirectoryOptions, EngineResult};
+use crate::limits::MAX_LISTED_HOLDERS;
+use crate::os::resolved_dir::ResolvedDir;
+use fsrepl_types::report::{Failure, FailureKind};
 use std::cell::LazyCell;
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
@@ -15,6 +21,38 @@ use std::path::{Path, PathBuf};
 
 /// Longer names are cut off, because the status is sent to the other nodes.
 const MAX_NAME_BYTES: usize = 100;
+
+/// Fails if another mount namespace could write to the application's path of `directory` although
+/// it is covered. No engine may have mounted it.
+pub fn ensure_no_writable_view(directory: &DirectoryOptions) -> EngineResult {
+    let existing = find_application_path(directory)
+        .and_then(|path| ResolvedDir::resolve(path).ok())
+        .filter(|dir| dir.open_for_mount().is_ok());
+    let Some(dir) = existing else {
+        return Ok(());
+    };
+
+    // Only a real mount shows to which namespaces it propagates.
+    let cover =
+        ReadOnlyCover::attach(&dir).map_err(|err| super::replication_failure(dir.path(), err))?;
+    let views = list_writable_views(std::slice::from_ref(directory));
+    cover.remove()?;
+    if views.is_empty() {
+        return Ok(());
+    }
+
+    let views = views.into_iter().take(MAX_LISTED_HOLDERS);
+    let descriptions = Vec::from_iter(views.map(|(_, description)| description));
+    Err(Failure::new(
+        FailureKind::Refused,
+        format!("cannot start replicating {}", dir.path().display()),
+        format!(
+            "a container or mount namespace could modify it without replication: {}",
+            descriptions.join(", ")
+        ),
+        "stop that container, and start it again when the module is running",
+    ))
+}
 
 /// Returns the other mount namespaces that have a writable mount of one of the covered
 /// `directories`. Each result consists of the index of the directory, and a description with a
@@ -78,9 +116,9 @@ fn list_writable_paths(
     paths
 }
 
-/// Returns a cover of `directory`, or `None` if it is not protected.
+/// Returns a cover of the application's path of `directory`, or `None` if it has none.
 fn find_cover<'a>(table: &'a [Mount], directory: &DirectoryOptions) -> Option<&'a Mount> {
-    let dir = mountinfo::canonicalize_mount_point(&directory.path).ok()?;
+    let dir = mountinfo::canonicalize_mount_point(find_application_path(directory)?).ok()?;
     table
         .iter()
         .find(|mount| mountinfo::find_covered_mount(table, mount, &dir).is_some())

@@ -117,7 +117,7 @@ fn run_replicated(
     let (identity_store, found) =
         load_replica_metadata(&options.name, &options.directories, trees, &registry)?;
     if options.clustered.is_some() {
-        cover_backing_dirs(trees)?;
+        cover_backing_dirs(&options.directories, trees)?;
     }
     let is_first_start = found.is_none();
     let mut identity = ensure_data_is_usable_as_primary(options, &identity_store, found)?;

@@ -56,7 +56,7 @@ pub fn run(options: ReceiveOptions, report: Reporter) -> EngineResult {
     let (store, identity) =
         load_replica_metadata(&options.name, &options.directories, &trees, &registry)?;
     if is_clustered {
-        cover_backing_dirs(&trees)?;
+        cover_backing_dirs(&options.directories, &trees)?;
     }
     let (mut directories, mut guards) = (Vec::new(), Vec::new());
     for (index, tree) in trees.iter().enumerate() {

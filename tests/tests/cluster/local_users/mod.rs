@@ -13,6 +13,9 @@ use tests::hosts::Host;
 use tests::lab::{Lab, run_scenario};
 
 const AS_USER: &str = "setpriv --reuid=65534 --regid=65534 --clear-groups";
+/// Gives a private mount namespace the view that it would have if it were older than the covers.
+const UNCOVER: &str =
+    r#"while grep -q "$DATA ro," /proc/self/mountinfo; do umount --lazy $DATA; done"#;
 /// The content of the canary's file.
 const SECRET: &str = "only root may read this";
 
@@ -140,18 +143,60 @@ fn only_the_proven_holder_of_a_lease_is_killed() {
 fn user_below_the_covers_does_not_prevent_a_takeover() {
     run_scenario("c-user-namespace", SCENARIO_TIMEOUT, |lab| {
         let mut site = create_site(lab);
+        site.perform_first_start();
         run(
             &site.nodes[1],
             &format!(
-                "export LAB DATA; unshare --mount bash -c \
-             '(until [ -e go ]; do sleep 0.1; done; {}) &> /dev/null &'",
+                "export LAB DATA; unshare --mount bash -c '{UNCOVER}
+                 (until [ -e go ]; do sleep 0.1; done; {}) &> /dev/null &'",
                 format_adversary(0, "enter")
             ),
         );
-        site.perform_first_start();
         wait_until(&site.nodes[1], "touch go; grep enter home/log");
         site.power_off(0);
         site.nodes[1].wait_phase("Alone", REACTION_TIMEOUT);
+    });
+}
+
+/// Starts an idle process in a private mount namespace, after the commands `setup`. The file
+/// `NAME.pid` receives its ID.
+fn start_container(node: &Node, name: &str, setup: &str) {
+    let script = format!(
+        "export DATA; mkdir -p view
+         unshare --mount sh -ec '{setup}; touch {name}.ready; exec sleep 600' &> /dev/null &
+         echo $! > {name}.pid; until [ -e {name}.ready ]; do sleep 0.1; done"
+    );
+    run(node, &script);
+}
+
+/// Leaves a container nothing but a bind mount of the directory.
+const BIND_ONLY: &str = "mount --bind $DATA view; umount --lazy home";
+
+/// Regression test: such a container was noticed only if it outlived the next audit.
+#[test]
+fn older_container_prevents_the_first_start_and_the_end_of_edits() {
+    run_scenario("c-user-old-container", SCENARIO_TIMEOUT, |lab| {
+        let mut site = create_site(lab);
+        site.nodes.iter_mut().for_each(|node| node.start_daemon());
+        let [a, b] = &site.nodes;
+        start_container(a, "first", BIND_ONLY);
+        run(
+            a,
+            r#"fails 3 "sleep (pid $(cat first.pid))" understudy promote ledger --accept first
+            kill $(cat first.pid)"#,
+        );
+        wait_until(a, "understudy promote ledger --accept first");
+        site.wait_in_sync_with_primary(0);
+
+        run(a, "understudy stop ledger; understudy unguard ledger");
+        start_container(b, "edits", BIND_ONLY);
+        run(
+            b,
+            r#"fails 3 "sleep (pid $(cat edits.pid))" understudy start ledger
+            test -w $DATA; kill $(cat edits.pid)"#,
+        );
+        wait_until(b, "understudy start ledger");
+        site.wait_for_primary();
     });
 }
 
@@ -161,21 +206,12 @@ fn user_below_the_covers_does_not_prevent_a_takeover() {
 fn container_below_the_covers_is_reported() {
     run_scenario("c-user-container", SCENARIO_TIMEOUT, |lab| {
         let mut site = create_site(lab);
-        let start_container = |node: &Node, name: &str, setup: &str| {
-            let script = format!(
-                "export DATA; mkdir -p view
-                 unshare --mount sh -ec '{setup}; touch {name}.ready; exec sleep 600' &> /dev/null &
-                 echo $! > {name}.pid; until [ -e {name}.ready ]; do sleep 0.1; done"
-            );
-            run(node, &script);
-        };
-        let bind_only = "mount --bind $DATA view; umount --lazy home";
-        let read_only = format!("{bind_only}; mount -o remount,bind,ro view");
-        start_container(&site.nodes[0], "copy", ":");
-        start_container(&site.nodes[1], "bind", bind_only);
+        let read_only = format!("{BIND_ONLY}; mount -o remount,bind,ro view");
         start_container(&site.nodes[1], "reader", &read_only);
         site.perform_first_start();
         let [a, b] = &site.nodes;
+        start_container(a, "copy", UNCOVER);
+        start_container(b, "bind", &format!("{UNCOVER}; {BIND_ONLY}"));
         start_container(a, "later", ":");
         for (node, peer, name, view) in [(a, b, "copy", "$DATA"), (b, a, "bind", "$LAB/view")] {
             let pid = format!("$(cat {name}.pid)");

@@ -139,6 +139,31 @@ fn assert_indirect_users_are_terminated(name: &str, hand_over: fn(&Site)) {
     });
 }
 
+/// Regression tests: both processes could write below the volume while the status was OK.
+#[test]
+fn users_below_the_mount_point_are_terminated_or_reported() {
+    run_scenario("v-below", SCENARIO_TIMEOUT, |lab| {
+        let site = create_site(lab, Setup::DEFAULT);
+        let [a, b] = &site.nodes;
+        site.move_directory_into_volume("--size 16MiB");
+        let dir = b.data[0].display();
+
+        run(a, &format!("stop {MODULE}"));
+        run(a, &format!("unguard {MODULE}"));
+        let as_user = format!("env -C {dir} setpriv --reuid=65534");
+        let mut user = IdleProcess::start(b, &as_user, "true");
+        run(a, &format!("start {MODULE}"));
+        user.wait_until_terminated();
+        site.wait_in_sync_with_primary(0);
+
+        let script = format!("until echo text > {dir}/file; do umount --lazy {dir}; done");
+        let container = IdleProcess::start(b, "unshare --mount", &script);
+        wait_for_check(b, 1, "replication_bypassed");
+        drop(container);
+        wait_for_check(b, 1, "stray_writes");
+    });
+}
+
 #[test]
 fn unmounted_volume_cannot_be_deleted() {
     run_scenario("v-unmount-rm", SCENARIO_TIMEOUT, |lab| {

@@ -404,7 +404,10 @@ impl Mirror {
 
         self.application.set_drop_ins_enabled(!is_unguarded);
         self.protection.record_for_boot(&self.ctx, !is_unguarded);
-        self.hidden_writes.update(is_unguarded);
+
+        let name = &self.ctx.module.name;
+        let is_exposed = self.ctx.node.writable_views.lock().contains_key(name);
+        self.hidden_writes.update(is_unguarded || is_exposed);
     }
 
     /// Feeds an input to the controller and performs its effects, including any inputs that result
