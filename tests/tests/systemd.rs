@@ -137,6 +137,28 @@ fn postgresql_instances_are_independent() {
 }
 
 #[test]
+fn umbrella_starts_no_outdated_copy_after_unprotect() {
+    if SLOW.should_run() {
+        run_with_image(
+            "systemd-unprotected",
+            "base",
+            instances::release_after_unprotect,
+        );
+    }
+}
+
+#[test]
+fn umbrella_starts_no_outdated_copy_after_release() {
+    if SLOW.should_run() {
+        run_with_image(
+            "systemd-released",
+            "base",
+            instances::release_with_the_package,
+        );
+    }
+}
+
+#[test]
 fn mariadb_instances_are_independent() {
     if SLOW.should_run() {
         run_with_image("systemd-my-instances", "apps", instances::protect_mariadb);

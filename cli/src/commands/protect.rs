@@ -244,13 +244,10 @@ pub fn run_unprotect(args: &UnprotectArgs, global: &Global) -> EngineResult {
     let title = format!("cannot give {module} back to systemd");
     let effect = "it ends the protection of the application";
     confirm(&title, effect, args.options.yes, global)?;
-    let mut text = format!(
+    let text = format!(
         "systemd runs {units} on {node}; the copy on {peer} is read-only until you run `understudy \
          release {module}` there"
     );
-    if task.units.iter().any(|unit| unit.contains('@')) {
-        text += "; mask the instance there first, or an umbrella unit may start it on that copy";
-    }
     let timeout = args.options.timeout;
     perform(Task::Unprotect(task), timeout, module, &text, global)
 }

@@ -9,7 +9,7 @@ use crate::engine::Request;
 use crate::engine::api::{Confirmed, Status, SyncResponse};
 use crate::replica::Replica;
 use crate::{engine, node, output, render};
-use cluster::module::unit_guard::DropIns;
+use cluster::module::unit_guard::{DropIns, describe_detached_instance};
 use cluster_api::status::ModuleStatus;
 use fsrepl::engine::control::conflict_commands;
 use fsrepl::engine::control::estimate::Estimate;
@@ -234,6 +234,22 @@ pub fn run_release_command(args: &ReleaseArgs, global: &Global) -> EngineResult 
         .iter()
         .map(|record| open_replica_for_release(record, args, global))
         .collect::<Result<Vec<_>, _>>()?;
+
+    let drop_ins =
+        DropIns::for_system_wide_installation(&global.config, &global.state, &global.run);
+    if let Some(drop_ins) = &drop_ins {
+        let detached = drop_ins
+            .detach_outdated_instances(&global.state, is_selected)
+            .map_err(|err| {
+                let operation = "cannot keep systemd from starting an instance on an outdated copy";
+                Failure::from_io(operation, &err, "check systemd, and repeat the command")
+            })?;
+        for unit in detached {
+            let text = describe_detached_instance(&unit);
+            crate::stream::write_log_line(&format!("understudy: {text}"));
+        }
+    }
+
     // The records of the volumes' paths end with the first replica.
     for volume in &volumes {
         volume.release(global)?;
@@ -248,9 +264,7 @@ pub fn run_release_command(args: &ReleaseArgs, global: &Global) -> EngineResult 
         };
         print_release_result("released", message, record, global);
     }
-    let Some(drop_ins) =
-        DropIns::for_system_wide_installation(&global.config, &global.state, &global.run)
-    else {
+    let Some(drop_ins) = drop_ins else {
         return Ok(());
     };
     drop_ins.remove(is_selected).map_err(|err| {

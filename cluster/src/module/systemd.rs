@@ -120,11 +120,11 @@ impl Systemd {
             return Ok(());
         }
         // An instance that its umbrella unit starts needs no link of its own.
-        if is_enabled && let Some((name, _)) = unit.split_once('@') {
-            let umbrella = self.query_unit_state(name, limits::SYSTEMD_TIMEOUT)?;
-            if umbrella.wanted.iter().any(|other| other == unit) && self.is_enabled(name) {
-                return Ok(());
-            }
+        if is_enabled
+            && let Some(umbrella) = self.find_umbrella(unit)?
+            && self.is_enabled(&umbrella)
+        {
+            return Ok(());
         }
         let link = Path::new(UNIT_DIRECTORY).join(unit);
         let linked_file = fs::read_link(&link).and_then(|_| link.canonicalize());
@@ -137,6 +137,22 @@ impl Systemd {
         // systemctl flushes nothing. If this fails, only a power cut can undo the change.
         let _ = fs::File::open(UNIT_DIRECTORY).map(rustix::fs::syncfs);
         Ok(())
+    }
+
+    /// Returns the umbrella unit that starts `unit`, if that is such an instance.
+    ///
+    /// # Errors
+    /// `systemctl` failed or timed out.
+    pub fn find_umbrella(&self, unit: &str) -> Result<Option<String>, SystemdError> {
+        let Some((name, _)) = unit.split_once('@') else {
+            return Ok(None);
+        };
+        let umbrella = format!("{name}.service");
+        let state = self.query_unit_state(&umbrella, limits::SYSTEMD_TIMEOUT)?;
+        if !state.wanted.iter().any(|other| other == unit) {
+            return Ok(None);
+        }
+        Ok(Some(umbrella))
     }
 
     /// Kills `units`, and keeps systemd from restarting them. The caller must check the result.

@@ -5,6 +5,11 @@
 
 use super::systemd::{Systemd, UNIT_DIRECTORY};
 use fsrepl::engine::mount::mountinfo::FUSE_FS_TYPE;
+use fsrepl::engine::records::registry::Registry;
+use fsrepl::identity::Location;
+use fsrepl::os::resolved_dir::open_configured_dir;
+use fsrepl_types::identity::Role;
+use fsrepl_types::report::DataState;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -105,18 +110,89 @@ impl DropIns {
         Ok(())
     }
 
+    /// Keeps umbrella units from starting the guarded instances of the selected modules, if this
+    /// node's copy may be outdated, and returns those instances. Call it before the drop-ins or the
+    /// replicas in the state directory `state` are removed.
+    ///
+    /// The dependency is masked, not the instance, which is then like any other disabled unit.
+    ///
+    /// # Errors
+    /// systemd or the registry cannot be queried, or a link cannot be created.
+    pub fn detach_outdated_instances(
+        &self,
+        state: &Path,
+        is_selected: impl Fn(&str) -> bool,
+    ) -> io::Result<Vec<String>> {
+        let mut detached = Vec::new();
+        for (module, path) in list_drop_ins(&self.directory, PREFIX)? {
+            let Some(unit) = parse_unit_name(&path).filter(|_| is_selected(&module)) else {
+                continue;
+            };
+            let Some(umbrella) = self.systemd.find_umbrella(unit).map_err(io::Error::other)? else {
+                continue;
+            };
+            if !may_be_outdated(state, &module)? {
+                continue;
+            }
+
+            let wants = self.directory.join(format!("{umbrella}.wants"));
+            let link = wants.join(unit);
+            remove_drop_in(&link)?;
+            fs::create_dir_all(&wants)?;
+            std::os::unix::fs::symlink("/dev/null", link)?;
+            File::open(wants)?.sync_all()?;
+            File::open(&self.directory)?.sync_all()?;
+            detached.push(unit.to_owned());
+        }
+        Ok(detached)
+    }
+
     /// Returns the interface to the systemd that reads the drop-ins.
     pub fn systemd(&self) -> &Systemd {
         &self.systemd
     }
 }
 
+/// Explains a result of [`DropIns::detach_outdated_instances`] to the operator.
+pub fn describe_detached_instance(unit: &str) -> String {
+    format!(
+        "{unit} no longer starts with its umbrella unit, because this node's copy may be \
+         outdated; to run it here, use `systemctl enable --now {unit}`"
+    )
+}
+
 /// Returns the services that have the drop-in of `module`.
 pub fn list_guarded_units(module: &str) -> io::Result<Vec<String>> {
     let drop_ins = list_drop_ins(Path::new(UNIT_DIRECTORY), PREFIX)?;
     let own = drop_ins.iter().filter(|(owner, _)| owner == module);
-    let units = own.filter_map(|(_, path)| path.parent()?.file_stem()?.to_str());
+    let units = own.filter_map(|(_, path)| parse_unit_name(path));
     Ok(units.map(str::to_owned).collect())
+}
+
+fn parse_unit_name(drop_in: &Path) -> Option<&str> {
+    drop_in.parent()?.file_stem()?.to_str()
+}
+
+/// Returns true if this node has a copy of `module` that is not known to be the last primary's.
+fn may_be_outdated(state: &Path, module: &str) -> io::Result<bool> {
+    let records = Registry::new(state).list().map_err(io::Error::other)?;
+    Ok(records
+        .iter()
+        .filter(|record| record.name == module && !record.retired)
+        .any(|record| !is_copy_of_last_primary(Path::new(&record.dir))))
+}
+
+fn is_copy_of_last_primary(dir: &Path) -> bool {
+    let Ok(root) = open_configured_dir(dir) else {
+        return false;
+    };
+    let location = Location::read("", dir.to_owned(), root.into());
+    location.is_ok_and(|location| {
+        location.record.is_some_and(|record| {
+            let state = record.identity.state;
+            state.role() == Role::Primary && state.data_state() == DataState::Uptodate
+        })
+    })
 }
 
 /// Returns the module name and path of every drop-in in `directory` whose name begins

@@ -74,6 +74,42 @@ pub fn protect_postgresql(lab: &Arc<Lab>, image: &Path) {
     one.run_shell_command("psql -U postgres -h 10.0.0.1 -c 'TABLE orders' && pg_isready -p 5440");
 }
 
+/// Regression test: at the next boot, the umbrella started the instance on the outdated copy.
+pub fn release_after_unprotect(lab: &Arc<Lab>, image: &Path) {
+    let pair = Pair::set_up(lab, image, |_| true);
+    let [one, two] = &pair.nodes;
+    pair.wait_in_sync(0);
+    one.run_shell_command("understudy unprotect pg --yes");
+    two.run_shell_command("understudy release pg --accept conflicts");
+    assert_only_the_last_primary_starts(&pair);
+}
+
+/// The same for `release` alone, which the removal of the package runs.
+pub fn release_with_the_package(lab: &Arc<Lab>, image: &Path) {
+    let pair = Pair::set_up(lab, image, |_| true);
+    pair.wait_in_sync(0);
+    pair.nodes[0].run_shell_command("understudy stop pg");
+    for node in &pair.nodes {
+        node.run_shell_command(
+            "systemctl stop understudy && understudy release --accept conflicts &&
+            apt remove -y understudy",
+        );
+    }
+    assert_only_the_last_primary_starts(&pair);
+}
+
+fn assert_only_the_last_primary_starts(pair: &Pair) {
+    let [one, two] = &pair.nodes;
+    one.reboot();
+    one.run_shell_command("pg_isready");
+    two.reboot();
+    two.run_shell_command("! pg_isready");
+
+    two.run_shell_command("systemctl enable postgresql@15-main");
+    two.reboot();
+    two.run_shell_command("pg_isready");
+}
+
 /// Regression test: the module of `mariadb@shop` had the data and socket of `mariadb.service`.
 pub fn protect_mariadb(lab: &Arc<Lab>, image: &Path) {
     let pair = Pair::set_up_without_module(lab, image);

@@ -8,7 +8,7 @@ use crate::daemon::monitors::history_file::HistoryFile;
 use crate::daemon::monitors::sampler;
 use crate::daemon::node::{LocalConfig, ModuleHandle, Modules, Node};
 use crate::engine::{Engine, EnginePaths};
-use crate::module::unit_guard::DropIns;
+use crate::module::unit_guard::{DropIns, describe_detached_instance};
 use crate::module::{hostname, shipped_scripts};
 use cluster_config::changes::{KeyChange, list_module_changes};
 use cluster_config::{Module, ModuleKind};
@@ -92,12 +92,23 @@ fn remove_stale_farm_rules(adoptable: &[String]) {
 
 /// Removes the systemd drop-ins of modules that are no longer mirrors on this node.
 fn remove_systemd_drop_ins(config: &LocalConfig, is_selected: impl Fn(&str) -> bool) {
-    if let Some(drop_ins) =
-        DropIns::for_system_wide_installation(&config.dir, &config.paths.state, &config.paths.run)
-        && let Err(err) = drop_ins
-            .remove(&is_selected)
-            .and_then(|()| hostname::units::remove(drop_ins.systemd(), &is_selected))
-    {
+    let paths = &config.paths;
+    let Some(drop_ins) =
+        DropIns::for_system_wide_installation(&config.dir, &paths.state, &paths.run)
+    else {
+        return;
+    };
+
+    let removed = drop_ins
+        .detach_outdated_instances(&paths.state, &is_selected)
+        .and_then(|detached| {
+            for unit in detached {
+                tracing::info!("{}", describe_detached_instance(&unit));
+            }
+            drop_ins.remove(&is_selected)
+        })
+        .and_then(|()| hostname::units::remove(drop_ins.systemd(), &is_selected));
+    if let Err(err) = removed {
         tracing::warn!(%err, "failed to remove the systemd drop-ins of a removed module");
     }
 }
