@@ -128,7 +128,13 @@ fn list_volumes_of_module(
 /// Returns the directories of `module` according to the daemon's record and the configuration.
 /// Either may be missing or invalid, which must not prevent the removal of the package.
 fn list_directories(module: &str, global: &Global) -> Vec<GuardedDirectory> {
-    let recorded = GuardRecord::load(&global.state, module).ok().flatten();
+    let recorded = GuardRecord::load(&global.state, module).unwrap_or_else(|err| {
+        tracing::warn!(
+            "cannot read the record of the protected paths of {module}: {err}; if the mount point \
+             of a volume stays read-only, unmount it"
+        );
+        None
+    });
     let configured = load_cluster(&global.config)
         .and_then(|cluster| load_module(&global.config, module, &cluster))
         .ok();

@@ -218,9 +218,10 @@ pub fn run_release_command(args: &ReleaseArgs, global: &Global) -> EngineResult 
     if let Some(name) = managed_module.filter(|_| !records.is_empty()) {
         let reason =
             format!("the daemon is running, and module {name} is still in its configuration");
-        let hint = "run `systemctl stop understudy` first; to release only one module, \
-            remove modules/NAME from the configuration directory and run `understudy \
-            reload`";
+        let hint = format!(
+            "first remove it from all nodes with `understudy module remove {name}`, or take only \
+             this node out with `systemctl stop understudy`"
+        );
         return Err(Failure::new(
             FailureKind::Refused,
             "cannot release the directories",

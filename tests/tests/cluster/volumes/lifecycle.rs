@@ -192,6 +192,25 @@ fn release_leaves_an_empty_and_writable_mount_point() {
 }
 
 #[test]
+fn release_names_its_obstacles() {
+    run_scenario("v-release-obstacles", SCENARIO_TIMEOUT, |lab| {
+        let mut site = supersede_file(lab);
+        let b = &mut site.nodes[1];
+        assert_fails(b, "release", 3, &format!("module remove {MODULE}"));
+
+        b.stop_daemon();
+        fs::remove_dir_all(module_file(b).parent().unwrap()).unwrap();
+        fs::write(b.host.dir.join(format!("state/guarded/{MODULE}.json")), "{").unwrap();
+        assert_fails(
+            b,
+            "release",
+            0,
+            "cannot read the record of the protected paths",
+        );
+    });
+}
+
+#[test]
 fn release_of_a_removed_module_moves_only_outdated_files() {
     run_scenario("v-release-removed", SCENARIO_TIMEOUT, |lab| {
         let mut site = supersede_file(lab);
