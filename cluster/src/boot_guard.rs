@@ -11,7 +11,7 @@ use fsrepl::engine::mount::guard::ReadOnlyCover;
 use fsrepl::engine::mount::guard::record::GuardRecord;
 use fsrepl::engine::mount::mountinfo::{self, Mount, MountTableWatch};
 use fsrepl::engine::mount::{self, attachments, scratch};
-use fsrepl::engine::out_of_band::boot::protect_replica;
+use fsrepl::engine::out_of_band::protect_replica;
 use fsrepl::engine::records::registry::Registry;
 use fsrepl::os::resolved_dir::ResolvedDir;
 use fsrepl_types::report::Failure;

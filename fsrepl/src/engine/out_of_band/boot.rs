@@ -4,22 +4,20 @@
 //! record of a clean stop. The start of the boot then separates the previous engine's changes from
 //! those of other programs. A marker records that the current boot needs no further scan.
 
-use super::ctime_scan::{Span, ctime, record_unprotected_boot};
+use super::markers::Span;
 use crate::activity_log;
 use crate::engine::admission::contains_application_data;
-use crate::engine::mount::guard::ReadOnlyCover;
 use crate::id::Timestamp;
-use crate::identity::{boot_id, open_meta_dir};
+use crate::identity::boot_id;
 use crate::limits::KERNEL_STARTUP_TIME;
 use crate::objects::trees::{list_names, open_directory};
 use crate::os::process::{read_boot_time, read_clock_at_boot};
 use crate::os::reserve::retry_with_reserve;
-use crate::os::resolved_dir::ResolvedDir;
 use crate::os::sys::{Sys, to_errno};
-use fsrepl_types::report::Failure;
 use rustix::fd::OwnedFd;
 use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags, openat, statat, statx, unlinkat};
 use rustix::io::Errno;
+use rustix::path::Arg;
 use std::io;
 use std::time::SystemTime;
 
@@ -29,28 +27,6 @@ pub(super) const MARKER_PREFIX: &str = "boot_";
 fn build_marker_name() -> Sys<String> {
     let boot = boot_id().map_err(|err| to_errno(&err))?;
     Ok(format!("{MARKER_PREFIX}{boot}"))
-}
-
-/// Covers the replica `dir`, on which no engine is running. Unless it `is_early`, before the start
-/// of other services, the next engine scans it for the changes since the boot.
-pub fn protect_replica(dir: &ResolvedDir, is_early: bool) -> Result<(), Failure> {
-    // The descriptor stays writable below the covers.
-    let meta_dir = dir.open().and_then(open_meta_dir);
-    ReadOnlyCover::attach_missing(dir)?;
-
-    let record = if is_early {
-        mark_boot_as_handled
-    } else {
-        record_unprotected_boot
-    };
-    if let Err(err) = meta_dir.and_then(|meta_dir| Ok(record(&meta_dir)?)) {
-        tracing::warn!(
-            %err,
-            "failed to record the protection of {}, so it will be scanned for changes",
-            dir.path().display()
-        );
-    }
-    Ok(())
 }
 
 /// Records that the time since the boot needs no scan, because the directory has been protected or
@@ -124,7 +100,7 @@ pub(super) fn find_unprotected_boot(
         Err(err) => return Err(err),
     }
     // A new replica has no log.
-    let Some(log_written) = read_last_log_write(meta_dir)? else {
+    let Some(log_written) = read_last_write(meta_dir, activity_log::FILE_NAME)? else {
         return Ok(None);
     };
 
@@ -150,7 +126,7 @@ pub(super) fn find_unprotected_boot(
 fn has_marker_before(meta_dir: &OwnedFd, time: Timestamp) -> Sys<bool> {
     for name in list_names(meta_dir)? {
         if name.as_bytes().starts_with(MARKER_PREFIX.as_bytes())
-            && ctime(&statat(meta_dir, &name, AtFlags::SYMLINK_NOFOLLOW)?) < time
+            && read_last_write(meta_dir, &name)?.is_some_and(|written| written < time)
         {
             return Ok(true);
         }
@@ -158,11 +134,10 @@ fn has_marker_before(meta_dir: &OwnedFd, time: Timestamp) -> Sys<bool> {
     Ok(false)
 }
 
-/// Returns the time at which the activity log was last created or written, or `None` if there is
+/// Returns the time at which the file `name` was last created or written, or `None` if there is
 /// none. Its ctime would also follow a `chmod -R` of the directory.
-fn read_last_log_write(meta_dir: &OwnedFd) -> Sys<Option<Timestamp>> {
+fn read_last_write(meta_dir: &OwnedFd, name: impl Arg) -> Sys<Option<Timestamp>> {
     let wanted = StatxFlags::MTIME | StatxFlags::BTIME;
-    let name = activity_log::FILE_NAME;
     let stat = match statx(meta_dir, name, AtFlags::SYMLINK_NOFOLLOW, wanted) {
         Err(Errno::NOENT) => return Ok(None),
         other => other?,

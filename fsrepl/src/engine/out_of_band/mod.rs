@@ -11,17 +11,20 @@ pub mod ctime_scan;
 pub(super) mod markers;
 
 use super::admission::contains_application_data;
+use super::mount::guard::ReadOnlyCover;
 use crate::activity_log::{ActivityLog, Aspect, RegionKey};
 use crate::apply::{META_DIR, ReplicationSink};
 use crate::id::{ObjectId, Timestamp};
+use crate::identity::open_meta_dir;
 use crate::limits::OUT_OF_BAND_RANGES;
 use crate::objects::trees::list_names;
 use crate::objects::{Kind, Objects, credentials};
 use crate::op::{Query, QueryRequest, QueryResult};
+use crate::os::resolved_dir::ResolvedDir;
 use crate::os::sys::Sys;
 use crate::resync::{BulkChannel, BulkError, Progress};
 use ctime_scan::{Scan, StartupScan};
-use fsrepl_types::report::EngineReason;
+use fsrepl_types::report::{EngineReason, Failure};
 use markers::{Marker, Span};
 use parking_lot::Mutex;
 use rustix::fd::OwnedFd;
@@ -43,6 +46,28 @@ pub(crate) enum CopyRequestError {
     /// The secondary failed to make the copy. `reason` is the text of its response.
     #[error("{reason}")]
     Secondary { reason: String },
+}
+
+/// Covers the replica `dir`, on which no engine is running. Unless it `is_early`, before the start
+/// of other services, the next engine scans it for the changes since the boot.
+pub fn protect_replica(dir: &ResolvedDir, is_early: bool) -> Result<(), Failure> {
+    // The descriptor stays writable below the covers.
+    let meta_dir = dir.open().and_then(open_meta_dir);
+    ReadOnlyCover::attach_missing(dir)?;
+
+    let record = if is_early {
+        boot::mark_boot_as_handled
+    } else {
+        ctime_scan::record_unprotected_boot
+    };
+    if let Err(err) = meta_dir.and_then(|meta_dir| Ok(record(&meta_dir)?)) {
+        tracing::warn!(
+            %err,
+            "failed to record the protection of {}, so it will be scanned for changes",
+            dir.path().display()
+        );
+    }
+    Ok(())
 }
 
 /// Treats an empty replica as modified out of band. Call it at startup if no clean stop was

@@ -24,7 +24,7 @@ use fsrepl::engine::mount::holders::{Holder, find_processes_using_device};
 use fsrepl::engine::mount::mountinfo::{canonicalize_mount_point, fuse_device_mounted_on};
 use fsrepl::engine::offline::OfflineReplica;
 use fsrepl::engine::options::DirectoryOptions;
-use fsrepl::engine::out_of_band::boot::protect_replica;
+use fsrepl::engine::out_of_band::protect_replica;
 use fsrepl::os::process::{ProcessIdentity, signal_process};
 use fsrepl::os::resolved_dir::ResolvedDir;
 use fsrepl::preserve::snapshot::RollbackReport;
