@@ -208,8 +208,9 @@ conditions! {
     StrayWrites: Advisory, Prompt,
         "files were written outside the replica",
         "A program has written files to a [scratch layer](maintenance.md#scratch-layers), or to \
-         the mount point of a volume before it was [protected](host-changes.md#write-protection). \
-         They are kept, but are not part of the module's data.",
+         the mount point of a volume while it was not \
+         [protected](host-changes.md#write-protection). They are kept, but are not part of the \
+         module's data.",
         "Copy the files that you need to the primary, and delete them on {node}.";
     DataLeftBehind: Advisory, Prompt,
         "it has moved without some of its data",

@@ -221,7 +221,8 @@ fn remove_part(meta_dir: &OwnedFd, id: &str) -> Result<(), Failure> {
         Err(err) if err.kind() == io::ErrorKind::ResourceBusy => Err(unfinished_move_failure(id)),
         Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => {
             let hint = "start the module, or make its directories writable with `understudy \
-                 unguard`, then try again";
+                 unguard`, then try again; if the module has been removed, `understudy release \
+                 MODULE --accept conflicts` deletes all its copies";
             Err(Failure::new(
                 FailureKind::Refused,
                 format!("cannot remove conflict copy {id}"),
