@@ -10,6 +10,7 @@
 //! default.
 
 pub(crate) mod helper;
+mod waiters;
 
 use super::block_mount::BLOCK_BYTES;
 use super::dirty_inodes::DirtyInodes;
@@ -22,7 +23,7 @@ use parking_lot::Mutex;
 use rustix::fd::{AsRawFd, OwnedFd};
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::os::unix::net::UnixStream;
 use std::process::Command;
 use std::sync::Arc;
@@ -179,8 +180,11 @@ fn mount_detached_file() -> io::Result<(OwnedFd, File)> {
     Ok((mount, connection))
 }
 
+/// Writes the page. It begins with the number of the device, which the helper learns this way.
 fn make_dirty(device: &File) -> io::Result<()> {
-    device.write_all_at(&[0; BLOCK_BYTES as usize], 0)
+    let mut page = device.metadata()?.rdev().to_ne_bytes().to_vec();
+    page.resize(BLOCK_BYTES as usize, 0);
+    device.write_all_at(&page, 0)
 }
 
 /// The thread that answers the helper.
@@ -211,7 +215,9 @@ impl Relay {
                 tracing::error!(%err, "cannot disconnect the directory; restart the engine");
             }
         }
-        let _ = helper.kill();
+
+        // This makes the helper exit.
+        drop(self.socket);
         let _ = helper.wait();
     }
 

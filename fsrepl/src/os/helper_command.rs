@@ -1,10 +1,14 @@
 //! Starts helper processes, which make the system calls that wait for the engine itself.
 
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use std::ffi::CStr;
 use std::io;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::sync::Arc;
+
+/// The process name of the helpers that write back mapped pages.
+pub(crate) const WRITEBACK_HELPER_NAME: &CStr = c"understudy-wb";
 
 /// Prepares to run the engine's executable with the hidden `subcommand`.
 pub(crate) fn build_helper_command(subcommand: &str) -> Command {

@@ -8,6 +8,7 @@ use rustix::io::Errno;
 use rustix::process::Signal;
 use std::fs::{self, File};
 use std::path::Path;
+use std::process::{Child, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 use testbed::SlowSuite;
@@ -222,29 +223,72 @@ fn doorbell_helper_survives_sigterm_and_takes_the_mount_along_if_killed() {
     });
 }
 
-fn assert_killed_engine_releases_the_caller(rig: Rig) {
+/// Prints `flushed` as soon as the call succeeds. `sync -f` would report a failed `close` too.
+const CALL_SYNCFS: &str = "open my $dir, '<', $ARGV[0] or die; $| = 1; \
+                           syscall(0 + $ARGV[1], fileno $dir) == 0 or exit 1; print 'flushed'";
+
+/// Starts a process that calls `syncfs`, and returns when that call waits.
+fn start_waiting_caller(rig: &Rig) -> Child {
+    let number = libc::SYS_syncfs.to_string();
+    let mut command = rig.pair.a.command("perl");
+    command.args(["-e", CALL_SYNCFS]);
+    command.arg(&rig.pair.dir_a).arg(&number);
+    let count_waiting = || {
+        let is_waiting = |(pid, line): &(i32, String)| {
+            let call = fs::read_to_string(format!("/proc/{pid}/syscall")).unwrap_or_default();
+            line.contains("perl") && call.starts_with(&format!("{number} "))
+        };
+        rig.pair
+            .a
+            .processes()
+            .into_iter()
+            .filter(is_waiting)
+            .count()
+    };
+
+    let before = count_waiting();
+    let caller = command.stdout(Stdio::piped()).spawn().expect("start perl");
+    let has_begun = || (count_waiting() > before).then_some(());
+    poll_until_some(DEFAULT_TIMEOUT, has_begun).expect("the call waits");
+    caller
+}
+
+/// Regression test: only one of several callers received the error, and the others succeeded.
+fn assert_no_caller_succeeds_if_the_engine_is_killed(rig: Rig, count: usize) {
     let mut rig = rig.start();
     let hold = rig.pair.b.dir.join("hold-syncfs");
     wait_for_writeback_rounds(&rig, 2);
     fs::write(&hold, "").expect("hold the secondary's flush");
-    let mount = rig.pair.mount_path();
-    let caller = std::thread::spawn(move || sync_file_system(&mount));
-    let is_held = || fs::read(&hold).ok().filter(|text| !text.is_empty());
-    poll_until_some(DEFAULT_TIMEOUT, is_held).expect("the flush reaches the secondary");
+    let callers = Vec::from_iter((0..count).map(|_| start_waiting_caller(&rig)));
 
     rig.pair.primary.take().expect("it runs").kill();
-    let has_returned = || caller.is_finished().then_some(());
-    poll_until_some(DEFAULT_TIMEOUT, has_returned).expect("the call returns");
-    assert!(caller.join().expect("no panic").is_err());
+    for mut caller in callers {
+        let has_exited = || caller.try_wait().expect("wait");
+        let status = poll_until_some(DEFAULT_TIMEOUT, has_exited).expect("the call ends");
+        assert_eq!(caller.wait_with_output().expect("read").stdout, b"");
+        // A single caller is not killed.
+        assert!(count > 1 || status.code() == Some(1), "{status}");
+    }
+
+    let has_no_helper = || {
+        let mut processes = rig.pair.a.processes().into_iter();
+        processes
+            .all(|(_, line)| !line.contains("understudy doorbell"))
+            .then_some(())
+    };
+    poll_until_some(DEFAULT_TIMEOUT, has_no_helper).expect("the helper exits");
     fs::remove_file(&hold).expect("release the flush");
 }
 
 #[test]
-fn killed_engine_fails_the_call_of_syncfs() {
+fn killed_engine_fails_every_call_of_syncfs() {
     for route in list_supported_routes() {
-        run_scenario("syncfs-killed", LIMIT, move |lab| {
-            assert_killed_engine_releases_the_caller(create_rig(lab, Ack::Fsync, route));
-        });
+        for count in [1, 5] {
+            run_scenario("syncfs-killed", LIMIT, move |lab| {
+                let rig = create_rig(lab, Ack::Fsync, route);
+                assert_no_caller_succeeds_if_the_engine_is_killed(rig, count);
+            });
+        }
     }
 }
 
@@ -367,7 +411,9 @@ fn check_old_kernel(lab: &Arc<Lab>) {
     assert_syncfs_flushes_both_nodes(lab, SyncfsRoute::Automatic);
     assert_flush_reaches_the_secondary(create(), sync_file_system);
     assert_flush_reaches_the_secondary(create(), sync_host);
-    assert_killed_engine_releases_the_caller(create());
+    for count in [1, 5] {
+        assert_no_caller_succeeds_if_the_engine_is_killed(create(), count);
+    }
 
     let mut rig = create().start();
     assert_doorbell_is_quiet_without_mappings(&rig);

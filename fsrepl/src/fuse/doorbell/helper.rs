@@ -7,7 +7,7 @@
 //! file, even while exiting. The helper therefore holds neither, not even through its mount
 //! namespace. Otherwise it could wait for itself, and could never be killed.
 
-use super::{RING, Response};
+use super::{RING, Response, waiters};
 use crate::fuse::attr::negative_entry_attr;
 use crate::fuse::block_mount::BLOCK_BYTES;
 use crate::fuse::limits::{WATCHDOG_PERIOD, WATCHDOG_SILENT_PERIODS};
@@ -18,12 +18,16 @@ use fuser::{
     ReplyData, ReplyWrite, Request, Session, SessionACL, WriteFlags,
 };
 use parking_lot::Mutex;
+use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fd::AsFd;
+use rustix::fs::Dev;
+use rustix::io::retry_on_intr;
 use rustix::mount::{UnmountFlags, unmount};
 use rustix::process::{Signal, set_parent_process_death_signal};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The subcommand that makes the executable run as this helper.
@@ -40,27 +44,47 @@ pub fn run_if_requested() -> Option<ExitCode> {
 }
 
 fn serve_file() -> io::Result<()> {
-    set_parent_process_death_signal(Some(Signal::KILL))?;
+    // This only continues a stopped helper, which then sees that the engine is gone.
+    set_parent_process_death_signal(Some(Signal::CONT))?;
     ignore_stop_signals()?;
     // The process name would otherwise be `exe`, from `/proc/self/exe`.
     let _ = rustix::thread::set_name(c"understudy-sync");
     sys::enter_new_mount_namespace()?;
+    std::env::set_current_dir("/proc")?;
     unmount("/", UnmountFlags::DETACH)?;
 
     let socket = UnixStream::from(io::stdout().as_fd().try_clone_to_owned()?);
     socket.set_read_timeout(Some(WATCHDOG_PERIOD))?;
-    let file = DoorbellFile(Mutex::new(Engine {
+    let engine = Arc::new(Mutex::new(Engine {
         socket,
         unanswered_rings: 0,
+        device: None,
     }));
+    let watched = engine.clone();
+    std::thread::Builder::new().spawn(move || exit_with_engine(&watched))?;
+
+    let file = DoorbellFile(engine);
     let connection = io::stdin().as_fd().try_clone_to_owned()?;
     Session::from_fd(file, connection, SessionACL::All, Config::default())?.run()
+}
+
+/// Ends the process when the engine has closed its socket, which fails all further writes.
+fn exit_with_engine(engine: &Mutex<Engine>) -> ! {
+    let socket = io::stdout();
+    let mut events = [PollFd::new(&socket, PollFlags::RDHUP)];
+    let result = retry_on_intr(|| poll(&mut events, None));
+
+    let engine = engine.lock();
+    engine.prepare_failure();
+    std::process::exit(result.is_err().into())
 }
 
 struct Engine {
     socket: UnixStream,
     /// Exceeds one if the helper has given up waiting for an engine that later continues.
     unanswered_rings: u32,
+    /// The number of the block device, from the first write on.
+    device: Option<Dev>,
 }
 
 impl Engine {
@@ -79,6 +103,15 @@ impl Engine {
         }
     }
 
+    /// Call this before a write fails.
+    fn prepare_failure(&self) {
+        if let Some(device) = self.device
+            && let Err(err) = waiters::kill_if_several(device)
+        {
+            let _ = writeln!(io::stderr(), "cannot find the callers of `syncfs`: {err}");
+        }
+    }
+
     /// Receives one response, unless the engine is frozen.
     fn receive(&mut self) -> io::Result<u8> {
         let mut response = [0];
@@ -94,7 +127,7 @@ impl Engine {
 }
 
 /// A file of zeros, each write to which waits for the engine.
-struct DoorbellFile(Mutex<Engine>);
+struct DoorbellFile(Arc<Mutex<Engine>>);
 
 impl Filesystem for DoorbellFile {
     fn getattr(&self, _: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
@@ -135,9 +168,15 @@ impl Filesystem for DoorbellFile {
         _owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        match self.0.lock().ring() {
-            Ok(true) => reply.written(data.len() as u32),
-            Ok(false) | Err(_) => reply.error(Errno::EIO),
+        let mut engine = self.0.lock();
+        if engine.device.is_none() {
+            engine.device = data.first_chunk().copied().map(Dev::from_ne_bytes);
         }
+
+        if matches!(engine.ring(), Ok(true)) {
+            return reply.written(data.len() as u32);
+        }
+        engine.prepare_failure();
+        reply.error(Errno::EIO);
     }
 }

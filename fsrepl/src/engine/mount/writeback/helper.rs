@@ -8,6 +8,7 @@ use super::watchdog::watch_engine;
 use crate::fuse::limits::WRITEBACK_BATCH_FILES;
 use crate::fuse::{DirtyInodes, needs_doorbell};
 use crate::limits::WRITEBACK_INTERVAL;
+use crate::os::helper_command::WRITEBACK_HELPER_NAME;
 use crate::os::resolved_dir::MountedInode;
 use crate::os::sys::{self, Handle, Sys};
 use crate::wakeup::align_delay;
@@ -55,7 +56,7 @@ fn run_helper(mode: fn(BorrowedFd<'_>) -> io::Result<()>) -> io::Result<()> {
     // not be killed, because the engine may need its watchdog to exit.
     set_parent_process_death_signal(Some(Signal::CONT))?;
     // The process name would otherwise be `exe`, from `/proc/self/exe`.
-    let _ = rustix::thread::set_name(c"understudy-wb");
+    let _ = rustix::thread::set_name(WRITEBACK_HELPER_NAME);
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let root = openat(io::stdout(), ".", flags, Mode::empty())
         .map_err(|err| io::Error::other(format!("cannot open the FUSE mount: {err}")))?;
