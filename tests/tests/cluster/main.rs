@@ -91,6 +91,7 @@ mod state_directory_full;
 mod stuck_daemon;
 mod swap;
 mod swap_fails;
+mod syncfs;
 mod takeover_probes;
 mod tiebreaker;
 mod timeline;
