@@ -37,16 +37,16 @@ const MASK: u8 = 0x10;
 const OTHERS: u8 = 0x20;
 
 /// Returns the mode that a `cluster.toml`, `module.toml` or `.env` may have instead of `mode`. A
-/// file that all users can read has the default of some tool, so only its owner keeps that right.
+/// file that all users can read has the default of some tool, so only its owner keeps access.
 /// Access for a group alone is a choice, and stays.
 pub(crate) fn restrict_settings_mode(mode: u32) -> u32 {
-    const READABLE_BY_GROUP: u32 = 0o040;
+    const GROUP_AND_OTHERS: u32 = 0o077;
     const READABLE_BY_OTHERS: u32 = 0o004;
 
     if mode & READABLE_BY_OTHERS == 0 {
         return mode;
     }
-    mode & !(READABLE_BY_GROUP | READABLE_BY_OTHERS)
+    mode & !GROUP_AND_OTHERS
 }
 
 /// Applies [`restrict_settings_mode`] to the file at `path`. Returns true if its mode has changed.

@@ -51,7 +51,8 @@ impl AuditResult {
 /// Runs an audit script. The problems that it has printed count even if it then fails.
 pub fn run_script(command: &CommandSpec, timeout: Duration) -> AuditResult {
     // Only the end of the output is returned, so an excess must remain visible.
-    let run = match command.run_with_output_limit(None, timeout, 2 * limits::AUDIT_OUTPUT_BYTES) {
+    let mut run = match command.run_with_output_limit(None, timeout, 2 * limits::AUDIT_OUTPUT_BYTES)
+    {
         Ok(run) => run,
         Err(err) => {
             return AuditResult {
@@ -61,6 +62,12 @@ pub fn run_script(command: &CommandSpec, timeout: Duration) -> AuditResult {
         }
     };
     let mut result = parse_output(&run.output);
+
+    // The error quotes the output, and a setting's value may be a secret that nothing masks.
+    let lines = run.output.split_inclusive('\n');
+    run.output = lines
+        .filter(|line| !line.replace('\t', " ").contains(" = "))
+        .collect();
     if let Err(err) = run.require_success("the audit script", timeout) {
         result.error = Some(err.into());
     }
@@ -138,6 +145,18 @@ mod tests {
         ];
         assert_eq!(result.problems[3..], expected);
         assert!(result.error.is_none());
+    }
+
+    #[test]
+    fn error_of_a_failed_script_omits_the_settings() {
+        let script = "echo 'password = zqsecret'; echo broken; exit 1";
+        let command = CommandSpec::new(["/bin/sh", "-c", script]);
+        let result = run_script(&command, Duration::from_secs(60));
+        let error = result.error.unwrap().to_string();
+        assert!(
+            error.contains("broken") && !error.contains("zqsecret"),
+            "{error}"
+        );
     }
 
     #[test]

@@ -425,12 +425,13 @@ fn environment_file_is_readable_only_by_root_and_the_applications_user() {
             r#"understudy module create web --from service --set node=a --set user=daemon \
                 --set command='sleep 3600'
             cd $CONFIG; umask 022; mkdir modules/.old.removed
-            echo KEY=zqsecret | tee .env modules/{ledger,web,.old.removed}/.env"#,
+            echo KEY=zqsecret | tee .env modules/{ledger,web,.old.removed}/.env
+            echo KEY=zqsecret > open; chmod 666 open; mv open modules/ledger/.env"#,
         );
         let wait_until_private = || {
             wait_until(
                 a,
-                r#"[ -z "$(find $CONFIG -name .env -type f -perm -o=r)" ]"#,
+                r#"[ -z "$(find $CONFIG -name .env -type f -perm /o=rw)" ]"#,
             );
             assert_private(a, "zqsecret");
         };
