@@ -8,7 +8,7 @@
 //! hidden mounts. A [`Marker`] of that type therefore lies directly below the replica.
 
 use super::doorbell::Doorbell;
-use super::limits::LOOP_ATTACH_ATTEMPTS;
+use super::limits::{BLOCK_BYTES, LOOP_ATTACH_ATTEMPTS};
 use crate::os::kernel::KernelVersion;
 use crate::os::resolved_dir::{MountedInode, ResolvedDir};
 use crate::os::sys::{self, Sys};
@@ -29,7 +29,6 @@ pub(super) const SOURCE: &str = "understudy";
 
 /// The first kernel that sends SYNCFS to a `fuseblk` mount.
 const SYNCFS_FOR_FUSEBLK: KernelVersion = KernelVersion(6, 18);
-pub(super) const BLOCK_BYTES: u64 = 4096;
 
 /// An attached loop device that holds no data.
 pub(super) struct PlaceholderDevice {

@@ -12,9 +12,8 @@
 pub(crate) mod helper;
 mod waiters;
 
-use super::block_mount::BLOCK_BYTES;
 use super::dirty_inodes::DirtyInodes;
-use super::limits::WATCHDOG_HEARTBEAT_INTERVAL;
+use super::limits::{BLOCK_BYTES, WATCHDOG_HEARTBEAT_INTERVAL};
 use super::{ConnectionControl, SyncfsCall, SyncfsHandler};
 use crate::os::helper_command::build_helper_command;
 use crate::os::sys;

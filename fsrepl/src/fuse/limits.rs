@@ -7,6 +7,8 @@ use std::time::Duration;
 pub const QUEUED_WRITEBACK_TIMEOUT: Duration = Duration::from_millis(5);
 /// The interval at which the kernel's number of pending requests is read during that wait.
 pub const QUEUED_WRITEBACK_POLL_INTERVAL: Duration = Duration::from_micros(100);
+/// The size of the loop device of a directory, which has one block.
+pub const BLOCK_BYTES: u64 = 4096;
 /// The number of free loop devices that a mount tries to attach, in a race with other processes.
 pub const LOOP_ATTACH_ATTEMPTS: u32 = 64;
 /// The interval at which changes are flushed if `syncfs` cannot reach the engine.

@@ -1,10 +1,9 @@
 //! Mounts and unmounts the FUSE file system that covers a replicated directory.
 
-use super::block_mount::{
-    BLOCK_BYTES, BLOCK_FS_TYPE, MARKER_SOURCE, Marker, PlaceholderDevice, SOURCE,
-};
+use super::block_mount::{BLOCK_FS_TYPE, MARKER_SOURCE, Marker, PlaceholderDevice, SOURCE};
 use super::device::Device;
 use super::doorbell::{Doorbell, MountedDir};
+use super::limits::BLOCK_BYTES;
 use super::{Bridge, ConnectionControl, DirtyInodes, SyncfsHandler};
 use crate::apply::ReplicatedDir;
 use crate::limits::FUSE_THREADS_EXTRA;

@@ -9,8 +9,7 @@
 
 use super::{RING, Response, waiters};
 use crate::fuse::attr::negative_entry_attr;
-use crate::fuse::block_mount::BLOCK_BYTES;
-use crate::fuse::limits::{WATCHDOG_PERIOD, WATCHDOG_SILENT_PERIODS};
+use crate::fuse::limits::{BLOCK_BYTES, WATCHDOG_PERIOD, WATCHDOG_SILENT_PERIODS};
 use crate::os::helper_command::ignore_stop_signals;
 use crate::os::sys;
 use fuser::{
