@@ -448,6 +448,10 @@ pub const RETRY_REPORT_DELAY: Duration = Duration::from_secs(2);
 pub const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a stopping primary waits for the secondary's disk.
 pub const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a stopping primary waits for its own threads to finish with the activity log.
+pub const LOG_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The interval at which it tries to close the log meanwhile.
+pub const LOG_CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The longest time for which a stopping secondary waits for a last checkpoint.
 pub const STOP_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often both disks are flushed so that dirty regions can be cleared from the activity log.

@@ -38,7 +38,8 @@ use crate::fuse::{self, FuseMount};
 use crate::id::{ObjectId, Seq};
 use crate::io::page_cache;
 use crate::limits::{
-    FAILED_MOUNT_CONNECT_TIMEOUT, IDS_SKIPPED, LAZY_MTIME_DELAY, LEAVE_TIMEOUT, MOUNT_POLL_INTERVAL,
+    FAILED_MOUNT_CONNECT_TIMEOUT, IDS_SKIPPED, LAZY_MTIME_DELAY, LEAVE_TIMEOUT,
+    LOG_CLOSE_POLL_INTERVAL, LOG_CLOSE_TIMEOUT, MOUNT_POLL_INTERVAL,
 };
 use crate::objects::trees::{open_file_or_dir, walk_tree};
 use crate::objects::{Kind, Objects};
@@ -971,10 +972,15 @@ fn close_activity_log(
     stable: Seq,
     highest_id: ObjectId,
 ) -> EngineResult {
-    directory
-        .activity_log
-        .close_clean(stable, highest_id)
-        .map_err(|err| replication_failure(&directory.options.path, err))?;
+    // The application has gone, but another thread, such as a resync, may still be marking regions.
+    let deadline = Instant::now() + LOG_CLOSE_TIMEOUT;
+    while let Err(err) = directory.activity_log.close_clean(stable, highest_id) {
+        if err.kind() != std::io::ErrorKind::ResourceBusy || Instant::now() >= deadline {
+            return Err(replication_failure(&directory.options.path, err));
+        }
+        std::thread::sleep(LOG_CLOSE_POLL_INTERVAL);
+    }
+
     if let Err(error) = directory.activity_log.save_block_map(&directory.meta_dir) {
         tracing::warn!(
             %error,
