@@ -3,9 +3,9 @@
 //! The engine runs its own executable as `understudy doorbell`, with the FUSE connection as
 //! standard input and a socket as standard output.
 //!
-//! Whoever releases the device or the directory's file system last must wait for a write to this
-//! file, even while exiting. The helper therefore holds neither, not even through its mount
-//! namespace. Otherwise it could wait for itself, and could never be killed.
+//! The last close of the device, and the last unmount of the directory, wait for a write to this
+//! file, even in a process that is exiting. The helper therefore holds no reference to either, not
+//! even through its mount namespace. Otherwise it could wait for itself, and could never be killed.
 
 use super::{RING, Response, waiters};
 use crate::fuse::attr::negative_entry_attr;
