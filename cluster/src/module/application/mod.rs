@@ -360,6 +360,11 @@ pub fn kill_directory_users(
     remaining
 }
 
+/// Kills and logs the processes that use `directories`, without waiting for them to exit.
+pub fn kill_directory_users_once(directories: &[PathBuf], spec: &ApplicationSpec) {
+    kill_app_and_directory_users_once(&[], directories, &*spec.spared, &spec.log, &mut Vec::new());
+}
+
 fn kill_app_and_directory_users_once(
     leaders: &[ProcessIdentity],
     directories: &[PathBuf],

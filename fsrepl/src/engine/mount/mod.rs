@@ -636,6 +636,13 @@ pub fn has_engine_mount(dir: &Path) -> bool {
     mountinfo::fuse_device_mounted_on(dir).is_some()
 }
 
+/// Returns true if the topmost mount on `dir` is the file system of an engine that has died, or
+/// whose connection has been aborted.
+pub fn has_dead_engine_mount(dir: &Path) -> bool {
+    has_engine_mount(dir)
+        && ResolvedDir::resolve(dir).is_ok_and(|dir| ensure_engine_is_dead(&dir).is_ok())
+}
+
 /// Returns the ID of the topmost mount on `dir` if it is a read-only bind mount of `dir` over
 /// itself.
 pub(super) fn find_protective_read_only_mount_id(dir: &Path) -> Result<Option<u64>, Failure> {

@@ -8,7 +8,9 @@ use super::stale::StaleGuard;
 use crate::daemon::mailbox::collect_check_statuses;
 use crate::daemon::modules::{file_watch::FileWatch, parts};
 use crate::module::CallContext;
-use crate::module::application::{AppEvent, ApplicationRunner};
+use crate::module::application::{
+    AppEvent, ApplicationRunner, ApplicationSpec, kill_directory_users_once,
+};
 use crate::module::checks::Checks;
 use crate::module::stale::StaleError;
 use cluster_api::status::CheckStatus;
@@ -16,6 +18,7 @@ use cluster_config::FailurePolicy;
 use cluster_core::controller::{Controller, Input, ScriptContext};
 use cluster_core::failover::{Event, OnFailure, ReasonCode};
 use fsrepl::engine::control::api::EngineView;
+use fsrepl::engine::mount::has_dead_engine_mount;
 use std::time::{Duration, Instant};
 use std::{io, sync::Arc};
 
@@ -32,6 +35,7 @@ impl From<ScriptContext> for CallContext {
 /// The application of one module, and its health checks.
 pub(super) struct Application {
     runner: ApplicationRunner,
+    spec: ApplicationSpec,
     checks: Checks,
     checks_on: bool,
     stale: StaleGuard,
@@ -43,11 +47,13 @@ pub(super) struct Application {
 impl Application {
     pub fn new(ctx: &ModuleContext, engine: &EngineSupervisor) -> io::Result<Application> {
         let (node, module) = (&ctx.node, &ctx.module);
+        let spec = parts::build_application_spec(node, module, engine.shared_pid());
         Ok(Application {
             runner: ApplicationRunner::new(
-                parts::build_application_spec(node, module, engine.shared_pid()),
+                spec.clone(),
                 parts::create_application_event_forwarder(&ctx.mailbox),
             )?,
+            spec,
             checks: Checks::start(
                 module.checks.clone(),
                 parts::build_check_context(node, module),
@@ -113,15 +119,25 @@ impl Application {
 
     /// Kills a running application, and waits briefly. Returns false if it is still running.
     pub fn kill_and_wait(&self, context: ScriptContext) -> bool {
-        if !self.is_running() {
-            return true;
+        if self.is_running() {
+            self.runner.kill(context.into());
+            let deadline = Instant::now() + APP_KILL_TIMEOUT;
+            while self.is_running() && Instant::now() < deadline {
+                std::thread::sleep(Duration::from_millis(2));
+            }
         }
-        self.runner.kill(context.into());
-        let deadline = Instant::now() + APP_KILL_TIMEOUT;
-        while self.is_running() && Instant::now() < deadline {
-            std::thread::sleep(Duration::from_millis(2));
-        }
+
+        self.kill_users_of_dead_mounts();
         !self.is_running()
+    }
+
+    /// Kills the processes that still use the mount of a dead engine, even if the application has
+    /// stopped. Before Linux 6.18, their `syncfs` would succeed without a flush. They cannot be
+    /// found once the mount has been detached.
+    fn kill_users_of_dead_mounts(&self) {
+        let mut directories = self.spec.environment.directories.clone();
+        directories.retain(|directory| has_dead_engine_mount(directory));
+        kill_directory_users_once(&directories, &self.spec);
     }
 
     /// Adopts the application that an earlier daemon started, if the engine with the status `view`
