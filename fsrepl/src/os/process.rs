@@ -149,6 +149,11 @@ pub(crate) fn find_proc_dir(pid: u32) -> PathBuf {
     }
 }
 
+/// Returns true if `err`, from a file in `/proc`, means that its process or thread has exited.
+pub(crate) fn has_vanished(err: &io::Error) -> bool {
+    matches!(Errno::from_io_error(err), Some(Errno::NOENT | Errno::SRCH))
+}
+
 /// Returns a thread of `pid` that is not ending. A killed one may stay blocked on a dead disk.
 fn find_live_thread(pid: u32) -> Option<u32> {
     let is_live =

@@ -107,7 +107,11 @@ impl Engine {
         if let Some(device) = self.device
             && let Err(err) = waiters::kill_if_several(device)
         {
-            let _ = writeln!(io::stderr(), "cannot find the callers of `syncfs`: {err}");
+            let _ = writeln!(
+                io::stderr(),
+                "a caller of `syncfs` may miss its failure, because a process cannot be examined \
+                 or killed: {err}"
+            );
         }
     }
 
