@@ -30,8 +30,13 @@ pub(crate) fn spawn_monitor(node: &Arc<Node>) -> io::Result<()> {
             if round == 0 {
                 audit_scripts(&node);
             }
-            let views = find_writable_views(&node);
-            *node.writable_views.lock() = views;
+            match find_writable_views(&node) {
+                Ok(views) => *node.writable_views.lock() = views,
+                Err(err) => tracing::warn!(
+                    %err,
+                    "cannot search for containers that bypass replication; keeping the last result"
+                ),
+            }
             super::environment::examine(&node);
             drop(node);
             std::thread::sleep(AUDIT_INTERVAL);
@@ -55,7 +60,7 @@ fn audit_scripts(node: &Node) {
     node.publish_conditions(Monitor::Scripts, "", found, Some(REPORT_LIFETIME));
 }
 
-fn find_writable_views(node: &Node) -> BTreeMap<String, Vec<String>> {
+fn find_writable_views(node: &Node) -> io::Result<BTreeMap<String, Vec<String>>> {
     let (mut modules, mut directories) = (Vec::new(), Vec::new());
     for handle in node.modules.list() {
         for directory in handle.module.directory_options() {
@@ -64,10 +69,10 @@ fn find_writable_views(node: &Node) -> BTreeMap<String, Vec<String>> {
         }
     }
     let mut views: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for (index, view) in list_writable_views(&directories) {
+    for (index, view) in list_writable_views(&directories)? {
         views.entry(modules[index].clone()).or_default().push(view);
     }
-    views
+    Ok(views)
 }
 
 fn find_unsafe_scripts(node: &Node) -> Vec<Condition> {

@@ -12,10 +12,12 @@ use super::nested::find_application_path;
 use crate::apply::Exclude;
 use crate::engine::options::{DirectoryOptions, EngineResult};
 use crate::limits::MAX_LISTED_HOLDERS;
+use crate::os::process::has_vanished;
 use crate::os::resolved_dir::ResolvedDir;
 use fsrepl_types::report::{Failure, FailureKind};
 use std::cell::LazyCell;
 use std::fs;
+use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
@@ -25,18 +27,21 @@ const MAX_NAME_BYTES: usize = 100;
 /// Fails if another mount namespace could write to the application's path of `directory` although
 /// it is covered. No engine may have mounted it.
 pub fn ensure_no_writable_view(directory: &DirectoryOptions) -> EngineResult {
-    let existing = find_application_path(directory)
-        .and_then(|path| ResolvedDir::resolve(path).ok())
-        .filter(|dir| dir.open_for_mount().is_ok());
-    let Some(dir) = existing else {
+    let Some(path) = find_application_path(directory) else {
         return Ok(());
+    };
+    let to_failure = |err: io::Error| super::replication_failure(path, err);
+    let dir = match resolve_existing_dir(path) {
+        // The mount point of a volume is created later.
+        Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(()),
+        dir => dir.map_err(to_failure)?,
     };
 
     // Only a real mount shows to which namespaces it propagates.
-    let cover =
-        ReadOnlyCover::attach(&dir).map_err(|err| super::replication_failure(dir.path(), err))?;
+    let cover = ReadOnlyCover::attach(&dir).map_err(to_failure)?;
     let views = list_writable_views(std::slice::from_ref(directory));
     cover.remove()?;
+    let views = views.map_err(to_failure)?;
     if views.is_empty() {
         return Ok(());
     }
@@ -54,15 +59,29 @@ pub fn ensure_no_writable_view(directory: &DirectoryOptions) -> EngineResult {
     ))
 }
 
+fn resolve_existing_dir(path: &Path) -> io::Result<ResolvedDir> {
+    let dir = ResolvedDir::resolve(path)?;
+    dir.open_for_mount()?;
+    Ok(dir)
+}
+
 /// Returns the other mount namespaces that have a writable mount of one of the covered
 /// `directories`. Each result consists of the index of the directory, and a description with a
 /// process and the path there.
 ///
 /// Nodes that share a machine are each in a copy of the host's namespace, and can all reach each
 /// other's directories. Such a node ignores the host and its other copies.
-pub fn list_writable_views(directories: &[DirectoryOptions]) -> Vec<(usize, String)> {
-    let own = LazyCell::new(|| mountinfo::list_mounts().unwrap_or_default());
-    let own_root = LazyCell::new(|| find_root(&own));
+///
+/// # Errors
+/// A mount table cannot be read.
+pub fn list_writable_views(directories: &[DirectoryOptions]) -> io::Result<Vec<(usize, String)>> {
+    let mut processes = list_mount_namespaces().skip(1).peekable();
+    if processes.peek().is_none() {
+        return Ok(Vec::new());
+    }
+
+    let own = mountinfo::list_mounts()?;
+    let own_root = find_root(&own);
     let covers = LazyCell::new(|| {
         let find = |(index, directory)| {
             let cover = find_cover(&own, directory)?;
@@ -73,9 +92,13 @@ pub fn list_writable_views(directories: &[DirectoryOptions]) -> Vec<(usize, Stri
     let [of_init, of_thread] =
         ["1", "thread-self"].map(|process| fs::read_link(format!("/proc/{process}/ns/mnt")).ok());
     let mut views = Vec::new();
-    for process in list_mount_namespaces().skip(1) {
-        let table = mountinfo::read_mountinfo(&process.join("mountinfo")).unwrap_or_default();
-        let is_copy_of_host = find_root(&table) == *own_root;
+    for process in processes {
+        let table = match mountinfo::read_mountinfo(&process.join("mountinfo")) {
+            // An exiting process has no namespace any more, which the kernel reports as EINVAL.
+            Err(err) if has_vanished(&err) || err.kind() == io::ErrorKind::InvalidInput => continue,
+            table => table?,
+        };
+        let is_copy_of_host = find_root(&table) == own_root;
         if is_copy_of_host && of_thread != of_init {
             continue;
         }
@@ -88,7 +111,7 @@ pub fn list_writable_views(directories: &[DirectoryOptions]) -> Vec<(usize, Stri
             }
         }
     }
-    views
+    Ok(views)
 }
 
 /// Returns the paths at which the mount table `table` exposes replicated files below `cover`.
