@@ -78,18 +78,16 @@ fn write_back_periodically(root: BorrowedFd<'_>) -> io::Result<()> {
     }
 
     // The first call also shows the engine that such calls reach it.
+    let mut is_clean = false;
     loop {
-        // Its errors are those of earlier writes, which the engine has recorded.
-        let _ = sys::syncfs(root);
-        loop {
-            std::thread::sleep(align_delay(WRITEBACK_INTERVAL));
-            if !dirty_inodes
-                .as_ref()
-                .is_some_and(DirtyInodes::check_for_none)
-            {
-                break;
-            }
+        if !is_clean {
+            // Its errors are those of earlier writes, which the engine has recorded.
+            let _ = sys::syncfs(root);
         }
+        std::thread::sleep(align_delay(WRITEBACK_INTERVAL));
+        is_clean = dirty_inodes
+            .as_ref()
+            .is_some_and(DirtyInodes::check_for_none);
     }
 }
 
