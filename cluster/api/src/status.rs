@@ -291,6 +291,9 @@ pub struct ModuleState {
     /// True if the node is in maintenance.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub node_maintenance: bool,
+    /// True if the node is in maintenance, and no operator has stopped the module on it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub starts_after_maintenance: bool,
     /// True if the stopped module's directories are writable, after `unguard`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub unguarded: bool,

@@ -3,9 +3,10 @@
 //! It also advertises expired reports. It never waits for a disk, because the other nodes would
 //! otherwise keep showing the last result of a monitor that hangs on the same disk.
 
+use super::monitors::health::share_assessments;
 use super::node::Node;
 use super::socket_directory;
-use crate::daemon::requests::operator::status::{cached_status, compute_status_fingerprint};
+use crate::daemon::requests::operator::status::{cached_local_status, compute_status_fingerprint};
 use crate::io_queue::IoQueue;
 use cluster_api::health::incidents::{IncidentTracker, OpenIncidents};
 use cluster_api::status::ClusterStatus;
@@ -88,7 +89,12 @@ pub(super) fn spawn(node: &Arc<Node>) -> io::Result<()> {
             let follow_status = || {
                 let fingerprint = compute_status_fingerprint(&node);
                 last.take_if(|(known, _)| *known != fingerprint);
-                let (_, status) = last.get_or_insert_with(|| (fingerprint, cached_status(&node)));
+                // The nodes that run a module record its incidents and send its notifications.
+                let (_, status) = last.get_or_insert_with(|| {
+                    let status = cached_local_status(&node);
+                    share_assessments(&node, &status);
+                    (fingerprint, status)
+                });
                 react_to_status(&node, status, &mut tracker);
             };
             // A fault here must not affect failover (ADR 91).

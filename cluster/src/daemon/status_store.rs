@@ -8,6 +8,7 @@ use crate::module::output::{OutputLine, OutputSource};
 use crate::state_file;
 use cluster_api::backup::{BackupStatus, RestoreState};
 use cluster_api::events::EventKind;
+use cluster_api::health::remote_modules::Assessments;
 use cluster_api::health::store::{ConditionStore, Monitor};
 use cluster_api::health::takeover::TakeoverRecord;
 use cluster_api::health::{Condition, ConditionCode};
@@ -170,6 +171,8 @@ pub struct RemoteStatus {
     pub config: ConfigStatus,
     /// The conditions that the monitors of that node have published.
     pub conditions: Vec<Condition>,
+    /// That node's assessments of the modules that some node does not run.
+    pub assessments: Assessments,
 }
 
 #[derive(Default)]
@@ -181,6 +184,7 @@ struct Inner {
     /// Like `unreachable_since`, but it lasts until the node reports its state again.
     silent_since: BTreeMap<NodeId, SystemTime>,
     conditions: ConditionStore,
+    assessments: Assessments,
     version: u64,
     /// The number of status changes that `version` does not count, because they are not advertised
     /// to other nodes.
@@ -652,6 +656,22 @@ impl StatusStore {
         self.inner.lock().conditions.list().to_vec()
     }
 
+    /// Replaces the assessments for the nodes that do not run a module. Returns the new version
+    /// number of this node's advertised state if they have changed.
+    pub fn set_local_assessments(&self, assessments: Assessments) -> Option<u64> {
+        let mut inner = self.inner.lock();
+        if inner.assessments == assessments {
+            return None;
+        }
+        inner.assessments = assessments;
+        inner.version += 1;
+        Some(inner.version)
+    }
+
+    pub fn local_assessments(&self) -> Assessments {
+        self.inner.lock().assessments.clone()
+    }
+
     /// Returns the time since a write was last known to be flushed on both nodes, or `None` if that
     /// is unknown or this node is not serving the module.
     pub fn flush_age(&self, module: &str) -> Option<Duration> {
@@ -964,6 +984,7 @@ impl StatusStore {
             before.modules == other.modules
                 && before.digests == other.digests
                 && before.conditions == other.conditions
+                && before.assessments == other.assessments
         };
         inner.local_changes += u64::from(!inner.remote.get(&node).is_some_and(same));
         inner.remote.insert(node, Arc::new(other));
@@ -1038,6 +1059,7 @@ mod tests {
                 digests: BTreeMap::new(),
                 config: ConfigStatus::default(),
                 conditions: Vec::new(),
+                assessments: Assessments::new(),
             };
             store.set_unreachable_since(NodeId(1), lost_at);
             store.set_unreachable_since(NodeId(1), None);

@@ -72,6 +72,10 @@ pub enum Message {
         /// The conditions of the node's monitors, as a JSON array. It is empty if there are none.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         conditions: String,
+        /// The assessed conditions of each module that some node does not run, as a JSON object. It
+        /// is empty if there is no such module.
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        assessments: String,
     },
     /// An operator request, to be executed on the receiving node.
     Operator {

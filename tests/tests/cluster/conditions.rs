@@ -425,6 +425,47 @@ fn module_on_one_node_passes_the_configuration_check() {
     });
 }
 
+/// Regression test: the other node was OK, and maintenance of both nodes was only a warning.
+#[test]
+fn both_nodes_report_every_module_that_is_not_served() {
+    run_scenario("c-same-level", SCENARIO_TIMEOUT, |lab| {
+        let mut site = Site::start_in_sync(lab, WITH_WITNESS);
+        let [a, b] = [&site.nodes[0], &site.nodes[1]];
+        run(
+            a,
+            r#"mkdir $CONFIG/modules/only; cd $CONFIG/modules/only; touch $LAB/works
+            printf '%s\n' 'schema = 1' 'kind = "service"' 'nodes = ["a"]' '[application]' \
+                "run = ['/bin/sh', '-c', 'while [ -e $LAB/works ]; do sleep .2; done; exit 1']" \
+                > module.toml
+            understudy config apply; understudy start only"#,
+        );
+        wait_until_ok(&site);
+
+        run(a, "rm $LAB/works");
+        assert_reported(&site, "exhausted", "critical");
+        run(a, "touch $LAB/works; understudy stop only");
+        assert_reported(&site, "stopped", "warning");
+
+        b.run_cli(["maintenance", "on"]);
+        a.run_cli(["maintenance", "on", "--yes"]);
+        for node in [a, b] {
+            wait_until(node, "grep CRITICAL <(understudy status --check)");
+            let status = node.run_cli(["status", "--json"]);
+            assert!(status.contains("down_for_maintenance"), "{status}");
+        }
+        a.run_cli(["maintenance", "off"]);
+        b.run_cli(["maintenance", "off"]);
+        run(a, "understudy reset only; understudy start only");
+        wait_until_ok(&site);
+
+        site.power_off(0);
+        wait_until(
+            &site.nodes[1],
+            "grep 'CRITICAL.* only may be down' <(understudy status --check)",
+        );
+    });
+}
+
 /// Regression test: nine modules caused nine banners and 115 lines of status.
 #[test]
 fn dead_node_is_one_cause_for_ten_modules() {

@@ -628,6 +628,15 @@ conditions! {
         "The daemon could not load a module when it started, so this node neither runs nor \
          protects it.",
         "Run `understudy config check` on {node}, correct the error, and run `understudy reload`.";
+    ModuleUnreachable: Critical, Prompt,
+        "the module may be down, because its nodes are unreachable",
+        "This node does not run the module, and reaches no node that does.",
+        "Bring {node} back.";
+    DownForMaintenance: Critical, Prompt,
+        "the module is down, because no node is left to run it",
+        "The module was started, but [maintenance](maintenance.md) has stopped it on its last node.",
+        "Run `understudy maintenance off --node {node}`. If the outage is intended, run \
+         `understudy stop {module}`.";
     AllDrained: Critical, Prompt,
         "no server accepts new clients",
         "No farm server accepts new clients.",

@@ -29,12 +29,17 @@ pub(super) fn reclassify<'a>(
         .iter()
         .filter(|member| member.node_maintenance)
         .min_by_key(|member| member.data_state() != Some(DataState::Uptodate));
+    let is_expected_to_run = module
+        .nodes
+        .iter()
+        .any(|member| member.starts_after_maintenance);
     let is_ok = health_message_template_for(case).0.definition().severity == Severity::Info;
     let is_explained =
         matches!(case, Case::PartlyUp | Case::Down) && module.nodes.iter().all(is_intended);
     match case {
         Case::PeerStopped if is_absent(peer) => (Case::PeerInMaintenance, node, peer),
         Case::NewestStopped if is_absent(peer) => (Case::NewestInMaintenance, node, peer),
+        Case::Stopped if is_expected_to_run => (Case::DownForMaintenance, absent, None),
         Case::Stopped if absent.is_some() => (Case::StoppedForMaintenance, absent, None),
         _ if unmanaged.is_some() && (is_ok || is_explained) => (Case::Maintenance, unmanaged, None),
         Case::PartlyUp if is_explained => (Case::ServerInMaintenance, absent, None),

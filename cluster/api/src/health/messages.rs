@@ -112,6 +112,7 @@ cases! {
     PeerInMaintenance
     ServerInMaintenance
     StoppedForMaintenance
+    DownForMaintenance
     NewestInMaintenance
     Restoring
 }
@@ -167,6 +168,12 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
         Case::StoppedForMaintenance => (
             ConditionCode::NodeMaintenance,
             "{module} is stopped on all nodes. {node} is in maintenance.",
+            "{complete}",
+            None,
+        ),
+        Case::DownForMaintenance => (
+            ConditionCode::DownForMaintenance,
+            "{module} is down, because {node} is in maintenance and no other node runs it.",
             "{complete}",
             None,
         ),

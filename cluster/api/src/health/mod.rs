@@ -16,6 +16,7 @@ pub mod incidents;
 mod maintenance;
 pub mod messages;
 pub mod preview;
+pub mod remote_modules;
 pub mod snapshot;
 pub mod space;
 pub mod store;

@@ -149,6 +149,7 @@ fn find_cause_node(module: &ModuleStatus, case: Case) -> String {
         Case::PeerInMaintenance
         | Case::ServerInMaintenance
         | Case::StoppedForMaintenance
+        | Case::DownForMaintenance
         | Case::NewestInMaintenance => node.node_maintenance,
         Case::Stopped | Case::Restoring | Case::Maintenance => false,
         _ => !node.reachable,

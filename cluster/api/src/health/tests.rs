@@ -834,6 +834,21 @@ fn maintenance_is_ended_first_on_the_node_with_the_newest_data() {
 }
 
 #[test]
+fn maintenance_of_all_nodes_is_critical_unless_the_module_was_stopped() {
+    for (is_started, level) in [(true, Level::Critical), (false, Level::Warning)] {
+        let absent = json!({
+            "state": "STOP",
+            "reason_code": "node_maintenance",
+            "node_maintenance": true,
+            "starts_after_maintenance": is_started,
+        });
+        let module = override_node_status_fields(make_healthy_status(), 0, &absent);
+        let module = override_node_status_fields(module, 1, &absent);
+        assert_eq!(assess(&module, &[]).level(), level);
+    }
+}
+
+#[test]
 fn every_problem_reaches_the_summary_unless_it_is_acknowledged() {
     use strum::VariantArray;
     for &code in ConditionCode::VARIANTS {

@@ -75,7 +75,7 @@ export function remedyButton(module, code) {
       h("button", { id, class: "primary", onclick: () => chooseInitialData(module.name) }, t("choose_data"));
   }
   const maintained = findNodeInMaintenance(module);
-  if (["node_maintenance", "newest_stopped"].includes(code) && maintained && isOffered(module, "maintenance")) {
+  if (["node_maintenance", "down_for_maintenance", "newest_stopped"].includes(code) && maintained && isOffered(module, "maintenance")) {
     return h("button", { id, class: "primary", onclick: () => previewNodeMaintenance(maintained, false) }, t("end_node_maintenance", { node: maintained }));
   }
   const [verb, input] = REMEDIES[code] ?? [];

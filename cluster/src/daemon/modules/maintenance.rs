@@ -8,6 +8,7 @@ use crate::module::presence::{ApplicationPresence, find_application};
 use crate::module::upgrade::{Decision, Observation};
 use crate::module::{checks::CheckEvent, limits};
 use cluster_api::health::{Condition, ConditionCode};
+use cluster_api::status::ModuleState;
 use cluster_config::{FailurePolicy, Module};
 use cluster_core::failover::{Command, ReasonCode};
 use crossbeam::channel::Sender;
@@ -217,6 +218,13 @@ impl Maintenance {
         if matches!(command, Command::Stop | Command::StopAll) {
             self.is_start_pending = self.node.maintenance.is_on();
         }
+    }
+
+    /// Records in `state` whether the node's maintenance keeps the module from running.
+    pub fn add_node_maintenance(&self, is_on: bool, state: &mut ModuleState) {
+        let store = &self.node.status_store;
+        state.node_maintenance = is_on;
+        state.starts_after_maintenance = is_on && store.desired_state(&self.module.name).started;
     }
 
     /// Returns true, once, when a module that was stopped temporarily must start again.

@@ -6,7 +6,7 @@ use crate::daemon::node::Node;
 use crate::daemon::peers::outbox;
 use crate::redaction::mask;
 use cluster_api::health::store::Monitor;
-use cluster_api::health::{Condition, ConditionCode};
+use cluster_api::health::{Condition, ConditionCode, remote_modules};
 use cluster_api::status::{ClusterStatus, ModuleStatus};
 use std::time::Duration;
 
@@ -69,6 +69,27 @@ pub fn assess(node: &Node, status: &mut ClusterStatus) {
     }
     status.modules.iter_mut().for_each(mask_names_of_settings);
     node.health.assess(status, published);
+}
+
+/// Adds the conditions of the modules that only other nodes run to an assessed `status`.
+pub fn add_remote_modules(node: &Node, status: &mut ClusterStatus) {
+    let members = node.config.cluster.nodes.iter();
+    let remotes = Vec::from_iter(members.filter_map(|member| {
+        let remote = node.status_store.remote_status(member.id)?;
+        Some((member.name.as_str(), remote))
+    }));
+    let advertised = remotes
+        .iter()
+        .map(|(name, remote)| (*name, &remote.assessments));
+    remote_modules::add_remote_modules(status, &advertised.collect());
+}
+
+/// Advertises what the nodes that do not run a module must know of the assessed `status`.
+pub fn share_assessments(node: &Node, status: &ClusterStatus) {
+    let assessments = remote_modules::select_shared_assessments(status);
+    if let Some(version) = node.status_store.set_local_assessments(assessments) {
+        node.advertise_state(version);
+    }
 }
 
 /// Masks the names of the audits' settings, which a warning quotes if they differ. The nodes send

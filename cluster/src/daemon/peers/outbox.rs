@@ -210,6 +210,7 @@ impl OutboxWorker {
         };
         let config = self.node_info.config_status.get();
         let conditions = self.status_store.local_conditions();
+        let assessments = self.status_store.local_assessments();
         let message = Message::AdvertisedState {
             version,
             program: self.node_info.version.clone(),
@@ -223,6 +224,11 @@ impl OutboxWorker {
                 String::new()
             } else {
                 serde_json::json!(conditions).to_string()
+            },
+            assessments: if assessments.is_empty() {
+                String::new()
+            } else {
+                serde_json::json!(assessments).to_string()
             },
             config: if config.is_applied() {
                 String::new()

@@ -8,6 +8,7 @@ use crate::daemon::status_store::RemoteStatus;
 use crate::net::heartbeats::HeartbeatEvent;
 use crate::net::{self, Caller, ErrorCode, Message};
 use cluster_api::health::Condition;
+use cluster_api::health::remote_modules::Assessments;
 use cluster_api::health::store::Monitor;
 use cluster_api::timeline::{Record, RecordKind};
 use cluster_core::NodeId;
@@ -15,6 +16,7 @@ use cluster_core::failover::ReasonCode;
 use cluster_core::heartbeat::{LinkState, PeerChange, Presence};
 use crossbeam::channel::{Receiver, RecvTimeoutError, bounded};
 use fsrepl::engine::control;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -86,9 +88,12 @@ fn handle_message(node: &Arc<Node>, caller: &Caller, message: Message) -> Messag
             digests,
             config,
             conditions,
+            assessments,
             ..
         } => {
             if let Some(from) = caller.node {
+                let (conditions, assessments) =
+                    decode_conditions(node, from, &conditions, &assessments);
                 let status = RemoteStatus {
                     at: Instant::now(),
                     version: program,
@@ -96,7 +101,8 @@ fn handle_message(node: &Arc<Node>, caller: &Caller, message: Message) -> Messag
                     modules: forward_module_states(node, from, &modules),
                     digests,
                     config: serde_json::from_str(&config).unwrap_or_default(),
-                    conditions: decode_conditions(node, from, &conditions),
+                    conditions,
+                    assessments,
                 };
                 node.status_store.set_remote_status(from, status);
                 if !operator::settings::list_missed_commands(node).is_empty() {
@@ -126,13 +132,29 @@ fn handle_message(node: &Arc<Node>, caller: &Caller, message: Message) -> Messag
     }
 }
 
-/// Decodes the conditions of another node. If that fails, they are unknown.
-fn decode_conditions(node: &Node, from: cluster_core::NodeId, text: &str) -> Vec<Condition> {
-    if text.is_empty() {
-        return Vec::new();
+/// Decodes the conditions and assessments of another node. If that fails, they are unknown.
+fn decode_conditions(
+    node: &Node,
+    from: cluster_core::NodeId,
+    conditions: &str,
+    assessments: &str,
+) -> (Vec<Condition>, Assessments) {
+    match (decode_optional(conditions), decode_optional(assessments)) {
+        (Ok(conditions), Ok(assessments)) => (conditions, assessments),
+        _ => {
+            let name = node.config.cluster.node_name(from);
+            let unknown = Monitor::Daemon.describe_expiry("", name);
+            (vec![unknown], Assessments::new())
+        }
     }
-    let name = node.config.cluster.node_name(from);
-    serde_json::from_str(text).unwrap_or_else(|_| vec![Monitor::Daemon.describe_expiry("", name)])
+}
+
+/// Decodes JSON text, which is empty for the default value.
+fn decode_optional<T: Default + DeserializeOwned>(text: &str) -> serde_json::Result<T> {
+    if text.is_empty() {
+        return Ok(T::default());
+    }
+    serde_json::from_str(text)
 }
 
 /// Decodes the states that another node has advertised, and passes them to the modules' threads.

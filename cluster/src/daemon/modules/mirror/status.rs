@@ -64,7 +64,9 @@ impl Mirror {
         self.publisher
             .add_to_status(ctx, machine, &self.maintenance, &mut snapshot);
         snapshot.unguarded = !self.protection.is_on() && machine.phase() == Phase::Stopped;
-        snapshot.node_maintenance = machine.decision_inputs().is_node_in_maintenance;
+        let is_node_in_maintenance = machine.decision_inputs().is_node_in_maintenance;
+        self.maintenance
+            .add_node_maintenance(is_node_in_maintenance, &mut snapshot.here);
         self.scratch.add_to_status(ctx, &mut snapshot);
         snapshot.is_arbiter_suspended = machine.decision_inputs().is_arbiter_suspended;
         self.takeover.add_to_status(ctx, &mut snapshot);

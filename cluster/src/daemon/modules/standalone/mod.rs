@@ -425,7 +425,8 @@ impl Standalone {
         snapshot.conditions = Vec::from_iter(self.maintenance.find_unfinished_upgrade());
         snapshot.checks_on = self.checks_on;
         snapshot.maintenance = self.machine.is_in_maintenance();
-        snapshot.node_maintenance = self.is_node_in_maintenance;
+        self.maintenance
+            .add_node_maintenance(self.is_node_in_maintenance, &mut snapshot.here);
         snapshot.here.health = self.network.published.clone();
         snapshot.default_routes = self.network.paths.format_default_routes();
         snapshot.is_cut_off = self.is_cut_off();

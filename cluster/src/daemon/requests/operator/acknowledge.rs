@@ -49,11 +49,10 @@ pub(super) fn acknowledge_warnings(
         super::find_node(&node.config, name)?;
     }
     let status = cached_status(node);
-    if let Some(name) = request
-        .module
-        .as_ref()
-        .filter(|name| status.module(name).is_none())
-    {
+    let is_known = |name: &String| {
+        status.module(name).is_some() || status.conditions.iter().any(|one| one.module == *name)
+    };
+    if let Some(name) = request.module.as_ref().filter(|name| !is_known(name)) {
         return Err(super::build_unknown_module_failure(node, name));
     }
     let mut conditions = status.conditions;

@@ -34,6 +34,13 @@ const LISTING_TIMEOUT: Duration = Duration::from_secs(300);
 /// Returns the status from memory, without querying engines. It lists only the newest conflict
 /// copies, and contains no file names, because the console shows it to viewers.
 pub fn cached_status(node: &Node) -> ClusterStatus {
+    let mut status = cached_local_status(node);
+    health::add_remote_modules(node, &mut status);
+    status
+}
+
+/// Like [`cached_status`], without the conditions of the modules that only other nodes run.
+pub fn cached_local_status(node: &Node) -> ClusterStatus {
     let mut status = build_status(node, |handle, stored| api::ModuleStatus {
         conflict_copies: list_conflict_copies(node, handle, None),
         ..build_module_status(node, handle, stored)
@@ -140,8 +147,9 @@ pub fn query_full_status(node: &Node, only: Option<&str>) -> ClusterStatus {
             ..build_module_status(node, handle, stored)
         }
     });
-    if let Some(name) = only {
-        status.retain_module(name);
+    match only {
+        Some(name) => status.retain_module(name),
+        None => health::add_remote_modules(node, &mut status),
     }
     status
 }
