@@ -7,6 +7,7 @@
 pub(crate) mod address;
 pub(crate) mod netlink;
 pub(crate) mod nftables;
+pub(crate) mod owned_table;
 pub mod route;
 mod snapshot;
 pub(crate) mod subnet;
