@@ -25,4 +25,4 @@ pub mod wait;
 pub mod worker;
 
 pub use operation::{Daemon, Directories, Operation};
-pub use steps::STABLE_TIME;
+pub use steps::{STABLE_TIME, stop_nodes};

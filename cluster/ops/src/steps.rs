@@ -61,16 +61,11 @@ impl Steps<'_> {
             module: module.into(),
             is_everywhere,
         };
-        let mut reports = self.operation.inspect(nodes)?;
-        reports.sort_by_key(|one| {
-            one.modules
-                .get(module)?
-                .state
-                .known()
-                .map(State::stop_order)
-        });
-        let order = Vec::from_iter(reports.into_iter().map(|report| report.node));
-        self.operation.send_to_each(&order, &step)?;
+        let reports = self.operation.inspect(nodes)?;
+        let find_state = |report: &&NodeReport| report.modules.get(module)?.state.known();
+        let stop = |report: &NodeReport| self.operation.send_step(&report.node, step.clone());
+        // After a failure, the remaining node keeps its role.
+        stop_nodes(&reports, find_state, stop).try_for_each(|result| result.map(drop))?;
         self.wait_until_stopped(|report, name| name == module && nodes.contains(&report.node))
     }
 
@@ -146,6 +141,24 @@ impl Steps<'_> {
             false => Progress::Failed(failure.without_hint()),
         }
     }
+}
+
+/// Stops a mirror on `nodes` with `stop`, in an order in which none takes over from another. Each
+/// node is stopped when its result is requested, so the caller decides whether a failure ends it.
+pub fn stop_nodes<N, R>(
+    nodes: impl IntoIterator<Item = N>,
+    find_state: impl Fn(&N) -> Option<State>,
+    stop: impl FnMut(N) -> R,
+) -> impl Iterator<Item = R> {
+    let mut nodes = Vec::from_iter(nodes);
+    nodes.sort_by_cached_key(|node| match find_state(node) {
+        None => 0,
+        Some(State::Second) => 1,
+        // A waiting node may have either role.
+        Some(State::Stop | State::Wait) => 2,
+        Some(State::Alone | State::Prim | State::Up) => 3,
+    });
+    nodes.into_iter().map(stop)
 }
 
 /// Evaluates the goal of a step on `module`. Operations do not follow the logs.

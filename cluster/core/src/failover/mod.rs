@@ -69,16 +69,6 @@ impl State {
     pub fn is_primary(self) -> bool {
         matches!(self, State::Prim | State::Alone | State::Up)
     }
-
-    /// Returns the sort key for stopping all nodes of a mirror. A node would take over from one
-    /// that stops before it. `Wait` may be either role.
-    pub fn stop_order(self) -> u8 {
-        match self {
-            State::Second => 0,
-            State::Stop | State::Wait => 1,
-            State::Alone | State::Prim | State::Up => 2,
-        }
-    }
 }
 
 /// Whether a module has reached its intended state.

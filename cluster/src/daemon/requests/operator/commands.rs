@@ -265,13 +265,14 @@ fn run_command_on_all_nodes(
         ..CommandResponse::default()
     };
     // The response lists the nodes in the order of the configuration.
-    let mut order = Vec::from_iter(handle.module.nodes.iter().copied().enumerate());
-    if stops_both {
-        let find_state = |id| operator::find_state(node, id, &args.module);
-        order.sort_by_cached_key(|&(_, id)| find_state(id).map(State::stop_order));
-    }
+    let nodes = handle.module.nodes.iter().copied().enumerate();
     let run = |(index, id)| (index, (id, run_command_on_node(node, id, &request)));
-    let results = BTreeMap::from_iter(order.into_iter().map(run));
+    let results = if stops_both {
+        let find_state = |&(_, id): &(usize, NodeId)| operator::find_state(node, id, &args.module);
+        BTreeMap::from_iter(cluster_ops::stop_nodes(nodes, find_state, run))
+    } else {
+        BTreeMap::from_iter(nodes.map(run))
+    };
     let mut failure = None;
     for (id, result) in results.into_values() {
         match result {
