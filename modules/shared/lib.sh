@@ -563,7 +563,18 @@ wait_ready() {
     wait_started=$(now)
     wait_last=$wait_started
     wait_misses=0
+    wait_rounds=0
     until "$2"; do
+        # Clients of a virtual IP wait for the result, so a quick start is tested more often.
+        wait_pause=$POLL_INTERVAL
+        wait_rounds=$((wait_rounds + 1))
+        if [ -n "${UNDERSTUDY_VIRTUAL_IPS:-}" ] && [ $(($(now) - wait_started)) -lt 3 ]; then
+            wait_pause=0.02
+            if [ $((wait_rounds % 10)) -ne 0 ]; then
+                sleep "$wait_pause"
+                continue
+            fi
+        fi
         # A server can be briefly undetectable while it starts, so fail only after five consecutive
         # misses.
         if [ -z "$("$3")" ] && ! unit_has_job; then
@@ -580,8 +591,10 @@ wait_ready() {
             wait_last=$(now)
             print_line "$1 is not ready yet after $((wait_last - wait_started)) s: $("$4")"
         fi
-        sleep "$POLL_INTERVAL"
+        sleep "$wait_pause"
     done
+    # The daemon holds new connections until this file exists, or else until the script exits.
+    [ -z "${UNDERSTUDY_READY_FILE:-}" ] || true 2> /dev/null > "$UNDERSTUDY_READY_FILE" || :
     print_line "$1 is ready after $(($(now) - wait_started)) s"
 }
 

@@ -4,10 +4,11 @@
 //! - [`lease`]: addresses that expire unless they are renewed.
 //!
 //! [`farm`] shares one address among several servers. [`probe`] measures whether an interface
-//! reaches its network.
+//! reaches its network. [`hold`] makes new connections wait while an application is down.
 
 pub mod announce;
 pub mod farm;
+pub mod hold;
 pub mod host;
 pub mod lease;
 pub mod manager;

@@ -22,6 +22,9 @@ pub const OUTPUT_POLL_MAX: Duration = Duration::from_secs(2);
 pub const RECORD_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time for which a foreground program must stay alive to count as started.
 pub const STARTUP_SETTLE_TIME: Duration = Duration::from_millis(250);
+/// The interval for polling whether a start script has reported its application as ready. New
+/// connections are held until then.
+pub const READY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The shortest interval for polling whether processes are still running. It doubles after each
 /// poll.
 pub const PROCESS_POLL_MIN: Duration = Duration::from_millis(20);

@@ -7,11 +7,13 @@
 //! - `etcd`: an etcd cluster that replaces the witness
 //! - `ledger_server`: the test application, which maintains a ledger and is accessed over TCP
 //! - `client`: clients of that application, which record the acknowledgements
+//! - `fresh_connections`: clients that connect anew for each request
 //! - `vip_monitor`: checks that only one host has the virtual address
 
 pub mod client;
 mod control;
 pub mod etcd;
+pub mod fresh_connections;
 pub mod ledger_server;
 mod many;
 pub mod node;

@@ -25,6 +25,7 @@ mod config_apply;
 mod config_pending;
 mod conflict_copy;
 mod connection_flood;
+mod connection_hold;
 mod console;
 mod console_acceptance;
 mod console_access;

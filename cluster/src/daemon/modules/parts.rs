@@ -190,14 +190,14 @@ pub fn create_check_event_forwarder(inputs: &Sender<ModuleMessage>) -> checks::C
 }
 
 impl AppEvent {
-    /// Converts the event for the failover state machine. Returns `None` if processes survived a
-    /// kill, because the state machine repeats the kill on a timer anyway.
+    /// Converts the event for the failover state machine. Returns `None` for an early report of
+    /// readiness, and if processes survived a kill, which the state machine repeats on a timer.
     pub fn into_failover_event(self) -> Option<Event> {
         match self {
             AppEvent::Started => Some(Event::AppStarted),
             AppEvent::Failed(reason) => Some(Event::AppFailed(reason)),
             AppEvent::Stopped => Some(Event::AppStopped),
-            AppEvent::ProcessUnkillable(_) => None,
+            AppEvent::Ready | AppEvent::ProcessUnkillable(_) => None,
         }
     }
 }

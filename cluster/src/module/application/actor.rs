@@ -17,11 +17,11 @@ use crossbeam::channel::{Receiver, RecvTimeoutError, Sender};
 use fsrepl::os::process::{ProcessIdentity, list_session_members, signal_session};
 use rustix::process::Signal;
 use std::ffi::OsString;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
-use std::{io, thread};
+use std::{fs, io, thread};
 use unit_job::UnitJob;
 
 /// The reason why the application, or a command that starts or stops it, could not be run. `name`
@@ -242,6 +242,7 @@ impl Actor {
             }
             Some(Launch::Scripts { start, .. }) => {
                 let command = self.build_script_command(&start);
+                self.watch_ready_file();
                 self.spawn_process(
                     ProcessPurpose::Start,
                     self.wrap_in_systemd_scope(command),
@@ -252,6 +253,27 @@ impl Actor {
         };
         if let Err(err) = spawned {
             self.on_failed(err.to_string());
+        }
+    }
+
+    /// Returns the file that the start script may create to cause [`AppEvent::Ready`].
+    fn locate_ready_file(&self) -> PathBuf {
+        self.spec.runtime_file_path("ready")
+    }
+
+    fn watch_ready_file(&mut self) {
+        // A file that remains from an earlier start only admits clients too early.
+        let _ = fs::remove_file(self.locate_ready_file());
+        if !self.spec.environment.virtual_ips.is_empty() {
+            self.wake_at = Some(Instant::now() + limits::READY_POLL_INTERVAL);
+        }
+    }
+
+    fn poll_ready_file(&mut self) {
+        if self.locate_ready_file().exists() {
+            (self.report)(AppEvent::Ready);
+        } else {
+            self.wake_at = Some(Instant::now() + limits::READY_POLL_INTERVAL);
         }
     }
 
@@ -299,10 +321,14 @@ impl Actor {
             ProcessPurpose::Stop | ProcessPurpose::Force => "the stop script",
         }
         .to_owned();
-        let environment = self
+        let mut environment = self
             .spec
             .environment
             .build_variables(context, purpose == ProcessPurpose::Force);
+        if purpose == ProcessPurpose::Start {
+            let file = self.locate_ready_file().to_string_lossy().into_owned();
+            environment.push(("UNDERSTUDY_READY_FILE".to_owned(), file));
+        }
         let plan = CommandSpec {
             command,
             environment,
@@ -466,6 +492,9 @@ impl Actor {
         match self.stage {
             ApplicationStage::Starting if self.find_process(ProcessPurpose::Main).is_some() => {
                 self.on_started()
+            }
+            ApplicationStage::Starting if self.find_process(ProcessPurpose::Start).is_some() => {
+                self.poll_ready_file()
             }
             ApplicationStage::Stopping => self.check_if_application_stopped(),
             ApplicationStage::Killing if !self.sweeping => {

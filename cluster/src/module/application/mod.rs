@@ -87,6 +87,8 @@ impl ApplicationSpec {
 /// A change in the state of an application.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AppEvent {
+    /// The start script is still running, but has reported that clients can be served.
+    Ready,
     /// The application is running.
     Started,
     /// The application failed to start or exited unexpectedly.

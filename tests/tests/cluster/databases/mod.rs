@@ -10,6 +10,7 @@
 mod benchmark;
 mod failback;
 mod forced_stop;
+mod new_connections;
 mod products;
 mod soak;
 mod split;

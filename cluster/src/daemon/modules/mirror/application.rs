@@ -14,7 +14,7 @@ use crate::module::application::{
 use crate::module::checks::Checks;
 use crate::module::stale::StaleError;
 use cluster_api::status::CheckStatus;
-use cluster_config::FailurePolicy;
+use cluster_config::{CheckKind, FailurePolicy};
 use cluster_core::controller::{Controller, Input, ScriptContext};
 use cluster_core::failover::{Event, OnFailure, ReasonCode};
 use fsrepl::engine::control::api::EngineView;
@@ -208,7 +208,7 @@ impl Application {
                      to the replicated directory"
                 );
             }
-            AppEvent::Stopped | AppEvent::Failed(_) => {}
+            AppEvent::Ready | AppEvent::Stopped | AppEvent::Failed(_) => {}
         }
         // The engine is stopped even if some processes could not be killed.
         event.into_failover_event().unwrap_or(Event::AppStopped)
@@ -267,6 +267,18 @@ impl Application {
             })
             .filter_map(|(_, status)| status.runs.last_passed_at)
             .min()
+    }
+
+    /// Returns true if there are TCP checks, and all have passed since the application was started.
+    pub fn have_tcp_checks_passed(&self, ctx: &ModuleContext) -> bool {
+        let checks = ctx.module.checks.iter().zip(self.checks.status());
+        let mut tcp_checks = checks
+            .filter(|(check, _)| matches!(check.kind, CheckKind::Tcp { .. }))
+            // These run without the application too.
+            .filter(|(check, _)| check.on_failure != FailurePolicy::Wait)
+            .peekable();
+        tcp_checks.peek().is_some()
+            && tcp_checks.all(|(_, status)| status.runs.last_passed_at.is_some())
     }
 
     /// Returns true if a check of the service has not passed since the application was started.

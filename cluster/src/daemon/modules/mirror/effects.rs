@@ -50,6 +50,7 @@ impl Mirror {
         let (ctx, controller) = (&self.ctx, &self.controller);
         match effect {
             Effect::PublishTransition(step, serves) => {
+                self.connections.follow_step(ctx, controller, &step);
                 self.publisher.publish_transition(ctx, &step, serves);
                 self.takeover.record_start_result(ctx, controller, &step);
             }

@@ -6,6 +6,7 @@ use super::secondary_probe::is_switchover_possible;
 use crate::daemon::mailbox::{AddressOperation, ModuleMessage, Refusal};
 use crate::daemon::modules::mirror;
 use crate::engine::{EngineExit, ProcessEvent};
+use crate::module::application::AppEvent;
 use crate::module::checks::CheckEvent;
 use cluster_core::controller::Input;
 use cluster_core::failover::{Command, Event, Phase, ReasonCode, Step};
@@ -35,6 +36,9 @@ impl Mirror {
                 self.on_health_change(component, condition)
             }
             ModuleMessage::ClientPaths(paths) => self.client_view.set_paths(paths),
+            ModuleMessage::App(AppEvent::Ready) => {
+                self.connections.admit_clients(&self.ctx, &self.controller)
+            }
             ModuleMessage::App(event) => {
                 self.feed_event_to_controller(self.application.handle_event(&self.ctx, event))
             }

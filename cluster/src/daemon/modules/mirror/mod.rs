@@ -21,6 +21,7 @@
 //! - `arbitration` requests promotions, and fences the peer.
 //! - `client_view` probes the peer's service as a client would.
 //! - `config_comparison` compares the configuration with the peer's.
+//! - `connection_hold` makes new connections wait while the application restarts or moves.
 //! - `data` reads and updates the replica's state, and stops processes that block an unmount, with
 //!   `changed_disks`, `deferred`, `disk_worker`, `state_probe` and `volumes`.
 //! - `engine` manages the engine processes.
@@ -41,6 +42,7 @@ mod arbitration;
 mod changed_disks;
 mod client_view;
 mod config_comparison;
+mod connection_hold;
 mod context;
 mod data;
 mod deferred;
@@ -86,6 +88,7 @@ use cluster_core::controller::{Controller, Input};
 use cluster_core::failover::{Command, Event, Machine, Phase, Policy};
 use cluster_core::quorum::QuorumKind;
 use config_comparison::ConfigComparison;
+use connection_hold::ConnectionHolder;
 use context::ModuleContext;
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender};
 use engine::{EngineSupervisor, to_engine_report, update_settings_of_running_engine};
@@ -117,6 +120,7 @@ pub struct Mirror {
     client_view: ClientView,
     publisher: StatusPublisher,
     addresses: Addresses,
+    connections: ConnectionHolder,
     maintenance: Maintenance,
     protection: WriteProtection,
     scratch: ScratchLayers,
@@ -160,6 +164,7 @@ impl Mirror {
             client_view: ClientView::new(&ctx)?,
             publisher: StatusPublisher::new(&ctx)?,
             addresses: Addresses::new(&ctx)?,
+            connections: ConnectionHolder::new(&ctx),
             maintenance: Maintenance::new(node, module, ctx.mailbox.clone()),
             scratch: ScratchLayers::new(&ctx),
             controller: Controller::new(
@@ -346,6 +351,7 @@ impl Mirror {
         self.verification.start_if_due(ctx, controller, engine);
         self.addresses.remove_strays(ctx, controller);
         self.addresses.track_pauses(ctx, controller);
+        self.connections.review(ctx, controller, &self.application);
         self.update_persistent_guards();
         if self.controller.inputs().phase == Phase::Second {
             self.application.reconcile_secondary();

@@ -161,6 +161,7 @@ impl Standalone {
 
     fn handle_input(&mut self, input: ModuleMessage) {
         match input {
+            ModuleMessage::App(AppEvent::Ready) => {}
             ModuleMessage::App(AppEvent::Started) => {
                 self.checks.set_application_running(true);
                 self.handle_service_event(ServiceEvent::AppStarted);
