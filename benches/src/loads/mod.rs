@@ -11,6 +11,7 @@ mod io;
 mod partial_failures;
 mod peak_memory;
 mod pgbench;
+mod reconnect;
 mod resources;
 mod resync;
 mod resync_first;
@@ -113,6 +114,7 @@ pub fn all_benchmarks() -> Vec<(&'static str, Box<dyn Load>)> {
         ("linux-6.1", Box::new(drbd::Drbd::new(Kernel::Linux6_1))),
         ("farm", Box::new(farm::FarmLoad::default())),
         ("failover", Box::new(failover::Failover::default())),
+        ("reconnect", Box::new(reconnect::Reconnect::default())),
         (
             "partial-failures",
             Box::new(partial_failures::PartialFailures),

@@ -3,7 +3,7 @@
 //! Every measurement uses a new cluster with the `lan` defaults and a witness, in which `a` is the
 //! primary. A lost write aborts the benchmark.
 
-mod postgresql;
+pub(super) mod postgresql;
 mod slow_link;
 
 use super::Load;

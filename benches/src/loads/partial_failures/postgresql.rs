@@ -65,12 +65,12 @@ pub fn measure_disk_hang(lab: &Arc<Lab>, directory: &Path, warm_up: Duration) ->
         .expect("rows were committed after the fault")
 }
 
-fn mount_empty_run_dir(host: &Host) {
+pub fn mount_empty_run_dir(host: &Host) {
     host.run(["mount", "-t", "tmpfs", "-o", "mode=1777", "tmpfs", "/run"]);
 }
 
 /// Initialises a database on `a`, and starts the module with `a` as the primary.
-fn create_module(site: &mut Site, directory: &Path) {
+pub fn create_module(site: &mut Site, directory: &Path) {
     let path = directory.to_str().expect("the path is valid UTF-8");
     for node in &site.nodes {
         node.host
