@@ -12,6 +12,7 @@ use cluster_api::keys::compute_ring_fingerprints;
 use cluster_config::VirtualIp;
 use cluster_core::NodeId;
 use cluster_core::heartbeat::Profile;
+use cluster_core::quorum::witness::WitnessRequest;
 use cluster_core::quorum::{
     ArbitrationEvent, ArbitrationMessage, ConsentRequest, Granter, LeadDecision as Answered,
     LeadRequest, PeerLoss, QuorumKind, tiebreaker,
@@ -19,11 +20,12 @@ use cluster_core::quorum::{
 use cluster_core::replica::{Candidate, Generation};
 use crossbeam::channel::{Sender, unbounded};
 use fsrepl_net::wire::{KeyError, KeyRing};
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use uuid::Uuid;
 use vip::host::Snapshot;
@@ -34,8 +36,20 @@ pub use crate::net::ping::ping;
 /// The minimum timeout of one request on one network. The peer must write to its disk before it
 /// responds.
 const MIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+/// The bounds of [`witness_request_timeout`]. An interval of the probes and two attempts must fit
+/// into their detection time.
+const WITNESS_REQUEST_TIMEOUT: (Duration, Duration) =
+    (Duration::from_secs(5), Duration::from_secs(10));
 /// The minimum and maximum interval at which a pending arbitration is re-evaluated.
 const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(50));
+
+/// Returns the time in which a witness or etcd must accept a connection and complete a write, both
+/// in an arbitration and in the probe that predicts it.
+pub fn witness_request_timeout(profile: &Profile) -> Duration {
+    let (min, max) = WITNESS_REQUEST_TIMEOUT;
+    let timeout = profile.witness_timeout.clamp(min, max);
+    timeout.min(profile.suspend_timeout)
+}
 
 /// The configured quorum and the settings needed to reach it.
 #[derive(Clone, Debug)]
@@ -339,16 +353,25 @@ impl From<Answered> for ArbiterDecision {
     }
 }
 
+/// A kind of request, of which one may be in flight at a time. A number is that of a network.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Slot {
+    Consent(usize),
+    PeerPing(usize),
+    Quorum,
+    /// The request that waits for a slow witness.
+    SlowQuorum,
+    AddressProbe,
+}
+
 /// One arbitration round: the requests that are sent to reach one decision. Each round has its own
 /// channel, so a late response cannot affect another decision.
 struct Round<'a> {
     arbiter: &'a ClusterArbiter,
     set: Uuid,
     event_sender: Sender<ArbitrationEvent>,
-    /// Whether a request is in flight: one flag per network, one for the quorum, one for the ping
-    /// on each network, and one for the probe of the virtual IPs. A second request would only
-    /// queue behind the first.
-    in_flight: Vec<Arc<AtomicBool>>,
+    /// The requests in flight. A second one of a kind would only queue behind the first.
+    in_flight: Arc<Mutex<BTreeSet<Slot>>>,
     timeout: Duration,
 }
 
@@ -358,21 +381,17 @@ impl<'a> Round<'a> {
         set: Uuid,
         event_sender: Sender<ArbitrationEvent>,
     ) -> Round<'a> {
-        let in_flight = (0..2 * arbiter.peers.len() + 2)
-            .map(|_| Arc::default())
-            .collect();
         Round {
             arbiter,
             set,
             event_sender,
-            in_flight,
+            in_flight: Arc::default(),
             timeout: MIN_REQUEST_TIMEOUT.max(arbiter.profile.resend * 4),
         }
     }
 
     fn send_message(&self, outgoing: ArbitrationMessage) {
-        let (timeout, set) = (self.timeout, self.set);
-        let quorum = self.arbiter.peers.len();
+        let timeout = self.timeout;
         match (outgoing, &self.arbiter.quorum) {
             (ArbitrationMessage::Peer(peer_query), _) => {
                 let message = Arc::new(Message::ConsentRequest {
@@ -381,7 +400,7 @@ impl<'a> Round<'a> {
                 });
                 for (network, peer) in self.arbiter.peers.iter().enumerate() {
                     let (peer, message) = (peer.clone(), message.clone());
-                    self.spawn_request_unless_in_flight(network, move || {
+                    self.spawn_request_unless_in_flight(Slot::Consent(network), move || {
                         request_peer_consent(&peer, &message, timeout)
                     });
                 }
@@ -398,32 +417,50 @@ impl<'a> Round<'a> {
                 }
             }
             (ArbitrationMessage::Witness(request), QuorumHandle::Witness(witness)) => {
-                let witness = witness.clone();
-                self.spawn_request_unless_in_flight(quorum, move || {
-                    match witness.send_request(set, &request, timeout) {
-                        Ok(reply) => Some(ArbitrationEvent::Witness(reply)),
-                        Err(error) => {
-                            tracing::debug!(%error, "the witness did not respond");
-                            None
-                        }
-                    }
-                });
+                self.ask_witness(witness, request)
             }
             (ArbitrationMessage::Ping, QuorumHandle::Tiebreaker(address)) => {
                 // A lost ping must not hold the next one back.
                 let timeout = self.arbiter.profile.resend;
                 let address = *address;
-                self.spawn_request_unless_in_flight(quorum, move || match ping(address, timeout) {
-                    Ok(responded) => responded.then_some(ArbitrationEvent::Pong),
-                    Err(error) => {
-                        tracing::warn!(%error, %address, "failed to ping the tiebreaker");
-                        None
+                self.spawn_request_unless_in_flight(Slot::Quorum, move || {
+                    match ping(address, timeout) {
+                        Ok(responded) => responded.then_some(ArbitrationEvent::Pong),
+                        Err(error) => {
+                            tracing::warn!(%error, %address, "failed to ping the tiebreaker");
+                            None
+                        }
                     }
                 });
             }
             (ArbitrationMessage::ProbeAddresses, _) => self.probe_virtual_ips(),
             (ArbitrationMessage::Witness(_) | ArbitrationMessage::Ping, _) => {}
         }
+    }
+
+    /// Sends `request` with a short timeout, so that a lost packet or a dead member of etcd costs
+    /// little time. A distant witness would never meet that timeout, so a repetition that finds the
+    /// first request still pending gets the long one. Requests are idempotent.
+    fn ask_witness(&self, witness: &Arc<WitnessClient>, request: WitnessRequest) {
+        let (slot, timeout) = if self.in_flight.lock().contains(&Slot::Quorum) {
+            (
+                Slot::SlowQuorum,
+                witness_request_timeout(&self.arbiter.profile),
+            )
+        } else {
+            (Slot::Quorum, self.timeout)
+        };
+
+        let witness = witness.clone();
+        let set = self.set;
+        let ask = move || match witness.send_request(set, &request, timeout) {
+            Ok(reply) => Some(ArbitrationEvent::Witness(reply)),
+            Err(error) => {
+                tracing::debug!(%error, "the witness did not respond");
+                None
+            }
+        };
+        self.spawn_request_unless_in_flight(slot, ask);
     }
 
     /// Pings the peer on every network, so that a peer that is merely slow is not fenced. When a
@@ -434,7 +471,7 @@ impl<'a> Round<'a> {
         let peers = &self.arbiter.peers;
         for (network, peer) in peers.iter().enumerate() {
             let (peer, timeout) = (peer.clone(), self.timeout);
-            self.spawn_request_unless_in_flight(peers.len() + 1 + network, move || {
+            self.spawn_request_unless_in_flight(Slot::PeerPing(network), move || {
                 peer.ping(timeout)
                     .is_ok()
                     .then_some(ArbitrationEvent::PeerHeartbeat)
@@ -452,27 +489,27 @@ impl<'a> Round<'a> {
                 None
             }
         };
-        self.spawn_request_unless_in_flight(self.in_flight.len() - 1, probe);
+        self.spawn_request_unless_in_flight(Slot::AddressProbe, probe);
     }
 
     fn spawn_request_unless_in_flight(
         &self,
-        slot: usize,
+        slot: Slot,
         work: impl FnOnce() -> Option<ArbitrationEvent> + Send + 'static,
     ) {
-        let (in_flight, event_sender) = (self.in_flight[slot].clone(), self.event_sender.clone());
-        if in_flight.swap(true, Ordering::SeqCst) {
+        if !self.in_flight.lock().insert(slot) {
             return;
         }
-        let flag = in_flight.clone();
+        let in_flight = self.in_flight.clone();
+        let event_sender = self.event_sender.clone();
         let run = move || {
             let event = work();
-            in_flight.store(false, Ordering::SeqCst);
+            in_flight.lock().remove(&slot);
             // The receiver is gone if the decision has already been made.
             event.map(|event| event_sender.send(event));
         };
         if let Err(error) = std::thread::Builder::new().name("ask".into()).spawn(run) {
-            flag.store(false, Ordering::SeqCst);
+            self.in_flight.lock().remove(&slot);
             tracing::warn!(
                 %error,
                 "failed to start the thread that asks the peer or the quorum for permission to be \

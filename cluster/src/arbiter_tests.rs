@@ -1,13 +1,12 @@
 use super::*;
 use crate::net::{ErrorCode, Server};
 use crate::witness;
-use cluster_core::quorum::witness::WitnessRequest;
 use cluster_core::quorum::{ConsentResponse, LeadRefusal};
 use cluster_core::replica::{LeaseHolder, Replica};
 use fsrepl_net::wire::Key;
 use fsrepl_types::identity::{Identity, Side};
 use std::net::TcpListener;
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// The broadcast address of the loopback network. A ping to it fails without leaving the machine.
 const UNREACHABLE_TIEBREAKER: &str = "127.255.255.255";

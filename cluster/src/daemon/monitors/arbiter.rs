@@ -1,7 +1,7 @@
 //! Probes whether the witness, etcd and the fence agent would work if the peer failed now (ADR
 //! 141). A tiebreaker needs no probe, because the quorum poller sends the same pings as a failover.
 
-use crate::arbiter::QuorumHandle;
+use crate::arbiter::{QuorumHandle, witness_request_timeout};
 use crate::daemon::node::Node;
 use crate::fencer::find_fence_problem;
 use crate::module::limits::FIRST_PROBE_GRACE;
@@ -19,8 +19,6 @@ use std::time::Duration;
 
 /// The documented detection time. An older result counts as unknown.
 const REPORT_LIFETIME: Duration = Duration::from_secs(60);
-/// The bounds of a probe's timeout. An interval and two attempts must fit into the detection time.
-const WRITE_TIMEOUT: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(10));
 /// The longest run of the `monitor` command that fits into the detection time.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(25);
 /// The interval at which a thread checks whether a probe is due.
@@ -78,8 +76,7 @@ fn probe_witness_if_due(node: &Node, probe: &mut WriteProbe) {
         return;
     };
     let (config, mirrors) = (&node.config, list_mirrors(node));
-    let timeout = config.cluster.profile.witness_timeout;
-    let timeout = timeout.clamp(WRITE_TIMEOUT.0, WRITE_TIMEOUT.1);
+    let timeout = witness_request_timeout(&config.cluster.profile);
     writes
         .lock()
         .sets
