@@ -231,6 +231,9 @@ pub enum Command {
     /// Run a module's replication engine (started by the daemon)
     #[command(hide = true)]
     Engine(EngineArgs),
+    /// Test whether a module's replication engine would start (started by the daemon)
+    #[command(hide = true)]
+    Rehearse(EngineArgs),
     /// Perform an operation (started by the daemon)
     #[command(hide = true)]
     OperationWorker(OperationWorkerArgs),

@@ -5,6 +5,7 @@
 //! fencing state through files in the run directory (docs/formats.md).
 //! [`cluster_core::quorum::fence`] makes the decisions.
 
+use crate::module::launch_probe::find_start_problem;
 use crate::module::process::{CommandError, CommandSpec};
 use cluster_config::Fence;
 use cluster_core::quorum::fence::{self, Attempt, AttemptState, FenceQuery, FenceStep};
@@ -266,7 +267,7 @@ pub fn find_fence_problem(
     timeout: Duration,
 ) -> Option<String> {
     let program = config.command.first()?;
-    if let Some(reason) = cluster_config::check::find_launch_problem(Path::new(program)) {
+    if let Some(reason) = find_start_problem(&CommandSpec::new([program]), Path::new(program)) {
         return Some(format!("the fence agent {program} {reason}"));
     }
     let result = run_command(config.monitor.as_ref()?, module, node, timeout);

@@ -85,6 +85,7 @@ pub fn dispatch_command(cli: &Cli) -> Result<ExitCode, Failure> {
         Command::Release(args) => replica::run_release_command(args, global),
         Command::Daemon(args) => process::run_daemon(args, global),
         Command::Engine(args) => process::run_engine(args, global),
+        Command::Rehearse(args) => process::rehearse_engine(args, global),
         Command::Witness(args) => process::run_witness(args, global),
         Command::Init(args) => setup::run_init(args, global),
         Command::Invite(args) => setup::run_invite_command(args, global),

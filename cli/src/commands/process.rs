@@ -90,6 +90,12 @@ pub fn run_engine(args: &EngineArgs, global: &Global) -> EngineResult {
     )
 }
 
+pub fn rehearse_engine(args: &EngineArgs, global: &Global) -> EngineResult {
+    cluster::engine::rehearse(&args.spec, &global.runtime_dirs())?;
+    output::print_line(cluster::engine::REHEARSAL_PASSED);
+    Ok(())
+}
+
 /// Completes the reservation that `understudy.socket` makes (ADR 132). It reads no data.
 pub fn hold_ports() -> EngineResult {
     let hold = || -> io::Result<()> {

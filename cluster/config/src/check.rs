@@ -8,7 +8,7 @@ use super::{Cluster, Launch, Module, NodeConfig, Quorum};
 use crate::module::{ReplicateConfig, default_volume_directory};
 use crate::writers::{UnsafeFile, WriterPolicy};
 use cluster_core::quorum::fence::longest_io_suspension;
-use fsrepl::engine::mount::{labels, scratch};
+use fsrepl::engine::mount::{labels, scratch, subvolumes};
 use fsrepl::os::resolved_dir::ResolvedDir;
 use fsrepl_net::wire::keys::{KeyError, KeyRing};
 use fsrepl_types::report::{FailureKind, format_bytes};
@@ -526,6 +526,7 @@ fn check_directory(directory: &Path, findings: &mut ConfigFindings<'_>) {
         );
     }
     check_labels(directory, findings);
+    check_subvolumes(directory, findings);
     if !system::is_dynamic_id(metadata.uid()) && system::lookup_user_name(metadata.uid()).is_none()
     {
         findings.add_error(
@@ -565,6 +566,15 @@ fn check_labels(directory: &Path, findings: &mut ConfigFindings<'_>) {
             format!("{}: {}", failure.operation, failure.reason),
             failure.hint,
         );
+    }
+}
+
+fn check_subvolumes(directory: &Path, findings: &mut ConfigFindings<'_>) {
+    // The check of the file handles reports a directory that cannot be opened.
+    if let Ok(root) = std::fs::File::open(directory)
+        && let Err(failure) = subvolumes::ensure_none_inside(root.as_fd(), directory)
+    {
+        findings.add_error(failure.without_hint(), failure.hint);
     }
 }
 

@@ -5,6 +5,7 @@
 //!   of `fsrepl::engine` in the engine's process.
 //! - `process` starts, finds and stops an engine, and determines why it exited. It receives the
 //!   engine's status (`fsrepl::engine::control::api`) by long polling on the control socket.
+//! - `rehearsal` tests whether the engine of a new primary could be started.
 //! - `settings` reports and updates the settings of a running engine, and `session` holds those
 //!   that are fixed for one replication session.
 //! - `health` measures whether the engine and its disks respond.
@@ -16,6 +17,7 @@ mod arbitration;
 mod health;
 mod link_choice;
 mod process;
+mod rehearsal;
 mod run;
 mod service_guard;
 mod session;
@@ -28,7 +30,8 @@ pub use link_choice::LinkAdvice;
 pub use process::{
     Engine, EngineExit, EnginePaths, ProcessEvent, is_daemon_managed, rotate_stderr_log,
 };
-pub use run::{PeerDialer, load_key_ring, run};
+pub use rehearsal::{REHEARSAL_PASSED, rehearse_start};
+pub use run::{PeerDialer, load_key_ring, rehearse, run};
 pub use session::OutdatedSetting;
 pub use settings::{RunningSettings, SettingsRequest, has_settings_socket, request_settings};
 pub use spec::{EngineSpec, GenerationSpec, RoleSpec};

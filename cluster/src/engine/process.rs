@@ -115,6 +115,34 @@ impl EnginePaths {
         spec_path(&self.run, module)
     }
 
+    /// Returns the command that runs `subcommand` for the specification file `spec`. Unlike a
+    /// script, the process inherits the daemon's limits and environment.
+    pub(super) fn build_command(&self, subcommand: &str, spec: &Path) -> Command {
+        let mut command = Command::new(&self.program);
+        command
+            .arg("--config")
+            .arg(&self.config)
+            .arg("--state")
+            .arg(&self.state)
+            .arg("--run")
+            .arg(&self.run)
+            .arg(subcommand)
+            .arg(spec)
+            .current_dir("/");
+
+        for name in crate::watchdog::SYSTEMD_VARIABLES {
+            command.env_remove(name);
+        }
+        if !fsrepl::log::is_stderr_journal() {
+            command.env_remove("JOURNAL_STREAM");
+        }
+
+        // Use a separate process group, so that signals for the daemon's terminal or group do not
+        // reach the engine.
+        command.process_group(0);
+        command
+    }
+
     /// Modifies the specification file of an engine, which rereads it on request
     /// ([`EngineSpec::adopt_live_settings`]), and its arbiters also before each arbitration.
     pub fn update_spec(
@@ -194,30 +222,8 @@ impl Engine {
             .map_err(|err| build_start_error(&module, err))?;
         let log =
             open_log(&paths.log_file(&module)).map_err(|err| build_start_error(&module, err))?;
-        let mut command = Command::new(&paths.program);
-        command
-            .arg("--config")
-            .arg(&paths.config)
-            .arg("--state")
-            .arg(&paths.state)
-            .arg("--run")
-            .arg(&paths.run)
-            .arg("engine")
-            .arg(&path);
-        command
-            .stdin(stdin)
-            .stdout(Stdio::null())
-            .stderr(log)
-            .current_dir("/");
-        for name in crate::watchdog::SYSTEMD_VARIABLES {
-            command.env_remove(name);
-        }
-        if !fsrepl::log::is_stderr_journal() {
-            command.env_remove("JOURNAL_STREAM");
-        }
-        // Use a separate process group, so that signals for the daemon's terminal or group do not
-        // reach the engine.
-        command.process_group(0);
+        let mut command = paths.build_command("engine", &path);
+        command.stdin(stdin).stdout(Stdio::null()).stderr(log);
         let child = command
             .spawn()
             .map_err(|err| build_start_error(&module, err))?;

@@ -13,7 +13,7 @@ use fsrepl::engine::options::{
     Ack, ClusterOptions, Dial, EngineResult, Listen, MountOptions, Promotion, ReceiveOptions,
     RuntimeDirs,
 };
-use fsrepl::engine::{primary, secondary};
+use fsrepl::engine::{primary, rehearsal, secondary};
 use fsrepl_net::wire::keys::{Auth, KeyError, KeyRing, SharedKeys};
 use fsrepl_types::report::{Failure, FailureKind, Reporter};
 use parking_lot::Mutex;
@@ -36,14 +36,30 @@ pub fn run(spec: &Path, dirs: RuntimeDirs, report: Reporter) -> EngineResult {
         .inspect_err(|failure| write_exit_reason_file(&run, &spec.module, failure))
 }
 
+/// Rehearses the start of the primary that the file `spec` describes, and changes nothing.
+pub fn rehearse(spec: &Path, dirs: &RuntimeDirs) -> EngineResult {
+    let spec = read_spec(spec)?;
+    load_settings(&spec, dirs)?;
+    rehearsal::run(&spec.module, &spec.directories, spec.idmap)
+}
+
+/// Loads the keys of the cluster and, for a primary, those of the witness.
+fn load_settings(
+    spec: &EngineSpec,
+    dirs: &RuntimeDirs,
+) -> Result<(SharedKeys, Arc<LiveSettings>), Failure> {
+    let keys = SharedKeys::new(load_key_ring(&spec.key_file)?);
+    let settings =
+        LiveSettings::new(spec.clone(), keys.clone(), dirs.clone()).map_err(convert_key_error)?;
+    Ok((keys, settings))
+}
+
 fn run_engine_as_primary_or_secondary(
     spec: &EngineSpec,
     dirs: RuntimeDirs,
     report: Reporter,
 ) -> EngineResult {
-    let keys = SharedKeys::new(load_key_ring(&spec.key_file)?);
-    let settings =
-        LiveSettings::new(spec.clone(), keys.clone(), dirs.clone()).map_err(convert_key_error)?;
+    let (keys, settings) = load_settings(spec, &dirs)?;
     let _settings_server = settings.serve();
     let auth = Auth::Keys(keys);
     match &spec.role {

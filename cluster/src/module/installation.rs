@@ -60,17 +60,18 @@ pub fn list_missing(module: &Module, units: &[String]) -> Result<Vec<String>, Sy
 
 /// Returns `None` if `program` can run, or is replicated, so that a secondary may not see it.
 pub fn describe_unusable_program(module: &Module, program: &Path) -> Option<String> {
-    let directories = module.application_directories();
-    let is_replicated = |path: &Path| directories.iter().any(|dir| path.starts_with(dir));
-    if is_replicated(program)
-        || program
-            .canonicalize()
-            .is_ok_and(|real| is_replicated(&real))
-    {
+    if is_replicated(module, program) {
         return None;
     }
     let problem = find_launch_problem(program)?;
     Some(format!("program {} (it {problem})", program.display()))
+}
+
+/// Returns true if `program` is part of the module's data, or a link to such a file.
+pub fn is_replicated(module: &Module, program: &Path) -> bool {
+    let directories = module.application_directories();
+    let is_inside = |path: &Path| directories.iter().any(|dir| path.starts_with(dir));
+    is_inside(program) || program.canonicalize().is_ok_and(|real| is_inside(&real))
 }
 
 fn describe_unusable_unit(unit: &Unit) -> Option<String> {

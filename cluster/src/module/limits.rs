@@ -96,6 +96,8 @@ pub const ECHO_INTERVAL: Duration = Duration::from_millis(500);
 pub const TAKEOVER_PROBE_INTERVAL: Duration = Duration::from_secs(15);
 /// The interval after a round that has found an obstacle.
 pub const TAKEOVER_PROBE_RETRY_INTERVAL: Duration = Duration::from_secs(3);
+/// The number of bytes that are retained from the output of an engine's rehearsal.
+pub const REHEARSAL_OUTPUT_BYTES: usize = 16 * 1024;
 /// The time after which the result of a round counts as unknown.
 pub const TAKEOVER_PROBE_LIFETIME: Duration = Duration::from_secs(45);
 /// The time after a start or a change of the role from which a missing result counts as unknown.

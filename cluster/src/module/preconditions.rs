@@ -1,8 +1,11 @@
 //! Tests what the start of an application needs, without starting it (ADR 142).
 
 use super::application::StartRecord;
-use super::installation::{describe_unusable_program, list_missing};
+use super::hostname::Hostname;
+use super::installation::{is_replicated, list_missing};
+use super::launch_probe::find_start_problem;
 use super::membership::Membership;
+use super::process::CommandSpec;
 use super::stale::Inspector;
 use super::systemd::{SYSTEMD_RUNTIME_DIR, Systemd};
 use super::{Environment, audit, limits};
@@ -10,8 +13,7 @@ use cluster_api::quote::quote_output;
 use cluster_config::lookup::may_exist;
 use cluster_config::ports::{self, Port, Protocol};
 use cluster_config::{CheckKind, FailurePolicy, Launch, Module};
-use fsrepl::engine::preconditions::build_write_failure;
-use fsrepl::os::access::check_creatable;
+use fsrepl::os::access::{build_write_failure, check_creatable};
 use fsrepl_types::report::{Failure, FailureKind};
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -23,8 +25,41 @@ pub fn build_obstacle(operation: impl Into<String>, reason: impl Display, hint: 
     Failure::new(FailureKind::Failed, operation, reason.to_string(), hint)
 }
 
+/// Has the kernel load `program` as for a start, unless it is replicated.
 fn check_program(module: &Module, program: &Path) -> Result<(), Failure> {
-    describe_unusable_program(module, program).map_or(Ok(()), report_missing)
+    if is_replicated(module, program) {
+        return Ok(());
+    }
+
+    // The variables may set `PATH`. The built-in ones would mark the process as the application's.
+    let spec = CommandSpec {
+        command: Vec::new(),
+        environment: Vec::from_iter(module.variables.clone()),
+        working_dir: module.dir.clone(),
+    };
+    match find_start_problem(&spec, program) {
+        Some(problem) => report_missing(format!("program {} (it {problem})", program.display())),
+        None => Ok(()),
+    }
+}
+
+/// Gives a process the module's host name, as for each start of a script or program.
+fn check_hostname(environment: &Environment) -> Result<(), Failure> {
+    if environment
+        .hostname
+        .as_ref()
+        .is_none_or(Hostname::is_native)
+    {
+        return Ok(());
+    }
+
+    let command = environment.wrap_command(["/bin/sh", "-c", ":"].map(Into::into).into());
+    CommandSpec::new(command)
+        .run_and_require_success("its helper", limits::PROBE_SCRIPT_TIMEOUT)
+        .map_err(|err| {
+            let hint = "let the daemon create UTS and mount namespaces, and set a host name";
+            build_obstacle("cannot set the module's host name", err, hint)
+        })
 }
 
 fn report_missing(what: String) -> Result<(), Failure> {
@@ -32,8 +67,9 @@ fn report_missing(what: String) -> Result<(), Failure> {
     Err(build_obstacle("cannot start the module", reason, hint))
 }
 
-/// Checks the scripts that `module` names. Those of its template are in `shipped`.
-pub fn check_scripts(module: &Module, shipped: Option<&Path>) -> Result<(), Failure> {
+/// Checks the program and the scripts that the daemon starts for `module`.
+pub fn check_programs(module: &Module, environment: &Environment) -> Result<(), Failure> {
+    let shipped = environment.template_dir.as_deref();
     let check_exists = |path: &Path, hint: &str| {
         fs::metadata(path)
             .map(drop)
@@ -47,8 +83,18 @@ pub fn check_scripts(module: &Module, shipped: Option<&Path>) -> Result<(), Fail
     let address_scripts = module.virtual_ips.iter().flat_map(|ip| &ip.script);
     scripts.extend(address_scripts.map(|script| &script.file));
     if let Some(application) = &module.application {
-        if let Launch::Scripts { start, stop, .. } = &application.launch {
-            scripts.extend([start, stop]);
+        match &application.launch {
+            Launch::Run(command) => {
+                if let Some(program) = command.first() {
+                    check_program(module, Path::new(program))?;
+                }
+                check_hostname(environment)?;
+            }
+            Launch::Scripts { start, stop, .. } => {
+                scripts.extend([start, stop]);
+                check_hostname(environment)?;
+            }
+            Launch::Units(_) => {}
         }
         if let Some(systemd) = Systemd::detect() {
             check_program(module, &systemd.systemd_run)?;

@@ -159,51 +159,64 @@ impl CommandSpec {
         timeout: Duration,
         max_bytes: usize,
     ) -> Result<RunOutput, CommandError> {
-        RUNNING_COMMANDS
-            .track(|registration| self.run_registered(input, timeout, max_bytes, registration))
-    }
-
-    fn run_registered(
-        &self,
-        input: Option<&[u8]>,
-        timeout: Duration,
-        max_bytes: usize,
-        registration: &Registration<'_>,
-    ) -> Result<RunOutput, CommandError> {
-        let fail = |source| CommandError::Spawn {
+        let command = self.build_command().map_err(|source| CommandError::Spawn {
             program: self.program_name(),
             source,
-        };
-        let (mut reader, output) = io::pipe().map_err(fail)?;
-        let mut command = self.build_command().map_err(fail)?;
-        command
-            .stdout(output.try_clone().map_err(fail)?)
-            .stderr(output);
-        if input.is_some() {
-            command.stdin(Stdio::piped());
-        }
-        let mut child = command.spawn().map_err(fail)?;
-        // `command` holds the write ends of the pipe, which must be closed here.
-        drop(command);
-        if let (Some(input), Some(mut pipe)) = (input, child.stdin.take()) {
-            // The child is not required to read its input.
-            let _ = pipe.write_all(input);
-        }
-        let mut process = Process::from_child(child).map_err(fail)?;
-        registration.set_process(process.identity);
-        let (exit, output) =
-            process.collect_output(&mut reader, Instant::now() + timeout, max_bytes);
-        if exit.is_none() {
-            kill_process_tree(process.identity);
-            process.wait(None);
-        }
-
-        // The output of a failure is reported. It may have a secret that was added a moment ago.
-        if !output.is_empty() && !exit.is_some_and(ProcessExit::success) {
-            try_refresh_secrets();
-        }
-        Ok(RunOutput { exit, output })
+        })?;
+        run_prepared_command(command, input, timeout, max_bytes)
     }
+}
+
+/// Like [`CommandSpec::run_with_output_limit`], for a `command` that the caller has set up.
+pub(crate) fn run_prepared_command(
+    command: Command,
+    input: Option<&[u8]>,
+    timeout: Duration,
+    max_bytes: usize,
+) -> Result<RunOutput, CommandError> {
+    RUNNING_COMMANDS
+        .track(|registration| run_registered(command, input, timeout, max_bytes, registration))
+}
+
+fn run_registered(
+    mut command: Command,
+    input: Option<&[u8]>,
+    timeout: Duration,
+    max_bytes: usize,
+    registration: &Registration<'_>,
+) -> Result<RunOutput, CommandError> {
+    let program = command.get_program().to_string_lossy().into_owned();
+    let fail = |source| CommandError::Spawn {
+        program: program.clone(),
+        source,
+    };
+    let (mut reader, output) = io::pipe().map_err(fail)?;
+    command
+        .stdout(output.try_clone().map_err(fail)?)
+        .stderr(output);
+    if input.is_some() {
+        command.stdin(Stdio::piped());
+    }
+    let mut child = command.spawn().map_err(fail)?;
+    // `command` holds the write ends of the pipe, which must be closed here.
+    drop(command);
+    if let (Some(input), Some(mut pipe)) = (input, child.stdin.take()) {
+        // The child is not required to read its input.
+        let _ = pipe.write_all(input);
+    }
+    let mut process = Process::from_child(child).map_err(fail)?;
+    registration.set_process(process.identity);
+    let (exit, output) = process.collect_output(&mut reader, Instant::now() + timeout, max_bytes);
+    if exit.is_none() {
+        kill_process_tree(process.identity);
+        process.wait(None);
+    }
+
+    // The output of a failure is reported. It may have a secret that was added a moment ago.
+    if !output.is_empty() && !exit.is_some_and(ProcessExit::success) {
+        try_refresh_secrets();
+    }
+    Ok(RunOutput { exit, output })
 }
 
 /// The result of running a command to completion.

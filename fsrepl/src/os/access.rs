@@ -1,5 +1,6 @@
 //! Tests whether files could be changed and devices be used, without changing anything.
 
+use fsrepl_types::report::{Failure, FailureKind};
 use rustix::fs::{
     Access, AtFlags, CWD, Dir, StatxAttributes, StatxFlags, accessat, makedev, statx,
 };
@@ -59,4 +60,14 @@ pub(crate) fn check_misc_device(path: &str, minor: u32) -> io::Result<()> {
         return Err(Errno::NODEV.into());
     }
     Ok(())
+}
+
+/// Describes a failure of one of these checks.
+pub fn build_write_failure(path: &Path, err: &io::Error) -> Failure {
+    Failure::new(
+        FailureKind::Failed,
+        format!("cannot write to {}", path.display()),
+        err.to_string(),
+        "make that path writable; `findmnt -T` shows its mount, and `lsattr -a` its attributes",
+    )
 }

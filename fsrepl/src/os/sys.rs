@@ -5,7 +5,9 @@
 #![allow(unsafe_code)]
 
 pub(crate) mod aio;
+pub(crate) mod btrfs;
 mod eviction;
+pub mod exec_stop;
 
 use eviction::open_leased_file;
 use rustix::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};

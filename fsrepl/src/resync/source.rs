@@ -30,7 +30,7 @@ pub enum ResyncError {
     #[error("the connection to the secondary was closed")]
     Connection,
     /// An error from the local file system.
-    #[error("failed to read the file or directory with ID {0} on the primary: {1}")]
+    #[error("{}", describe_local_error(*.0, *.1))]
     Local(ObjectId, Errno),
     /// The page of a file at this offset must be sent, but cannot be read.
     #[error(
@@ -47,6 +47,15 @@ pub enum ResyncError {
          repeatedly; the next resync compares all files"
     )]
     PersistentMismatch(ObjectId),
+}
+
+fn describe_local_error(id: ObjectId, err: Errno) -> String {
+    if err == Errno::XDEV {
+        return "a directory on the primary contains a Btrfs subvolume, which cannot be \
+                replicated; see \"Btrfs subvolumes\" in the manual"
+            .into();
+    }
+    format!("failed to read the file or directory with ID {id} on the primary: {err}")
 }
 
 /// The reason why a query on the bulk connection failed.

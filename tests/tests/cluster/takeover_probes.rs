@@ -4,7 +4,7 @@ use crate::SCENARIO_TIMEOUT;
 use crate::backup::{run, wait_until};
 use crate::conditions::wait_until_ok;
 use std::time::{Duration, Instant};
-use tests::cluster::{PORT, Setup, Site};
+use tests::cluster::{Node, PORT, Setup, Site};
 use tests::engine::poll_until_some;
 use tests::lab::{helper_binary, run_scenario};
 
@@ -66,4 +66,89 @@ fn restarted_daemon_probes_without_waiting_for_the_interval() {
         };
         poll_until_some(Duration::from_secs(15), is_named).expect("the obstacle is named");
     });
+}
+
+/// Calls `BTRFS_IOC_SUBVOL_CREATE` 256 times in one process.
+const CREATE_MANY_SUBVOLUMES: &str = r#"open $dir, "<", ".";
+    for (1..256) { $args = pack "q a4088", 0, $_; ioctl $dir, 0x5000940e, $args or die }"#;
+
+/// Regression test: `config check` passed, and the resync failed with "ID #1".
+#[test]
+fn btrfs_subvolume_is_refused_or_named_until_it_is_replaced() {
+    run_scenario("c-subvolume", SCENARIO_TIMEOUT, |lab| {
+        let mut site = Site::create_without_starting(lab, Setup::default());
+        let primary = &site.nodes[0];
+        let disk = primary.host.dir.join("disk").display().to_string();
+        let data = primary.data[0].display().to_string();
+        let subvolume = format!("{data}/deep/inner");
+
+        // Other subvolumes do not matter, even if they fill the kernel's first list. The disk is in
+        // memory, because each of them may cost a commit.
+        let layout = format!(
+            "mount --mkdir -t tmpfs tmpfs {disk}
+            truncate -s 256M {disk}/image; mkfs.btrfs -q {disk}/image
+            mount -o loop {disk}/image {disk}
+            cd {disk}; mkdir -p data/deep other
+            (cd other; perl -e '{CREATE_MANY_SUBVOLUMES}')
+            btrfs subvolume create beside
+            btrfs subvolume create data/deep/inner
+            echo content > data/deep/inner/file
+            mount --bind data {data}"
+        );
+        run(primary, &layout);
+        let named = format!("contains the Btrfs subvolume {subvolume}");
+        let (code, text) = primary.try_run_cli(["config", "check"]);
+        assert!(code != Some(0) && text.contains(&named), "{text}");
+        let mount = [
+            "mount",
+            &data,
+            "--to",
+            "127.0.0.1:9",
+            "--insecure",
+            "--alone",
+        ];
+        let (code, text) = primary.try_run_cli(mount);
+        assert!(code == Some(3) && text.contains(&named), "{text}");
+
+        replace_subvolume(primary, &subvolume);
+        primary.run_cli(["config", "check"]);
+        site.perform_first_start();
+        let [primary, secondary] = &site.nodes;
+        assert_eq!(
+            run(secondary, &format!("cat {subvolume}/file")).trim(),
+            "content"
+        );
+
+        // Only another path to the directory permits this.
+        run(
+            primary,
+            &format!("btrfs subvolume create {disk}/data/later"),
+        );
+        let pattern = format!("contains the Btrfs subvolume {data}/later");
+        wait_until(
+            secondary,
+            &format!("understudy status --json | grep '{pattern}'"),
+        );
+        primary.run_cli(["resync", "ledger", "--full", "--no-wait"]);
+        wait_until(
+            primary,
+            "understudy status --json | grep 'primary contains a Btrfs subvolume'",
+        );
+
+        run(
+            primary,
+            &format!("btrfs subvolume delete {disk}/data/later"),
+        );
+        wait_until_ok(&site);
+    });
+}
+
+/// Runs the commands of the manual for the subvolume at `path`.
+fn replace_subvolume(node: &Node, path: &str) {
+    let manual = include_str!("../../../docs/limits.md");
+    let (_, section) = manual
+        .split_once("## Btrfs subvolumes")
+        .expect("the section exists");
+    let commands = section.split("```").nth(1).expect("it has commands");
+    run(node, &commands.replace("/srv/data/sub", path));
 }

@@ -6,6 +6,7 @@
 //! addresses that a dead daemon left behind.
 
 mod desired;
+mod rehearsal;
 
 mod worker;
 
@@ -146,6 +147,14 @@ pub enum VipError {
         #[source]
         err: Errno,
     },
+    /// Only a rehearsal reports this. The kernel reports it as a lack of permission.
+    #[error("cannot add {ip}: IPv6 is disabled on {interface}")]
+    Ipv6Disabled {
+        /// The virtual address.
+        ip: IpAddr,
+        /// The name of the interface.
+        interface: String,
+    },
     /// The interfaces could not be listed.
     #[error("failed to list this node's interfaces: {0}")]
     ListInterfaces(#[source] Errno),
@@ -265,6 +274,24 @@ impl Manager {
             lease,
             reply,
         })?
+    }
+
+    /// Performs the steps of [`Manager::acquire_addresses`] as far as they change nothing. No
+    /// packet is sent.
+    pub fn rehearse_acquisition(
+        &self,
+        module: &str,
+        desired: &[DesiredAddress],
+    ) -> Result<(), VipError> {
+        desired::validate_addresses(module, desired)?;
+        let placements = self.call_worker(|reply| Command::Place {
+            module: module.to_owned(),
+            desired: desired.to_vec(),
+            reply,
+        })??;
+
+        // Closing a packet socket takes milliseconds, for which the worker must not be held up.
+        placements.iter().try_for_each(rehearsal::rehearse)
     }
 
     /// Releases all addresses of `module`. If one cannot be removed, it remains held and the others

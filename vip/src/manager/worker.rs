@@ -40,6 +40,12 @@ pub(super) enum Command {
         lease: Option<Lease>,
         reply: Sender<Result<Vec<AddressStatus>, VipError>>,
     },
+    /// Chooses the interfaces as `Acquire` does, and changes nothing.
+    Place {
+        module: String,
+        desired: Vec<DesiredAddress>,
+        reply: Sender<Result<Vec<Placement>, VipError>>,
+    },
     Release {
         module: String,
         reply: Sender<Result<(), VipError>>,
@@ -139,9 +145,9 @@ pub(super) struct Worker {
 }
 
 /// A desired address and the interface chosen for it.
-struct Placement {
-    desired: DesiredAddress,
-    interface: Interface,
+pub(super) struct Placement {
+    pub(super) desired: DesiredAddress,
+    pub(super) interface: Interface,
 }
 
 impl HeldAddress {
@@ -297,6 +303,16 @@ impl Worker {
                 lease,
                 reply,
             } => drop(reply.send(self.acquire_addresses(&module, desired, lease))),
+            Command::Place {
+                module,
+                desired,
+                reply,
+            } => {
+                let placements = Snapshot::read_from(&self.netlink)
+                    .map_err(VipError::ListInterfaces)
+                    .and_then(|snapshot| self.choose_interfaces(&module, desired, &snapshot));
+                drop(reply.send(placements))
+            }
             Command::Release { module, reply } => drop(reply.send(self.release_addresses(&module))),
             Command::RemoveStray { address, reply } => {
                 drop(reply.send(self.remove_stray_address(&address)))

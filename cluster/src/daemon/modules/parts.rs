@@ -11,7 +11,7 @@ use crate::module::stale::Inspector;
 use crate::module::systemd::Systemd;
 use crate::module::units::list_required_ports;
 use crate::module::{CallContext, Environment, membership::Membership, shipped_scripts};
-use cluster_config::{Check, CheckKind, Module, ModuleKind};
+use cluster_config::{AddressLossPolicy, Check, CheckKind, Module, ModuleKind, VirtualIp};
 use cluster_core::failover::{Event, OnFailure};
 use crossbeam::channel::Sender;
 use fsrepl::os::process::ProcessStat;
@@ -19,6 +19,7 @@ use parking_lot::Mutex;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use vip::manager::{DesiredAddress, LossPolicy};
 
 /// The time that a starting daemon gets to adopt its running modules.
 const ADOPTION_TIME: Duration = Duration::from_secs(5);
@@ -141,6 +142,27 @@ pub fn build_check_context(node: &Arc<Node>, module: &Arc<Module>) -> CheckConte
                 }),
             }
         }),
+    }
+}
+
+/// Returns the virtual IPs that the address manager adds, which are those without a script.
+pub fn list_desired_addresses(module: &Module) -> Vec<DesiredAddress> {
+    let own = module.virtual_ips.iter().filter(|ip| ip.script.is_none());
+    own.map(to_address_manager_config).collect()
+}
+
+/// Converts a configured virtual IP for the address manager.
+fn to_address_manager_config(address: &VirtualIp) -> DesiredAddress {
+    DesiredAddress {
+        ip: address.address,
+        prefix: address.prefix,
+        interface: address.interface.clone(),
+        label: address.label.clone(),
+        on_loss: match address.on_loss {
+            AddressLossPolicy::Restore => LossPolicy::Restore,
+            AddressLossPolicy::Failover => LossPolicy::Fail,
+        },
+        reset_connections: address.reset_connections,
     }
 }
 

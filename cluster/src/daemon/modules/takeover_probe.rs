@@ -1,41 +1,40 @@
 //! Probes what a mirror's secondary needs to take over, and its primary to continue alone
 //! (ADR 142). The probes change nothing, and their results affect only the status.
 //!
+//! A probe calls the code of its step, in a process with that step's limits and privileges, and
+//! stops before the first side effect. Extend that code instead of imitating it here.
+//!
 //! `docs/takeover-checks.md` lists every precondition. Extend it together with this file.
 
-use super::parts::{build_inspector, build_script_environment};
+use super::parts::{build_inspector, build_script_environment, list_desired_addresses};
 use crate::daemon::mailbox::{ModuleMessage, ModuleSnapshot};
 use crate::daemon::monitors::environment::runs_different_binary;
 use crate::daemon::node::Node;
-use crate::engine::load_key_ring;
+use crate::engine::rehearse_start;
 use crate::module::preconditions::{self, build_obstacle};
-use crate::module::process::CommandSpec;
 use crate::module::unit_guard::uses_default_system_directories;
 use crate::module::{installation, limits};
 use crate::trace::{spawn_nonfatal, start};
 use cluster_api::health::store::Monitor;
 use cluster_api::health::takeover::Installation;
 use cluster_api::health::{Condition, ConditionCode};
+use cluster_config::Module;
 use cluster_config::check::is_local_address;
 use cluster_config::lookup::none_if_missing;
-use cluster_config::{Module, Quorum};
 use cluster_core::NodeId;
 use cluster_core::failover::{Readiness, State};
 use crossbeam::channel::{RecvTimeoutError, Sender, bounded};
 use fsrepl::engine::control::api::{Confirmed, Request};
 use fsrepl::engine::control::call_engine;
-use fsrepl::engine::preconditions::build_write_failure;
-use fsrepl::engine::{privilege, volume};
-use fsrepl::os::access::check_entries_writable;
+use fsrepl::os::access::{build_write_failure, check_entries_writable};
 use fsrepl_types::report::{Failure, FailureKind};
 use parking_lot::Mutex;
 use procfs::process::{LimitValue, Process};
 use std::mem::replace;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use std::{fs, io};
-use vip::host::Snapshot;
 
 /// An abandoned request would occupy one of the engine's connections, so the report expires
 /// instead. The wait ends when the engine exits.
@@ -222,14 +221,16 @@ fn run_probes(
         let reports_instances = ports.is_ok()
             && uses_default_system_directories(&node.config.dir, &paths.state, &paths.run);
         results.extend([
-            ("engine", check_engine_start(node)),
-            ("storage", check_storage(module)),
+            ("engine", check_engine_start(node, module)),
+            ("storage", check_required_paths(module)),
             ("addresses", check_addresses(node, module)),
             ("ports", ports),
         ]);
         if is_installed {
-            let shipped = environment.template_dir.as_deref();
-            results.push(("programs", preconditions::check_scripts(module, shipped)));
+            results.push((
+                "programs",
+                preconditions::check_programs(module, &environment),
+            ));
         }
         if let Some(inspector) = build_inspector(node, module).filter(|_| is_installed) {
             results.push(("files", preconditions::check_files(module, &needs.files)));
@@ -330,38 +331,12 @@ fn check_records(node: &Node, module: &str, role: Role) -> Result<(), Failure> {
     }
 }
 
-fn check_engine_start(node: &Node) -> Result<(), Failure> {
-    /// The last successful run of the program, which counts for all modules. This is a leaf lock.
-    static RAN_AT: Mutex<Option<Instant>> = Mutex::new(None);
-    privilege::check_prerequisites(true)?;
-    load_key_ring(&node.config.cluster.key_file)?;
-    if let Some(Quorum::Witness { key_file, .. }) = &node.config.cluster.quorum {
-        load_key_ring(key_file)?;
-    }
-    if RAN_AT
-        .lock()
-        .is_some_and(|at| at.elapsed() < limits::TAKEOVER_PROBE_RETRY_INTERVAL)
-    {
-        return Ok(());
-    }
-    let (program, timeout) = (&node.config.paths.program, limits::PROBE_SCRIPT_TIMEOUT);
-    let result = CommandSpec::new([program.as_os_str(), "--version".as_ref()])
-        .run(None, timeout)
-        .and_then(|run| run.require_success(&program.to_string_lossy(), timeout));
-    let reason = match result {
-        // An empty file runs as a shell script.
-        Ok(output) if output.is_empty() => format!("{} is damaged", program.display()),
-        Ok(_) => {
-            *RAN_AT.lock() = Some(Instant::now());
-            return Ok(());
-        }
-        Err(err) => err.to_string(),
-    };
-    let hint = "correct that, or install understudy again";
-    Err(build_obstacle("cannot start an engine", reason, hint))
+fn check_engine_start(node: &Node, module: &Module) -> Result<(), Failure> {
+    let config = &node.config;
+    rehearse_start(&config.paths, &config.cluster, module, config.local_id)
 }
 
-fn check_storage(module: &Module) -> Result<(), Failure> {
+fn check_required_paths(module: &Module) -> Result<(), Failure> {
     for replicate in &module.replicate {
         if let Some(path) = replicate.find_missing_required_path() {
             return Err(build_obstacle(
@@ -370,30 +345,19 @@ fn check_storage(module: &Module) -> Result<(), Failure> {
                 "check the directory, and `require` in module.toml",
             ));
         }
-        if let Some(options) = &replicate.volume {
-            volume::check_activation(&module.name, &replicate.name, options)?;
-        }
     }
     Ok(())
 }
 
-/// Selects the interface of each virtual IP, as the address manager would.
 fn check_addresses(node: &Node, module: &Module) -> Result<(), Failure> {
-    let modules = node.modules.list();
-    let all = modules.iter().flat_map(|handle| &handle.module.virtual_ips);
-    let ignored = Vec::from_iter(all.map(|ip| ip.address));
-    for ip in module.virtual_ips.iter().filter(|ip| ip.script.is_none()) {
-        let failed = |reason: String| {
-            let operation = format!("cannot add the virtual IP {}", ip.address);
-            build_obstacle(operation, reason, "correct the network configuration")
-        };
-        let snapshot = Snapshot::read().map_err(|err| failed(err.to_string()))?;
-        let interface = snapshot.select_interface(ip.address, ip.interface.as_deref(), &ignored);
-        let name = &interface.map_err(|err| failed(err.to_string()))?.name;
-        let setting = format!("/proc/sys/net/ipv6/conf/{name}/disable_ipv6");
-        if ip.address.is_ipv6() && !fs::read(setting).is_ok_and(|value| value == b"0\n") {
-            return Err(failed(format!("IPv6 is disabled on {name}")));
-        }
+    let desired = list_desired_addresses(module);
+    if desired.is_empty() {
+        return Ok(());
     }
-    Ok(())
+
+    let rehearsed = node.addresses.rehearse_acquisition(&module.name, &desired);
+    rehearsed.map_err(|err| {
+        let hint = "correct the network configuration, or give the daemon CAP_NET_ADMIN";
+        build_obstacle("cannot add the virtual IP", err, hint)
+    })
 }

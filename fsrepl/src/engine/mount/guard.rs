@@ -555,7 +555,7 @@ impl ReadOnlyCover {
     /// # Errors
     /// Fails if `dir` is missing, the kernel is older than 5.12, or the process lacks
     /// `CAP_SYS_ADMIN`.
-    pub(super) fn attach(dir: &ResolvedDir) -> io::Result<ReadOnlyCover> {
+    pub(in crate::engine) fn attach(dir: &ResolvedDir) -> io::Result<ReadOnlyCover> {
         let target = dir.open_for_mount()?;
         let cover = clone_mount(&target)?;
         let attributes = MountAttributes {

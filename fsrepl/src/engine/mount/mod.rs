@@ -10,6 +10,7 @@ pub mod nested;
 mod pin;
 pub mod private;
 pub mod scratch;
+pub mod subvolumes;
 pub mod views;
 pub mod volume;
 pub mod volume_users;
@@ -36,7 +37,7 @@ use fsrepl_types::report::{EngineEvent, Failure, FailureKind, Reporter};
 use guard::ReadOnlyCover;
 use mountinfo::FUSE_FS_TYPE;
 use private::{PrivateTree, resolve_replicated_dir};
-use rustix::fd::OwnedFd;
+use rustix::fd::{AsFd, OwnedFd};
 use rustix::fs::{AtFlags, StatxFlags, statat, statx};
 use rustix::io::Errno;
 use std::path::{Path, PathBuf};
@@ -62,18 +63,18 @@ pub(super) fn open_backing_dirs(
         ));
     }
     privilege::check_prerequisites(true)?;
-    let open = |directory: &DirectoryOptions| {
-        let dir = resolve_replicated_dir(&directory.path)?;
-        for removed in remove_mounts_above_covers(&dir)? {
+    let trees = open_trees(directories, |directory, dir| {
+        for removed in remove_mounts_above_covers(dir)? {
             report(EngineEvent::Notice(removed));
         }
         volume::remove_stale_mount(directory);
-        PrivateTree::open(&dir)
-    };
-    let trees: Vec<PrivateTree> = directories.iter().map(open).collect::<Result<_, _>>()?;
-    ensure_no_overlap(&trees.iter().map(PrivateTree::path).collect::<Vec<_>>())?;
+        Ok(())
+    })?;
     for (directory, tree) in directories.iter().zip(&trees) {
-        if is_clustered && has_identity_file(tree.mount_point()) {
+        // An existing replica must be able to serve its other files. The status names a subvolume.
+        if !has_identity_file(tree.mount_point()) {
+            subvolumes::ensure_none_inside(tree.as_fd(), tree.path())?;
+        } else if is_clustered {
             continue;
         }
 
@@ -92,6 +93,23 @@ pub(super) fn open_backing_dirs(
         }
     }
     privilege::raise_fd_limit_and_protect_from_oom();
+    Ok(trees)
+}
+
+/// Opens each directory through a private mount, after `prepare` has been called for it. Nothing
+/// else is changed.
+pub(super) fn open_trees(
+    directories: &[DirectoryOptions],
+    prepare: impl Fn(&DirectoryOptions, &ResolvedDir) -> EngineResult,
+) -> Result<Vec<PrivateTree>, Failure> {
+    let mut trees = Vec::new();
+    for directory in directories {
+        let dir = resolve_replicated_dir(&directory.path)?;
+        prepare(directory, &dir)?;
+        trees.push(PrivateTree::open(&dir)?);
+    }
+
+    ensure_no_overlap(&trees.iter().map(PrivateTree::path).collect::<Vec<_>>())?;
     Ok(trees)
 }
 

@@ -16,13 +16,14 @@ use crate::engine::control::responses::{
     clamp_watch_timeout, list_directory_states, list_status_by_directory, measure_free_space,
 };
 use crate::engine::options::{FenceEvent, select_directories};
-use crate::engine::preconditions::check_metadata;
+use crate::engine::preconditions::{OpenDirectory, check_directory};
 use crate::engine::volume::Volume;
 use crate::replica::primary::Mode;
 use fsrepl_types::identity::{IdentityChange, Role};
 use fsrepl_types::report::{EngineReason, Failure, FailureKind, State};
 use serde_json::Value;
 use std::collections::BTreeMap;
+use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::time::Duration;
@@ -113,7 +114,11 @@ pub(crate) fn handle_primary_request(
         Request::Grow(request) => encode_response(select_volume(shared, &selected)?.grow(request)?),
         Request::CheckStorage {} => {
             for directory in directories() {
-                check_metadata(&directory.options.path, &directory.meta_dir)?;
+                let open = OpenDirectory {
+                    root: directory.objects().root(),
+                    meta_dir: directory.meta_dir.as_fd(),
+                };
+                check_directory(&directory.options.path, &open)?;
             }
             encode_response(DONE)
         }

@@ -16,6 +16,7 @@ use super::mount::guard::{MountGuard, ReadOnlyCover};
 use super::mount::{cover_backing_dirs, load_replica_metadata, open_backing_dirs};
 use super::options::{EngineResult, Listen, ReceiveOptions, select_directories};
 use super::out_of_band::ctime_scan;
+use super::preconditions::check_reopening;
 use super::records::registry::Registry;
 use super::startup_probe;
 use super::stop::{StopReason, StopSignal};
@@ -310,12 +311,14 @@ fn handle_request(
             })?,
         }),
         Request::CheckStorage {} => {
-            for &index in &selected {
-                super::preconditions::check_reopening(
-                    &options.directories[index],
-                    &options.dirs.state,
-                )?;
-            }
+            let directories = secondary.directories.iter();
+            let open = Vec::from_iter(directories.map(|directory| directory.as_open()));
+            check_reopening(
+                &options.name,
+                &options.directories,
+                &open,
+                &options.dirs.state,
+            )?;
             encode_response(DONE)
         }
         Request::FreeSpace {} => encode_response(responses::measure_free_space(

@@ -47,6 +47,7 @@ impl LoopDevice {
                 // Another process has taken or removed the device.
                 Err(Errno::EXIST | Errno::BUSY | Errno::NXIO) => {}
                 Err(Errno::NOENT) => {
+                    let _ = sys::control_loop_device(control.as_fd(), LoopControl::Remove, index);
                     let reason = format!(
                         "{} has not appeared; /dev must be a devtmpfs",
                         path_of(index).display()
@@ -125,16 +126,7 @@ impl LoopDevice {
 
     /// Creates or replaces the device node `path`, which only root can open.
     pub fn create_node(&self, path: &Path) -> io::Result<()> {
-        path.parent().map_or(Ok(()), fs::create_dir_all)?;
-        let _ = fs::remove_file(path);
-        let mode = Mode::RUSR | Mode::WUSR;
-        Ok(mknodat(
-            CWD,
-            path,
-            FileType::BlockDevice,
-            mode,
-            self.number,
-        )?)
+        create_node(path, self.number)
     }
 
     /// Removes the node `path` if it refers to this device.
@@ -167,6 +159,14 @@ impl LoopDevice {
         }
         Ok(())
     }
+}
+
+/// Creates or replaces the node `path` of the block device `number`.
+pub(super) fn create_node(path: &Path, number: u64) -> io::Result<()> {
+    path.parent().map_or(Ok(()), fs::create_dir_all)?;
+    let _ = fs::remove_file(path);
+    let mode = Mode::RUSR | Mode::WUSR;
+    Ok(mknodat(CWD, path, FileType::BlockDevice, mode, number)?)
 }
 
 fn path_of(index: u32) -> PathBuf {

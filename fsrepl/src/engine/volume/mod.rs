@@ -13,6 +13,7 @@ pub mod helper;
 mod image;
 mod loop_device;
 mod protocol;
+pub(super) mod rehearsal;
 pub mod superseded;
 pub mod view;
 
@@ -25,7 +26,6 @@ use super::mount::private::PrivateTree;
 use super::mount::volume_users::find_users;
 use super::mount::{read_metadata_of_volume_source, replication_failure};
 use super::options::{EngineResult, MountOptions};
-use super::preconditions::build_write_failure;
 use super::records::registry::Registry;
 use super::stop::{StopReason, StopSignal};
 use crate::io::activity::{LOCAL_FLUSHES, REQUESTS};
@@ -34,9 +34,7 @@ use crate::limits::{
     VOLUME_REQUEST_TIMEOUT, VOLUME_STALL_TIMEOUT, VOLUME_WAIT_INTERVAL,
 };
 use crate::objects::image::stat_image;
-use crate::os::access::{check_creatable, check_misc_device};
 use crate::os::block_device::{WriteProgress, count_completed_requests};
-use crate::os::resolved_dir::ResolvedDir;
 use crate::os::sys::LOOP_CONTROL_DEVICE;
 use client::HelperClient;
 use fsrepl_types::report::{EngineEvent, Failure, FailureKind, Reporter};
@@ -61,38 +59,20 @@ pub fn find_missing_prerequisite(volume: &VolumeOptions) -> Option<String> {
     Some(format!("the package {package}"))
 }
 
-/// Checks what this node needs to attach and mount the volume `name`. Changes nothing.
-pub fn check_activation(module: &str, name: &str, volume: &VolumeOptions) -> EngineResult {
-    let failure = |reason: String, hint: &str| {
-        Failure::new(
-            FailureKind::Failed,
-            format!("cannot use volume {name}"),
-            reason,
-            hint,
-        )
-    };
-    let control = LOOP_CONTROL_DEVICE;
-    check_misc_device(control, loop_device::CONTROL_MINOR)
-        .map_err(|err| failure(format!("{control}: {err}"), "run `modprobe loop`"))?;
-    let (node, records) = (
-        device_path(module, name),
-        super::mount::attachments::RECORDS,
-    );
-    for dir in node.parent().into_iter().chain([Path::new(records)]) {
-        check_creatable(dir).map_err(|err| build_write_failure(dir, &err))?;
-    }
-    let (Some(kind), Some(mount)) = (volume.filesystem, &volume.mount) else {
-        return Ok(());
-    };
-    filesystem::check_mount_tools(kind)
-        .map_err(|err| failure(err.to_string(), "install that program"))?;
-    let usable = match mount.is_dir() {
-        true => ResolvedDir::resolve(mount).map(drop),
-        false => check_creatable(mount),
-    };
-    usable.map_err(|err| {
-        let reason = format!("its mount point {} is unusable: {err}", mount.display());
-        failure(reason, "create a directory at that path")
+/// Opens the image of an existing volume in `tree` with `access`, and checks that it may be served.
+pub(super) fn check_image(tree: &PrivateTree, access: OFlags) -> EngineResult {
+    let checked = image::open(tree, access).and_then(|found| image::ensure_not_truncated(&found));
+    checked.map_err(|err| {
+        let operation = format!(
+            "cannot use the image {}",
+            tree.path().join(IMAGE_FILE).display()
+        );
+        let reason = match err.kind() {
+            io::ErrorKind::NotFound => "it is missing".to_owned(),
+            _ => err.to_string(),
+        };
+        let hint = "restore the file, or make the other node the primary";
+        Failure::new(FailureKind::Failed, operation, reason, hint)
     })
 }
 
@@ -143,26 +123,17 @@ impl Volume {
             return Ok(None);
         };
         let helper = HelperClient::start(build_spec(options, index, tree, volume)?)?;
-        let image = tree.path().join(IMAGE_FILE);
-        let checked = match image::open(tree, OFlags::RDONLY) {
-            Ok(found) => image::ensure_not_truncated(&found),
-            Err(err) if err.kind() != io::ErrorKind::NotFound => Err(err),
-            Err(_) if !is_new => Err(io::Error::other("it is missing")),
-            Err(_) => {
-                // The mount point of a missing disk must not pass for an empty source.
-                let registry = Registry::new(&options.dirs.state);
-                read_metadata_of_volume_source(&options.directories[index], &registry)?;
-                tracing::info!(volume = helper.spec.name, "creating the image");
-                let request = HelperRequest::Create {};
-                helper.call_while::<()>(request, || fail_if_stopped(&helper, stop))?;
-                Ok(())
-            }
-        };
-        checked.map_err(|err| {
-            let operation = format!("cannot use the image {}", image.display());
-            let hint = "restore the file, or make the other node the primary";
-            Failure::new(FailureKind::Failed, operation, err.to_string(), hint)
-        })?;
+        let is_missing = |err: io::Error| err.kind() == io::ErrorKind::NotFound;
+        if is_new && image::open(tree, OFlags::RDONLY).is_err_and(is_missing) {
+            // The mount point of a missing disk must not pass for an empty source.
+            let registry = Registry::new(&options.dirs.state);
+            read_metadata_of_volume_source(&options.directories[index], &registry)?;
+            tracing::info!(volume = helper.spec.name, "creating the image");
+            let request = HelperRequest::Create {};
+            helper.call_while::<()>(request, || fail_if_stopped(&helper, stop))?;
+        } else {
+            check_image(tree, OFlags::RDONLY)?;
+        }
         let namespace = File::open("/proc/self/ns/mnt").map_err(|err| helper.build_failure(err))?;
         Ok(Some(Arc::new(Volume {
             root: tree

@@ -5,10 +5,11 @@ use super::engine::to_engine_report;
 use super::pause::PauseDetector;
 use super::scripted::ScriptedAddresses;
 use crate::daemon::mailbox::AddressOperation;
+use crate::daemon::modules::parts::list_desired_addresses;
 use crate::module::CallContext;
 use cluster_api::health::{Condition, ConditionCode, report_other_holders};
+use cluster_config::Module;
 use cluster_config::check::is_own_address_in_network;
-use cluster_config::{AddressLossPolicy, Module};
 use cluster_core::controller::{Controller, Input, ScriptContext};
 use cluster_core::failover::{ReasonCode, State};
 use cluster_core::heartbeat::Presence;
@@ -20,7 +21,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use vip::lease::Lease;
-use vip::manager::{DesiredAddress, LossPolicy, VipError};
+use vip::manager::VipError;
 
 /// The timeout for the query that precedes the restoration of a lost address. It delays the
 /// address changes of all modules.
@@ -82,13 +83,7 @@ impl Addresses {
     ) -> Result<(), VipError> {
         self.scripted
             .queue_address_operation(AddressOperation::Add, context);
-        let wanted: Vec<DesiredAddress> = ctx
-            .module
-            .virtual_ips
-            .iter()
-            .filter(|address| address.script.is_none())
-            .map(to_address_manager_config)
-            .collect();
+        let wanted = list_desired_addresses(&ctx.module);
         if wanted.is_empty() || controller.are_virtual_ips_withdrawn() {
             return Ok(());
         }
@@ -302,19 +297,4 @@ fn is_peer_holding_virtual_ips(controller: &Controller) -> bool {
             .peer
             .as_ref()
             .is_some_and(|peer| matches!(peer.state, State::Prim | State::Alone))
-}
-
-/// Converts a configured virtual IP for the address manager.
-fn to_address_manager_config(address: &cluster_config::VirtualIp) -> DesiredAddress {
-    DesiredAddress {
-        ip: address.address,
-        prefix: address.prefix,
-        interface: address.interface.clone(),
-        label: address.label.clone(),
-        on_loss: match address.on_loss {
-            AddressLossPolicy::Restore => LossPolicy::Restore,
-            AddressLossPolicy::Failover => LossPolicy::Fail,
-        },
-        reset_connections: address.reset_connections,
-    }
 }

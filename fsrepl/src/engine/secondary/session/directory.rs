@@ -9,6 +9,7 @@ use crate::engine::mount::private::PrivateTree;
 use crate::engine::options::DirectoryOptions;
 use crate::engine::out_of_band::ctime_scan::{self, StartupScan};
 use crate::engine::out_of_band::markers::Marker;
+use crate::engine::preconditions::OpenDirectory;
 use crate::engine::{out_of_band, rollback};
 use crate::id::{ObjectId, Timestamp};
 use crate::identity::create_meta_dir;
@@ -76,6 +77,13 @@ pub(crate) struct SecondaryDirectory {
 }
 
 impl SecondaryDirectory {
+    pub(in crate::engine) fn as_open(&self) -> OpenDirectory<'_> {
+        OpenDirectory {
+            root: self.root.as_fd(),
+            meta_dir: self.meta_dir.as_fd(),
+        }
+    }
+
     /// Opens directory `index` of `all`, and removes what an earlier run has left unfinished. If
     /// the directory may have been modified out of band, the caller must then run the scan
     /// ([`super::Secondary::start_out_of_band_scan`]).
