@@ -1,7 +1,11 @@
 //! The latent faults, in the order of the steps that they obstruct. Each is also a test.
 
-use super::rig::{Arbiter, Fault, Place, restart_etcd};
+use super::rig::{
+    Arbiter, Fault, Place, restart_daemon, restart_daemon_denying, restart_daemon_without,
+    restart_etcd, restart_witness,
+};
 use super::round::assert_promise_holds;
+use rustix::thread::CapabilitySet;
 use tests::cluster::Site;
 
 macro_rules! faults {
@@ -77,6 +81,29 @@ faults! {
         repair: "uncover $WITNESS_KEY",
         causes: &["witness.1.key"],
     }
+    // Without a cause, the status must be OK, and the failover must work.
+    witness_distant {
+        place: Place::Hub,
+        has_default_timings: true,
+        inject: "add_delay 7409 0.4",
+        after_inject: restart_witness,
+    }
+    witness_slow {
+        place: Place::Hub,
+        inject: "add_delay 7409 1.2",
+        after_inject: restart_witness,
+        repair: "remove_delay",
+        after_repair: restart_witness,
+        causes: &["witness"],
+    }
+    witness_too_slow {
+        place: Place::Hub,
+        inject: "add_delay 7409 2.5",
+        after_inject: restart_witness,
+        repair: "remove_delay",
+        after_repair: restart_witness,
+        causes: &["witness"],
+    }
 
     // Obtaining it from etcd.
     etcd_out_of_space {
@@ -100,6 +127,12 @@ faults! {
         repair: "unblock",
         causes: &["etcd"],
     }
+    etcd_distant {
+        place: Place::Hub,
+        arbiter: Arbiter::Etcd,
+        inject: "add_delay 2379 0.4",
+        after_inject: restart_etcd,
+    }
     etcd_key_missing {
         arbiter: Arbiter::Etcd,
         inject: "hide $LAB/hub/key.pem",
@@ -118,6 +151,12 @@ faults! {
         arbiter: Arbiter::Fence,
         inject: "mv opt/fence-agent .",
         repair: "mv fence-agent opt",
+        causes: &["fence-agent"],
+    }
+    fence_agent_with_dos_line_endings {
+        arbiter: Arbiter::Fence,
+        inject: r"replace opt/fence-agent sed 's/$/\r/' original",
+        repair: "restore opt/fence-agent",
         causes: &["fence-agent"],
     }
     monitored_fence_password_expired {
@@ -182,6 +221,11 @@ faults! {
         repair: "unlimit nofile",
         causes: &["open files", "descriptor"],
     }
+    stack_limited {
+        inject: "limit stack 20000",
+        repair: "unlimit stack",
+        causes: &["cannot start an engine"],
+    }
     file_size_limited {
         has_volume: true,
         inject: "limit fsize 1000000",
@@ -206,6 +250,31 @@ faults! {
         repair: "uncover $LAB/srv",
         causes: &["srv/data"],
     }
+    new_disk_mounted_over_data {
+        inject: "mount_new_disk",
+        repair: "uncover $LAB/srv",
+        causes: &["srv/data"],
+    }
+    new_disk_adopted {
+        inject: "mount_new_disk",
+        repair: "understudy stop ledger --node b; understudy start ledger --node b",
+        causes: &["srv/data"],
+    }
+    mount_call_forbidden {
+        after_inject: |site| restart_daemon_denying(site, libc::SYS_mount),
+        after_repair: restart_daemon,
+        causes: &["cannot mount"],
+    }
+    mount_cloning_forbidden {
+        after_inject: |site| restart_daemon_denying(site, libc::SYS_open_tree),
+        after_repair: restart_daemon,
+        causes: &["mount"],
+    }
+    file_handles_forbidden {
+        after_inject: |site| restart_daemon_denying(site, libc::SYS_open_by_handle_at),
+        after_repair: restart_daemon,
+        causes: &["cannot mount"],
+    }
     directory_in_use {
         inject: "(cd $DATA; exec sleep 999) > /dev/null 2>&1 & echo $! > reader",
         repair: "kill $(cat reader)",
@@ -218,6 +287,30 @@ faults! {
         inject: "restrict nodev /dev/loop-control",
         repair: "uncover /dev/loop-control",
         causes: &["loop"],
+    }
+    loop_devices_do_not_appear {
+        has_volume: true,
+        inject: "keep_devices loop-control fuse understudy",
+        repair: "uncover /dev",
+        causes: &["devtmpfs"],
+    }
+    device_nodes_forbidden {
+        has_volume: true,
+        after_inject: |site| restart_daemon_without(site, CapabilitySet::MKNOD),
+        after_repair: restart_daemon,
+        causes: &["device node"],
+    }
+    image_writable_by_others {
+        has_volume: true,
+        inject: "chmod o+w $(find_image)",
+        repair: "chmod o-w $(find_image)",
+        causes: &["other than root"],
+    }
+    image_append_only {
+        has_volume: true,
+        inject: "chattr +a $(find_image)",
+        repair: "chattr -a $(find_image)",
+        causes: &["image"],
     }
     device_directory_read_only {
         has_volume: true,
@@ -269,6 +362,16 @@ faults! {
         repair: "unblock",
         causes: &["eth0", "client network", "ping"],
     }
+    address_changes_forbidden {
+        after_inject: |site| restart_daemon_without(site, CapabilitySet::NET_ADMIN),
+        after_repair: restart_daemon,
+        causes: &["cannot add the virtual ip"],
+    }
+    announcements_forbidden {
+        after_inject: |site| restart_daemon_without(site, CapabilitySet::NET_RAW),
+        after_repair: restart_daemon,
+        causes: &["cap_net_raw"],
+    }
     address_script_not_executable {
         prepare: "use_address_script",
         inject: "chmod -x $MODULE/move",
@@ -301,6 +404,38 @@ faults! {
         inject: "mv opt/interpreter .",
         repair: "mv interpreter opt",
         causes: &["interpreter"],
+    }
+    interpreter_missing_from_own_path {
+        prepare: "use_own_path",
+        inject: "mv opt/bin/sh .",
+        repair: "mv sh opt/bin",
+        causes: &["interpreter"],
+    }
+    application_with_dos_line_endings {
+        inject: r"replace opt/server sed 's/$/\r/' original",
+        repair: "restore opt/server",
+        causes: &["opt/server"],
+    }
+    application_for_another_architecture {
+        inject: "replace opt/server print_foreign_program",
+        repair: "restore opt/server",
+        causes: &["opt/server"],
+    }
+    application_without_dynamic_linker {
+        inject: "replace opt/server sed s/ld-linux/ld-other/ /bin/true",
+        repair: "restore opt/server",
+        causes: &["opt/server"],
+    }
+    application_open_for_writing {
+        inject: "sleep 999 >> opt/server 2>&1 & echo $! > writer",
+        repair: "kill $(cat writer)",
+        causes: &["opt/server"],
+    }
+    host_name_forbidden {
+        prepare: "configure ^nodes 'hostname = \"shop\"'",
+        after_inject: |site| restart_daemon_denying(site, libc::SYS_sethostname),
+        after_repair: restart_daemon,
+        causes: &["host name"],
     }
     check_script_missing {
         prepare: "add_check script 'script = \"well\"'",
@@ -360,6 +495,13 @@ faults! {
         inject: "restrict ro state",
         repair: "uncover state",
         causes: &["read-only"],
+    }
+    alone_witness_distant {
+        place: Place::Hub,
+        victim: 1,
+        has_default_timings: true,
+        inject: "add_delay 7409 0.4",
+        after_inject: restart_witness,
     }
     alone_witness_blocked {
         place: Place::Primary,

@@ -154,6 +154,85 @@ unblock() {
     nft delete table netdev latent
 }
 
+# Gives the connections to the hub's TCP port $1 a round trip of $2 seconds. Not every kernel has
+# netem, so they are redirected to a relay, which also waits for the time of the TCP handshake.
+add_delay() {
+    # shellcheck disable=SC2016 # Perl's variables
+    perl -MIO::Socket::INET -MIO::Select -e '
+        ($port, $round_trip) = @ARGV;
+        $SIG{CHLD} = "IGNORE";
+        $relay = IO::Socket::INET->new(LocalAddr => "$ENV{HUB}:7999", Listen => 99) or die;
+        if ($child = fork) { print $child; exit }
+        do { $near = $relay->accept or die } while fork;
+
+        select undef, undef, undef, $round_trip;
+        $far = IO::Socket::INET->new("$ENV{HUB}:$port") or exit;
+        ($from, $to) = fork ? ($near, $far) : ($far, $near);
+        while (IO::Select->new($from)->can_read) {
+            select undef, undef, undef, $round_trip / 2;
+            sysread $from, $data, 65536 or last;
+            syswrite $to, $data;
+        }
+        shutdown $to, 1' "$1" "$2" > relay 2>&1
+    nft "table ip latent {
+        chain in { type nat hook prerouting priority -100; tcp dport $1 redirect to :7999; }
+    }"
+}
+
+remove_delay() {
+    nft delete table ip latent
+    kill "$(cat relay)"
+}
+
+# Copies the replica to a new disk, and mounts that over its parent.
+mount_new_disk() {
+    truncate -s 64M new.img
+    mkfs.ext4 -q new.img
+    mount --mkdir -o loop new.img new
+    # Files may disappear during the copy.
+    cp -a "$DATA" new || [ -e new/data/.understudy/identity ]
+    mount --bind new "$LAB/srv"
+}
+
+understudy() {
+    ./cli --config config --state state --run run "$@"
+}
+
+# Prints a path of the volume's image that leads around its write protection.
+find_image() {
+    [ -d bypass ] || mount --mkdir --bind state bypass
+    find bypass -name image -type f
+}
+
+# Replaces the file $1 with the output of a command, until `restore`.
+replace() {
+    file=$1
+    shift
+    cp -a "$file" original
+    "$@" > replacement
+    chmod +x replacement
+    mv replacement "$file"
+}
+
+restore() {
+    mv original "$1"
+}
+
+# Prints a program for SPARC, whose number is 2.
+print_foreign_program() {
+    head -c 18 /bin/true
+    printf '\2\0'
+    tail -c +21 /bin/true
+}
+
+# Makes the application find its programs only in a directory that its own PATH names.
+use_own_path() {
+    mkdir opt/bin
+    ln -s /bin/sh /bin/touch opt/bin
+    sed -i '1c #!/usr/bin/env sh' opt/server
+    printf '%s\n' '[variables]' "PATH = '$OPT/bin'" >> "$MODULE/module.toml"
+}
+
 # Sets the daemon's soft limit $1 to $2.
 limit() {
     prlimit --pid "$DAEMON" "--$1" --raw --noheadings --output SOFT > limit

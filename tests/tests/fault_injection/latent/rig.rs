@@ -1,6 +1,8 @@
 //! The description of a latent fault, and the cluster in which it is injected.
 
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
+use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set};
+use seccompiler::{BpfProgram, SeccompAction, SeccompFilter};
 use serde_json::Value;
 use std::fs;
 use std::net::SocketAddr;
@@ -40,6 +42,8 @@ pub struct Fault {
     pub arbiter: Arbiter,
     pub has_volume: bool,
     pub networks: usize,
+    /// True if a round with only this fault uses the default timings, because they matter to it.
+    pub has_default_timings: bool,
     /// Runs before the first start: on the hub if that is the `place`, otherwise on both nodes.
     pub prepare: &'static str,
     pub inject: &'static str,
@@ -62,6 +66,7 @@ impl Fault {
         arbiter: Arbiter::Witness,
         has_volume: false,
         networks: 1,
+        has_default_timings: false,
         prepare: "",
         inject: "",
         after_inject: |_| (),
@@ -257,4 +262,48 @@ pub fn restart_etcd(site: &mut Site) {
     let etcd = site.etcd.as_mut().expect("the arbiter is etcd");
     etcd.kill_member(0);
     etcd.start_members(&site.hub);
+}
+
+/// Ends the connections to the witness.
+pub fn restart_witness(site: &mut Site) {
+    site.kill_witness();
+    site.start_witness();
+}
+
+/// Restarts the secondary's daemon. Its engine keeps running, with the privileges that it had.
+pub fn restart_daemon(site: &mut Site) {
+    restart_daemon_after(site, || ());
+}
+
+/// Restarts it as after an administrator has set `CapabilityBoundingSet=` in its unit.
+pub fn restart_daemon_without(site: &mut Site, capability: CapabilitySet) {
+    restart_daemon_after(site, || {
+        remove_capability_from_bounding_set(capability).expect("drop the capability");
+    });
+}
+
+/// Restarts it as after an administrator has set `SystemCallFilter=` in its unit.
+pub fn restart_daemon_denying(site: &mut Site, call: libc::c_long) {
+    restart_daemon_after(site, || {
+        let arch = std::env::consts::ARCH
+            .try_into()
+            .expect("a known architecture");
+        let denial = SeccompAction::Errno(libc::EPERM as u32);
+        let filter =
+            SeccompFilter::new([(call, vec![])].into(), SeccompAction::Allow, denial, arch);
+        let program = BpfProgram::try_from(filter.expect("a valid filter"));
+        seccompiler::apply_filter(&program.expect("compile it")).expect("install the filter");
+    });
+}
+
+/// Starts the daemon from a new thread, whose restrictions it inherits.
+fn restart_daemon_after(site: &mut Site, restrict_thread: impl FnOnce() + Send) {
+    let node = &mut site.nodes[Place::Secondary as usize];
+    node.kill_daemon();
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            restrict_thread();
+            node.start_daemon();
+        });
+    });
 }

@@ -66,7 +66,11 @@ pub fn run_round(
     mut faults: Vec<Fault>,
     detection_time: Duration,
 ) -> Result<(), Violation> {
-    let mut rig = Rig::start(lab, &faults, TIMES);
+    let times = match faults[..] {
+        [fault] if fault.has_default_timings => "",
+        _ => TIMES,
+    };
+    let mut rig = Rig::start(lab, &faults, times);
     let clients = rig.start_clients(Duration::from_secs(1));
     clients.wait_for_acks(6, REACTION_TIMEOUT);
     assert!(wait_until_ok(&rig, DETECTION_TIME), "not OK at the start");
