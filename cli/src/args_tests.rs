@@ -407,4 +407,5 @@ fn verify_accepts_only_valid_option_combinations() {
     expect_parse_error(&["verify", "data", "--source", "node2"]);
     expect_parse_error(&["verify", "data", "--no-preserve"]);
     expect_parse_error(&["resync", "data", "--no-preserve"]);
+    expect_parse_error(&["resync", "data", "--accept", "peer-pages", "--full"]);
 }

@@ -412,6 +412,8 @@ pub const VERIFY_SELECTION_BYTES: usize = 768 * 1024;
 pub const VERIFY_RECHECKS: usize = 5;
 /// The number of unreadable pages that a verify collects before it rewrites them.
 pub const VERIFY_UNREADABLE_PAGES: usize = 64 * 1024;
+/// The number of unreadable pages of a directory that a resync reports. A later one finds the rest.
+pub const RESYNC_UNREADABLE_PAGES: usize = 1024;
 /// The most file data that one query fetches from the secondary.
 pub const FETCH_BYTES: usize = 128 * 1024;
 /// The time for which a request waits for data from a secondary that is still connected.

@@ -85,6 +85,8 @@ pub const STOP_CHECKPOINT: u32 = 5;
 pub const STORE_FAILED: u32 = 1;
 /// A bit in `aux` of an ANSWER: the secondary knows the queries about [`KnownDifferences`].
 pub const RECORDS_DIFFERENCES: u32 = 1;
+/// A bit in `aux` of an ANSWER: the secondary knows [`QueryRequest::Unchanged`].
+pub const REPORTS_UNCHANGED_PAGES: u32 = 2;
 /// For WRITE, more frames of the same operation follow. For SYNC_NAMES, more parts of the same
 /// directory follow, each as a separate operation.
 pub const MORE: u8 = 1;
@@ -390,6 +392,9 @@ pub enum QueryRequest {
     /// Adds to that record before a resync, and requests a conflict copy of its regions. It
     /// requires [`RECORDS_DIFFERENCES`].
     PreserveDifferences(KnownDifferences),
+    /// Asks whether the secondary's records prove that it has not changed the page of a file at
+    /// this offset. It requires [`REPORTS_UNCHANGED_PAGES`].
+    Unchanged(ObjectId, u64),
 }
 
 /// The regions of a directory in which a verify has found the copies to differ.
@@ -525,6 +530,8 @@ pub enum QueryResult {
     Unreadable,
     /// Success once the record and any conflict copy are flushed, or the reason for the failure.
     DifferencesRecorded(Result<(), String>),
+    /// True if the page is unchanged, and the secondary knows of no difference or failed flush.
+    Unchanged(bool),
 }
 
 /// All metadata of one object that must be equal on both replicas.

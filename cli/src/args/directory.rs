@@ -162,6 +162,14 @@ pub struct SyncArgs {
     pub timeout: Duration,
 }
 
+/// The losses that an operator can accept for a resync.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum ResyncLoss {
+    /// Replace the pages that the last resync could not read with the secondary's versions, which
+    /// may be outdated
+    PeerPages,
+}
+
 #[derive(Clone, Debug, Args)]
 pub struct ResyncArgs {
     /// Name of the module or replica, as shown by `understudy status`
@@ -177,13 +185,16 @@ pub struct ResyncArgs {
     /// With --full: overwrite the secondary without saving a conflict copy
     #[arg(long, requires = "full")]
     pub no_preserve: bool,
+    /// Confirm a loss; `understudy status` shows if one is required
+    #[arg(long, value_name = "WORD", conflicts_with_all = ["full", "estimate"])]
+    pub accept: Option<ResyncLoss>,
     /// Show how much a resync would have to compare, but do not start one
     #[arg(long, conflicts_with_all = ["full", "no_wait"])]
     pub estimate: bool,
     /// Do not wait for the resync to complete
     #[arg(long)]
     pub no_wait: bool,
-    /// Same as --estimate
+    /// Same as --estimate. With --accept: list the affected data, but change nothing
     #[arg(long, conflicts_with_all = ["full", "no_wait"])]
     pub dry_run: bool,
     /// Stop waiting after this time; the resync continues

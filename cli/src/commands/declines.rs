@@ -1,8 +1,9 @@
-//! Detects a resync that cannot complete because the secondary declines every attempt.
+//! Detects a resync that cannot complete because the secondary declines every attempt, or
+//! because the primary cannot read some pages.
 
-use crate::engine::api::{SECONDARY_FAILURES, Status};
+use crate::engine::api::{SECONDARY_FAILURES, Status, UNREADABLE_PAGES};
 use fsrepl::engine::options::EngineResult;
-use fsrepl_types::report::{Failure, FailureKind};
+use fsrepl_types::report::{EngineReason, Failure, FailureKind};
 use std::collections::BTreeMap;
 
 /// The number of failed attempts after which a resync counts as blocked. One is not enough: the
@@ -29,6 +30,18 @@ impl ResyncDeclineTracker {
                 .iter()
                 .try_for_each(|directory| self.fail_if_resync_blocked(name, directory));
         }
+        // The reason follows the counter after a moment.
+        if status.counters.contains_key(UNREADABLE_PAGES)
+            && status.reason_code == EngineReason::ResyncFailed
+        {
+            return Err(Failure::new(
+                FailureKind::Refused,
+                format!("the resync of {name} is blocked"),
+                &status.reason,
+                "see \"Bad sectors\" in the manual",
+            ));
+        }
+
         let count = status
             .counters
             .get(SECONDARY_FAILURES)

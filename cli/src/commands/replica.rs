@@ -4,9 +4,9 @@
 
 use super::declines::ResyncDeclineTracker;
 use super::released_volumes::ReleasedVolume;
-use crate::args::{Global, ReleaseArgs, ReleaseLoss, ResyncArgs, SyncArgs};
+use crate::args::{Global, ReleaseArgs, ReleaseLoss, ResyncArgs, ResyncLoss, SyncArgs};
 use crate::engine::Request;
-use crate::engine::api::{Confirmed, Status, SyncResponse};
+use crate::engine::api::{Confirmed, PeerPagesResponse, Status, SyncResponse, UnreadableRange};
 use crate::replica::Replica;
 use crate::{engine, node, output, render};
 use cluster::module::unit_guard::{DropIns, describe_detached_instance};
@@ -56,6 +56,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub fn run_resync(args: &ResyncArgs, global: &Global) -> EngineResult {
     let replica = Replica::resolve_target(&args.name, args.directory.as_deref(), global)?;
     let name = replica.name();
+    let accepted = match args.accept {
+        Some(ResyncLoss::PeerPages) => accept_peer_pages(&replica, args.dry_run, global)?,
+        None => Vec::new(),
+    };
+    if args.accept.is_some() && args.dry_run {
+        if global.json {
+            output::print_json(&json!({ "name": name, "unreadable": accepted }));
+        }
+        return Ok(());
+    }
     if args.estimate || args.dry_run {
         let estimate: Estimate =
             replica.send_request(Request::Estimate {}, RESPONSE_TIMEOUT, global)?;
@@ -72,7 +82,7 @@ pub fn run_resync(args: &ResyncArgs, global: &Global) -> EngineResult {
     let mut conflict_copies = Vec::new();
     if args.full {
         conflict_copies = super::verify::run_full_resync(&replica, args, global)?;
-    } else {
+    } else if args.accept.is_none() {
         replica.send_request::<Confirmed>(
             Request::Resync { full: false },
             RESPONSE_TIMEOUT,
@@ -84,10 +94,12 @@ pub fn run_resync(args: &ResyncArgs, global: &Global) -> EngineResult {
     }
     if global.json {
         let seconds = start.elapsed().as_secs_f64();
-        output::print_json(
-            &json!({ "name": name, "in_sync": !args.no_wait, "seconds": seconds,
-            "conflict_copies": conflict_copies }),
-        );
+        let mut value = json!({ "name": name, "in_sync": !args.no_wait, "seconds": seconds,
+            "conflict_copies": conflict_copies });
+        if args.accept.is_some() {
+            value["unreadable"] = json!(accepted);
+        }
+        output::print_json(&value);
     } else {
         let operation = if args.full { "full resync" } else { "resync" };
         let outcome = if args.no_wait {
@@ -98,6 +110,39 @@ pub fn run_resync(args: &ResyncArgs, global: &Global) -> EngineResult {
         output::print_line(&format!("the {operation} of {name} {outcome}"));
     }
     Ok(())
+}
+
+/// Starts a resync that takes the secondary's version of unreadable pages, unless this is a
+/// `dry_run`. Returns those pages, and prints them unless the output is JSON.
+fn accept_peer_pages(
+    replica: &Replica,
+    dry_run: bool,
+    global: &Global,
+) -> Result<Vec<UnreadableRange>, Failure> {
+    let request = Request::AcceptPeerPages { dry_run };
+    let PeerPagesResponse { ranges, .. } =
+        replica.send_request(request, RESPONSE_TIMEOUT, global)?;
+    if ranges.is_empty() {
+        return Err(Failure::new(
+            FailureKind::Refused,
+            format!("cannot accept the secondary's pages of {}", replica.name()),
+            "no resync is waiting for unreadable pages",
+            "see `understudy status`",
+        ));
+    }
+
+    if !global.json {
+        for range in &ranges {
+            output::print_line(&format!(
+                "{}: {} bytes at offset {} are unreadable on the primary, and {}",
+                range.path.as_deref().unwrap_or("a removed file"),
+                range.length,
+                range.offset,
+                range.peer_version.describe()
+            ));
+        }
+    }
+    Ok(ranges)
 }
 
 /// Waits until the pair is in sync again. The engine still reports `PRIM` (in sync) briefly after

@@ -123,6 +123,9 @@ const _: () = assert!(RESYNC_MAX_GAP < COMPARE_BLOCK as u64);
 enum Origin {
     /// A whole region, or a record of the previous run. It is never skipped.
     Unknown,
+    /// A whole region that is dirty on the connected secondary, which may have finer records of it.
+    /// It is never skipped.
+    Secondary,
     /// A write while no secondary was connected.
     Unsent,
     /// An operation that a secondary may have received.
@@ -193,6 +196,8 @@ impl BlockMap {
     pub fn set_connected(&mut self, is_connected: bool) {
         if std::mem::replace(&mut self.is_connected, is_connected) && !is_connected {
             self.coarsen_layers(|key| key.level == EXACT_LEVEL && key.origin != Origin::Sent);
+            // The secondary may have cleared its records before the next session.
+            self.change_origin(Origin::Secondary, Origin::Unknown);
         }
     }
 
@@ -214,18 +219,22 @@ impl BlockMap {
     /// Makes all blocks visible again, whether or not the resync has succeeded.
     pub fn end_resync(&mut self) {
         (self.is_resyncing, self.confirmed) = (false, None);
-        for key in self.select_layers(|key| key.origin == Origin::Live) {
-            let (live, origin) = (self.layers.remove(&key).unwrap_or_default(), Origin::Sent);
-            let sent = self.layers.entry(LayerKey { origin, ..key }).or_default();
-            for (place, page) in live {
-                add_bits(sent.entry(place).or_default(), *page);
+        self.change_origin(Origin::Live, Origin::Sent);
+    }
+
+    fn change_origin(&mut self, from: Origin, origin: Origin) {
+        for key in self.select_layers(|key| key.origin == from) {
+            let old = self.layers.remove(&key).unwrap_or_default();
+            let new = self.layers.entry(LayerKey { origin, ..key }).or_default();
+            for (place, page) in old {
+                add_bits(new.entry(place).or_default(), *page);
             }
         }
     }
 
     fn is_hidden(&self, key: &LayerKey) -> bool {
         match key.origin {
-            Origin::Unknown => false,
+            Origin::Unknown | Origin::Secondary => false,
             Origin::Unsent | Origin::Sent => Some(key.expires - RETAINED_EPOCHS) <= self.confirmed,
             Origin::Live => true,
         }
@@ -251,11 +260,20 @@ impl BlockMap {
     /// Records that any block of a region may differ. Regions of whole objects are never narrowed,
     /// and need no record.
     pub fn record_region(&mut self, key: RegionKey, epoch: Epoch) {
+        self.record_region_from(Origin::Unknown, key, epoch);
+    }
+
+    /// Like [`BlockMap::record_region`], for a region that the connected secondary has reported.
+    pub fn record_region_of_secondary(&mut self, key: RegionKey, epoch: Epoch) {
+        self.record_region_from(Origin::Secondary, key, epoch);
+    }
+
+    fn record_region_from(&mut self, origin: Origin, key: RegionKey, epoch: Epoch) {
         if key.level() < Level::Object {
             let layer = LayerKey {
                 expires: epoch,
                 level: UNCERTAIN_LEVEL,
-                origin: Origin::Unknown,
+                origin,
             };
             self.record(key.object_id_range().0, key.byte_range(), layer);
         }
@@ -325,6 +343,22 @@ impl BlockMap {
         self.layers.retain(|key, _| key.expires > stable_epoch);
         self.overflow_expires
             .take_if(|expires| *expires <= stable_epoch);
+    }
+
+    /// Returns true if a resync need not visit the page at `offset` for any change of this node.
+    /// Unlike [`BlockMap::list_dirty_blocks`], it uses the full precision of each layer, and
+    /// ignores the regions of the connected secondary.
+    pub fn is_page_unchanged(&self, object: ObjectId, offset: u64) -> bool {
+        let is_recorded = |(key, pages): (&LayerKey, &Pages)| {
+            let bit = offset / block_bytes(key.level);
+            let page = pages.get(&(object, bit / PAGE_BITS));
+            page.is_some_and(|page| is_bit_set(page, bit % PAGE_BITS))
+        };
+        let mut own_layers = self
+            .layers
+            .iter()
+            .filter(|(key, _)| key.origin != Origin::Secondary && !self.is_hidden(key));
+        self.overflow_expires.is_none() && !own_layers.any(is_recorded)
     }
 
     /// Appends the dirty parts of a prefix of `start..limit`, which consists of whole extents, to

@@ -343,6 +343,15 @@ impl ActivityLog {
         }
     }
 
+    /// Returns true if this log proves that the peer has all of this node's changes to the page of
+    /// `object` at `offset`. The regions of the connected secondary do not count as such changes.
+    pub fn is_page_unchanged(&self, object: ObjectId, offset: u64) -> bool {
+        let whole_file = RegionKey::for_object(Aspect::Content, object);
+        !self.open_ops.has_op_with_unknown_disk_effect()
+            && !self.dirty_regions().covers(whole_file)
+            && self.block_map.lock().is_page_unchanged(object, offset)
+    }
+
     /// Saves the dirty bitmap in `dir` after [`ActivityLog::close_clean`]. Without it, the next run
     /// compares the dirty regions in full.
     pub fn save_block_map(&self, dir: impl AsFd) -> io::Result<()> {
@@ -611,6 +620,20 @@ impl ActivityLog {
     /// Durably adds the peer's dirty regions at their original granularity. Unlike a burst of
     /// locally marked regions, they are not widened to whole groups of objects.
     pub fn merge_peer_regions(&self, keys: impl Iterator<Item = RegionKey>) -> io::Result<()> {
+        self.merge_regions(keys, BlockMap::record_region)
+    }
+
+    /// Like [`ActivityLog::merge_peer_regions`], for the regions that the connected secondary has
+    /// reported. During this session, only its log decides which of their pages are unchanged.
+    pub fn merge_regions_of_secondary(&self, dirty: &DirtySet) -> io::Result<()> {
+        self.merge_regions(dirty.keys(), BlockMap::record_region_of_secondary)
+    }
+
+    fn merge_regions(
+        &self,
+        keys: impl Iterator<Item = RegionKey>,
+        record_blocks: fn(&mut BlockMap, RegionKey, Epoch),
+    ) -> io::Result<()> {
         crate::faults::inject_disk_fault_at("log-adopt")?;
         let op = self.begin_op();
         let mut core = self.core.lock();
@@ -619,7 +642,7 @@ impl ActivityLog {
         }
         let mut required_ticket = 0;
         for key in keys.filter(|key| !op.is_above_id_high_water_mark(key.object_id_range().0)) {
-            self.block_map.lock().record_region(key, op.epoch);
+            record_blocks(&mut self.block_map.lock(), key, op.epoch);
             core.set.reset_burst_detection();
             required_ticket = core
                 .set

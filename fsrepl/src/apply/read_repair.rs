@@ -4,7 +4,7 @@
 //! everything sent so far. At that point of the stream, both copies of the file are equal.
 //!
 //! A rewrite marks only the attributes of its file as dirty. The content does not change, and a
-//! resync would fail on a marked page that remains unreadable.
+//! resync would need an operator for a marked page that remains unreadable.
 
 use super::replicated_dir::{ReplicatedDir, TrackedOp};
 use crate::id::ObjectId;
@@ -117,7 +117,8 @@ impl ReplicatedDir {
             return Err(Errno::IO);
         }
         let data = self.fetch(file, offset, PAGE_BYTES)?.ok_or(Errno::IO)?;
-        self.rewrite_on_primary(file, (offset, &data), target);
+        // After a failure, the secondary keeps supplying the page.
+        let _ = self.rewrite_on_primary(file, (offset, &data), target);
         Ok(data)
     }
 
@@ -147,17 +148,18 @@ impl ReplicatedDir {
         }
     }
 
-    /// Attempts to overwrite an unreadable local page. The caller holds the object's lock.
+    /// Overwrites an unreadable local page, and logs the result. The caller holds its file's lock.
     pub(crate) fn rewrite_on_primary(
         &self,
         file: &OpenObject,
         page: (u64, &[u8]),
         target: RewriteTarget,
-    ) {
+    ) -> Sys<()> {
         let tracked = self.begin_op();
         let marked = tracked.mark_attrs_dirty(file.id);
         let result = marked.and_then(|()| self.objects.rewrite_page(file, page, target));
         self.objects.log_rewrite(file.id, page.0, result);
+        result
     }
 
     /// Makes the secondary attempt to overwrite an unreadable page. Unlike a query, an operation

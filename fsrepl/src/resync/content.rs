@@ -10,13 +10,13 @@ use super::source::{BulkChannel, ResyncError, ResyncSource, Round, StatCheck, na
 use crate::apply::read_xattrs;
 use crate::id::{ObjectId, Timestamp};
 use crate::limits::{
-    COMPARE_BLOCK, COMPARE_FINE, FRAME_BODY, PAGE_BYTES, RESYNC_CHUNK, RESYNC_PIPELINE_DEPTH,
+    COMPARE_BLOCK, COMPARE_FINE, FRAME_BODY, RESYNC_CHUNK, RESYNC_PIPELINE_DEPTH,
     RESYNC_QUERY_BYTES, RESYNC_REQUEST_BYTES, RESYNC_ROUND, RESYNC_ROUND_BYTES,
 };
 use crate::objects::{Kind, OpenObject, credentials, mtime};
 use crate::op::{self, Fallocate, Op, QueryRequest, QueryResult, SyncMeta, Xattr, kind};
 use crate::os::inode_flags;
-use crate::os::media::{is_transfer_error, read_page};
+use crate::os::media::is_transfer_error;
 use crate::os::sys::{find_data_end, find_next_data, read_fully};
 use crate::ranges::Range;
 use rustix::fd::AsFd;
@@ -54,7 +54,7 @@ impl ResyncSource<'_> {
                 let id = part.id;
                 let mut file = self.contents.files.remove(&id.0).unwrap_or_default();
                 file.begin_range_batch(part);
-                match self.advance_file_sync(id, &mut file)? {
+                match self.advance_file_sync(bulk, id, &mut file)? {
                     NextAction::Refine => to_refine.push((id, file)),
                     _ => self.count_file_as_done_or_save_progress(id, file),
                 }
@@ -63,7 +63,7 @@ impl ResyncSource<'_> {
             if !to_refine.is_empty() {
                 self.request_sub_block_digests(bulk, &mut to_refine)?;
                 for (id, mut file) in to_refine {
-                    self.advance_file_sync(id, &mut file)?;
+                    self.advance_file_sync(bulk, id, &mut file)?;
                     self.count_file_as_done_or_save_progress(id, file);
                     self.throttle()?;
                 }
@@ -113,6 +113,7 @@ impl ResyncSource<'_> {
     /// Resynchronises one object as far as the current query batch (round) allows.
     fn advance_file_sync(
         &mut self,
+        bulk: &mut dyn BulkChannel,
         id: ObjectId,
         file: &mut FileSync,
     ) -> Result<NextAction, ResyncError> {
@@ -128,14 +129,14 @@ impl ResyncSource<'_> {
                 let is_current = file.fully_dirty == self.scope.is_fully_dirty(id)
                     && !cursors.is_restart_requested(id);
                 if !is_file || is_current {
-                    let action = file.next_action(size, cursors.get(id));
-                    if let NextAction::Compare(range) | NextAction::Send(range) = action {
-                        let sent = if action == NextAction::Compare(range) {
-                            self.compare_chunk_and_send_differences(id, file, &object, range)
-                        } else {
-                            self.send_chunk_without_comparing(id, file, &object, range)
-                        };
-                        sent.map_err(|err| self.locate_read_error(&object, range.0, err))?;
+                    match file.next_action(size, cursors.get(id)) {
+                        NextAction::Compare(range) => {
+                            self.compare_chunk_and_send_differences(bulk, id, file, &object, range)?
+                        }
+                        NextAction::Send(range) => {
+                            self.send_chunk_without_comparing(bulk, id, file, &object, range)?
+                        }
+                        _ => {}
                     }
                     cursors.set(id, file.resync_cursor());
                     next = file.next_action(size, cursors.get(id));
@@ -157,21 +158,6 @@ impl ResyncSource<'_> {
             self.throttle()?;
         }
         Ok(NextAction::Finish)
-    }
-
-    /// Returns an error that names the unreadable page, if one has caused `err` in the chunk of
-    /// data after `from`. The secondary cannot supply the page, because its copy may be older.
-    fn locate_read_error(&self, file: &OpenObject, from: u64, err: ResyncError) -> ResyncError {
-        if matches!(err, ResyncError::Local(_, cause) if is_transfer_error(cause))
-            && let Ok(Some(data)) = find_next_data(file, from)
-            && let Some(offset) = (data - data % PAGE_BYTES..data + RESYNC_CHUNK as u64)
-                .step_by(PAGE_BYTES as usize)
-                .find(|offset| read_page(file, *offset) == Ok(None))
-        {
-            self.volume.record_unreadable_page(file, offset);
-            return ResyncError::Unreadable(file.id, offset);
-        }
-        err
     }
 
     /// Opens an object that is not in sync yet. Returns `None` if it is in sync or no longer
@@ -221,6 +207,7 @@ impl ResyncSource<'_> {
     /// needed first.
     fn compare_chunk_and_send_differences(
         &mut self,
+        bulk: &mut dyn BulkChannel,
         id: ObjectId,
         file: &mut FileSync,
         object: &OpenObject,
@@ -235,18 +222,22 @@ impl ResyncSource<'_> {
             .min(to);
         let until = to.min((data - data % COMPARE_BLOCK as u64).max(from) + RESYNC_CHUNK as u64);
         let (mut repair, mut needs_refinement, mut at) = (Vec::new(), Vec::new(), from);
-        digest::for_each_block(object, from, until - from, COMPARE_BLOCK, |offset, data| {
-            if offset > at {
-                repair.push(RepairOp::Hole(at, offset - at));
-            }
-            at = offset + data.len() as u64;
-            match file.compare_block(offset, data) {
-                BlockComparison::Same => {}
-                BlockComparison::Differs => repair.push(RepairOp::Block(offset, data.to_vec())),
-                BlockComparison::NeedsRefinement => needs_refinement.push(offset),
-            }
-        })
-        .map_err(local_error)?;
+        let read =
+            digest::for_each_block(object, from, until - from, COMPARE_BLOCK, |offset, data| {
+                if offset > at {
+                    repair.push(RepairOp::Hole(at, offset - at));
+                }
+                at = offset + data.len() as u64;
+                match file.compare_block(offset, data) {
+                    BlockComparison::Same => {}
+                    BlockComparison::Differs => repair.push(RepairOp::Block(offset, data.to_vec())),
+                    BlockComparison::NeedsRefinement => needs_refinement.push(offset),
+                }
+            });
+        if read.is_err_and(is_transfer_error) {
+            return self.send_chunk_by_page(bulk, file, object, (from, until));
+        }
+        read.map_err(local_error)?;
         if until > at {
             repair.push(RepairOp::Hole(at, until - at));
         }
@@ -273,7 +264,12 @@ impl ResyncSource<'_> {
         Ok(())
     }
 
-    fn send_hole(&mut self, id: ObjectId, offset: u64, length: u64) -> Result<(), ResyncError> {
+    pub(super) fn send_hole(
+        &mut self,
+        id: ObjectId,
+        offset: u64,
+        length: u64,
+    ) -> Result<(), ResyncError> {
         let op = Op {
             offset,
             aux: PUNCH,
@@ -314,7 +310,7 @@ impl ResyncSource<'_> {
         Ok(())
     }
 
-    fn send_data(
+    pub(super) fn send_data(
         &mut self,
         id: ObjectId,
         object: &OpenObject,
@@ -363,6 +359,7 @@ impl ResyncSource<'_> {
     /// Sends the first chunk of a range without comparing it.
     fn send_chunk_without_comparing(
         &mut self,
+        bulk: &mut dyn BulkChannel,
         id: ObjectId,
         file: &mut FileSync,
         object: &OpenObject,
@@ -382,7 +379,11 @@ impl ResyncSource<'_> {
         if data < until {
             let mut buffer = std::mem::take(&mut self.buffer);
             buffer.resize((until - data) as usize, 0);
-            let bytes_read = read_fully(object.as_fd(), data, &mut buffer).map_err(local_error)?;
+            let read = read_fully(object.as_fd(), data, &mut buffer);
+            if read.is_err_and(is_transfer_error) {
+                return self.send_chunk_by_page(bulk, file, object, (from, until));
+            }
+            let bytes_read = read.map_err(local_error)?;
             self.send_write(id, data, &buffer[..bytes_read])?;
             reached = if bytes_read == buffer.len() {
                 until

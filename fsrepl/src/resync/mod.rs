@@ -24,7 +24,10 @@ pub mod space;
 #[cfg(test)]
 pub(crate) mod tests;
 mod trim;
+mod unreadable;
 
 pub use crate::apply::{Plan, Scope};
 pub use progress::{Progress, ResyncActivity, ResyncWatchdog};
 pub use source::{BulkChannel, BulkError, ResyncError, ResyncSource, ResyncStream};
+pub(crate) use unreadable::read_buffered_page;
+pub use unreadable::{PeerVersion, UnreadablePages};

@@ -3,6 +3,7 @@
 use super::digest::DiffDensity;
 use super::file::{FileSync, Part};
 use super::progress::Progress;
+use super::unreadable::UnreadablePages;
 use crate::activity_log::{Aspect, DirtyBlocks, DirtySet, Level, RegionKey, count_dirty_bytes};
 use crate::apply::{Plan, ReplicatedDir, Scope};
 use crate::faults::inject_fault_at;
@@ -32,12 +33,10 @@ pub enum ResyncError {
     /// An error from the local file system.
     #[error("{}", describe_local_error(*.0, *.1))]
     Local(ObjectId, Errno),
-    /// The page of a file at this offset must be sent, but cannot be read.
-    #[error(
-        "the primary's disk cannot read the 4 KiB at offset {1} of the file with ID {0}; see \
-         \"Bad sectors\" in the manual"
-    )]
-    Unreadable(ObjectId, u64),
+    /// Everything has been sent except these pages, which cannot be read. The resync of other
+    /// directories may continue, but the secondary must not become up to date.
+    #[error("the primary's disk cannot read {} pages", .0.len())]
+    Unreadable(UnreadablePages),
     /// An error on the bulk connection.
     #[error("comparison with the secondary failed: {0}")]
     Bulk(#[source] BulkError),
@@ -84,6 +83,11 @@ pub trait BulkChannel {
     fn send(&mut self, query: &Query, after: Seq) -> Result<(), BulkError>;
     /// Blocks until the next response arrives or the session ends.
     fn receive(&mut self) -> Result<QueryResponse, BulkError>;
+    /// Returns true if an earlier response has shown that the secondary knows the optional queries
+    /// of `feature`, such as [`crate::op::REPORTS_UNCHANGED_PAGES`].
+    fn has_feature(&self, _feature: u32) -> bool {
+        false
+    }
 }
 
 /// The interface of the ordered replication stream that a resync uses.
@@ -147,6 +151,10 @@ pub struct ResyncSource<'a> {
     needs_trim: bool,
     /// See [`ResyncSource::skip_flushed_writes`].
     secondary_flushed: Option<Seq>,
+    /// See [`ResyncSource::accept_peer_pages`].
+    pub(super) accepted_pages: UnreadablePages,
+    /// The unreadable pages that have not been sent, up to a limit.
+    pub(super) skipped_pages: UnreadablePages,
     /// A reusable buffer for reading content.
     pub(super) buffer: Vec<u8>,
     /// The failure count of the object table when the resync began.
@@ -273,6 +281,8 @@ impl<'a> ResyncSource<'a> {
             unlocked_hook: None,
             needs_trim: false,
             secondary_flushed: None,
+            accepted_pages: UnreadablePages::new(),
+            skipped_pages: UnreadablePages::new(),
             buffer: Vec::new(),
             initial_table_failures: volume.objects.table.read_failure_count(),
             unconfirmed_removals: Vec::new(),
@@ -301,9 +311,14 @@ impl<'a> ResyncSource<'a> {
         self.secondary_flushed = flushed;
     }
 
-    /// Runs until the copies differ only by writes in flight, and then calls `finish`. That
-    /// callback either declares the pair in sync, or returns false if new work was queued in the
-    /// meantime.
+    /// Takes the secondary's version of `pages` if they are unreadable, even if it may differ.
+    pub fn accept_peer_pages(&mut self, pages: UnreadablePages) {
+        self.accepted_pages = pages;
+    }
+
+    /// Runs until the copies differ only by writes in flight and by unreadable pages, and then
+    /// calls `finish`. That callback either makes the stream replicate every change of this
+    /// directory, or returns false if new work was queued in the meantime.
     pub fn run(
         mut self,
         bulk: &mut dyn BulkChannel,
@@ -361,6 +376,7 @@ impl<'a> ResyncSource<'a> {
             }
             self.ensure_nothing_skipped()?;
             if finish() {
+                self.ensure_no_page_skipped()?;
                 tracing::info!(
                     objects = self.progress.files.1.load(Relaxed),
                     bytes_sent = self.progress.bytes.2.load(Relaxed),

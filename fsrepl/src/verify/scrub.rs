@@ -39,7 +39,8 @@ impl Verifier<'_> {
         let is_page_equal = |page: &Vec<u8>, read: Option<Vec<u8>>| read.as_ref() == Some(page);
         let (target, is_repaired) = match (local, remote) {
             (None, Some(page)) if self.is_trusted(Side::Secondary, id) => {
-                dir.rewrite_on_primary(&file, (offset, &page), RewriteTarget::Disk);
+                // The following read shows the outcome.
+                let _ = dir.rewrite_on_primary(&file, (offset, &page), RewriteTarget::Disk);
                 let read = self.check_local(id, read_page(&*file, offset))?;
                 (Side::Primary, is_page_equal(&page, read.flatten()))
             }

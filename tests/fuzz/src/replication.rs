@@ -333,6 +333,7 @@ fn run_query(objects: &Objects, request: &QueryRequest) {
             ranges,
         } => drop(digest::compute_digests(objects, *direct, *block, ranges)),
         QueryRequest::PreserveModified { .. }
+        | QueryRequest::Unchanged(..)
         | QueryRequest::RecordDifferences(_)
         | QueryRequest::PreserveDifferences(_) => {}
         QueryRequest::Stats(ids) => drop(digest::stat_files(objects, ids)),

@@ -8,6 +8,7 @@ mod postgresql;
 mod read_errors;
 mod read_repair;
 mod recovery;
+mod resync;
 mod rig;
 mod scrub;
 mod sweep;

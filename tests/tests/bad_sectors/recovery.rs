@@ -11,14 +11,14 @@ use tests::lab::run_scenario;
 use tests::slow_disk::{Defect, blocks};
 
 #[track_caller]
-fn assert_output((code, output): (Option<i32>, String), expected: i32, texts: &[&str]) {
+pub fn assert_output((code, output): (Option<i32>, String), expected: i32, texts: &[&str]) {
     let has_texts = texts.iter().all(|text| output.contains(text));
     assert!(code == Some(expected) && has_texts, "{code:?}: {output}");
 }
 
 /// Waits for `text` in the status, wherever its lines are wrapped.
 #[track_caller]
-fn wait_for_status_text(rig: &Rig, text: &str) {
+pub fn wait_for_status_text(rig: &Rig, text: &str) {
     wait_until(text, || {
         let status = rig.try_cli(A, "status ledger").1;
         Vec::from_iter(status.split_whitespace())
@@ -28,7 +28,7 @@ fn wait_for_status_text(rig: &Rig, text: &str) {
 }
 
 /// Blocks the resync at a page of `file` that the secondary has missed. Returns the old content.
-fn block_resync(rig: &Rig) -> Vec<u8> {
+pub fn block_resync(rig: &Rig) -> Vec<u8> {
     let old = rig.create_file("file");
     rig.stop_secondary();
     let file = overwrite(&rig.mounted(A, "file"), &mut old.clone(), 1 << 20, PAGE);
@@ -37,23 +37,6 @@ fn block_resync(rig: &Rig) -> Vec<u8> {
     rig.run_cli(B, "start ledger --node b --no-wait");
     wait_for_status_text(rig, "offset 1048576");
     old
-}
-
-#[test]
-fn copying_a_page_as_in_the_manual_unblocks_the_resync() {
-    run("bs-dd", DIRECTORY, |rig| {
-        let old = block_resync(rig);
-        wait_for_status_text(rig, &format!("at: {}/file", rig.mount_point().display()));
-        let manual = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/bad-sectors.md");
-        let manual = fs::read_to_string(manual).unwrap();
-        let commands = manual.lines().filter(|line| line.starts_with("dd "));
-        for (node, command) in [B, A].into_iter().zip(commands) {
-            rig.run_shell(node, &command.replace("/srv/data/FILE", "$DATA/file"));
-        }
-        rig.wait_in_sync(A);
-        rig.assert_on_both_disks("file", &old);
-        assert!(!rig.is_reported(A, "disk_damaged"));
-    });
 }
 
 /// Regression test: the resync stopped at a page that the secondary had flushed before its stop.

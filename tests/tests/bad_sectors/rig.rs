@@ -22,6 +22,8 @@ pub const B: usize = 1;
 pub const SIZE: usize = (4 << 20) - 1000;
 /// The offset of a page that is neither the first nor the last of a read request or a folio.
 pub const MIDDLE: usize = (1 << 20) + 5 * PAGE;
+/// The command that the status offers if a resync has skipped unreadable pages.
+pub const ACCEPT_PEER_PAGES: &str = "resync ledger --accept peer-pages";
 /// The time for which a test observes that the roles remain. It exceeds the `settle` time, the
 /// first backoff of a failback, and the delay of a handover to a node that has just returned.
 const OBSERVATION_TIME: Duration = Duration::from_secs(10);

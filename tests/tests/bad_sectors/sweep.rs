@@ -2,7 +2,9 @@
 //! has a cluster of its own. Any operation may fail, so the other modules check what must succeed.
 
 use crate::checker::{LARGE, LARGE_PAGES, Model, PAGE, SMALL, generate_content};
-use crate::rig::{A, B, DIRECTORY, Options, Rig, Storage, run, run_tool, wait_until};
+use crate::rig::{
+    A, ACCEPT_PEER_PAGES, B, DIRECTORY, Options, Rig, Storage, run, run_tool, wait_until,
+};
 use std::fs::{self, File};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
@@ -22,6 +24,8 @@ pub const TREE: &str = "checked";
 const PROBE: &str = "probe";
 /// The wait for a resync after a request has failed. A bad sector may prevent it for good.
 const RECOVERY_TIME: Duration = Duration::from_secs(4);
+/// The time after which a secondary that can take over has done so.
+const TAKEOVER_TIME: Duration = Duration::from_secs(15);
 
 /// The content of the bad sector. For a volume, the first three belong to its own file system.
 #[derive(Clone, Debug, PartialEq)]
@@ -40,6 +44,8 @@ pub enum Phase {
     Verify,
     Backup,
     Restore,
+    /// The primary loses power and returns. Only the secondary has a bad sector.
+    Failover,
 }
 
 #[derive(Clone)]
@@ -137,6 +143,7 @@ impl Trial<'_> {
                 }
             }
             Phase::Resync => self.resync(),
+            Phase::Failover => self.fail_over(),
             Phase::Verify => self.verify(),
             Phase::Backup => self.back_up(),
             Phase::Restore => {
@@ -306,6 +313,57 @@ impl Trial<'_> {
         if let Some(primary) = self.wait_for_recovery() {
             self.evict(self.case.node);
             self.attempt(primary, "$U resync ledger --full --timeout 10s");
+        }
+    }
+
+    fn fail_over(&mut self) {
+        // Only a write near the chosen page makes the resync read it.
+        self.rig.restart_module();
+        let data = generate_content("nearby", PAGE);
+        let tree = self.rig.mounted(A, TREE);
+        self.current
+            .write(&tree, LARGE, Some(self.offset + 2 * PAGE), &data);
+        self.history.merge(&self.current);
+        self.inject();
+
+        self.rig.reboot(A);
+        poll_until_some(TAKEOVER_TIME, || self.rig.find_primary());
+        self.check_service();
+        self.rig.site.nodes[A].start_daemon();
+        wait_until("a node serves", || self.rig.find_primary().is_some());
+
+        // The peer can replace any page of a file, which includes all of a volume.
+        let is_in_file = match self.case.place {
+            Place::Data => true,
+            Place::Listing | Place::Inode => self.case.storage == Storage::Volume,
+            Place::Record(_) => false,
+        };
+        if is_in_file {
+            self.follow_status_until_in_sync();
+        }
+        if self.case.place == Place::Data {
+            wait_until("a node serves every file", || {
+                let tree = self
+                    .rig
+                    .find_primary()
+                    .and_then(|node| self.open_tree(node));
+                tree.is_some_and(|(_root, tree)| self.current.find_lost_files(&[tree]).is_empty())
+            });
+        }
+    }
+
+    /// Waits until the nodes are in sync, and accepts the peer's pages if the status offers that.
+    fn follow_status_until_in_sync(&self) {
+        let is_in_sync = || self.rig.find_synced_primary().is_some();
+        let is_offered = || self.rig.try_cli(A, "status").1.contains(ACCEPT_PEER_PAGES);
+        wait_until("the resync ends or the status offers a way out", || {
+            is_in_sync() || is_offered()
+        });
+        if !is_in_sync() {
+            self.check_service();
+            let command = format!("{ACCEPT_PEER_PAGES} --no-wait");
+            eprintln!("{}", self.rig.run_cli(A, &command));
+            wait_until("the nodes are in sync", is_in_sync);
         }
     }
 
@@ -528,6 +586,9 @@ fn list_records(storage: Storage, phase: Phase) -> [Vec<String>; 2] {
 fn sweep(storage: Storage, phase: Phase) {
     let mut cases = Vec::new();
     for (node, records) in list_records(storage, phase).into_iter().enumerate() {
+        if phase == Phase::Failover && node == A {
+            continue;
+        }
         let records = records.into_iter().map(Place::Record);
         for place in [Place::Data, Place::Listing, Place::Inode]
             .into_iter()
@@ -549,6 +610,7 @@ fn one_case_of_each_phase() {
         Case::new(Directory, Phase::Service, Place::Data, A, Defect::Dead),
         Case::new(Directory, Phase::Resync, Place::Data, A, Defect::Unreadable),
         Case::new(Directory, Phase::Resync, log, A, Defect::Curable),
+        Case::new(Directory, Phase::Failover, Place::Data, B, Defect::Curable),
         Case::new(Volume, Phase::Verify, Place::Data, B, Defect::Curable),
         Case::new(Directory, Phase::Backup, Place::Data, B, Defect::Unreadable),
         Case::new(
@@ -588,6 +650,11 @@ mod directory {
     fn during_restore() {
         sweep(Storage::Directory, Phase::Restore);
     }
+
+    #[test]
+    fn before_failover() {
+        sweep(Storage::Directory, Phase::Failover);
+    }
 }
 
 mod volume {
@@ -616,5 +683,10 @@ mod volume {
     #[test]
     fn during_restore() {
         sweep(Storage::Volume, Phase::Restore);
+    }
+
+    #[test]
+    fn before_failover() {
+        sweep(Storage::Volume, Phase::Failover);
     }
 }

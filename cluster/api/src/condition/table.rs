@@ -344,7 +344,7 @@ conditions! {
          seconds.",
         "There is no second copy. Fix the cause; the resync is retried automatically. If a file \
          is affected, `understudy status {module}` shows its path. If {node} cannot read it, \
-         restore or remove it there: it is not repaired from {peer}, whose version may be older.";
+         restore or remove it there, or accept the version of {peer}, which may be older.";
     SnapshotDiscarded: Warning, Prompt,
         "the resync has no snapshot",
         "The running resync has no pre-resync snapshot.",

@@ -104,6 +104,55 @@ fn regions_of_the_peer_are_not_narrowed() {
 }
 
 #[test]
+fn page_is_unchanged_only_if_no_record_covers_it() {
+    let (activity_log, _) = create_recording_log(64, 100);
+    activity_log.set_connected(true);
+    write(&activity_log, 4095, 2);
+    let op = activity_log.begin_op();
+    op.mark_extent_dirty(IMAGE, BLOCK, 1).unwrap();
+    op.mark_regions_dirty([RegionKey::for_object(Aspect::Content, ObjectId(51))].into_iter())
+        .unwrap();
+    op.finish(2);
+
+    let offsets = [0, 4096, 8192, BLOCK + 4096, 2 * BLOCK];
+    let unchanged = offsets.map(|offset| activity_log.is_page_unchanged(IMAGE, offset));
+    assert_eq!(unchanged, [false, false, true, false, true]);
+    assert!(!activity_log.is_page_unchanged(ObjectId(51), 0));
+    assert!(!activity_log.is_page_unchanged(ObjectId(101), 0));
+
+    activity_log.begin_op().report_possibly_partial_write();
+    assert!(!activity_log.is_page_unchanged(IMAGE, 8192));
+}
+
+#[test]
+fn secondary_vouches_for_its_regions_only_during_their_session() {
+    let (activity_log, _) = create_recording_log(64, 100);
+    activity_log.set_connected(true);
+    let dirty = DirtySet::new([RegionKey::for_extent(IMAGE, 0)], ObjectId(100));
+    activity_log.merge_regions_of_secondary(&dirty).unwrap();
+    let whole_extent = expect_blocks(&[], &[(0, EXTENT)]);
+    assert_eq!(list_blocks(&activity_log), whole_extent);
+    assert!(activity_log.is_page_unchanged(IMAGE, 0));
+
+    activity_log.set_connected(false);
+    assert_eq!(list_blocks(&activity_log), whole_extent);
+    assert!(!activity_log.is_page_unchanged(IMAGE, 0));
+}
+
+#[test]
+fn no_page_of_a_dirty_region_is_unchanged_after_a_crash() {
+    let temp = tempfile::tempdir().unwrap();
+    let activity_log = open_log(temp.path());
+    activity_log.clear_all(ObjectId(100)).unwrap();
+    write(&activity_log, 0, 1);
+    drop(activity_log);
+
+    let activity_log = open_log(temp.path());
+    assert!(!activity_log.is_page_unchanged(IMAGE, EXTENT - 4096));
+    assert!(activity_log.is_page_unchanged(IMAGE, EXTENT));
+}
+
+#[test]
 fn regions_that_are_marked_ahead_have_no_dirty_blocks() {
     let (activity_log, _) = create_recording_log(64, 100);
     let op = activity_log.begin_op();

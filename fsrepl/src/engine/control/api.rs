@@ -9,6 +9,7 @@ use crate::engine::options::{Ack, DirectoryOptions};
 use crate::op::{PreserveFailure, Preserved};
 use crate::preserve::conflict_copy::{MoveStage, NewestFile};
 use crate::preserve::snapshot::{RollbackReport, SnapshotStatus};
+use crate::resync::PeerVersion;
 use crate::verify::{Difference, Side};
 use fsrepl_net::transport::TransportStatus;
 use fsrepl_types::identity::{Identity, IdentityChange, Role};
@@ -132,6 +133,31 @@ pub enum Request {
         #[serde(default)]
         max_bytes: Option<u64>,
     },
+    /// Starts a resync that takes the secondary's version of the pages that the last one could not
+    /// read. Returns [`PeerPagesResponse`].
+    AcceptPeerPages {
+        #[serde(default)]
+        dry_run: bool,
+    },
+}
+
+/// The response to [`Request::AcceptPeerPages`].
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct PeerPagesResponse {
+    pub schema: u32,
+    /// The affected data. If there is none, nothing was started.
+    pub ranges: Vec<UnreadableRange>,
+}
+
+/// A part of a file that a resync has skipped, because the primary cannot read it.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct UnreadableRange {
+    /// The full path, or `None` if the file no longer has one.
+    pub path: Option<String>,
+    pub offset: u64,
+    /// The length in bytes, in whole pages.
+    pub length: u64,
+    pub peer_version: PeerVersion,
 }
 
 /// The response to [`Request::Freeze`].
@@ -410,6 +436,9 @@ pub struct EngineView {
 /// The key in [`Status::counters`] that counts the replication sessions which the secondary ended
 /// with an error.
 pub const SECONDARY_FAILURES: &str = "secondary_failures";
+/// The key in [`Status::counters`] for the number of unreadable pages that hold back the resync. It
+/// is absent if there are none.
+pub const UNREADABLE_PAGES: &str = "unreadable_pages";
 
 impl EngineView {
     /// Returns true if this engine is the primary.

@@ -328,8 +328,7 @@ impl BulkClient {
             self.send(&Query { number: 0, request }, 0)?;
             self.receive()?;
         }
-        let features = self.connection.features.get();
-        Ok(features.is_some_and(|features| features & op::RECORDS_DIFFERENCES != 0))
+        Ok(self.has_feature(op::RECORDS_DIFFERENCES))
     }
 
     /// Returns the underlying link.
@@ -468,6 +467,11 @@ impl BulkChannel for BulkClient {
                 self.read_for_all_clients(&mut reader)?;
             }
         }
+    }
+
+    fn has_feature(&self, feature: u32) -> bool {
+        let features = self.connection.features.get();
+        features.is_some_and(|features| features & feature != 0)
     }
 }
 

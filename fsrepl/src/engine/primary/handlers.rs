@@ -5,9 +5,9 @@ use super::supervise::{PrimaryDirectory, PrimaryShared};
 use super::verify_job::VerifyJob;
 use super::write_probe::WriteProbe;
 use crate::engine::control::api::{
-    AddressedRequest, ConflictCopies, DONE, EngineView, Lag, MergeResponses, RecordResponse,
-    Request, Resync, ResyncPhase, SCHEMA, Status, Suspension, VerifyRequest, VerifyStopped,
-    WaiveResponse, encode_response,
+    AddressedRequest, ConflictCopies, DONE, EngineView, Lag, MergeResponses, PeerPagesResponse,
+    RecordResponse, Request, Resync, ResyncPhase, SCHEMA, Status, Suspension, UNREADABLE_PAGES,
+    VerifyRequest, VerifyStopped, WaiveResponse, encode_response,
 };
 use crate::engine::control::conflict_commands::{self, CopyLocation};
 use crate::engine::control::estimate::{Estimate, estimate_resync};
@@ -148,9 +148,14 @@ pub(crate) fn handle_primary_request(
                 .primary
                 .disconnect_peer("a resync was requested", EngineReason::ResyncRequested);
             // Without a session, the next attempt would otherwise wait for the reconnect backoff.
+            shared.page_hold.lock().release();
             shared.retry.set();
             encode_response(DONE)
         }
+        Request::AcceptPeerPages { dry_run } => encode_response(PeerPagesResponse {
+            schema: SCHEMA,
+            ranges: shared.accept_peer_pages(&selected, dry_run),
+        }),
         Request::ListConflictCopies {} => encode_response(list_conflict_copies(shared, &selected)),
         Request::ExportConflictCopy { id, to } => encode_response(conflict_commands::export_copy(
             &list_copy_locations(shared),
@@ -361,6 +366,10 @@ fn build_status(shared: &Arc<PrimaryShared>, selected: &[usize]) -> Status {
         ] {
             *counters.entry(key.to_owned()).or_default() += count;
         }
+    }
+    let unreadable_pages = shared.page_hold.lock().count_blocking(selected);
+    if unreadable_pages > 0 {
+        counters.insert(UNREADABLE_PAGES.to_owned(), unreadable_pages as u64);
     }
     let is_resyncing = selected.contains(&shared.resync_directory.load(SeqCst));
     let generation = shared.identity.lock().current;

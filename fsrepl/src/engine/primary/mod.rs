@@ -182,6 +182,7 @@ fn run_replicated(
         progress: Mutex::new(None),
         is_resyncing: AtomicBool::new(false),
         resync_failure: Mutex::default(),
+        page_hold: Mutex::default(),
         stopping: AtomicBool::new(false),
         resync_directory: AtomicUsize::new(0),
         next_resync_start: AtomicUsize::new(0),

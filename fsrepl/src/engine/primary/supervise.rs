@@ -14,6 +14,7 @@ pub(super) mod differences;
 mod keepalive;
 mod light_checkpoint;
 mod link_switch;
+mod page_hold;
 mod resync_checkpoint;
 mod resync_failure;
 mod tree_sizes;
@@ -51,6 +52,7 @@ use fsrepl_types::identity::{Activity, Identity, Origin, Side};
 use fsrepl_types::report::{
     DataState, EngineReason, Failure, FailureKind, OpenEnum, State, StateLine,
 };
+use page_hold::{PageHold, PagesByDirectory};
 use parking_lot::Mutex;
 use resync_checkpoint::ResyncCheckpoint;
 use resync_failure::{LastResyncFailure, LocalFailure};
@@ -218,7 +220,9 @@ impl PrimaryDirectory {
             .map_err(ResyncStepError::FetchDirtyRegions)?;
         // The secondary clears its dirty regions as soon as the resync completes, so keep them here
         // until both disks are known to have the resynced data and its object IDs.
-        self.mark_dirty(remote_dirty.keys())?;
+        self.activity_log
+            .merge_regions_of_secondary(&remote_dirty)
+            .map_err(ResyncStepError::ActivityLog)?;
         let local_dirty =
             local_dirty.with_objects_dirty_above_id(self.objects().table.id_high_water());
         let plan = Plan::from_dirty_regions(&local_dirty, &remote_dirty);
@@ -264,6 +268,8 @@ pub(crate) struct PrimaryShared {
     pub is_resyncing: AtomicBool,
     /// The resync failure that the status reports. Its lock is a leaf lock.
     pub resync_failure: Mutex<LastResyncFailure>,
+    /// The unreadable pages that the last resync has skipped. This is a leaf lock.
+    pub page_hold: Mutex<PageHold>,
     /// The index of the directory that the running or most recent resync has reached.
     pub resync_directory: AtomicUsize,
     /// The index of the directory that the next resync processes first.
@@ -614,7 +620,7 @@ pub(crate) fn start_supervisor(
             last_failure: None,
             stalled_resyncs: 0,
             resync_checkpoint: Cell::new(None),
-            unreadable_page: Cell::new(None),
+            accepted_pages: PagesByDirectory::new(),
             tree_sizes: TreeSizeMeter::default(),
         };
         if let Err(failure) = supervisor.run() {
@@ -636,8 +642,8 @@ struct Supervisor {
     stalled_resyncs: u32,
     /// The checkpoint at the end of the last session's resync, if that resync completed.
     resync_checkpoint: Cell<Option<ResyncCheckpoint>>,
-    /// The directory, file and offset of the page on which the last resync failed.
-    unreadable_page: Cell<Option<(u16, ObjectId, u64)>>,
+    /// The unreadable pages for which the current attempt takes the secondary's version.
+    accepted_pages: PagesByDirectory,
     tree_sizes: TreeSizeMeter,
 }
 
@@ -645,12 +651,11 @@ impl Supervisor {
     fn run(&mut self) -> Result<(), Failure> {
         let mut delay = RECONNECT_MIN_DELAY;
         while !self.shared.is_stopping() {
-            // Each attempt would add the application's writes to the secondary's snapshot, until
-            // that last consistent copy is abandoned.
-            if self.is_page_still_unreadable() {
+            if self.shared.is_resync_held() {
                 self.wait_for_retry(RECONNECT_MAX_DELAY);
                 continue;
             }
+            self.accepted_pages = self.shared.page_hold.lock().begin_attempt();
             // This must precede the handshake, which reports the dirty regions.
             if let Some(checkpoint) = self.resync_checkpoint.take() {
                 checkpoint.complete(&self.shared);
@@ -722,18 +727,6 @@ impl Supervisor {
             };
         }
         Ok(())
-    }
-
-    /// Returns true if a resync would fail again on the same page.
-    fn is_page_still_unreadable(&self) -> bool {
-        let page = self.unreadable_page.take().filter(|&(index, id, offset)| {
-            let dir = &self.shared.directories[usize::from(index)].replicated_dir;
-            let file = dir.objects.open_for_reading(id);
-            let read = file.and_then(|file| rustix::io::pread(&*file, &mut [0], offset));
-            !dir.is_unreplicated(id) && read.is_err_and(crate::os::media::is_transfer_error)
-        });
-        self.unreadable_page.set(page);
-        page.is_some()
     }
 
     /// Sleeps for `delay` or until a retry is requested. Returns true if one was requested.
@@ -852,6 +845,10 @@ impl Supervisor {
         let Ok(lost) = self.losses.recv() else {
             return Ok(());
         };
+        if lost.code != EngineReason::ResyncFailed {
+            // The status would not explain a hold.
+            shared.page_hold.lock().release();
+        }
         shared.record_session_end(connected.welcome.session);
         self.handle_peer_loss(&shared, lost.clone(), resync_activity)?;
         // This resolves a path and may block on the disk, so suspended requests are completed
@@ -902,6 +899,7 @@ impl Supervisor {
         shared
             .next_resync_start
             .store((first + 1) % shared.directories.len(), SeqCst);
+        let mut skipped = PagesByDirectory::new();
         // Request all conflict copies first, so that nothing is overwritten if one of them fails.
         let resynced = self
             .for_each_directory(first, &mut bulk, |directory, _, bulk| {
@@ -910,14 +908,18 @@ impl Supervisor {
             })
             .and_then(|()| {
                 self.for_each_directory(first, &mut bulk, |directory, index, bulk| {
-                    self.resync_directory(directory, progress, bulk, welcomes[index].compare)
+                    let compare = welcomes[index].compare;
+                    match self.resync_directory(directory, progress, bulk, compare) {
+                        Err(ResyncStepError::Transfer(ResyncError::Unreadable(pages))) => {
+                            skipped.insert(index, pages);
+                            Ok(())
+                        }
+                        other => other,
+                    }
                 })
             });
         if let Err((directory, err)) = resynced {
-            if let ResyncStepError::Transfer(ResyncError::Unreadable(id, offset)) = err {
-                self.unreadable_page
-                    .set(Some((directory.stream.index(), id, offset)));
-            } else if let ResyncStepError::Transfer(ResyncError::Local(_, cause)) = err {
+            if let ResyncStepError::Transfer(ResyncError::Local(_, cause)) = err {
                 directory
                     .objects()
                     .record_if_damage("reading metadata", cause);
@@ -932,18 +934,22 @@ impl Supervisor {
                 .disconnect_peer(reason, EngineReason::ResyncFailed);
             return Err(LocalFailure::from_step_error(&err));
         }
+        if !skipped.is_empty() {
+            let object = shared.hold_resync(skipped, &self.accepted_pages);
+            return Err(Some(LocalFailure { object }));
+        }
         shared.set_bulk_connection(Some(bulk));
         self.finish_resync().ok_or(None)
     }
 
     /// Runs one step of the resync for each directory in turn, starting with index `first`, with
     /// `bulk` directed to it. Stops at the first error, and returns it with its directory.
-    fn for_each_directory(
+    fn for_each_directory<E>(
         &self,
         first: usize,
         bulk: &mut BulkClient,
-        step: impl Fn(&PrimaryDirectory, usize, &mut BulkClient) -> Result<(), ResyncStepError>,
-    ) -> Result<(), (&PrimaryDirectory, ResyncStepError)> {
+        mut step: impl FnMut(&PrimaryDirectory, usize, &mut BulkClient) -> Result<(), E>,
+    ) -> Result<(), (&PrimaryDirectory, E)> {
         let directories = &self.shared.directories;
         for index in (first..directories.len()).chain(0..first) {
             let directory = &directories[index];
@@ -1001,6 +1007,10 @@ impl Supervisor {
         // After a failed flush, this disk may have lost what both nodes once had.
         if !self.shared.has_failed_flush() {
             source.skip_flushed_writes(bulk.secondary_flushed_seq());
+        }
+        let index = usize::from(directory.stream.index());
+        if let Some(pages) = self.accepted_pages.get(&index) {
+            source.accept_peer_pages(pages.clone());
         }
         let last_failure = self.shared.resync_failure.lock().current();
         if last_failure.is_some_and(|failure| !failure.on_primary) {

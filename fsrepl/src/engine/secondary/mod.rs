@@ -338,7 +338,10 @@ fn handle_request(
             "cannot verify",
             "run the command on the primary, which performs the comparison",
         ),
-        Request::Estimate {} | Request::Resync { .. } | Request::Verify(_) => primary_only(
+        Request::Estimate {}
+        | Request::Resync { .. }
+        | Request::AcceptPeerPages { .. }
+        | Request::Verify(_) => primary_only(
             "cannot resync",
             "run the command on the primary, which sends the data",
         ),

@@ -720,6 +720,7 @@ impl Secondary {
         let mut reader = FrameReader::new(receiver, established.opener);
         let mut sealer = established.sealer;
         let mut out = Vec::new();
+        let features = op::RECORDS_DIFFERENCES | op::REPORTS_UNCHANGED_PAGES;
         // Nothing is answered if another session has been admitted.
         let flushed = self.current.lock().as_ref().and_then(|it| it.flushed);
         loop {
@@ -802,6 +803,10 @@ impl Secondary {
                         let saved = self.save_reported_differences(directory, &session, known);
                         QueryResult::DifferencesRecorded(saved.map_err(|err| err.to_string()))
                     }
+                    &QueryRequest::Unchanged(id, offset) => QueryResult::Unchanged(
+                        !self.may_have_stale_pages()
+                            && directory.is_page_unchanged(objects, id, offset),
+                    ),
                 };
                 let response = QueryResponse {
                     number: query.number,
@@ -812,7 +817,7 @@ impl Secondary {
                     .seal(
                         &mut Header::new(kind::ANSWER)
                             .with_sequence(0, flushed.unwrap_or(0))
-                            .with_kind_specific_fields(op::RECORDS_DIFFERENCES, 0),
+                            .with_kind_specific_fields(features, 0),
                         &op::encode(&response),
                         &[],
                         &mut out,

@@ -256,6 +256,7 @@ impl BulkChannel for TestBulkChannel<'_> {
             }
             QueryRequest::Stats(ids) => QueryResult::Stats(digest::stat_files(objects, ids)),
             QueryRequest::PreserveModified { .. }
+            | QueryRequest::Unchanged(..)
             | QueryRequest::RecordDifferences(_)
             | QueryRequest::PreserveDifferences(_) => {
                 return Err(io::Error::other("requires an engine").into());

@@ -40,6 +40,7 @@ pub fn forward_to_engine(
         | Request::FreeSpace {}
         | Request::Estimate {}
         | Request::Resync { .. }
+        | Request::AcceptPeerPages { .. }
         | Request::Verify(_)
         | Request::VerifyPoll {}
         | Request::VerifyStop {}

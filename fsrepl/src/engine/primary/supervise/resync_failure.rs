@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 
 /// A step of a resync that failed on the primary, and not because the connection was lost.
 pub(super) struct LocalFailure {
-    object: Option<ObjectId>,
+    pub object: Option<ObjectId>,
 }
 
 impl LocalFailure {
@@ -24,11 +24,10 @@ impl LocalFailure {
     pub(super) fn from_step_error(err: &ResyncStepError) -> Option<LocalFailure> {
         let object = match err {
             ResyncStepError::Transfer(
-                ResyncError::Local(id, _)
-                | ResyncError::Unreadable(id, _)
-                | ResyncError::PersistentMismatch(id),
+                ResyncError::Local(id, _) | ResyncError::PersistentMismatch(id),
             ) => Some(*id),
             ResyncStepError::ActivityLog(_)
+            | ResyncStepError::Transfer(ResyncError::Unreadable(_))
             | ResyncStepError::ConflictCopy(CopyRequestError::ReadDirectory(_)) => None,
             // A conflict copy that the secondary cannot make is reported as a blocked resync.
             ResyncStepError::ConflictCopy(_)
@@ -108,7 +107,7 @@ impl PrimaryShared {
     }
 
     /// Returns the printable path of an object, or `None` for the root or an unknown object.
-    fn resolve_path(&self, directory: usize, id: ObjectId) -> Option<String> {
+    pub(super) fn resolve_path(&self, directory: usize, id: ObjectId) -> Option<String> {
         let directory = self.directories.get(directory)?;
         let path = crate::verify::place_of(&directory.replicated_dir, id);
         let relative = path.strip_prefix('/').filter(|path| !path.is_empty())?;

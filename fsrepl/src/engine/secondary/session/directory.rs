@@ -10,6 +10,7 @@ use crate::engine::options::DirectoryOptions;
 use crate::engine::out_of_band::ctime_scan::{self, StartupScan};
 use crate::engine::out_of_band::markers::Marker;
 use crate::engine::preconditions::OpenDirectory;
+use crate::engine::records::differences;
 use crate::engine::{out_of_band, rollback};
 use crate::id::{ObjectId, Timestamp};
 use crate::identity::create_meta_dir;
@@ -182,6 +183,17 @@ impl SecondaryDirectory {
             id_high_water_mark: dirty.id_high_water.min(id_high_water),
             more,
         }
+    }
+
+    /// Returns true if the records prove that this node has not changed the page of file `id` at
+    /// `offset` by itself, and if it knows of no difference or failed flush.
+    pub(super) fn is_page_unchanged(&self, objects: &Objects, id: ObjectId, offset: u64) -> bool {
+        // The scan for out-of-band modifications may not have reached the file yet.
+        let is_unmodified = objects.check_ctime_by_id(id).is_ok() && !self.scan.has_findings();
+        is_unmodified
+            && self.activity_log.is_page_unchanged(id, offset)
+            && !self.disk_errors.has_failed_flush()
+            && differences::load(&self.meta_dir).is_none()
     }
 
     /// Returns true if the directory contains application data. An unreadable directory must not be
