@@ -6,6 +6,7 @@ use std::time::Instant;
 use tests::rng;
 use tests::sim::{Defects, Plan, Rule, Simulator, Verbosity, defects};
 
+mod failed_takeovers;
 mod operations;
 mod partial_failures;
 mod read_only_quorum;

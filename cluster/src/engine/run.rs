@@ -69,6 +69,7 @@ fn run_engine_as_primary_or_secondary(
                 superseded: begin.superseded.clone(),
                 accepted: begin.accepted,
                 copies_differ: begin.copies_differ,
+                is_revocable: begin.is_revocable,
             };
             let options = build_primary_options(spec, settings, auth, dirs, begin)?;
             primary::run(options, report)

@@ -229,4 +229,7 @@ pub struct GenerationSpec {
     /// True if the last verify has left differences, so that neither copy may repair the other.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub copies_differ: bool,
+    /// True if the role can be given back until the storage is exposed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_revocable: bool,
 }

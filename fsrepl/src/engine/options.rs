@@ -138,6 +138,8 @@ pub struct Promotion {
     pub accepted: bool,
     /// True if the last verify has left differences, so that neither copy may repair the other.
     pub copies_differ: bool,
+    /// True if the role can be given back until the storage is exposed.
+    pub is_revocable: bool,
 }
 
 /// Reports to the cluster's code in the engine's process that the primary may no longer serve.

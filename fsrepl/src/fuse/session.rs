@@ -44,12 +44,14 @@ fn request_thread_count() -> usize {
 
 /// Mounts `replicated_dir` over its own backing directory `dir`, and starts serving requests.
 /// `idmap` allows idmapped mounts of the new mount. With `syncfs_handler`, the mount receives
-/// `sync` and `syncfs` if the host permits that.
+/// `sync` and `syncfs` if the host permits that. `before_serving` runs once the kernel has granted
+/// the mount, and no request is answered unless it succeeds.
 pub fn mount(
     replicated_dir: Arc<ReplicatedDir>,
     dir: &ResolvedDir,
     idmap: bool,
     syncfs_handler: Option<SyncfsHandler>,
+    before_serving: impl FnOnce() -> io::Result<()>,
 ) -> io::Result<FuseMount> {
     let root = replicated_dir.objects.root();
     let target = dir.open_for_mount()?;
@@ -80,14 +82,16 @@ pub fn mount(
         }
     };
 
-    let started = start_fuse_session(
-        replicated_dir,
-        connection,
-        dir,
-        idmap,
-        syncfs_handler,
-        device,
-    );
+    let started = before_serving().and_then(|()| {
+        start_fuse_session(
+            replicated_dir,
+            connection,
+            dir,
+            idmap,
+            syncfs_handler,
+            device,
+        )
+    });
     let mut mounted = started.inspect_err(|_| {
         // Without request threads the mount is unusable, so it must not keep covering the
         // directory.
@@ -356,6 +360,7 @@ mod tests {
                     &ResolvedDir::resolve(temp.path()).unwrap(),
                     false,
                     None,
+                    || Ok(()),
                 )
                 .unwrap()
             };

@@ -6,6 +6,7 @@
 mod change;
 mod directory;
 mod state;
+mod takeover;
 
 pub use change::IdentityChange;
 pub use directory::{Member, MemberState};
@@ -101,6 +102,12 @@ pub struct Identity {
     /// encodes fields by position.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pinned: Vec<Uuid>,
+    /// The generation whose data this replica still has, if its later generations are only
+    /// takeovers that never exposed the storage ([`Identity::begin_takeover`]).
+    ///
+    /// Like `pinned`, it is not sent in the handshake.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unexposed_since: Option<Uuid>,
 }
 
 impl Identity {
@@ -128,6 +135,7 @@ impl Identity {
             replaced: Vec::new(),
             directories: Vec::new(),
             pinned: Vec::new(),
+            unexposed_since: None,
         }
     }
 
@@ -292,6 +300,9 @@ impl Identity {
     pub fn mark_superseded(&mut self) {
         self.abandon_pending_generation_request();
         self.lease_holder = LeaseHolder::Peer;
+        if self.unexposed_since.is_some() {
+            self.state = self.state.abandon_takeover();
+        }
         self.state = self.state.mark_outdated();
     }
 
@@ -347,6 +358,7 @@ impl Identity {
         }
         self.lease_holder = LeaseHolder::Here;
         self.boot_id = boot;
+        self.unexposed_since = None;
         self.clear_generation_requests();
     }
 
@@ -385,6 +397,7 @@ impl Identity {
     /// data is still complete, and nothing may be applied to it.
     pub fn begin_receiving(&mut self, boot: String) {
         self.mark_superseded();
+        self.unexposed_since = None;
         if self.needs_conflict_copy() {
             return;
         }

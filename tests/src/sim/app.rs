@@ -4,6 +4,7 @@
 use super::host::AppState;
 use super::ledger::Rule;
 use super::log::node_name;
+use super::plan::TakeoverStep;
 use super::queue::SimEvent;
 use super::world::World;
 use cluster_core::controller::Input;
@@ -29,6 +30,9 @@ impl World {
         let app = &mut self.hosts[node].app;
         if app.run == run && app.state == AppState::Starting {
             app.state = AppState::Running;
+            if self.take_step_failure(node, TakeoverStep::Application) {
+                return self.crash_app(node);
+            }
             self.send_app_event(node, Event::AppStarted);
             self.queue.push(self.now + 5, SimEvent::Write { node, run });
         }

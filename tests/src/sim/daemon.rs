@@ -5,10 +5,11 @@ use super::engine::{Engine, Primary};
 use super::health::UnavailableReplica;
 use super::host::{AppState, CrashPoint, Data};
 use super::log::node_name;
+use super::plan::TakeoverStep;
 use super::queue::{Body, Packet, Proc, QUORUM_HOST, SimEvent};
 use super::quorum_host::MODULE;
 use super::world::World;
-use cluster_core::controller::{Controller, Effect, IdentityChange, Input, Promotion, Stored};
+use cluster_core::controller::{Controller, Effect, Input, Promotion, Stored};
 use cluster_core::failover::{AdvertisedState, Command, Event, Machine, Phase, Step};
 use cluster_core::heartbeat::{PeerChange, PeerMonitor, Presence};
 use cluster_core::hold::Hold;
@@ -21,8 +22,8 @@ use cluster_core::quorum::{
 };
 use cluster_core::replica::Identity;
 use cluster_core::replica::{
-    Candidate, DataState as State, Generation, LeaseHolder, Relation, Replica, Role,
-    compare_generation_histories,
+    Candidate, DataState as State, Generation, LeaseHolder, Relation, Replica, RetainedWrites,
+    Role, compare_generation_histories,
 };
 use cluster_core::{Moment, NodeId};
 use std::collections::VecDeque;
@@ -578,6 +579,11 @@ impl World {
                     .replica
                     .checkpoint
                     .filter(|_| !self.defects.ignores_checkpoints),
+                retained_writes: if self.defects.overstates_retained_writes {
+                    Some(RetainedWrites::Promised)
+                } else {
+                    disk.replica.retained_writes
+                },
                 ..disk.replica.clone()
             },
             session,
@@ -814,8 +820,12 @@ impl World {
         self.hosts[node].evidence = self.collect_evidence_of_newer_data(node);
         let host = &self.hosts[node];
         let now = host.clock.local_time(self.now);
-        let policy = self.policy_of(node, Proc::Daemon);
+        let mut policy = self.policy_of(node, Proc::Daemon);
+        policy.promises_only_flushes = self.config.write_behind;
         from.replica = policy.adjust_for_arbitration(host.disk.replica.clone());
+        if self.defects.overstates_retained_writes {
+            from.replica.retained_writes = Some(RetainedWrites::Promised);
+        }
         let Some(controller) = host.daemon.as_ref().map(|daemon| &daemon.controller) else {
             return;
         };
@@ -854,14 +864,20 @@ impl World {
         {
             return false;
         }
+        let Some(daemon) = &host.daemon else {
+            return false;
+        };
+        let from = known.unwrap_or_default();
+        let change = daemon.controller.build_consent_change(next, from);
         if self.has_failed_disk(node) {
-            let from = known.unwrap_or_default();
-            return self.record_despite_failed_disk(node, &IdentityChange::YieldTo { next, from });
+            return self.record_despite_failed_disk(node, &change);
+        }
+        let identity = host.disk.identity.as_ref();
+        if identity.is_some_and(|identity| !change.applies_to(identity)) {
+            return false;
         }
         if !self.defects.consent_unrecorded
-            && !self.update_identity(node, |identity| {
-                identity.mark_superseded_by_peer_generation(next)
-            })
+            && !self.update_identity(node, |identity| change.apply(identity))
         {
             return false;
         }
@@ -908,16 +924,21 @@ impl World {
             self.apply_accept_override(node, next);
         }
         self.with_daemon(node, |daemon| daemon.may_be_stale = true);
-        if self.has_failed_disk(node) {
+        if self.has_failed_disk(node) || self.take_step_failure(node, TakeoverStep::Start) {
             return self.fail_engine_start(node);
         }
         let boot = self.hosts[node].boot_id();
+        let is_revocable = promotion.is_revocable && !self.defects.never_gives_back;
         let recorded = self.update_or_create_replica_metadata(node, |identity| {
             let identity = identity.get_or_insert_with(|| Identity {
                 current: next,
                 ..Identity::for_new_replica_set("simulated")
             });
-            identity.begin_generation(next, &promotion.superseded, boot);
+            if is_revocable {
+                identity.begin_takeover(next, &promotion.superseded, boot);
+            } else {
+                identity.begin_generation(next, &promotion.superseded, boot);
+            }
             if promotion.accepted {
                 identity.mark_force_promoted();
             }
@@ -980,6 +1001,7 @@ fn describe_replica(replica: &Replica) -> String {
     });
     let flags = [
         (replica.alone, "alone"),
+        (replica.unexposed_since.is_some(), "unexposed"),
         (replica.clean, "clean"),
         (!replica.has_all_acked_writes, "may lack acked writes"),
         (replica.rebooted, "rebooted"),

@@ -19,6 +19,12 @@ pub struct Defects {
     /// The record in the state directory that a replica is outdated is not transferred to the
     /// replica when its disk returns.
     pub forgets_deferred_outdate: bool,
+    /// A primary exposes its storage without recording that.
+    pub exposure_unrecorded: bool,
+    /// A node claims to have every promised write although it has lost its page cache.
+    pub overstates_retained_writes: bool,
+    /// A node whose takeover has failed keeps the role.
+    pub never_gives_back: bool,
     /// The primary does not record that the secondary may have all acknowledged writes.
     pub mirroring_unrecorded: bool,
     /// The secondary overwrites its copy without recording that it is inconsistent.

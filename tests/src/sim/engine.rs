@@ -224,6 +224,10 @@ impl World {
 
     pub(super) fn handle_engine_started(&mut self, node: usize, run: u32) {
         let now = self.hosts[node].clock.local_time(self.now);
+        let is_primary = |engine: &mut Engine| engine.run == run && engine.is_primary();
+        if self.engine(node).is_some_and(is_primary) {
+            self.mount_storage(node);
+        }
         let Some(engine) = self.engine(node).filter(|engine| engine.run == run) else {
             return;
         };

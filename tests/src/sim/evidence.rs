@@ -37,12 +37,19 @@ impl World {
             own.current == generation && own.checkpoint < number && has_crashed
         };
         let is_at_peer = lacks_checkpoint(peer.current, peer.checkpoint)
+            || peer.history.contains(&own.current)
+                && lacks_checkpoint(own.current, peer.checkpoint)
             || mentions(own, peer.current)
                 && peer.yielded_to.is_some_and(|next| !mentions(own, next));
         let record = self.quorum_host.witness.module_record(MODULE);
         let is_at_witness = record.is_some_and(|record| {
             let number = record.checkpoint.map_or(0, |checkpoint| checkpoint.number);
+            let has_run_since_images = peer.history.contains(&own.current)
+                && !mentions(own, record.generation)
+                && own.checkpoint < number
+                && self.hosts[node].disk.replica.rebooted;
             lacks_checkpoint(record.generation, number)
+                || has_run_since_images
                 || !mentions(own, record.generation) && !mentions(peer, record.generation)
         });
         let is_network_faultless = self.net.loss == 0 && self.net.max_delay == 0;
@@ -58,7 +65,9 @@ impl World {
     pub(super) fn check_grant_against_evidence(&mut self, node: usize, by: Granter) {
         let host = &self.hosts[node];
         let (evidence, has_rebooted) = (host.evidence, host.disk.replica.rebooted);
-        if self.config.write_behind && has_rebooted && by == Granter::Witness {
+        let may_lack_unflushed_writes =
+            has_rebooted && by == Granter::Witness || self.has_attempted_takeover(1 - node);
+        if self.config.write_behind && may_lack_unflushed_writes {
             self.ledger
                 .allow_loss_of_unflushed_writes(host.disk.data.applied);
         }

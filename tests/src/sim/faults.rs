@@ -167,6 +167,9 @@ impl World {
             Fault::ClientNetworkFails { node, length } => {
                 self.hosts[node].client_network_failed_until = self.now + length
             }
+            Fault::TakeoverFails { node, step, times } => {
+                self.hosts[node].failing_step = Some((step, times))
+            }
             Fault::AppHangs { node } => self.hosts[node].app.hangs = true,
             Fault::Check {
                 node,
@@ -400,6 +403,12 @@ fn describe_fault(fault: Fault) -> String {
             format!("the client network of {} fails", node_name(node))
         }
         Fault::AppFails { node } => format!("the application of {} exits", node_name(node)),
+        Fault::TakeoverFails { node, step, times } => {
+            format!(
+                "step {step:?} will fail {times} times on {}",
+                node_name(node)
+            )
+        }
         Fault::AppHangs { node } => {
             format!(
                 "the application of {} will ignore stop requests",

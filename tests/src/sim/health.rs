@@ -350,7 +350,10 @@ impl World {
     ) -> bool {
         let hangs = self.has_hung_disk(node);
         if self.hosts[node].engine.is_some() {
-            let is_consent = matches!(change, IdentityChange::YieldTo { .. });
+            let is_consent = matches!(
+                change,
+                IdentityChange::YieldTo { .. } | IdentityChange::GiveBack { .. }
+            );
             if hangs && is_consent && self.hosts[node].app.state == AppState::Down {
                 self.kill_engine(node);
             }

@@ -5,6 +5,7 @@ use super::daemon::Daemon;
 use super::engine::Engine;
 use super::evidence::Evidence;
 use super::health::{DeferredOutdate, DiskFault};
+use super::plan::TakeoverStep;
 use super::queue::Ms;
 use cluster_core::Moment;
 use cluster_core::hold::Hold;
@@ -132,6 +133,8 @@ pub(super) struct Host {
     /// The times until which the daemon, the engine and the application are paused.
     pub paused_until: [Ms; 3],
     pub crash_point: Option<CrashPoint>,
+    /// The step of a takeover that fails, and the number of remaining failures.
+    pub failing_step: Option<(TakeoverStep, u32)>,
     /// True if the disk was rolled back to a snapshot, which the node cannot detect from the disk
     /// alone.
     pub rolled_back: bool,
@@ -174,6 +177,7 @@ impl Host {
             engine_run: 0,
             paused_until: [0; 3],
             crash_point: None,
+            failing_step: None,
             rolled_back: false,
             evidence: Evidence::default(),
             addresses: false,

@@ -5,7 +5,7 @@
 //! - [`Plan`]: the faults and their times; [`Simulator`]: runs a plan and checks the result;
 //! - `world`, `queue`: virtual time; `net`, `host`, `quorum_host`: links and machines;
 //! - `daemon`: the shell around the decision code; `engine`: the modelled engine; `app`: the
-//!   application; `health`: failed disks, engines and client networks;
+//!   application; `health`: failed disks, engines and client networks; `takeover`: failed starts;
 //! - `addresses`: virtual IPs; `hold`: maintenance and restores; `tiebreaker`: its measurements.
 //!   Each has its own checker;
 //! - `ledger`, `evidence`, `operator`: the checkers; [`defects`]: deliberate defects that they must
@@ -33,6 +33,7 @@ mod plan;
 mod play;
 mod queue;
 mod quorum_host;
+mod takeover;
 mod tiebreaker;
 mod transcript;
 mod world;
@@ -40,8 +41,9 @@ mod world;
 pub use defects::Defects;
 pub use ledger::Rule;
 pub use log::Verbosity;
-pub use plan::{DiskFailure, Fault, Plan};
+pub use plan::{DiskFailure, Fault, Plan, TakeoverStep};
 pub use play::{Outcome, Simulator};
 pub use queue::{Ms, Proc};
+pub use takeover::plan_failed_takeovers;
 pub use transcript::Transcript;
 pub use world::Failure;

@@ -41,6 +41,7 @@ impl World {
             let now = self.now;
             let host = &mut self.hosts[node];
             host.crash_point = None;
+            host.failing_step = None;
             host.app.hangs = false;
             host.client_network_failed_until = 0;
             host.clock.set_rate(now, 1000, 0);

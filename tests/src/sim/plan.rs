@@ -21,6 +21,29 @@ pub struct DiskFailure {
     pub affects_state_directory: bool,
 }
 
+/// A step of a takeover that follows the grant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TakeoverStep {
+    /// The engine starts, and records the generation.
+    Start,
+    /// The storage is checked and mounted, out of reach of other programs.
+    Mount,
+    /// The storage becomes available, after that was recorded.
+    Exposure,
+    /// The application starts.
+    Application,
+}
+
+impl TakeoverStep {
+    /// All steps, in order.
+    pub const ALL: [TakeoverStep; 4] = [
+        TakeoverStep::Start,
+        TakeoverStep::Mount,
+        TakeoverStep::Exposure,
+        TakeoverStep::Application,
+    ];
+}
+
 /// A fault or an operator command. Durations are in simulated milliseconds, and nodes are indexes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
@@ -188,6 +211,15 @@ pub enum Fault {
     AppFails {
         /// The affected node.
         node: usize,
+    },
+    /// A step of the node's next takeovers fails.
+    TakeoverFails {
+        /// The affected node.
+        node: usize,
+        /// The step that fails.
+        step: TakeoverStep,
+        /// The number of attempts that fail.
+        times: u32,
     },
     /// The application ignores stop requests.
     AppHangs {

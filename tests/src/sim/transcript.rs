@@ -47,6 +47,17 @@ impl Transcript {
         })
     }
 
+    /// Starts a module with a volume and the given `ack` mode: `memory`, `fsync` or `disk`.
+    pub fn with_volume(kind: QuorumKind, ack: &str, defects: Defects) -> Transcript {
+        let mut config = Config {
+            durable: ack == "disk",
+            write_behind: ack == "fsync",
+            ..Config::with_lan_timings(kind)
+        };
+        config.policy.has_volumes = true;
+        Transcript::with_config_and_defects(config, defects)
+    }
+
     /// Includes the first start in the scenario's log: two nodes without data, and an operator who
     /// chooses the initial copy.
     pub fn including_initial_cluster_start(kind: QuorumKind) -> Transcript {

@@ -4,6 +4,7 @@
 mod checker;
 mod controls;
 mod damage;
+mod failed_takeover;
 mod postgresql;
 mod read_errors;
 mod read_repair;

@@ -202,8 +202,13 @@ impl Controller {
     /// been rolled back then learns from the witness that its data is outdated.
     pub(super) fn report_degraded_state_to_witness(&mut self) {
         let policy = &self.machine.decision_inputs().policy;
-        let is_degraded = matches!(self.machine.phase(), Phase::Alone | Phase::Returning)
-            && self.stored.replica.alone;
+        let replica = &self.stored.replica;
+        let is_degraded = match self.machine.phase() {
+            Phase::Alone | Phase::Returning => replica.alone,
+            // Each failed takeover adds a generation, and the witness's must stay in the history.
+            Phase::Waiting => replica.alone && replica.unexposed_since.is_some(),
+            _ => false,
+        };
         if !is_degraded || policy.kind != QuorumKind::Witness {
             self.lease.last_notice = None;
             return;

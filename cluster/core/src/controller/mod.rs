@@ -15,6 +15,7 @@
 mod checkpoint;
 mod engine;
 mod fence;
+mod give_back;
 mod isolation;
 mod lease;
 mod tiebreaker;
@@ -152,6 +153,9 @@ pub struct Promotion {
     pub accepted: bool,
     /// True if the peer must be fenced first, provided that a fence command is configured.
     pub fence: bool,
+    /// True if the role can be given back until the storage is exposed
+    /// ([`crate::replica::Identity::begin_takeover`]).
+    pub is_revocable: bool,
 }
 
 /// An action for the daemon or the simulator to perform. Effects are executed in order, before the
@@ -662,6 +666,8 @@ impl Controller {
             Action::Resign => Effect::Record(IdentityChange::Resign),
             Action::Quiesce => return self.quiesce_engine(),
             Action::RequestPromotion => {
+                self.require_consent_to_take_role_back();
+
                 // A peer that is alive must decide itself, even if it is lost afterwards.
                 let view = self.machine.decision_inputs();
                 if self.is_tiebreaker_protecting_data() && view.presence != Presence::Lost {
@@ -769,6 +775,7 @@ impl Controller {
             superseded,
             accepted,
             fence: fence_peer_first,
+            is_revocable: !accepted && self.is_promotion_revocable(),
         }));
     }
 

@@ -26,7 +26,7 @@ pub use view::{FailedComponent, Guard, LastFailure, View};
 
 use crate::heartbeat::Profile;
 use crate::quorum::QuorumKind;
-use crate::replica::{LeaseHolder, Replica, Role};
+use crate::replica::{LeaseHolder, Replica, RetainedWrites, Role};
 use crate::{Moment, NodeId};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -300,8 +300,13 @@ impl Policy {
         replica
     }
 
-    /// Removes the parts of this node's replica state that protect only data, if there is none.
+    /// Removes the parts of this node's replica state that protect only data, if there is none, or
+    /// only writes that the `ack` mode does not promise.
     pub fn adjust_for_arbitration(&self, mut replica: Replica) -> Replica {
+        let promises_no_unflushed_write = self.promises_only_flushes || self.is_async;
+        if promises_no_unflushed_write && replica.retained_writes == Some(RetainedWrites::Flushed) {
+            replica.retained_writes = Some(RetainedWrites::Promised);
+        }
         if self.is_dataless {
             replica.checkpoint = None;
             (replica.is_dataless, replica.has_all_acked_writes) = (true, true);

@@ -628,11 +628,20 @@ const WAIT_ROWS: &[Row] = rows_of![
         [], "split brain: promote the node whose data you want to keep, with --accept split", Split;
     &[Waiting], Evaluate, UNMOUNTED_MAY_PROMOTE => Some(Stopped),
         [], "stopped after a failure: {unmounted}", GaveUp;
+    &[Waiting], Evaluate, GIVES_ROLE_BACK => None,
+        [], "this node has not mounted the data; giving the primary role back to {peer}",
+        HandingBack;
     &[Waiting], Evaluate, COOLING_DOWN => None,
         [], "the application failed too often on this node", Exhausted;
     &[Waiting], Evaluate, LOCAL_ELECTED => Some(AwaitingGrant),
         [Quiesce, RequestPromotion],
         "elected primary; waiting for {peer} to confirm", AwaitingGrant;
+    &[Waiting], Evaluate, CANNOT_TAKE_ROLE_BACK => None,
+        [],
+        "{peer} has not mounted the data, but may have acknowledged writes that this node lacks; \
+         repair or start {peer}, or stop the module there and promote this node with \
+         --accept outdated",
+        PeerIneligible;
     &[Waiting], Evaluate, PEER_ELECTED => None,
         [], "waiting for {peer} to become primary", PeerElected;
     &[Waiting], Evaluate, NO_LEADER_UNWILLING => None,

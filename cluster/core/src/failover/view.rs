@@ -10,7 +10,7 @@ use crate::quorum::fence::{Requirement, precondition_for_running_without_peer};
 use crate::quorum::witness::Record;
 use crate::replica::{
     Candidate, DataState, Election, Generation, LeaseHolder, NoWinnerReason, Relation, Replica,
-    Role, compare_generation_histories, elect_primary,
+    RetainedWrites, Role, compare_generation_histories, elect_primary,
 };
 use crate::{Moment, NodeId};
 use schemars::JsonSchema;
@@ -196,9 +196,15 @@ impl View {
 
     /// Returns this node as a candidate for the primary role.
     pub fn to_primary_candidate(&self) -> Candidate {
+        let mut replica = self.replica.clone();
+        // After a failed write, the loss of the page cache may have taken flushed data with it.
+        if self.damage.is_some() && replica.retained_writes == Some(RetainedWrites::Flushed) {
+            replica.retained_writes = Some(RetainedWrites::Unknown);
+        }
+
         Candidate {
             node: self.node,
-            replica: self.policy.adjust_for_election(self.replica.clone()),
+            replica: self.policy.adjust_for_election(replica),
             willing: self.is_willing_apart_from_checks() && self.blocking_check.is_none(),
             serving: self.phase.is_primary(),
         }
@@ -274,6 +280,14 @@ impl View {
                     && peer.candidate.replica.current == self.overridden_generation
             })
             && self.elect_primary() != Some(Election::Peer)
+    }
+
+    /// Returns true if the peer has a newer generation only because of a takeover that has failed.
+    pub fn has_peer_failed_takeover(&self) -> bool {
+        let has_failed = self.reachable_peer().is_some_and(|peer| {
+            !peer.candidate.serving && peer.candidate.replica.has_added_nothing_to(&self.replica)
+        });
+        has_failed && self.compare_data_with_peer() == Some(Relation::Behind)
     }
 
     /// Returns true if the election has no winner for this reason.
@@ -734,6 +748,17 @@ guards! {
         view.elect_primary() == Some(Election::Local)
     };
     PEER_ELECTED "peer reachable and elected" |view| view.elect_primary() == Some(Election::Peer);
+    GIVES_ROLE_BACK "this node's takeover has failed, and the peer is elected" |view| {
+        view.compare_data_with_peer() == Some(Relation::Ahead)
+            && view.replica.unexposed_since.is_some()
+            && view.elect_primary() == Some(Election::Peer)
+    };
+    CANNOT_TAKE_ROLE_BACK "the peer's takeover has failed, and this node may lack promised writes"
+    |view| {
+        let is_usable = view.replica.data != DataState::Inconsistent
+            && !view.election_has_no_winner_for_reason(NoWinnerReason::Unusable);
+        is_usable && view.has_peer_failed_takeover()
+    };
     PEER_ELECTED_NOT_YIELDED "peer reachable and elected, and has not consented to this promotion"
     |view| {
         let yielded_to = view
@@ -821,8 +846,10 @@ guards! {
         is_superseded(view) && !view.health.disk.is_healthy()
     };
     SUPERSEDED_NOT_OVERRIDDEN "peer has newer data, and the operator has not overridden it" |view| {
-        // Without data, the newer node has consented, and stays ahead until the engine has started.
-        let has_no_rival = view.policy.is_dataless && view.serving_peer().is_none();
+        // A newer node that has stored nothing has consented, and stays ahead until the engine
+        // has started.
+        let has_no_rival = view.policy.is_dataless && view.serving_peer().is_none()
+            || view.has_peer_failed_takeover();
         is_superseded(view) && !has_no_rival && !view.is_promotion_forced_despite_newer_peer_data()
     };
     LOSES_SPLIT "both are primary, automatic resolution selects the peer"

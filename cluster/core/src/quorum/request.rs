@@ -162,6 +162,9 @@ pub struct LeadRequest {
     peer_refusal: Option<LeadDecision>,
     consent: Option<Consent>,
     witness_response: WitnessResponse,
+    /// True while a claim omits the generations that the peer has abandoned, so that the witness
+    /// shows its record of one instead of replacing it. Both nodes may be restored images.
+    awaits_record: bool,
     tiebreaker: TiebreakerWait,
     /// The time of the peer's last heartbeat since the request started.
     peer_seen_at: Option<Moment>,
@@ -190,6 +193,7 @@ impl LeadRequest {
         LeadRequest {
             kind,
             profile,
+            awaits_record: consent_request.from.replica.rebooted,
             consent_request,
             started_at: now,
             peer_queried_at: None,
@@ -342,6 +346,10 @@ impl LeadRequest {
             witness::Reply::Granted { generation } if *generation == self.consent_request.next => {
                 self.witness_response = WitnessResponse::Granted
             }
+            witness::Reply::Refused { record } if self.awaits_record && self.is_void(record) => {
+                self.awaits_record = false;
+                self.quorum_queried_at = None;
+            }
             witness::Reply::Refused { record } if is_undecided => {
                 self.witness_response = WitnessResponse::Refused(now, record.clone())
             }
@@ -349,6 +357,14 @@ impl LeadRequest {
             // The reply to a read-only query neither grants nor refuses the request.
             _ => {}
         }
+    }
+
+    /// Returns true if the peer has abandoned the recorded generation, and it has no newer data.
+    fn is_void(&self, record: &witness::Record) -> bool {
+        self.consent.as_ref().is_some_and(|consent| {
+            consent.abandoned.contains(&record.generation)
+                && self.find_missing_generation(record, consent).is_none()
+        })
     }
 
     /// Returns true if the tiebreaker lets this node continue. A node that is not serving waits
@@ -418,14 +434,16 @@ impl LeadRequest {
         consent: &Consent,
     ) -> Option<Generation> {
         let ConsentRequest { from, next } = &self.consent_request;
-        if from.replica.knows_generation(record.generation) {
+        if from.replica.knows_generation(record.generation)
+            || consent.abandoned.contains(&record.generation)
+        {
             // Later checkpoints have no generation of their own, so an unused ID stands for them.
             let unused = Generation::from_u128(!next.as_u128());
             record
                 .has_checkpoint_after(from.replica.checkpoint)
                 .then_some(unused)
         } else {
-            (!consent.abandoned.contains(&record.generation)).then_some(record.generation)
+            Some(record.generation)
         }
     }
 
@@ -540,9 +558,15 @@ impl LeadRequest {
 
     fn build_claim(&self) -> witness::WitnessRequest {
         let ConsentRequest { from, next } = &self.consent_request;
+        let mut abandoned = from.replica.abandoned_intents.clone();
+        if !self.awaits_record {
+            abandoned.extend(self.consent.iter().flat_map(|consent| &consent.abandoned));
+        }
+
+        // A peer that has failed to take over many times abandons a whole history.
         let mut lineage = from.replica.current_and_past_generations();
-        lineage.extend(&from.replica.abandoned_intents);
-        lineage.extend(self.consent.iter().flat_map(|consent| &consent.abandoned));
+        lineage.truncate(witness::MAX_LINEAGE.saturating_sub(abandoned.len()).max(1));
+        lineage.extend(abandoned);
         witness::WitnessRequest::Claim {
             by: from.node,
             lineage,

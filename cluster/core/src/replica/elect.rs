@@ -1,7 +1,7 @@
 //! Elects the primary when neither node is serving, and compares the histories of two replicas.
 //! Both nodes evaluate the same inputs and reach the same result.
 
-use super::{DataState, Generation, Replica, Role};
+use super::{DataState, Generation, Replica, Role, has_missed_checkpoint};
 use crate::NodeId;
 use serde::{Deserialize, Serialize};
 
@@ -67,22 +67,6 @@ fn is_up_to_date_relative_to(local: &Replica, remote: &Replica) -> bool {
     }
 }
 
-/// Returns true if `local` may lack a checkpoint that `remote` completed in the same generation.
-///
-/// A crash during a checkpoint leaves the primary one behind, which cannot be distinguished from a
-/// disk image. The secondary is then at least as good, unless the primary has kept its page cache
-/// or has stopped cleanly.
-fn has_missed_checkpoint(local: &Replica, remote: &Replica) -> bool {
-    let has_crashed = (local.rebooted || !local.has_all_acked_writes) && !local.clean;
-    match local.checkpoints_behind(remote) {
-        0 => false,
-        1 => has_crashed,
-        // An asynchronous primary is compared as if it had not crashed. A secondary with its page
-        // cache is never an image, but its engine may have stopped reporting.
-        _ => has_crashed || local.role == Role::Primary,
-    }
-}
-
 /// Elects the primary.
 ///
 /// `resolves_split_brain` is true if there is no quorum that prevents split brain. Diverged
@@ -138,12 +122,14 @@ fn elect_by_data(
     match compare_generation_histories(local, remote) {
         Relation::Empty => Election::NoWinner(NoWinnerReason::FirstStart),
         Relation::Unrelated => Election::NoWinner(NoWinnerReason::Unrelated),
-        Relation::Ahead if local.data != DataState::Uptodate => {
+        Relation::Ahead if !local.is_newest_despite_consent(remote) => {
             Election::NoWinner(NoWinnerReason::Unusable)
         }
-        Relation::Behind if remote.data != DataState::Uptodate => {
+        Relation::Behind if !remote.is_newest_despite_consent(local) => {
             Election::NoWinner(NoWinnerReason::Unusable)
         }
+        Relation::Ahead if gives_role_back(local_candidate, peer) => Election::Peer,
+        Relation::Behind if gives_role_back(peer, local_candidate) => Election::Local,
         Relation::Ahead if local_candidate.willing => Election::Local,
         Relation::Behind if peer.willing => Election::Peer,
         Relation::Ahead | Relation::Behind => Election::NoWinner(NoWinnerReason::Unwilling),
@@ -170,6 +156,19 @@ fn elect_by_data(
     }
 }
 
+/// Returns true if the takeover of `successor` has ended before it exposed the storage, and `other`
+/// can take its place. If both nodes keep failing, they thus take turns.
+///
+/// A node that is still serving must step down first, because its daemon fences it as soon as it
+/// sees the newer generation.
+fn gives_role_back(successor: &Candidate, other: &Candidate) -> bool {
+    !successor.serving
+        && !other.serving
+        && other.willing
+        && successor.replica.has_added_nothing_to(&other.replica)
+        && other.replica.can_replace(&successor.replica)
+}
+
 fn was_primary_of_last_common_generation(local: &Replica, remote: &Replica) -> bool {
     matches!(
         compare_generation_histories(local, remote),
@@ -190,6 +189,8 @@ fn elect_in_same_generation(local_candidate: &Candidate, peer: &Candidate) -> El
         (true, true) => match (local.has_all_acked_writes, remote.has_all_acked_writes) {
             (true, false) if local_candidate.willing => Election::Local,
             (false, true) if peer.willing => Election::Peer,
+            (true, false) if replaces_failed_start(peer, local_candidate) => Election::Peer,
+            (false, true) if replaces_failed_start(local_candidate, peer) => Election::Local,
             // The node that has all acknowledged writes is not prepared to serve, and the other may
             // lack some, so neither is elected.
             (true, false) | (false, true) => Election::NoWinner(NoWinnerReason::Unwilling),
@@ -223,6 +224,17 @@ fn elect_in_same_generation(local_candidate: &Candidate, peer: &Candidate) -> El
             },
         },
     }
+}
+
+/// Returns true if `candidate` lacks only unpromised writes of `unwilling`, whose takeover has
+/// ended before it began a generation.
+fn replaces_failed_start(candidate: &Candidate, unwilling: &Candidate) -> bool {
+    let failed = &unwilling.replica;
+    // An earlier version would not consent.
+    candidate.willing
+        && failed.retained_writes.is_some()
+        && !failed.generations_requested_but_not_granted().is_empty()
+        && candidate.replica.can_replace(failed)
 }
 
 /// Returns true if `local` has consented to the generation that `remote` still intends to start.

@@ -6,6 +6,7 @@
 mod elect;
 #[cfg(test)]
 mod fixture;
+mod give_back;
 
 #[cfg(test)]
 mod tests;
@@ -15,6 +16,7 @@ pub use elect::{
 };
 pub use fsrepl_types::identity::{Identity, LeaseHolder, Role, Side};
 pub use fsrepl_types::report::DataState;
+pub use give_back::RetainedWrites;
 
 use fsrepl_types::identity::{Activity, Origin};
 use fsrepl_types::limits::IDENTITY_PINNED;
@@ -92,6 +94,13 @@ pub struct Replica {
     /// secondary records it first. `None` if it is unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checkpoint: Option<u64>,
+    /// See [`Identity::unexposed_since`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unexposed_since: Option<Generation>,
+    /// The writes that this replica still has if it takes the role back. `None` for a version that
+    /// never does.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub retained_writes: Option<RetainedWrites>,
 }
 
 impl Default for Replica {
@@ -113,6 +122,8 @@ impl Default for Replica {
             is_unreadable: false,
             is_forced: false,
             checkpoint: None,
+            unexposed_since: None,
+            retained_writes: None,
         }
     }
 }
@@ -127,18 +138,23 @@ impl Replica {
                 .any(|past| past.generation == generation)
     }
 
-    /// Returns the generations that `peer` supersedes if this node consents to its request. Without
-    /// data, these include the ones in which this node has continued without the peer.
+    /// Returns the generations that `peer` supersedes if this node consents to its request. These
+    /// include the ones in which this node has continued without the peer, but has stored nothing.
     pub fn generations_superseded_by(&self, peer: &Replica) -> Vec<Generation> {
         let mut superseded = self.generations_requested_but_not_granted();
-        if self.is_dataless
-            && peer.is_dataless
-            && !self.current.is_some_and(|own| peer.has_generation(own))
-        {
+        let shared = if self.is_dataless && peer.is_dataless {
+            peer.current
+        } else if self.has_added_nothing_to(peer) {
+            self.unexposed_since
+        } else {
+            return superseded;
+        };
+
+        if !self.current.is_some_and(|own| peer.has_generation(own)) {
             let lineage = self.current_and_past_generations().into_iter();
             superseded.extend(
                 lineage
-                    .take_while(|&generation| Some(generation) != peer.current)
+                    .take_while(|&generation| Some(generation) != shared)
                     .filter(|&generation| !peer.has_generation(generation)),
             );
         }
@@ -200,6 +216,20 @@ impl Replica {
             generation,
             was_primary: identity.primary_generations.contains(&generation),
         };
+        // A primary records the `ack` mode (acknowledge from memory or from disk) in which it ran,
+        // so that changing the configuration later cannot hide that writes were lost.
+        let has_all_acked_writes = !identity.has_lost_page_cache(boot)
+            || durable && identity.state.role() != Role::Primary;
+        // A node that is alone has all of its own writes, but may lack earlier ones.
+        let state = identity.state_accounting_for_reboot(boot);
+        let lacks_earlier_writes =
+            state.has_run_degraded() && state.origin().may_lack_writes() && !durable;
+        let retained_writes = if has_all_acked_writes && !lacks_earlier_writes {
+            RetainedWrites::Promised
+        } else {
+            RetainedWrites::Flushed
+        };
+
         Replica {
             current,
             history: identity.history.iter().map(past).collect(),
@@ -211,10 +241,7 @@ impl Replica {
             role: identity.state.role(),
             alone: identity.state.has_run_degraded(),
             clean: matches!(identity.state.last_activity(), Some(Activity::Clean(_))),
-            // A primary records the `ack` mode (acknowledge from memory or from disk) in which it
-            // ran, so that changing the configuration later cannot hide that writes were lost.
-            has_all_acked_writes: !identity.has_lost_page_cache(boot)
-                || durable && identity.state.role() != Role::Primary,
+            has_all_acked_writes,
             rebooted: identity.boot_id != boot,
             intent: identity.intent,
             abandoned_intents: identity.abandoned_intents.clone(),
@@ -225,6 +252,24 @@ impl Replica {
             is_forced: identity.state.has_run_degraded()
                 && identity.state.origin() == Origin::Forced,
             checkpoint: Some(identity.checkpoint),
+            unexposed_since: identity.unexposed_since,
+            retained_writes: Some(retained_writes),
         }
+    }
+}
+
+/// Returns true if `local` may lack a checkpoint that `remote` completed in the same generation.
+///
+/// A crash during a checkpoint leaves the primary one behind, which cannot be distinguished from a
+/// disk image. The secondary is then at least as good, unless the primary has kept its page cache
+/// or has stopped cleanly.
+fn has_missed_checkpoint(local: &Replica, remote: &Replica) -> bool {
+    let has_crashed = (local.rebooted || !local.has_all_acked_writes) && !local.clean;
+    match local.checkpoints_behind(remote) {
+        0 => false,
+        1 => has_crashed,
+        // An asynchronous primary is compared as if it had not crashed. A secondary with its page
+        // cache is never an image, but its engine may have stopped reporting.
+        _ => has_crashed || local.role == Role::Primary,
     }
 }

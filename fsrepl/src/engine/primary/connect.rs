@@ -148,9 +148,10 @@ pub fn connect_to_secondary(
     let (session, timeout) = (Uuid::new_v4(), options.begin_session());
     let hello = Hello::Ordered {
         session,
-        // The pins are local.
+        // These fields are local.
         sender: Box::new(Identity {
             pinned: Vec::new(),
+            unexposed_since: None,
             ..identity.clone()
         }),
         incarnation: run_info.incarnation,

@@ -84,8 +84,14 @@ fn run_without_replication(
     report: &Reporter,
 ) -> EngineResult {
     let volume = Arc::new(open_replicated_dir(&options.directories[0], 1, tree, None)?);
-    let mut mounted = fuse::mount(volume.clone(), tree.mount_point(), options.idmap, None)
-        .map_err(|err| replication_failure(options.first_path(), err))?;
+    let mut mounted = fuse::mount(
+        volume.clone(),
+        tree.mount_point(),
+        options.idmap,
+        None,
+        || Ok(()),
+    )
+    .map_err(|err| replication_failure(options.first_path(), err))?;
     report(EngineEvent::Ready);
     while stop.wait(LAZY_MTIME_DELAY).is_none() && !mounted.has_exited() {
         volume
@@ -194,6 +200,7 @@ fn run_replicated(
         unmounted: OnceLock::new(),
         is_mount_disconnected: AtomicBool::new(false),
         serving: AtomicBool::new(options.alone || options.clustered.is_some()),
+        may_connect: Default::default(),
         retry: Default::default(),
         bulk: Mutex::default(),
         verify: Default::default(),
@@ -210,7 +217,10 @@ fn run_replicated(
         // Update the sync state and the generation in a single write, so that an outdated or
         // inconsistent copy is never recorded as up to date in its old generation.
         Some(clustered) => shared.begin_generation_for_promotion(&clustered.promotion)?,
-        None => shared.store_identity(Identity::mark_directories_up_to_date)?,
+        None => shared.store_identity(|identity| {
+            identity.mark_directories_up_to_date();
+            identity.record_exposure();
+        })?,
     }
     // The pre-resync snapshot and pending moves may be dropped only now, after the replica's
     // metadata has recorded that this node is the primary.
@@ -582,6 +592,10 @@ fn serve_until_stopped(
             EngineReason::StartedAlone,
         )?;
     }
+    // In a cluster, a resync must not overwrite the copy that may have to take the role back.
+    if options.clustered.is_none() {
+        shared.may_connect.set();
+    }
     let supervisor =
         supervise::start_supervisor(shared.clone(), losses, first_sender, stop.sender())
             .map_err(|err| replication_failure(options.first_path(), err))?;
@@ -609,17 +623,15 @@ fn serve_until_stopped(
     }
     shared.serving.store(true, SeqCst);
     let mut mounts = Vec::new();
-    let mount =
-        |(index, tree)| mount_replica(shared, index, tree, stop).map(|mount| mounts.push(mount));
-    let mounted = trees.iter().enumerate().try_for_each(mount);
-    let mut fatal = mounted.and_then(|()| activate_volumes(shared, stop)).err();
+    let mut fatal = mount_storage(shared, trees, stop, &mut mounts).err();
     if fatal.is_none() {
+        shared.may_connect.set();
         shared.mounted.store(true, SeqCst);
         shared.status.notify_watchers();
         report(EngineEvent::Ready);
         shared.status.report_current_state();
         fatal = wait_for_stop(shared, &mounts, stop);
-    } else if options.clustered.is_some() {
+    } else if options.clustered.is_some() && !shared.is_unexposed() {
         wait_for_resync_after_failed_mount(shared, stop);
     }
     let fatal = fatal.or(deactivate_volumes(shared, stop, report).err());
@@ -635,7 +647,9 @@ fn serve_until_stopped(
     }
     // Unmount every directory even if one fails, and report the first problem.
     let mut unmounted = Ok(None);
-    for ((mount, directory), tree) in mounts.iter_mut().zip(&shared.directories).zip(trees) {
+    for mount in &mut mounts {
+        let directory = &shared.directories[mount.index];
+        let tree = &trees[mount.index];
         let detached = mount.guard.stop_guarding();
         if detached.is_some() {
             shared
@@ -680,9 +694,39 @@ fn serve_until_stopped(
     }
 }
 
-/// Lets the secondary catch up before the engine exits. The new generation has made it outdated, so
-/// it could otherwise never take over from a node on which the mount keeps failing.
+/// Mounts all directories and volumes, and adds the directories to `mounts` even if a later step
+/// fails.
+///
+/// The steps that depend on the data come first, and let no other program write. The exposure is
+/// recorded as late as possible, because the role can be given back until then.
+fn mount_storage(
+    shared: &Arc<PrimaryShared>,
+    trees: &[PrivateTree],
+    stop: &StopSignal,
+    mounts: &mut Vec<ReplicaMount>,
+) -> EngineResult {
+    let (images, plain): (Vec<usize>, Vec<usize>) =
+        (0..trees.len()).partition(|&index| shared.directories[index].volume.is_some());
+
+    for index in images {
+        mounts.push(mount_replica(shared, index, &trees[index], stop)?);
+    }
+    for volume in shared.volumes() {
+        volume.attach(stop)?;
+    }
+
+    // The first of these records the exposure before it answers a request.
+    for index in plain {
+        mounts.push(mount_replica(shared, index, &trees[index], stop)?);
+    }
+    shared.record_exposure()?;
+    activate_volumes(shared, stop)
+}
+
+/// Lets the secondary catch up before the engine exits. The role cannot be given back, so it could
+/// otherwise never take over from a node on which the mount keeps failing.
 fn wait_for_resync_after_failed_mount(shared: &PrimaryShared, stop: &StopSignal) {
+    shared.may_connect.set();
     let started = Instant::now();
     while shared.in_sync_session_epoch().is_none()
         && !shared.fenced.load(SeqCst)
@@ -691,7 +735,7 @@ fn wait_for_resync_after_failed_mount(shared: &PrimaryShared, stop: &StopSignal)
     {}
 }
 
-/// Attaches and mounts the volumes. Their directories must be mounted.
+/// Makes the attached volumes available.
 fn activate_volumes(shared: &Arc<PrimaryShared>, stop: &StopSignal) -> EngineResult {
     shared.volumes().try_for_each(|volume| {
         let (shared, wake) = (shared.clone(), stop.sender());
@@ -778,8 +822,8 @@ fn wait_for_stop(
                 shared.fence();
             }
             None if fatal.is_none() => {
-                if let Some(index) = mounts.iter().position(|mount| mount.fuse.has_exited()) {
-                    handle_closed_connection(shared, &shared.directories[index], stop);
+                if let Some(mount) = mounts.iter().find(|mount| mount.fuse.has_exited()) {
+                    handle_closed_connection(shared, &shared.directories[mount.index], stop);
                 }
             }
             None => {}
@@ -814,6 +858,8 @@ fn handle_closed_connection(
 
 /// The mounts on one directory.
 struct ReplicaMount {
+    /// The index of the directory.
+    index: usize,
     fuse: FuseMount,
     guard: Arc<MountGuard>,
     /// The first time at which the backing directory was writable after the replica was unmounted.
@@ -838,11 +884,19 @@ fn mount_replica(
         tree.mount_point(),
         options.dirs.relocation_path(&options.name, index),
     )?);
+    // Only the volume's helper uses the directory of an image.
+    let before_serving = || match directory.volume {
+        Some(_) => Ok(()),
+        None => shared
+            .record_exposure()
+            .map_err(|failure| std::io::Error::other(failure.without_hint())),
+    };
     let mounted = fuse::mount(
         directory.replicated_dir.clone(),
         tree.mount_point(),
         options.idmap,
         flush::start_syncfs_thread(shared, index).map_err(failed)?,
+        before_serving,
     )
     .map_err(failed)?;
     guard.keep_replica_mounted(mounted.device())?;
@@ -897,6 +951,7 @@ fn mount_replica(
     };
     guard.spawn_watcher(on_repair).map_err(failed)?;
     Ok(ReplicaMount {
+        index,
         fuse: mounted,
         guard,
         exposed_at,

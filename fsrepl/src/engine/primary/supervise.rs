@@ -294,6 +294,8 @@ pub(crate) struct PrimaryShared {
     /// True once the application may use the directory. From then on, this node never waits for the
     /// secondary to connect.
     pub serving: AtomicBool,
+    /// Set once the secondary may be resynchronised, and when this node stops.
+    pub may_connect: EventFlag,
     /// Set to retry the connection immediately, and when this node stops.
     pub retry: EventFlag,
     /// The bulk connection, from the end of a resync until the next session.
@@ -520,6 +522,7 @@ impl PrimaryShared {
 
     pub fn begin_shutdown(&self) {
         self.stopping.store(true, SeqCst);
+        self.may_connect.set();
         self.retry.set();
         self.primary.checkpoints.flushed.set();
         self.verify.request_stop();
@@ -649,6 +652,8 @@ struct Supervisor {
 
 impl Supervisor {
     fn run(&mut self) -> Result<(), Failure> {
+        while !self.shared.may_connect.wait(RECONNECT_MAX_DELAY) {}
+
         let mut delay = RECONNECT_MIN_DELAY;
         while !self.shared.is_stopping() {
             if self.shared.is_resync_held() {

@@ -26,6 +26,7 @@ use parking_lot::Mutex;
 use rustix::fd::{AsFd, OwnedFd};
 use rustix::fs::{AtFlags, Mode, OFlags, fgetxattr, fstatvfs, openat, unlinkat};
 use rustix::io::Errno;
+use rustix::mount::UnmountFlags;
 use std::io;
 use std::sync::Arc;
 use std::time::Instant;
@@ -64,17 +65,20 @@ impl PendingEvents {
     }
 }
 
-impl ActiveVolume {
-    /// Attaches the image through the engine's mount, mounts its file system and creates the device
-    /// node. A failure leaves nothing attached.
-    pub fn activate(spec: &VolumeSpec) -> Result<ActiveVolume, Failure> {
-        let attach_failure = |err: io::Error| {
-            let hint = "check that loop devices work (`modprobe loop`) and that /dev is writable";
-            Failure::from_io(spec.describe_operation("attach"), &err, hint)
-        };
-        let mut volume = ActiveVolume {
+/// An attached volume that no other program can use yet.
+pub(super) struct HiddenVolume {
+    volume: ActiveVolume,
+    /// Keeps the file system mounted, if there is one, although no path leads to it.
+    root: Option<OwnedFd>,
+}
+
+impl HiddenVolume {
+    /// Attaches the image through the engine's mount, and checks and mounts its file system. A
+    /// failure leaves nothing attached.
+    pub fn attach(spec: &VolumeSpec) -> Result<HiddenVolume, Failure> {
+        let volume = ActiveVolume {
             spec: spec.clone(),
-            device: attach_image(spec).map_err(attach_failure)?,
+            device: attach_image(spec).map_err(|err| build_attach_failure(spec, &err))?,
             mount: None,
             events: Arc::default(),
             growth_lock: Mutex::default(),
@@ -87,11 +91,26 @@ impl ActiveVolume {
                 failure.without_hint()
             ));
         }
-        let activated = volume.mount_file_system().and_then(|()| {
-            volume
-                .device
-                .create_node(&spec.device)
-                .map_err(attach_failure)
+
+        match volume.check_and_mount_privately() {
+            Ok(root) => Ok(HiddenVolume { volume, root }),
+            Err(failure) => {
+                volume.detach();
+                Err(failure)
+            }
+        }
+    }
+
+    /// Mounts the file system on its mount point, and creates the device node. A failure leaves
+    /// nothing attached.
+    pub fn activate(self) -> Result<ActiveVolume, Failure> {
+        let HiddenVolume { mut volume, root } = self;
+        let mounted = volume.mount_file_system();
+        drop(root);
+
+        let activated = mounted.and_then(|()| {
+            let created = volume.device.create_node(&volume.spec.device);
+            created.map_err(|err| build_attach_failure(&volume.spec, &err))
         });
         match activated {
             Ok(()) => Ok(volume),
@@ -102,6 +121,14 @@ impl ActiveVolume {
         }
     }
 
+    /// Unmounts the file system and removes the device.
+    pub fn detach(self) {
+        drop(self.root);
+        self.volume.detach();
+    }
+}
+
+impl ActiveVolume {
     /// Allocates the holes of a thick image that used to be thin, or was copied as a sparse file.
     fn reserve_holes(&self) -> Result<(), Failure> {
         let spec = &self.spec;
@@ -116,10 +143,15 @@ impl ActiveVolume {
         image::extend(spec, size).map_err(failure)
     }
 
-    fn mount_file_system(&mut self) -> Result<(), Failure> {
+    /// Checks the file system, and mounts it in a mount namespace that ends with this call. Returns
+    /// its root, or `None` for a raw volume.
+    ///
+    /// This reads the metadata and replays the log, so the later mount on the mount point cannot
+    /// fail because of the data.
+    fn check_and_mount_privately(&self) -> Result<Option<OwnedFd>, Failure> {
         let (spec, device) = (&self.spec, &self.device);
         let (Some(kind), Some(path)) = (spec.options.filesystem, &spec.options.mount) else {
-            return Ok(());
+            return Ok(None);
         };
         let operation = spec.describe_operation("mount");
         let failure = |reason: String, hint: &str| {
@@ -148,6 +180,49 @@ impl ActiveVolume {
             let text = format!("volume {} was checked before mounting: {report}", spec.name);
             self.events.lock().add_notice(text);
         }
+
+        mounts::create_mount_point(path)?;
+        let mount = || {
+            sys::enter_new_mount_namespace()?;
+            let dir = ResolvedDir::resolve(path)?;
+            if let Err(failure) = self.mount_on(kind, &dir) {
+                return Ok(Err(failure));
+            }
+            let root = self.open_root(&dir)?;
+            dir.unmount(UnmountFlags::DETACH)?;
+            Ok(Ok(Some(root)))
+        };
+        sys::run_in_disposable_thread(mount).map_err(io_failure)?
+    }
+
+    /// Mounts the file system on `dir`, with the volume's options.
+    fn mount_on(&self, kind: Filesystem, dir: &ResolvedDir) -> Result<(), Failure> {
+        let spec = &self.spec;
+        let options: Vec<&str> = spec
+            .options
+            .thin
+            .then_some("discard")
+            .into_iter()
+            .chain(spec.options.mount_options.iter().map(String::as_str))
+            .collect();
+        filesystem::mount(kind, &self.device, dir, &options).map_err(|err| {
+            Failure::new(
+                FailureKind::Failed,
+                spec.describe_operation("mount"),
+                err.to_string(),
+                format!("check `mount_options` and `dmesg`, or {REPAIR_HINT}"),
+            )
+        })
+    }
+
+    fn mount_file_system(&mut self) -> Result<(), Failure> {
+        let (spec, device) = (&self.spec, &self.device);
+        let (Some(kind), Some(path)) = (spec.options.filesystem, &spec.options.mount) else {
+            return Ok(());
+        };
+        let operation = spec.describe_operation("mount");
+        let io_failure = |err: io::Error| Failure::from_io(&operation, &err, "");
+
         let dir = mounts::create_mount_point(path)?;
         let path = dir.path().to_owned();
         if spec.options.copy_from != spec.options.mount && image::has_user_files(&path) {
@@ -157,17 +232,7 @@ impl ActiveVolume {
         }
         let label = dir.open_for_mount().ok().and_then(Label::read);
         let guard = Arc::new(MountGuard::install(&dir, spec.relocation_path.clone())?);
-        let options: Vec<&str> = spec
-            .options
-            .thin
-            .then_some("discard")
-            .into_iter()
-            .chain(spec.options.mount_options.iter().map(String::as_str))
-            .collect();
-        filesystem::mount(kind, device, &dir, &options).map_err(|err| {
-            let hint = format!("check `mount_options` and `dmesg`, or {REPAIR_HINT}");
-            failure(err.to_string(), &hint)
-        })?;
+        self.mount_on(kind, &dir)?;
         let root = self.open_root(&dir).map_err(io_failure)?;
         if let Some(label) = label
             && let Err(err) = filesystem::label_new_directories(root.as_fd(), &label)
@@ -442,6 +507,11 @@ impl ActiveVolume {
         self.remove_node();
         self.device.remove();
     }
+}
+
+fn build_attach_failure(spec: &VolumeSpec, err: &io::Error) -> Failure {
+    let hint = "check that loop devices work (`modprobe loop`) and that /dev is writable";
+    Failure::from_io(spec.describe_operation("attach"), err, hint)
 }
 
 fn attach_image(spec: &VolumeSpec) -> io::Result<LoopDevice> {

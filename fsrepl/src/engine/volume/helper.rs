@@ -4,7 +4,7 @@
 //! its standard input. The helper prints an empty line once it serves its control socket, or else
 //! the error. When standard input is closed, it releases the volume and exits.
 
-use super::active::ActiveVolume;
+use super::active::{ActiveVolume, HiddenVolume};
 use super::image;
 use super::protocol::{COMMAND, HelperRequest, VolumeSpec};
 use crate::engine::control::ControlServer;
@@ -14,7 +14,7 @@ use crate::limits::{LOOP_DETACH_POLL_INTERVAL, VOLUME_HELPER_EXIT_TIMEOUT};
 use crate::os::helper_command::ignore_stop_signals;
 use crate::os::process::signal_group;
 use fsrepl_types::report::{Failure, FailureKind};
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use rustix::process::Signal;
 use serde_json::Value;
 use std::io::{self, Write};
@@ -37,6 +37,7 @@ pub fn run_if_requested() -> Option<ExitCode> {
 
 struct VolumeServer {
     spec: VolumeSpec,
+    hidden: Mutex<Option<HiddenVolume>>,
     active: RwLock<Option<ActiveVolume>>,
 }
 
@@ -48,6 +49,7 @@ fn serve_engine() -> io::Result<()> {
     io::stdin().read_line(&mut line)?;
     let server = Arc::new(VolumeServer {
         spec: serde_json::from_str(&line)?,
+        hidden: Mutex::default(),
         active: RwLock::default(),
     });
     let control = listen(&server).map_err(|failure| io::Error::other(failure.without_hint()))?;
@@ -78,8 +80,16 @@ impl VolumeServer {
     fn handle_request(&self, request: HelperRequest) -> Result<Value, Failure> {
         match request {
             HelperRequest::Create {} => image::create(&self.spec).and_then(encode_response),
+            HelperRequest::Attach {} => {
+                let volume = HiddenVolume::attach(&self.spec)?;
+                *self.hidden.lock() = Some(volume);
+                encode_response(())
+            }
             HelperRequest::Activate {} => {
-                let volume = ActiveVolume::activate(&self.spec)?;
+                let hidden = self.hidden.lock().take();
+                let volume = hidden
+                    .ok_or_else(|| self.spec.build_inactive_failure())?
+                    .activate()?;
                 encode_response(self.active.write().insert(volume).probe()?)
             }
             HelperRequest::Probe {} => encode_response(self.with_volume(ActiveVolume::probe)?),
@@ -103,7 +113,15 @@ impl VolumeServer {
         }
     }
 
+    fn detach_hidden_volume(&self) {
+        if let Some(volume) = self.hidden.lock().take() {
+            volume.detach();
+        }
+    }
+
     fn deactivate(&self) -> Result<Option<String>, Failure> {
+        self.detach_hidden_volume();
+
         // A probe holds the lock for as long as the file system is frozen.
         self.active.read().iter().for_each(ActiveVolume::thaw);
         let Some(volume) = self.active.write().take() else {
@@ -117,6 +135,8 @@ impl VolumeServer {
 
     /// Releases a volume that is still active, which means that the engine was fenced or killed.
     fn release_after_engine_exit(&self) {
+        self.detach_hidden_volume();
+
         if let Some(volume) = &*self.active.read_recursive() {
             volume.shut_down();
             volume.thaw();

@@ -145,8 +145,17 @@ impl Volume {
         })))
     }
 
-    /// Attaches and mounts the volume, and starts a thread that probes it. `on_event` receives its
-    /// findings.
+    /// Attaches the volume, and checks and mounts its file system, out of reach of other programs.
+    /// Its directory must be mounted.
+    pub fn attach(&self, stop: &StopSignal) -> EngineResult {
+        let helper = &self.helper;
+        helper
+            .call_while(HelperRequest::Attach {}, || fail_if_stopped(helper, stop))
+            .inspect_err(|_| self.abandon(stop))
+    }
+
+    /// Makes the attached volume available, and starts a thread that probes it. `on_event` receives
+    /// its findings.
     pub fn activate(
         self: &Arc<Self>,
         stop: &StopSignal,
@@ -252,7 +261,11 @@ impl Volume {
         report: &Reporter,
     ) -> Result<Option<String>, Failure> {
         let Some((probe, _)) = self.last_probe.lock().take() else {
-            return Ok(None);
+            // The start has failed, possibly after this volume was attached. It has no users.
+            return self
+                .helper
+                .call(&HelperRequest::Deactivate {}, VOLUME_STALL_TIMEOUT)
+                .inspect_err(|_| self.abandon(stop));
         };
         self.wait_until_unused(&probe.device_number, stop, report);
         self.helper.send_signal(Signal::CONT);

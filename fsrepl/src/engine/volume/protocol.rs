@@ -63,7 +63,10 @@ impl VolumeSpec {
 pub(super) enum HelperRequest {
     /// Creates the image.
     Create {},
-    /// Attaches the device and mounts its file system. Returns a [`ProbeReport`].
+    /// Attaches the device, and checks and mounts its file system, out of reach of other programs.
+    Attach {},
+    /// Makes the attached volume available at its mount point and its device node. Returns a
+    /// [`ProbeReport`].
     Activate {},
     /// Returns a [`ProbeReport`]. It blocks while the file system is frozen, and fails if the
     /// volume has become unusable.

@@ -44,6 +44,9 @@ pub enum IdentityChange {
     SupersedeGenerations(Vec<Uuid>),
     /// The peer has a new disk. Its old disk is rejected from now on.
     ReplacePeer,
+    /// Like [`IdentityChange::YieldTo`], for a decision that was based on an unexposed replica. It
+    /// applies only if the storage has not been exposed since.
+    GiveBack { next: Uuid, from: Uuid },
 }
 
 impl std::fmt::Display for IdentityChange {
@@ -57,6 +60,7 @@ impl std::fmt::Display for IdentityChange {
             IdentityChange::AbandonIntent => "this node has withdrawn its request to be primary",
             IdentityChange::SupersedeGenerations(_) => "an operator chose this node's data",
             IdentityChange::ReplacePeer => "the peer's disk has been replaced",
+            IdentityChange::GiveBack { .. } => "this node gives the primary role back",
         })
     }
 }
@@ -71,6 +75,9 @@ impl IdentityChange {
                 ..
             } => identity.current == *generation && identity.session == *session,
             IdentityChange::YieldTo { from, .. } => identity.current == *from,
+            IdentityChange::GiveBack { from, .. } => {
+                identity.current == *from && identity.unexposed_since.is_some()
+            }
             _ => true,
         }
     }
@@ -80,7 +87,10 @@ impl IdentityChange {
     pub fn ends_session(&self) -> bool {
         matches!(
             self,
-            IdentityChange::YieldTo { .. } | IdentityChange::Superseded | IdentityChange::Resign
+            IdentityChange::YieldTo { .. }
+                | IdentityChange::GiveBack { .. }
+                | IdentityChange::Superseded
+                | IdentityChange::Resign
         )
     }
 
@@ -88,7 +98,7 @@ impl IdentityChange {
     pub fn apply(&self, identity: &mut Identity) {
         match self {
             IdentityChange::MoveLease { holder, .. } => identity.lease_holder = *holder,
-            IdentityChange::YieldTo { next, .. } => {
+            IdentityChange::YieldTo { next, .. } | IdentityChange::GiveBack { next, .. } => {
                 identity.mark_superseded_by_peer_generation(*next)
             }
             IdentityChange::Resign if identity.state.has_run_degraded() => {}

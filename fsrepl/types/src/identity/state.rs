@@ -227,6 +227,19 @@ impl ReplicaState {
         })
     }
 
+    /// Transition: a primary that has acknowledged nothing alone gives up its role. Like a
+    /// secondary, it has no writes of its own, and its activity log lacks those that it received.
+    #[must_use]
+    pub fn abandon_takeover(self) -> ReplicaState {
+        let secondary = |cache| Activity::Mirrored(Side::Secondary, cache);
+        self.map_activity(|activity| match activity {
+            Activity::Alone(Origin::Complete) => Activity::Flushed,
+            Activity::Alone(Origin::Unflushed) => secondary(Cache::Intact),
+            Activity::Alone(Origin::LostCache) => secondary(Cache::Lost),
+            other => other,
+        })
+    }
+
     /// Transition: a secondary has accepted this node as its primary.
     #[must_use]
     pub fn begin_sending(self) -> ReplicaState {

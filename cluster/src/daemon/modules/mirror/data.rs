@@ -13,7 +13,7 @@ use crate::daemon::node::LocalConfig;
 use crate::daemon::status_store::StatusStore;
 use crate::engine::{self, Engine};
 use cluster_config::Module;
-use cluster_core::controller::{Input, Session, Stored};
+use cluster_core::controller::{Controller, Input, Session, Stored};
 use cluster_core::failover::ReasonCode;
 use cluster_core::replica::{Generation, Replica};
 use fsrepl::engine::control::api::{ConflictCopyInfo, EngineView};
@@ -454,6 +454,7 @@ impl LocalReplica {
     /// if the local engine has started a generation that the daemon has not seen yet.
     pub fn record_consent_to_peer_generation(
         &mut self,
+        controller: &Controller,
         next: Generation,
         engine_running: bool,
         app_running: bool,
@@ -471,7 +472,7 @@ impl LocalReplica {
             (None, _) => return Ok(()),
         };
         self.record_identity_change(
-            &IdentityChange::YieldTo { next, from },
+            &controller.build_consent_change(next, from),
             engine_running,
             app_running,
         )

@@ -99,6 +99,7 @@ impl Mirror {
             Effect::CancelPromotionRequest => self.arbitration.cancel_promotion(),
             Effect::RecordConsent(next, response) => {
                 match self.disk.record_consent_to_peer_generation(
+                    controller,
                     next,
                     self.engine.is_running(),
                     self.application.is_running(),
@@ -199,6 +200,7 @@ impl Mirror {
             superseded,
             accepted,
             fence,
+            is_revocable,
         } = promotion;
         self.scratch.discard(&self.ctx);
         let generation = generation.unwrap_or_else(Uuid::new_v4);
@@ -230,6 +232,7 @@ impl Mirror {
             // An unfinished resync of nothing needs no confirmation.
             accepted: accepted || self.ctx.module.is_dataless,
             copies_differ: self.verification.record().count_differences() > 0,
+            is_revocable,
         }))
     }
 

@@ -7,6 +7,7 @@ use crate::engine::options::Promotion;
 use crate::faults;
 use crate::identity::boot_id;
 use crate::replica::mode::is_locally_detected_peer_loss;
+use fsrepl_types::identity::Identity;
 use fsrepl_types::report::{Cause, DataState, EngineReason, Failure, FailureKind, State};
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Instant;
@@ -96,7 +97,11 @@ impl PrimaryShared {
         self.mark_activity_logs_out_of_sync();
         let boot = boot_id().unwrap_or_default();
         self.store_identity(|identity| {
-            identity.begin_generation(begin.generation, &begin.superseded, boot);
+            if begin.is_revocable {
+                identity.begin_takeover(begin.generation, &begin.superseded, boot);
+            } else {
+                identity.begin_generation(begin.generation, &begin.superseded, boot);
+            }
             if begin.accepted {
                 identity.mark_force_promoted();
             }
@@ -108,6 +113,33 @@ impl PrimaryShared {
             "promoted",
             EngineReason::Promoted,
         );
+        Ok(())
+    }
+
+    /// Returns true if the role can still be given back.
+    pub fn is_unexposed(&self) -> bool {
+        self.identity.lock().unexposed_since.is_some()
+    }
+
+    /// Durably records that the storage may be exposed from now on.
+    ///
+    /// # Errors
+    /// The record cannot be written, or this node has given up the role meanwhile.
+    pub fn record_exposure(&self) -> Result<(), Failure> {
+        const OPERATION: &str = "cannot make the data available";
+        if !self.is_unexposed() {
+            return Ok(());
+        }
+
+        faults::inject_disk_fault_at("exposure")
+            .map_err(|err| Failure::from_io(OPERATION, &err.into(), ""))?;
+        self.store_identity(Identity::record_exposure)?;
+
+        if self.is_unexposed() {
+            let reason = "this node has given up the primary role";
+            let failure = Failure::new(FailureKind::Refused, OPERATION, reason, "");
+            return Err(failure.with_cause(Cause::Cancelled));
+        }
         Ok(())
     }
 }
