@@ -17,6 +17,7 @@
 
 pub mod browser;
 pub mod cluster;
+pub mod cuts;
 pub mod disk;
 pub mod durability;
 pub mod engine;

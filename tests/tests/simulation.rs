@@ -7,6 +7,7 @@ use tests::rng;
 use tests::sim::{Defects, Plan, Rule, Simulator, Verbosity, defects};
 
 mod failed_takeovers;
+mod liveness;
 mod operations;
 mod partial_failures;
 mod read_only_quorum;

@@ -109,6 +109,8 @@ pub enum ModuleMessage {
     Steady(bool),
     /// The peer's daemon has restarted.
     PeerRestarted,
+    /// The peer has given up the primary role of this generation.
+    PeerResigned(Generation),
     /// The condition of one of this node's components has changed.
     Health(Component, ComponentHealth),
     /// The measurements of the paths to the clients have changed.

@@ -500,6 +500,11 @@ impl Site {
         interface_name(self.networks[network_index].nics[node_index])
     }
 
+    /// Returns the name of the hub's port for a node on one network. It changes at each boot.
+    pub fn hub_port(&self, node_index: usize, network_index: usize) -> String {
+        interface_name(self.networks[network_index].ports[node_index])
+    }
+
     /// Opens the hub's network namespace, in which clients run.
     pub fn open_hub_network(&self) -> Namespace {
         Namespace::open(&format!("/proc/{}/ns/net", self.hub.init_pid()))

@@ -2,11 +2,15 @@
 //! times are on the client's clock. This module performs no I/O.
 
 use super::check::Violation;
+use super::fault::{Fault, Partition, Role};
+use super::partial::{Nodes, PartialFault};
 use std::ops::Range;
 use std::time::Duration;
 
 /// The length of an outage after which the status must not be OK.
 pub const OUTAGE_LIMIT: Duration = Duration::from_secs(10);
+/// The longest outage during a single fault that leaves a good copy.
+pub const SERVICE_LIMIT: Duration = Duration::from_secs(15);
 /// The time after the last fault was healed at which the status must be OK.
 pub const LIVENESS_LIMIT: Duration = Duration::from_secs(60);
 /// The reason codes with which the product waits for an operator in order to protect data.
@@ -84,6 +88,45 @@ pub fn check_truthful_status(
         )
     };
     samples.iter().filter_map(check_sample).collect()
+}
+
+/// Checks that the client was served within [`SERVICE_LIMIT`] during the first of `faults`, until
+/// the second began. Only then is it known which nodes have all promised data.
+pub fn check_service(
+    attempts: &[CommitAttempt],
+    faults: &[(Fault, Range<Duration>)],
+) -> Option<Violation> {
+    let mut faults = faults.to_vec();
+    faults.sort_by_key(|(_, period)| period.start);
+    let (fault, period) = faults.first()?;
+    if !must_be_survived(*fault) {
+        return None;
+    }
+    let end = match faults.get(1) {
+        Some((_, next)) => period.end.min(next.start),
+        None => period.end,
+    };
+
+    let overlap =
+        |gap: Range<Duration>| gap.end.min(end).saturating_sub(gap.start.max(period.start));
+    let outage = list_commit_gaps(attempts).into_iter().map(overlap).max()?;
+    (outage > SERVICE_LIMIT).then_some(Violation::NotServed { outage })
+}
+
+/// Returns true if a pair with a witness must serve its clients during `fault`.
+fn must_be_survived(fault: Fault) -> bool {
+    match fault {
+        Fault::Blackout { .. } | Fault::Partition(Partition::Total) => false,
+        Fault::Partition(Partition::Cuts(cuts)) => cuts.required_server().is_some(),
+        // A full disk is no reason for a handover, because the other one has the same data.
+        Fault::DiskFull(disk) => disk.node == Role::Secondary,
+        Fault::Partial(PartialFault::DiskHang { nodes, .. } | PartialFault::CheckFails(nodes)) => {
+            nodes != Nodes::Both
+        }
+        // The client's requests reach no node.
+        Fault::Partial(PartialFault::AddressOnOtherHost) => false,
+        _ => true,
+    }
 }
 
 /// Checks that every sample taken [`LIVENESS_LIMIT`] or more after `healed_at` is settled.

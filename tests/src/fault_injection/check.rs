@@ -171,6 +171,8 @@ pub enum Violation {
     /// `status --check` is not OK long after all faults were healed, and no operator decision is
     /// pending that would explain it.
     NotOkAfterHealing(StatusSample),
+    /// The client could not commit for too long during a fault that left a good copy.
+    NotServed { outage: Duration },
 }
 
 /// The records found on the disks after a round.

@@ -3,6 +3,7 @@
 use super::check::Impact;
 use super::partial::PartialFault;
 use super::rig::{Rig, Traffic};
+use crate::cuts::{Cuts, Party};
 use crate::hosts::send_signal;
 use rustix::process::Signal;
 
@@ -21,6 +22,13 @@ impl Role {
             Role::Secondary => Role::Primary,
         }
     }
+
+    pub fn to_party(self) -> Party {
+        match self {
+            Role::Primary => Party::Primary,
+            Role::Secondary => Party::Secondary,
+        }
+    }
 }
 
 /// A process that can be killed or paused.
@@ -33,7 +41,7 @@ pub enum Process {
     Witness,
 }
 
-/// A set of paths that drop all packets. Clients always reach both nodes.
+/// A set of paths that drop all packets. Only `Cuts` can separate clients from a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Partition {
     /// TCP between the nodes: replication and control.
@@ -50,6 +58,8 @@ pub enum Partition {
     Isolate(Role),
     /// Everything between any two of the nodes and the witness.
     Total,
+    /// Any one-way cuts among the nodes, the witness and the client. ARP passes.
+    Cuts(Cuts),
 }
 
 /// The disk of one replicated directory.
@@ -115,6 +125,7 @@ impl Fault {
             Fault::Partition(Partition::Witness(_)) => "partition-witness",
             Fault::Partition(Partition::Isolate(_)) => "partition-isolate",
             Fault::Partition(Partition::Total) => "partition-total",
+            Fault::Partition(Partition::Cuts(_)) => "partition-cuts",
             Fault::DiskFull(_) => "disk-full",
             Fault::DiskShutdown(..) => "disk-shutdown",
             Fault::DiskReadOnly(..) => "disk-read-only",
@@ -227,7 +238,10 @@ impl Process {
 impl Partition {
     /// Returns a name that is unique among partitions and valid for an nftables table.
     fn nft_table_name(self) -> String {
-        format!("cut_{self:?}").replace(['(', ')'], "_")
+        match self {
+            Partition::Cuts(cuts) => format!("cuts_{}", cuts.id()),
+            _ => format!("cut_{self:?}").replace(['(', ')'], "_"),
+        }
     }
 
     fn blocked_traffic(self, rig: &Rig) -> Vec<Traffic> {
@@ -243,6 +257,21 @@ impl Partition {
             Partition::Witness(role) => vec![witness(role)],
             Partition::Isolate(role) => [&peers[..], &[witness(role)]].concat(),
             Partition::Total => [peers, [Role::Primary, Role::Secondary].map(witness)].concat(),
+            Partition::Cuts(cuts) => cuts.links().map(|link| to_traffic(link, rig)).collect(),
         }
+    }
+}
+
+fn to_traffic((from, to): (Party, Party), rig: &Rig) -> Traffic {
+    let node = |party| match party {
+        Party::Primary => rig.node_with_role(Role::Primary),
+        _ => rig.node_with_role(Role::Secondary),
+    };
+    match (from, to) {
+        (_, Party::Quorum) => Traffic::ToWitness { node: node(from) },
+        (Party::Quorum, _) => Traffic::FromWitness { node: node(to) },
+        (_, Party::Client) => Traffic::ToClient { node: node(from) },
+        (Party::Client, _) => Traffic::FromClient { node: node(to) },
+        _ => Traffic::ToPeer { from: node(from) },
     }
 }

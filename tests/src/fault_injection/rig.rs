@@ -11,7 +11,7 @@ use super::fault::{DataDisk, Process, Role, StopScope};
 use super::loop_disk::{Freeze, LoopDisk};
 use super::record::list_entries_with_prefix;
 use super::schedule::Transition;
-use crate::cluster::{MODULE, Setup, Site};
+use crate::cluster::{MODULE, PORT, Setup, Site};
 use crate::engine::poll_until_some;
 use crate::hosts::{Host, send_signal};
 use crate::lab::Lab;
@@ -44,6 +44,14 @@ pub enum Traffic {
     PeerProtocol(&'static str),
     /// Everything between a node and the witness or the tiebreaker.
     Witness { node: usize },
+    /// The requests of a node to the witness.
+    ToWitness { node: usize },
+    /// The replies of the witness to a node.
+    FromWitness { node: usize },
+    /// The replies of a node's application, until that node reboots.
+    ToClient { node: usize },
+    /// The requests to a node's application, until that node reboots.
+    FromClient { node: usize },
 }
 
 /// The module's status on both daemons; `Null` for a daemon that does not respond.
@@ -643,6 +651,22 @@ impl Rig {
                     let node = address(node);
                     input += &format!("ip saddr {node} th dport {WITNESS_PORT} drop; ");
                     output += &format!("ip daddr {node} th sport {WITNESS_PORT} drop; ");
+                }
+                Traffic::ToWitness { node } => {
+                    input += &format!("ip saddr {} tcp dport {WITNESS_PORT} drop; ", address(node));
+                }
+                Traffic::FromWitness { node } => {
+                    let node = address(node);
+                    output += &format!("ip daddr {node} tcp sport {WITNESS_PORT} drop; ");
+                }
+                // Either node may have the virtual IP, so only the port identifies it.
+                Traffic::ToClient { node } => {
+                    let port = self.site.hub_port(node, 0);
+                    input += &format!("iifname \"{port}\" tcp sport {PORT} drop; ");
+                }
+                Traffic::FromClient { node } => {
+                    let port = self.site.hub_port(node, 0);
+                    output += &format!("oifname \"{port}\" tcp dport {PORT} drop; ");
                 }
             }
         }

@@ -3,6 +3,7 @@
 use super::engine::{EngineRole, Mode};
 use super::ledger::Rule;
 use super::log::node_name;
+use super::net::{TO_FIRST, TO_SECOND};
 use super::world::World;
 use cluster_core::controller::Input;
 
@@ -23,10 +24,8 @@ impl World {
     pub(super) fn exchange_announcements(&mut self, node: usize) {
         let (now, peer) = (self.now, &self.hosts[1 - node]);
         let is_claimed = (peer.addresses || now < self.address_conflict_until)
-            && self
-                .hosts
-                .iter()
-                .all(|host| host.client_network_failed_until <= now);
+            && self.passes_client_arp(1 - node, TO_SECOND)
+            && self.passes_client_arp(node, TO_FIRST);
         let is_peer_flushing = peer.paused_until[1] <= now
             && self.net.is_connected()
             && peer

@@ -72,6 +72,14 @@ pub(super) struct Daemon {
 }
 
 impl Daemon {
+    /// Returns true if the peer is reachable, or is deaf and does not count as lost.
+    fn is_peer_alive(&self) -> bool {
+        match self.peer.reachability() {
+            Presence::Deaf => self.controller.inputs().presence == Presence::Reachable,
+            presence => presence == Presence::Reachable,
+        }
+    }
+
     /// Returns true if the peer is reachable and its advertised state is from its current epoch,
     /// not from before a restart.
     fn has_current_peer_state(&self) -> bool {
@@ -100,6 +108,7 @@ impl World {
         let boot = Uuid::from_u128(u128::from(host.boot) << 1 | node as u128);
         policy.failover = host.disk.failover;
         policy.promises_only_flushes = self.config.write_behind;
+        policy.peer_fence_delay = Self::fence_delay(1 - node);
         let peer = PeerMonitor::new(
             Self::node_id(1 - node),
             self.net.networks as u8,
@@ -259,7 +268,7 @@ impl World {
         let is_peer_alive = self.hosts[node]
             .daemon
             .as_ref()
-            .is_some_and(|daemon| daemon.peer.reachability() == Presence::Reachable);
+            .is_some_and(Daemon::is_peer_alive);
         self.advance_daemon_arbitration(
             node,
             if is_peer_alive {
@@ -288,6 +297,7 @@ impl World {
                 return;
             };
             match change {
+                PeerChange::Presence(Presence::Deaf) if self.defects.ignores_deaf_peer => {}
                 PeerChange::Presence(presence)
                     if presence != Presence::Reachable || daemon.has_current_peer_state() =>
                 {
@@ -367,6 +377,9 @@ impl World {
                     Some((packet.network, requester, run, consent_request.next));
                 self.run_controller(node, Input::PeerRequest((*consent_request).clone()));
                 self.with_daemon(node, |daemon| daemon.pending_consent = None);
+            }
+            Body::Resignation(generation) if daemon.peer.reachability().is_heard() => {
+                self.run_controller(node, Input::Event(Event::PeerResigned(generation)))
             }
             Body::Lease { session, message } => {
                 self.run_controller(node, Input::LeaseMessage(session, message))
@@ -704,11 +717,20 @@ impl World {
             Effect::SendLeaseMessage(session, message) => {
                 self.send_on_all_networks(node, &Body::Lease { session, message })
             }
+            Effect::AnnounceResignation(_) if self.defects.never_announces_resignation => {}
+            Effect::AnnounceResignation(generation) => {
+                self.check_resignation(node, generation);
+                self.send_on_all_networks(node, &Body::Resignation(generation))
+            }
             Effect::QueryQuorum => self.query_quorum(node),
             Effect::SendToWitness(request) => self.query_witness(node, request),
             Effect::RestoreAddresses(_) if self.defects.never_restores_addresses => {}
             Effect::AddAddresses(_) | Effect::RestoreAddresses(_) => self.add_addresses(node),
-            Effect::RemoveAddresses(_) | Effect::WithdrawAddresses(_) => {
+            Effect::WithdrawAddresses {
+                keeps_connections: true,
+                ..
+            } if self.defects.awaits_announcement => {}
+            Effect::RemoveAddresses(_) | Effect::WithdrawAddresses { .. } => {
                 self.hosts[node].addresses = false
             }
             Effect::StartApplication(_) => self.start_app(node),

@@ -55,6 +55,12 @@ pub struct Defects {
     pub ignores_arp: bool,
     /// A node uses the tiebreaker although it hears a peer that does not hear it.
     pub ignores_one_way_links: bool,
+    /// A peer that does not hear this node counts as reachable.
+    pub ignores_deaf_peer: bool,
+    /// A suspended primary with a witness keeps the virtual IPs until it receives an announcement.
+    pub awaits_announcement: bool,
+    /// A primary with a tiebreaker gives up its role without saying so.
+    pub never_announces_resignation: bool,
     /// The daemon does not restore withdrawn virtual IPs.
     pub never_restores_addresses: bool,
     /// A secondary adopts the hold of its primary before it has the primary's files.

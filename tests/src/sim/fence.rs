@@ -1,5 +1,5 @@
 //! The fence agent and the power switch behind it. The agent may fail or be slow, and the fenced
-//! node may boot again before the agent exits.
+//! node may boot again before the agent exits. The switch is reached like the quorum host.
 
 use super::log::node_name;
 use super::queue::{Ms, Proc, SimEvent};
@@ -23,8 +23,11 @@ impl World {
         if !self.policy_of(node, requester).arbitrates_by_fencing {
             return request;
         }
-        let delay = fence::local_fence_delay(Self::node_id(node), Self::node_id(1 - node), DELAY);
-        request.with_fencing(delay, since_contact)
+        request.with_fencing(Self::fence_delay(node), since_contact)
+    }
+
+    pub(super) fn fence_delay(node: usize) -> Duration {
+        fence::local_fence_delay(Self::node_id(node), Self::node_id(1 - node), DELAY)
     }
 
     pub(super) fn poll_fence(&mut self, node: usize, requester: Proc, mut query: FenceQuery) {
@@ -57,7 +60,9 @@ impl World {
         let succeeds = !self.rng.one_in(5);
         let switched = self.now + self.random_fence_agent_latency();
         // A power-off command that was sent takes effect even if its sender fails or loses power.
-        if (succeeds || self.rng.one_in(3)) && !self.defects.fence_agent_lies {
+        let is_sent = succeeds || self.rng.one_in(3);
+        let reaches_device = self.net.reaches_quorum_host(node);
+        if is_sent && reaches_device && !self.defects.fence_agent_lies {
             self.queue
                 .push(switched, SimEvent::PowerSwitch { node: 1 - node });
         }
@@ -68,7 +73,7 @@ impl World {
                 node,
                 boot,
                 started,
-                succeeds,
+                succeeds: succeeds && reaches_device,
             },
         );
     }

@@ -4,6 +4,7 @@
 use super::engine::Frame;
 use super::host::{AppState, Ops};
 use super::log::node_name;
+use super::net::BOTH;
 use super::plan::DiskFailure;
 use super::queue::{Body, Ms, Packet, Proc, SimEvent};
 use super::world::World;
@@ -175,16 +176,16 @@ impl World {
     pub(super) fn measure_health(&mut self, node: usize) {
         let (now, request_timeout) = (self.now, self.request_timeout());
         let disk_timeout = self.config.policy.profile.disk_timeout;
+        let network = if self.passes_client_arp(node, BOTH) {
+            ComponentHealth::Healthy
+        } else {
+            ComponentHealth::Failed("the client network has failed".into())
+        };
         let host = &mut self.hosts[node];
         let Some(daemon) = &host.daemon else {
             return;
         };
         let known = &daemon.controller.inputs().health;
-        let network = if now < host.client_network_failed_until {
-            ComponentHealth::Failed("the client network has failed".into())
-        } else {
-            ComponentHealth::Healthy
-        };
         let has_network_changed = known.client_network != network;
         let mut changes = Vec::new();
         if let Some(engine) = &mut host.engine {

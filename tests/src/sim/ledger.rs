@@ -32,6 +32,8 @@ pub enum Rule {
     PartlyRestored,
     /// A suspended primary kept the virtual IPs although another host announced them.
     DuplicateAddress,
+    /// No client was served although a good copy could have, and nothing explained that.
+    NotServed,
     /// The cluster did not recover in time.
     NotReady,
     /// The cluster waits for an operator unnecessarily.

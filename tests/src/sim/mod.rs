@@ -8,8 +8,8 @@
 //!   application; `health`: failed disks, engines and client networks; `takeover`: failed starts;
 //! - `addresses`: virtual IPs; `hold`: maintenance and restores; `tiebreaker`: its measurements.
 //!   Each has its own checker;
-//! - `ledger`, `evidence`, `operator`: the checkers; [`defects`]: deliberate defects that they must
-//!   detect;
+//! - `ledger`, `evidence`, `liveness`, `operator`: the checkers; [`defects`]: deliberate defects
+//!   that they must detect;
 //! - [`clones`]: a separate model of arbitration between three machines.
 
 mod addresses;
@@ -26,6 +26,7 @@ mod health;
 mod hold;
 mod host;
 mod ledger;
+mod liveness;
 mod log;
 mod net;
 mod operator;
@@ -40,6 +41,7 @@ mod world;
 
 pub use defects::Defects;
 pub use ledger::Rule;
+pub use liveness::{Layer, Service};
 pub use log::Verbosity;
 pub use plan::{DiskFailure, Fault, Plan, TakeoverStep};
 pub use play::{Outcome, Simulator};

@@ -21,6 +21,11 @@ pub(super) struct Net {
     /// For each node, a bit mask of the cut directions: 1 is towards the quorum host, and 2 is from
     /// it.
     pub quorum_cut: [u8; 2],
+    /// For each node, a bit mask of the cut directions: 1 is towards the clients, and 2 is from
+    /// them.
+    pub client_cut: [u8; 2],
+    /// True if `client_cut` drops ARP too, so that the node can measure it.
+    pub is_client_arp_cut: bool,
     /// True if not even ARP passes between the nodes.
     pub is_arp_cut: bool,
     /// The packet loss rate, per thousand.
@@ -39,6 +44,8 @@ impl Net {
             networks,
             cut: [0; NETWORKS],
             quorum_cut: [0; 2],
+            client_cut: [0; 2],
+            is_client_arp_cut: false,
             is_arp_cut: false,
             loss: 0,
             duplication: 0,
@@ -52,6 +59,7 @@ impl Net {
         self.link_fault_id += 1;
         self.packet_fault_id += 1;
         (self.cut, self.quorum_cut) = ([0; NETWORKS], [0; 2]);
+        self.client_cut = [0; 2];
         self.is_arp_cut = false;
         (self.loss, self.duplication, self.max_delay) = (0, 0, 0);
     }
@@ -65,6 +73,16 @@ impl Net {
         }
     }
 
+    /// Returns true if no request crosses the current one-way cuts. One does so only on a
+    /// connection that has just been used, which every second link fault assumes.
+    pub fn needs_round_trips(&self) -> bool {
+        self.link_fault_id.is_multiple_of(2)
+    }
+
+    pub fn reaches_quorum_host(&self, node: usize) -> bool {
+        self.quorum_cut[node] == 0
+    }
+
     /// Returns true if at least one network works in both directions.
     pub fn is_connected(&self) -> bool {
         self.cut[..self.networks].contains(&0)
@@ -72,6 +90,12 @@ impl Net {
 }
 
 impl World {
+    /// Returns true if ARP passes between a node and the client network in all of `directions`.
+    pub(super) fn passes_client_arp(&self, node: usize, directions: u8) -> bool {
+        let is_cut = self.net.is_client_arp_cut && self.net.client_cut[node] & directions != 0;
+        !is_cut && self.hosts[node].client_network_failed_until <= self.now
+    }
+
     /// Sends a packet. Faults are applied here and again on arrival.
     pub(super) fn send_packet(&mut self, from: usize, to: usize, network: usize, body: Body) {
         if from < 2 && !self.hosts[from].up
@@ -134,19 +158,17 @@ impl World {
             }
             return;
         }
+        let is_request = matches!(
+            packet.body,
+            Body::ConsentRequest { .. } | Body::WitnessRequest { .. }
+        );
+        if is_request && !self.net.is_link_up(to, from, network) && self.net.needs_round_trips() {
+            return;
+        }
         if to == QUORUM_HOST {
             return self.deliver_to_quorum_host(from, packet.body);
         }
         if !self.hosts[to].up {
-            return;
-        }
-        // A request crosses a one-way cut only on a connection that was open before. That decides
-        // what a node learns of its peer, which matters only without a witness.
-        if self.config.has_no_record_but_must_not_split()
-            && matches!(packet.body, Body::ConsentRequest { .. })
-            && !self.net.is_link_up(to, from, network)
-            && self.net.link_fault_id.is_multiple_of(2)
-        {
             return;
         }
         let process = match &packet.body {
@@ -154,6 +176,7 @@ impl World {
             | Body::Advertisement { .. }
             | Body::AdvertisementAck { .. }
             | Body::ConsentRequest { .. }
+            | Body::Resignation(_)
             | Body::Lease { .. } => 0,
             Body::ConsentResponse { requester, .. }
             | Body::WitnessReply { requester, .. }

@@ -87,7 +87,7 @@ impl World {
     }
 
     /// Issues the routine operator commands, none of which accepts a data loss.
-    fn issue_non_destructive_recovery_commands(&mut self) {
+    pub(super) fn issue_non_destructive_recovery_commands(&mut self) {
         self.begin_restore(true);
         for node in 0..2 {
             if self.hosts[node].daemon.is_none() {

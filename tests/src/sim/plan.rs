@@ -1,7 +1,9 @@
 //! Fault plans. The seed determines all faults before the simulation run starts, so that a failing
 //! plan can be shrunk.
 
+use super::liveness::Layer;
 use super::queue::{Ms, Proc};
+use crate::cuts::Cuts;
 use crate::rng::Rng;
 use cluster_core::NodeId;
 use cluster_core::failover::{Accept, Command, OnFailure, Policy};
@@ -269,6 +271,23 @@ pub enum Fault {
     },
 }
 
+impl Fault {
+    /// Returns true if the fault may legitimately require an operator: an `--accept` override, a
+    /// disk rollback, or a witness that lost its records.
+    pub(super) fn may_need_operator(self) -> bool {
+        matches!(
+            self,
+            Fault::Operator {
+                command: Command::Promote(Some(_)),
+                ..
+            } | Fault::PowerOff {
+                roll_back: true,
+                ..
+            } | Fault::QuorumHostOff { blank: true, .. }
+        )
+    }
+}
+
 /// The configuration of a simulated cluster.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Config {
@@ -359,6 +378,8 @@ pub struct Plan {
     pub(super) config: usize,
     /// The faults and their times, in order.
     pub faults: Vec<(Ms, Fault)>,
+    /// The cuts that follow the repair of the faults, and during which clients must be served.
+    pub lasting_cuts: Option<(Cuts, Layer)>,
 }
 
 /// Returns the cluster configurations that fault plans choose from. Most use a witness, because it
@@ -463,7 +484,33 @@ impl Plan {
             seed,
             config: rng.pick(&CONFIGS_WITHOUT_WITNESS),
             faults,
+            lasting_cuts: None,
         }
+    }
+
+    /// Returns the faults of [`Plan::without_witness`], during which the first node of a cluster
+    /// with a tiebreaker receives nothing for about as long as it needs to resign.
+    pub fn with_deaf_primary(seed: u64) -> Plan {
+        let mut rng = Rng::new(seed ^ 0xde_af);
+        let mut plan = Plan::without_witness(seed);
+        plan.config = rng.pick(&[TIEBREAKER_CONFIG, 13, 14, 15]);
+
+        let delay = rng.random_below(2 * FAULT_WINDOW);
+        plan.faults.iter_mut().for_each(|(at, _)| *at += delay);
+        let length = FAULT_WINDOW / 2 + rng.random_below(2 * FAULT_WINDOW);
+        let from_peer = Fault::Cut {
+            networks: 3,
+            directions: 2,
+            length,
+        };
+        let from_tiebreaker = Fault::CutQuorum {
+            nodes: 1,
+            directions: 2,
+            length,
+        };
+        plan.faults
+            .splice(..0, [(0, from_peer), (0, from_tiebreaker)]);
+        plan
     }
 
     /// Returns the faults of [`Plan::with_fencing`] for a cluster whose witness at times
@@ -480,6 +527,7 @@ impl Plan {
             seed,
             config: rng.pick(&[0, 1, 2]),
             faults,
+            lasting_cuts: None,
         }
     }
 
@@ -504,6 +552,7 @@ impl Plan {
             seed,
             config: rng.pick(&FENCING_CONFIGS),
             faults,
+            lasting_cuts: None,
         }
     }
 
@@ -548,6 +597,7 @@ impl Plan {
             seed,
             config: rng.pick(&[0, 1, 2]),
             faults,
+            lasting_cuts: None,
         }
     }
 
@@ -622,6 +672,7 @@ impl Plan {
             seed,
             config: rng.pick(&[0, 1, 2, 3, 6]),
             faults,
+            lasting_cuts: None,
         }
     }
 
@@ -659,6 +710,23 @@ impl Plan {
         ]);
         plan.faults.sort_by_key(|(at, _)| *at);
         plan
+    }
+
+    /// Returns the faults of [`Plan::from_seed`] that need no operator, for a cluster with a
+    /// witness. Lasting cuts begin while the pair recovers from them.
+    pub fn with_lasting_cuts(seed: u64) -> Plan {
+        let mut rng = Rng::new(seed ^ 0x11_fe);
+        let mut faults = Plan::from_seed(seed).faults;
+        faults.retain(|(_, fault)| !fault.may_need_operator());
+
+        let mut cuts = Cuts::list_all();
+        cuts.retain(|cuts| cuts.required_server().is_some());
+        Plan {
+            seed,
+            config: rng.pick(&[0, 1, 2, 3, 6]),
+            faults,
+            lasting_cuts: Some((rng.pick(&cuts), rng.pick(&[Layer::Ip, Layer::Link]))),
+        }
     }
 
     pub fn without_rollbacks(seed: u64) -> Plan {
@@ -711,6 +779,7 @@ impl Plan {
             seed,
             config,
             faults,
+            lasting_cuts: None,
         }
     }
 }

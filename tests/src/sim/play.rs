@@ -3,7 +3,7 @@
 use super::defects::Defects;
 use super::ledger::Rule;
 use super::log::Verbosity;
-use super::plan::{Config, FAULT_WINDOW, Fault, Plan, build_cluster_configs};
+use super::plan::{Config, FAULT_WINDOW, Plan, build_cluster_configs};
 use super::queue::{Ms, SimEvent};
 use super::world::{Failure, World};
 use crate::rng::Rng;
@@ -65,7 +65,18 @@ impl Simulator {
         world.run_until(end);
         world.repair_all_faults();
         world.run_until_pauses_end();
-        let recovery = world.run_until_recovered(may_need_operator(&plan.faults) || world.accepted);
+        if let Some((cuts, layer)) = plan.lasting_cuts {
+            let delay = world.rng.random_below(FAULT_WINDOW / 4);
+            world.run_until(world.now + delay);
+            world.apply_lasting_cuts(cuts, layer);
+            world.run_and_check_service();
+            world.repair_all_faults();
+        }
+        let may_need_operator = plan
+            .faults
+            .iter()
+            .any(|(_, fault)| fault.may_need_operator());
+        let recovery = world.run_until_recovered(may_need_operator || world.accepted);
         let acknowledged = world.ledger.acknowledged.count_ones();
         Outcome {
             failure: world.failure,
@@ -113,28 +124,6 @@ impl Simulator {
             replay.lines.join("\n")
         )
     }
-}
-
-/// Returns true if the faults may legitimately require an operator: an `--accept` override, a disk
-/// rollback, or a witness that lost its records.
-fn may_need_operator(faults: &[(Ms, Fault)]) -> bool {
-    faults.iter().any(|(_, fault)| {
-        let is_override = matches!(
-            fault,
-            Fault::Operator {
-                command: Command::Promote(Some(_)),
-                ..
-            }
-        );
-        is_override
-            || matches!(
-                fault,
-                Fault::PowerOff {
-                    roll_back: true,
-                    ..
-                } | Fault::QuorumHostOff { blank: true, .. }
-            )
-    })
 }
 
 /// Boots two hosts, promotes the first, and runs until the pair is in sync.

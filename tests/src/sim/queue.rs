@@ -55,6 +55,7 @@ pub(super) enum Body {
         session: Session,
         message: LeaseMessage,
     },
+    Resignation(Generation),
     Connect {
         session: u32,
     },

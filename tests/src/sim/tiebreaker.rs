@@ -1,5 +1,7 @@
 //! The measurements of a daemon with a tiebreaker, and the one split brain that it may permit.
 
+use super::ledger::Rule;
+use super::log::node_name;
 use super::net::BOTH;
 use super::queue::{Ms, QUORUM_HOST};
 use super::world::World;
@@ -8,6 +10,7 @@ use cluster_core::controller::{Connectivity, Input};
 use cluster_core::heartbeat::LinkState;
 use cluster_core::quorum::ArbitrationEvent;
 use cluster_core::quorum::tiebreaker::probe_duration;
+use cluster_core::replica::{DataState, Generation};
 
 impl World {
     /// Pings the tiebreaker, and passes the results so far to the controller.
@@ -28,6 +31,17 @@ impl World {
         connectivity.is_unheard &= !self.defects.ignores_one_way_links;
 
         self.run_controller(node, Input::Connectivity(connectivity));
+    }
+
+    /// Checks that a resignation is on the disk of `node` before it is announced.
+    pub(super) fn check_resignation(&mut self, node: usize, generation: Generation) {
+        let host = &self.hosts[node];
+        let replica = &host.disk.replica;
+        let is_durable = replica.data == DataState::Outdated || host.deferred_outdate.is_some();
+        if !is_durable || replica.current != Some(generation) || host.engine.is_some() {
+            let text = format!("{} announces a resignation too early", node_name(node));
+            self.record_failure(Rule::SplitBrain, text);
+        }
     }
 
     /// Starts a probe of the virtual IPs, unless one is in progress.
@@ -62,11 +76,21 @@ impl World {
     }
 
     fn does_arp_pass(&self) -> bool {
-        let has_client_network =
-            |node: usize| self.hosts[node].client_network_failed_until <= self.now;
         self.config.policy.has_probed_address
             && !self.net.is_arp_cut
-            && (0..2).all(has_client_network)
+            && (0..2).all(|node| self.passes_client_arp(node, BOTH))
+    }
+
+    /// Returns true for a primary whose packets do not reach the peer. It continues because it
+    /// expects its virtual IP to answer the peer's probe, which a cut client link prevents.
+    fn relies_on_lost_arp_answer(&self, node: usize) -> bool {
+        let net = &self.net;
+        let engine = self.hosts[node].engine.as_ref();
+        engine.is_some_and(|engine| engine.is_primary())
+            && (0..net.networks).all(|network| !net.is_link_up(node, 1 - node, network))
+            && self.config.policy.has_probed_address
+            && net.is_client_arp_cut
+            && net.client_cut != [0; 2]
     }
 
     /// Records whether both nodes reach the tiebreaker and nothing of each other. That excuses a
@@ -78,7 +102,8 @@ impl World {
                 && net.is_link_up(node, QUORUM_HOST, 0)
                 && net.is_link_up(QUORUM_HOST, node, 0)
         };
-        let is_cut = net.cut[..net.networks].iter().all(|&cut| cut == BOTH);
+        let is_cut = net.cut[..net.networks].iter().all(|&cut| cut == BOTH)
+            || (0..2).any(|node| self.relies_on_lost_arp_answer(node));
         // Random loss can drop every packet between the nodes, and spare the pings.
         let may_be_blind = is_cut && !self.does_arp_pass() || net.loss > 0 || net.max_delay > 0;
 

@@ -3,17 +3,19 @@
 
 use super::defects::Defects;
 use super::ledger::Rule;
+use super::liveness::{Layer, Service};
 use super::log::Verbosity;
 use super::plan::{Config, Fault};
 use super::play::start_in_sync_pair;
 use super::queue::Ms;
 use super::world::World;
+use crate::cuts::Cuts;
 use cluster_core::NodeId;
 use cluster_core::failover::{Command, Phase};
 use cluster_core::quorum::QuorumKind;
 
 /// A scripted simulation run. At time 0, node1 is primary and in sync with node2.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Transcript {
     world: World,
 }
@@ -85,6 +87,24 @@ impl Transcript {
     /// Starts with the `lan` profile and deliberate defects.
     pub fn with_defects(kind: QuorumKind, defects: Defects) -> Transcript {
         Transcript::with_config_and_defects(Config::with_lan_timings(kind), defects)
+    }
+
+    /// Like [`Transcript::with_defects`], for a cluster that uses fencing instead of a quorum.
+    pub fn with_fencing(defects: Defects) -> Transcript {
+        let mut config = Config::with_lan_timings(QuorumKind::None);
+        config.policy.arbitrates_by_fencing = true;
+        Transcript::with_config_and_defects(config, defects)
+    }
+
+    /// Applies `cuts`, and checks the service while they last. Afterwards, the pair must recover.
+    pub fn run_with_lasting_cuts(&mut self, cuts: Cuts, layer: Layer) -> Service {
+        let world = &mut self.world;
+        world.apply_lasting_cuts(cuts, layer);
+        let service = world.run_and_check_service();
+
+        world.repair_all_faults();
+        world.run_until_recovered(false);
+        self.violated_rule().map_or(service, Service::Violated)
     }
 
     /// Returns the phases of both nodes, with `None` for a node without a daemon.

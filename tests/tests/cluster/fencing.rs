@@ -39,6 +39,7 @@ cd {} || exit
 # One run serves all modules, and any of them may start it.
 case $UNDERSTUDY_MODULE in ledger | ledger1) ;; *) exit 1 ;; esac
 echo \"$UNDERSTUDY_NODE\" >> fence-calls
+if [ -e \"$UNDERSTUDY_NODE.unreachable\" ]; then exit 1; fi
 if mv fence-hangs-once fence-hung 2> /dev/null; then sleep 600; fi
 if [ -e fence-fails ]; then exec {FENCE_DUMMY} --type=fail --power-timeout=1 --action=off; fi
 printf on > \"$UNDERSTUDY_NODE.power\"
@@ -119,6 +120,27 @@ fn wait_for_module_status_field(node: &Node, module: &str, key: &str, expected: 
         node.name,
         module_status()
     );
+}
+
+/// The agent of a primary that receives nothing cannot reach its device.
+#[test]
+fn secondary_fences_a_primary_that_drops_incoming_ip_packets() {
+    run_fencing_scenario("c-fence-deaf", |lab, switch| {
+        let setup = Setup {
+            fence: Some("delay = \"1s\""),
+            times: "suspend_timeout = \"20s\"",
+            ..FENCING
+        };
+        let mut site = Site::start_in_sync(lab, setup);
+        let clients = site.start_clients("c-fence-deaf");
+        clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
+
+        switch.create_flag_file("b.unreachable");
+        crate::deaf_primary::set_input_policy_drop(&site, true);
+        switch.await_fence_and_power_off(&mut site, 0);
+        clients.wait_for_acks_from("b", 100, WORK_TIMEOUT);
+        site.assert_acked_writes_present(1, &clients.stop());
+    });
 }
 
 #[test]

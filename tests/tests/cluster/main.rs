@@ -35,6 +35,7 @@ mod containers;
 mod daemon_killed;
 mod databases;
 mod dataless;
+mod deaf_primary;
 mod directory_added;
 mod directory_held;
 mod disk_faults;

@@ -5,18 +5,20 @@ use crate::{read_env_list, read_env_number};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use testbed::SlowSuite;
+use tests::cuts::{Cuts, Party};
 use tests::fault_injection::availability::{
-    CommitAttempt, StatusSample, check_liveness, check_truthful_status, list_commit_gaps,
+    CommitAttempt, StatusSample, check_liveness, check_service, check_truthful_status,
+    list_commit_gaps,
 };
 use tests::fault_injection::check::{AckMode, Violation};
-use tests::fault_injection::driver::{Driver, Options, run_fault_rounds};
-use tests::fault_injection::fault::{Fault, Process, Role};
+use tests::fault_injection::driver::{Arbiter, Driver, Options, run_fault_rounds};
+use tests::fault_injection::fault::{Fault, Partition, Process, Role};
 use tests::fault_injection::partial::{Nodes, PartialFault};
 use tests::fault_injection::schedule::{
     LONG_HOLD, Step, generate_partial_failure_steps, list_partial_failure_classes,
 };
 use tests::lab::run_scenario;
-use tests::rng::choose_and_print_seed;
+use tests::rng::{Rng, choose_and_print_seed};
 
 const SUITE: SlowSuite = SlowSuite {
     name: "partial failures",
@@ -24,6 +26,8 @@ const SUITE: SlowSuite = SlowSuite {
 };
 /// The default number of faults in the random test.
 const FAULTS: u64 = 40;
+/// The number of combinations of one-way cuts that are tried for each node that must serve.
+const CUTS_PER_NODE: usize = 4;
 const ROUND_TIMEOUT: Duration = Duration::from_secs(300);
 
 fn build_options(ack: AckMode, seed: u64, faults: u64) -> Options {
@@ -95,6 +99,43 @@ fn every_partial_failure_class_is_reported_and_survived() {
     }
     let rounds = faults.iter().map(|&fault| hold_faults(&[fault], LONG_HOLD));
     assert_rounds_pass("partial-classes", rounds.collect());
+}
+
+fn hold_cuts(cuts: Cuts) -> Vec<Step> {
+    hold_faults(&[Fault::Partition(Partition::Cuts(cuts))], LONG_HOLD)
+}
+
+#[test]
+fn clients_are_served_during_random_one_way_cuts() {
+    if !SUITE.should_run() {
+        return;
+    }
+    let mut rng = Rng::new(choose_and_print_seed("one-way cuts"));
+    let mut rounds = Vec::new();
+    for server in [Party::Secondary, Party::Primary] {
+        let mut cases = Cuts::list_all();
+        cases.retain(|cuts| cuts.required_server() == Some(server));
+        rounds.extend((0..CUTS_PER_NODE).map(|_| hold_cuts(rng.pick(&cases))));
+    }
+    assert_rounds_pass("partial-cuts", rounds);
+}
+
+/// Without an arbiter, nothing replaces a primary that receives no packets.
+#[test]
+fn outage_despite_a_good_copy_is_detected() {
+    if !SUITE.should_run() {
+        return;
+    }
+    run_scenario("partial-outage", ROUND_TIMEOUT, |lab| {
+        let options = Options {
+            arbiter: Arbiter::None,
+            ..build_options(AckMode::Memory, 0, 0)
+        };
+        let steps = hold_cuts(Cuts::towards(Party::Primary));
+        let violations = Driver::start(lab, options).run_fault_round(&steps);
+        let is_outage = |violation: &Violation| matches!(violation, Violation::NotServed { .. });
+        assert!(violations.iter().any(is_outage), "{violations:?}");
+    });
 }
 
 #[test]
@@ -180,6 +221,30 @@ fn checker_accepts_status_ok_just_before_the_first_commit() {
     });
     attempts.extend([attempt_at(14, true), attempt_at(15, false)]);
     assert!(check_truthful_status(&attempts, &[sample_at(12, &[])]).is_empty());
+}
+
+#[test]
+fn checker_limits_the_outage_during_a_single_fault_that_leaves_a_good_copy() {
+    let during = |fault, start, end| (fault, Duration::from_secs(start)..Duration::from_secs(end));
+    let is_rejected = |faults: &[_]| check_service(&attempts_failing_until(30), faults).is_some();
+    let power_cut = Fault::PowerCut(Role::Primary);
+    let second = Fault::Kill(Process::Witness);
+
+    assert!(is_rejected(&[during(power_cut, 2, 18)]));
+    assert!(is_rejected(&[
+        during(second, 18, 19),
+        during(power_cut, 2, 25)
+    ]));
+    assert!(!is_rejected(&[during(power_cut, 2, 17)]));
+    assert!(!is_rejected(&[
+        during(second, 3, 4),
+        during(power_cut, 2, 25)
+    ]));
+    assert!(!is_rejected(&[during(
+        Fault::Partition(Partition::Total),
+        2,
+        25
+    )]));
 }
 
 #[test]

@@ -26,6 +26,18 @@ fn every_flushed_write_stays_in_service_without_a_witness() {
 }
 
 #[test]
+fn resignation_of_a_deaf_primary_loses_no_write() {
+    let first = rng::choose_and_print_seed("resignations");
+    let simulator = Simulator::new(Defects::default());
+    for n in 0..testbed::scale_case_count_to_test_tier(HISTORIES / 4) {
+        let plan = Plan::with_deaf_primary(first.wrapping_add(n));
+        if let Some(failure) = &simulator.run_fault_plan(&plan, Verbosity::Off).failure {
+            panic!("{}", simulator.explain_failure(&plan, failure));
+        }
+    }
+}
+
+#[test]
 fn simulator_detects_ignored_evidence_without_a_witness() {
     let assert_caught =
         |inject| assert_caught_by_plans(Plan::without_witness, DATA_LOSS_RULES, inject);

@@ -299,6 +299,17 @@ impl Manager {
     pub fn release_addresses(&self, module: &str) -> Result<(), VipError> {
         self.call_worker(|reply| Command::Release {
             module: module.to_owned(),
+            may_reset: true,
+            reply,
+        })?
+    }
+
+    /// Like [`Manager::release_addresses`], but resets no connection, so that each continues if its
+    /// address is acquired again.
+    pub fn release_addresses_without_reset(&self, module: &str) -> Result<(), VipError> {
+        self.call_worker(|reply| Command::Release {
+            module: module.to_owned(),
+            may_reset: false,
             reply,
         })?
     }

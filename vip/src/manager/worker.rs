@@ -48,6 +48,8 @@ pub(super) enum Command {
     },
     Release {
         module: String,
+        /// False if connections are kept, whatever the addresses' `reset_connections` says.
+        may_reset: bool,
         reply: Sender<Result<(), VipError>>,
     },
     RemoveStray {
@@ -313,7 +315,11 @@ impl Worker {
                     .and_then(|snapshot| self.choose_interfaces(&module, desired, &snapshot));
                 drop(reply.send(placements))
             }
-            Command::Release { module, reply } => drop(reply.send(self.release_addresses(&module))),
+            Command::Release {
+                module,
+                may_reset,
+                reply,
+            } => drop(reply.send(self.release_addresses(&module, may_reset))),
             Command::RemoveStray { address, reply } => {
                 drop(reply.send(self.remove_stray_address(&address)))
             }
@@ -549,7 +555,7 @@ impl Worker {
         self.save_held_addresses();
     }
 
-    fn release_addresses(&mut self, module: &str) -> Result<(), VipError> {
+    fn release_addresses(&mut self, module: &str, may_reset: bool) -> Result<(), VipError> {
         let mut failure = None;
         let addresses: Vec<IpAddr> = self
             .entries
@@ -564,9 +570,8 @@ impl Worker {
             };
             // Reset connections first, because the kernel cannot send a RST once the address is
             // gone.
-            let reset = self.entries[position]
-                .reset_connections
-                .then(|| tcp::reset_connections(ip, tcp::RESET_TIMEOUT));
+            let must_reset = may_reset && self.entries[position].reset_connections;
+            let reset = must_reset.then(|| tcp::reset_connections(ip, tcp::RESET_TIMEOUT));
             match self.remove_from_interface(position) {
                 Ok(()) => {
                     let held = self.untrack_address(position).status();

@@ -13,11 +13,13 @@
 //! time, so simulated histories run the shipped code.
 
 mod checkpoint;
+mod deaf_peer;
 mod engine;
 mod fence;
 mod give_back;
 mod isolation;
 mod lease;
+mod resignation;
 mod tiebreaker;
 mod withdrawal;
 
@@ -210,6 +212,9 @@ pub enum Effect {
     OverrideWitness(Generation),
     /// Sends a failover lease message to the peer.
     SendLeaseMessage(Session, LeaseMessage),
+    /// Informs the peer in a datagram that this node has durably given up the primary role of this
+    /// generation (→ [`Event::PeerResigned`] there).
+    AnnounceResignation(Generation),
     /// Queries the current state of the quorum (→ [`Input::Quorum`]).
     QueryQuorum,
     /// Sends a request to the witness (→ [`Input::Quorum`]).
@@ -218,9 +223,13 @@ pub enum Effect {
     AddAddresses(ScriptContext),
     /// Releases the virtual addresses.
     RemoveAddresses(ScriptContext),
-    /// Removes the virtual addresses from the interfaces of a suspended primary, for the reason in
-    /// this clause. No script is run.
-    WithdrawAddresses(String),
+    /// Removes the virtual addresses from the interfaces of a suspended primary. No script is run.
+    WithdrawAddresses {
+        /// The reason, as a clause.
+        cause: String,
+        /// True if nothing indicates a takeover, so that connections are not reset.
+        keeps_connections: bool,
+    },
     /// Like [`Effect::AddAddresses`], after a withdrawal.
     RestoreAddresses(ScriptContext),
     /// Starts the application (→ [`Event::AppStarted`], [`Event::AppFailed`]).
@@ -328,6 +337,8 @@ pub struct Controller {
     /// The last time at which the peer was known to be running; `None` until the controller has
     /// handled its first input. See [`Controller::time_since_peer_contact`].
     last_contact: Option<Moment>,
+    /// The time at which the peer became [`Presence::Deaf`], while it is.
+    peer_deaf_since: Option<Moment>,
     /// The replication session for which this node has already tried to take the failover lease
     /// back after a clean stop.
     reclaimed: Option<Session>,
@@ -341,6 +352,8 @@ pub struct Controller {
     /// Set while this node is a primary that may have been superseded and cannot find out itself.
     isolation: Option<Isolation>,
     tiebreaker: TiebreakerWatch,
+    /// The earliest time at which a resignation is recorded or announced again.
+    next_resignation_at: Moment,
     stopping: StopProgress,
     wants_addresses: bool,
     withdrawal: Withdrawal,
@@ -371,6 +384,7 @@ impl Controller {
             accepted: false,
             fence_peer_first: false,
             last_contact: None,
+            peer_deaf_since: None,
             reclaimed: None,
             has_all_acked_writes: None,
             has_rebooted_alone: false,
@@ -378,6 +392,7 @@ impl Controller {
             checkpoints: CheckpointExchange::default(),
             isolation: None,
             tiebreaker: TiebreakerWatch::default(),
+            next_resignation_at: Moment::ZERO,
             stopping: StopProgress::Idle,
             wants_addresses: false,
             withdrawal: Withdrawal::Inactive,
@@ -551,12 +566,14 @@ impl Controller {
     fn advance_timers(&mut self) {
         self.reclaim_failover_lease();
         self.advance_tiebreaker_watch();
+        self.give_up_on_deaf_peer_if_due();
         self.dispatch_to_state_machine(Event::Tick);
         self.step_lease_state_machine(self.now, &LeaseEvent::Tick);
         self.report_degraded_state_to_witness();
         self.exchange_checkpoint_with_witness();
         self.limit_isolation_of_blocked_primary();
         self.advance_withdrawal();
+        self.resign_if_stranded();
         if let StopProgress::Forced(since) = self.stopping
             && self.now.saturating_sub(since) > FORCE_STOP_TIMEOUT
         {
@@ -581,6 +598,9 @@ impl Controller {
                     self.effects.push(Effect::ConnectNow);
                 }
             }
+            // The state machine sees a deaf peer as either reachable or lost.
+            Event::Presence(Presence::Deaf) => return self.handle_deaf_peer(),
+            Event::Presence(_) => self.peer_deaf_since = None,
             // The disks are measured through the engine, so these are results for an earlier one.
             Event::Health(Component::Disk | Component::Engine, _) if !self.engine_running => return,
             Event::Health(Component::Engine, ComponentHealth::Failed(_)) => {

@@ -6,10 +6,14 @@
 //!
 //! A suspended primary also withdraws them if it does not reach its tiebreaker. The secondary does
 //! not take over while they answer ([`crate::quorum::tiebreaker`]).
+//!
+//! A primary that receives nothing at all misses the announcements, and its own would draw the
+//! clients away from its successor. With a witness, it therefore withdraws them after a timeout.
 
 use super::{Controller, Effect};
 use crate::Moment;
 use crate::heartbeat::Presence;
+use crate::quorum::QuorumKind;
 use crate::quorum::tiebreaker::withdrawal_delay;
 use crate::replica::LeaseHolder;
 use std::time::Duration;
@@ -66,8 +70,18 @@ impl Controller {
             _ if !self.are_writes_suspended() => Withdrawal::Inactive,
             Withdrawal::Inactive => Withdrawal::Suspended(self.now),
             Withdrawal::Suspended(since) if self.is_cut_off_from_tiebreaker(since) => {
-                let cause = "the tiebreaker does not reply".to_owned();
-                self.effects.push(Effect::WithdrawAddresses(cause));
+                self.effects.push(Effect::WithdrawAddresses {
+                    cause: "the tiebreaker does not reply".to_owned(),
+                    keeps_connections: false,
+                });
+                Withdrawal::Withdrawn(self.now)
+            }
+            Withdrawal::Suspended(since) if self.is_cut_off_from_witness(since) => {
+                // The only switch may be restarting, which the connections can survive.
+                self.effects.push(Effect::WithdrawAddresses {
+                    cause: "neither the peer nor the quorum responds".to_owned(),
+                    keeps_connections: true,
+                });
                 Withdrawal::Withdrawn(self.now)
             }
             suspended @ Withdrawal::Suspended(_) => suspended,
@@ -82,11 +96,21 @@ impl Controller {
             && self.now.saturating_sub(suspended_at) >= withdrawal_delay(&view.policy.profile)
     }
 
+    fn is_cut_off_from_witness(&self, suspended_at: Moment) -> bool {
+        let view = self.inputs();
+        view.policy.kind == QuorumKind::Witness
+            && view.presence == Presence::Lost
+            && self.report.suspend_reason.is_some()
+            && self.now.saturating_sub(suspended_at) >= view.policy.profile.witness_timeout
+    }
+
     pub(super) fn handle_address_claim(&mut self, address: String) {
         if self.watches_claims_since().is_some() && self.are_writes_suspended() {
             self.withdrawal = Withdrawal::Withdrawn(self.now);
-            let cause = format!("another host announces {address}");
-            self.effects.push(Effect::WithdrawAddresses(cause));
+            self.effects.push(Effect::WithdrawAddresses {
+                cause: format!("another host announces {address}"),
+                keeps_connections: false,
+            });
         }
     }
 

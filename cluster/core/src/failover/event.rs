@@ -5,7 +5,7 @@ use super::{Doubt, State};
 use crate::heartbeat::Presence;
 use crate::node_health::{Component, ComponentHealth, HealthLevel};
 use crate::quorum::witness::Record;
-use crate::replica::{Candidate, Replica};
+use crate::replica::{Candidate, Generation, Replica};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use strum::{Display, IntoStaticStr};
@@ -113,6 +113,9 @@ pub enum Event {
     ArbiterSuspended(bool),
     /// The reason why the tiebreaker must not decide, or `None` once the pair is in sync again.
     Doubt(Option<Doubt>),
+    /// The peer has durably given up the primary role of this generation, without having continued
+    /// alone.
+    PeerResigned(Generation),
     /// The wait for [`Action::ProbeSecondary`] has ended. If a disk of the secondary hangs, the
     /// peer has been reported as unhealthy or not ready by now.
     SecondaryProbed,

@@ -340,6 +340,10 @@ impl Machine {
                 view.doubt = doubt;
                 None
             }
+            Event::PeerResigned(generation) => {
+                view.resigned_generation = Some(generation);
+                None
+            }
             Event::SecondaryProbed => Some(Trigger::SecondaryProbed),
             Event::PeerReplaced => {
                 view.peer = None;

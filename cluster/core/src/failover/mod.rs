@@ -252,6 +252,8 @@ pub struct Policy {
     pub kind: QuorumKind,
     /// There is no quorum, and a fence agent takes its place ([`crate::quorum::fence`]).
     pub arbitrates_by_fencing: bool,
+    /// The extra time that the peer waits before it fences this node.
+    pub peer_fence_delay: Duration,
     /// The timing profile.
     pub profile: Profile,
     /// True if automatic failover is enabled (`understudy failover on|off`).
@@ -331,6 +333,7 @@ impl Policy {
         Policy {
             kind,
             arbitrates_by_fencing: false,
+            peer_fence_delay: Duration::ZERO,
             profile,
             failover: true,
             is_async: false,

@@ -659,6 +659,10 @@ const WAIT_ROWS: &[Row] = rows_of![
         "the data is inconsistent after an unfinished resync or a change of disks; \
          waiting for {peer}",
         Inconsistent;
+    &[Waiting], Evaluate, LOST_RESIGNED => None,
+        [],
+        "this node has given up the primary role, so {peer} may have continued; waiting for it",
+        Outdated;
     &[Waiting], Evaluate, LOST_OUTDATED => None,
         [],
         "the data is outdated because {peer} continued without this node; waiting for it to return",
@@ -716,6 +720,8 @@ const WAIT_ROWS: &[Row] = rows_of![
         PeerIneligible;
     &[AwaitingGrant], Evaluate, LOST_ARBITER_SUSPENDED => Some(Waiting),
         [CancelPromotionRequest], "{peer} is lost", PeerLost;
+    &[AwaitingGrant], Evaluate, LOST_OUTDATED => Some(Waiting),
+        [CancelPromotionRequest], "{peer} is lost", Outdated;
     &[AwaitingGrant], Evaluate, LOST_LEASE_AT_PEER => Some(Waiting),
         [CancelPromotionRequest], "{peer} is lost", PeerLost;
     &[AwaitingGrant], Evaluate, LOST_CONSENT_NEEDED => Some(Waiting),

@@ -129,6 +129,8 @@ pub struct View {
     pub witness_record: Option<Record>,
     /// The first observation since the pair was last in sync that rules the tiebreaker out.
     pub doubt: Option<Doubt>,
+    /// The last generation whose primary role the peer is known to have given up.
+    pub resigned_generation: Option<Generation>,
 }
 
 impl View {
@@ -174,6 +176,7 @@ impl View {
             rejoin_at: Moment::ZERO,
             witness_record: None,
             doubt: None,
+            resigned_generation: None,
         }
     }
 
@@ -490,7 +493,12 @@ impl View {
             (QuorumKind::Tiebreaker, LeaseHolder::Quorum) => {
                 let was_replicating =
                     self.phase.is_primary() || !is_primary && self.was_in_sync && !replica.clean;
-                if was_replicating {
+                let has_peer_resigned = !is_primary
+                    && self.resigned_generation.is_some()
+                    && self.resigned_generation == replica.current;
+                if has_peer_resigned && self.was_in_sync {
+                    None
+                } else if was_replicating {
                     self.doubt
                 } else {
                     Some(Doubt::Absent)
@@ -790,6 +798,12 @@ guards! {
     };
     LOST_INCONSISTENT "peer lost, data inconsistent" |view| {
         is_promotion_blocked_by(view, PromotionBlocker::Inconsistent)
+    };
+    LOST_RESIGNED "peer lost, this node has given up the primary role under a tiebreaker" |view| {
+        is_promotion_blocked_by(view, PromotionBlocker::Outdated)
+            && view.policy.kind == QuorumKind::Tiebreaker
+            && view.replica.role == Role::Primary
+            && view.replica.yielded_to.is_none()
     };
     LOST_OUTDATED "peer lost, data outdated" |view| {
         is_promotion_blocked_by(view, PromotionBlocker::Outdated)

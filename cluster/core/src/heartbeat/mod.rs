@@ -6,8 +6,9 @@
 //!
 //! An unknown or lost peer becomes reachable through a heartbeat that echoes one sent recently by
 //! this run of the daemon, which takes one round trip. A replayed recording cannot do that. From
-//! then on, its heartbeats must arrive in sequence. The caller performs authentication, so only
-//! heartbeats sealed with a cluster key reach this module.
+//! then on, its heartbeats must arrive in sequence, and it is *deaf* while they echo nothing new.
+//! The caller performs authentication, so only heartbeats sealed with a cluster key reach this
+//! module.
 
 mod link_state;
 mod loss;

@@ -22,8 +22,18 @@ pub enum Presence {
     Unknown,
     /// Heartbeats arrive on at least one network.
     Reachable,
+    /// Heartbeats arrive, but for the `promote` timeout none has echoed a new one of this node. No
+    /// network works in both directions, so the peer's advertised state may be out of date.
+    Deaf,
     /// No heartbeat has arrived on any network for the profile's `promote` timeout.
     Lost,
+}
+
+impl Presence {
+    /// Returns true if the peer's heartbeats arrive, so that it is known to be running.
+    pub fn is_heard(self) -> bool {
+        matches!(self, Presence::Reachable | Presence::Deaf)
+    }
 }
 
 impl std::fmt::Display for Presence {
@@ -31,6 +41,7 @@ impl std::fmt::Display for Presence {
         f.write_str(match self {
             Presence::Unknown => "not known to be reachable yet",
             Presence::Reachable => "reachable",
+            Presence::Deaf => "running, but does not receive this node's heartbeats",
             Presence::Lost => "unreachable",
         })
     }
@@ -75,6 +86,8 @@ pub struct PeerMonitor {
     /// The time since the daemon started, excluding pauses of this process. An unknown peer counts
     /// as lost once it reaches `startup_wait`.
     running_time: Duration,
+    /// The time since any network last worked in both directions, excluding pauses of this process.
+    unechoed: Duration,
     last_tick: Moment,
     /// The epoch that identifies the current run of the peer's daemon, and the highest sequence
     /// number received from that run on any network.
@@ -107,6 +120,7 @@ impl PeerMonitor {
             links,
             presence: Presence::Unknown,
             running_time: Duration::ZERO,
+            unechoed: Duration::ZERO,
             last_tick: now,
             current: None,
             peer_boot: None,
@@ -121,10 +135,10 @@ impl PeerMonitor {
     }
 
     /// Returns the epoch that identifies the current run of the peer's daemon, or `None` unless the
-    /// peer is reachable.
+    /// peer is heard.
     pub fn peer_daemon_epoch(&self) -> Option<u64> {
         self.current
-            .filter(|_| self.presence == Presence::Reachable)
+            .filter(|_| self.presence.is_heard())
             .map(|(epoch, _)| epoch)
     }
 
@@ -159,7 +173,7 @@ impl PeerMonitor {
         network: u8,
         state_version: u64,
     ) -> Option<Heartbeat> {
-        let is_reachable = self.presence == Presence::Reachable;
+        let is_reachable = self.presence.is_heard();
         let echoes = self
             .links
             .iter()
@@ -197,9 +211,7 @@ impl PeerMonitor {
         if network >= self.links.len() {
             return changes;
         }
-        let last_accepted = self
-            .current
-            .filter(|_| self.presence == Presence::Reachable);
+        let last_accepted = self.current.filter(|_| self.presence.is_heard());
         let is_in_sequence = last_accepted.is_some_and(|(epoch, seq)| {
             heartbeat.epoch == epoch && heartbeat.seq.saturating_add(MAX_NETWORK_LAG) > seq
         });
@@ -219,8 +231,13 @@ impl PeerMonitor {
             self.forget_peer_daemon_run();
             self.peer_boot = boot;
         }
+        let previous_echo = self.links[network].echoed;
         if !self.links[network].handle_heartbeat(heartbeat, self.local_epoch, now) {
             return changes;
+        }
+        let is_answered = self.links[network].echoed > previous_echo || !self.presence.is_heard();
+        if is_answered {
+            self.unechoed = Duration::ZERO;
         }
         self.current = Some((
             heartbeat.epoch,
@@ -241,7 +258,7 @@ impl PeerMonitor {
             self.state_version = heartbeat.state_version;
             changes.push(PeerChange::StateVersion(heartbeat.state_version));
         }
-        if self.presence != Presence::Reachable {
+        if self.presence != Presence::Reachable && is_answered {
             self.presence = Presence::Reachable;
             self.damper.record_peer_reachable(now);
             changes.push(PeerChange::Presence(Presence::Reachable));
@@ -276,9 +293,11 @@ impl PeerMonitor {
             late,
             suspect: passed >= self.profile.degrade,
         });
-        if stall.is_some() && self.presence == Presence::Reachable {
+        if stall.is_some() && self.presence.is_heard() {
             self.links.iter_mut().for_each(Link::reset_silence_timers);
+            self.unechoed = Duration::ZERO;
         } else {
+            self.unechoed += listened;
             self.links
                 .iter_mut()
                 .for_each(|link| link.tick(now, listened));
@@ -286,21 +305,31 @@ impl PeerMonitor {
         self.running_time += listened;
         let mut changes = Vec::new();
         self.update_link_states(&mut changes);
-        let silent = self
-            .links
-            .iter()
-            .all(|link| link.time_since_last_heartbeat() >= self.profile.promote);
-        let lost = match self.presence {
-            Presence::Reachable => silent,
-            Presence::Unknown => self.running_time >= self.profile.startup_wait,
-            Presence::Lost => false,
-        };
-        if lost {
-            self.presence = Presence::Lost;
-            self.damper.record_peer_lost(now);
-            changes.push(PeerChange::Presence(Presence::Lost));
+        let presence = self.presence_after_timeouts();
+        if presence != self.presence {
+            if self.presence != Presence::Deaf {
+                self.damper.record_peer_lost(now);
+            }
+            self.presence = presence;
+            changes.push(PeerChange::Presence(presence));
         }
         (changes, stall)
+    }
+
+    fn presence_after_timeouts(&self) -> Presence {
+        let profile = &self.profile;
+        let is_silent_for = |limit| self.links.iter().all(|link| link.silence >= limit);
+        // The echoes of a peer that has failed stop too, and may time out a tick earlier.
+        let is_deaf = self.unechoed >= profile.promote && !is_silent_for(profile.degrade / 2);
+
+        match self.presence {
+            Presence::Unknown if self.running_time >= profile.startup_wait => Presence::Lost,
+            Presence::Reachable | Presence::Deaf if is_silent_for(profile.promote) => {
+                Presence::Lost
+            }
+            Presence::Reachable if is_deaf => Presence::Deaf,
+            unchanged => unchanged,
+        }
     }
 
     fn update_link_states(&mut self, changes: &mut Vec<PeerChange>) {

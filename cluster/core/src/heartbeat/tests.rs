@@ -122,18 +122,42 @@ fn receiving_side_detects_a_one_way_link() {
     pair.take_changes();
     pair.exchange_heartbeats(30, |_, to_one| to_one);
     assert_eq!(
-        pair.one.reachability(),
-        Presence::Reachable,
-        "a peer whose heartbeats arrive is alive"
-    );
-    assert_eq!(
         pair.take_changes(),
         [
             PeerChange::Link(0, LinkState::OneWay),
-            PeerChange::Link(1, LinkState::OneWay)
+            PeerChange::Link(1, LinkState::OneWay),
+            PeerChange::Presence(Presence::Deaf)
         ]
     );
     assert_eq!(pair.two.reachability(), Presence::Lost);
+
+    // Only an echo ends the state, and not a local pause.
+    pair.now += 60_000;
+    pair.exchange_heartbeats(5, |_, to_one| to_one);
+    assert_eq!(pair.one.reachability(), Presence::Deaf);
+    pair.exchange_heartbeats(3, |_, _| true);
+    assert_eq!(pair.one.reachability(), Presence::Reachable);
+}
+
+#[test]
+fn peer_is_deaf_only_while_it_is_heard_and_no_network_works_both_ways() {
+    let mut pair = Pair::new();
+    pair.exchange_heartbeats(20, |_, _| true);
+    pair.exchange_heartbeats(50, |network, to_one| to_one || network == 1);
+    assert_eq!(pair.one.reachability(), Presence::Reachable);
+
+    pair.exchange_heartbeats(50, |network, to_one| to_one == (network == 1));
+    assert_eq!(pair.one.reachability(), Presence::Deaf);
+    assert_eq!(pair.two.reachability(), Presence::Deaf);
+
+    pair.exchange_heartbeats(20, |_, _| false);
+    assert_eq!(pair.one.reachability(), Presence::Lost);
+
+    pair.exchange_heartbeats(20, |_, _| true);
+    pair.take_changes();
+    pair.exchange_heartbeats(20, |_, _| false);
+    let deaf = PeerChange::Presence(Presence::Deaf);
+    assert!(!pair.take_changes().contains(&deaf));
 }
 
 #[test]

@@ -4,7 +4,7 @@ use crate::daemon::node::{LocalConfig, Node};
 use crate::engine::LinkAdvice;
 use cluster_api::health::{Condition, ConditionCode};
 use cluster_core::NodeId;
-use cluster_core::heartbeat::{LinkState, NetworkRanking, PacketLoss, Presence};
+use cluster_core::heartbeat::{LinkState, NetworkRanking, PacketLoss};
 use std::net::IpAddr;
 
 /// Publishes the ranking of the networks to `peer` for the engines.
@@ -37,16 +37,15 @@ pub fn withdraw_rankings(config: &LocalConfig) {
     }
 }
 
-/// Returns a condition for each faulty network to a reachable node. Both ends use the same subject,
-/// so that the fault is shown once.
+/// Returns a condition for each faulty network to a node that is heard. Both ends use the same
+/// subject, so that the fault is shown once.
 pub fn list_conditions(node: &Node) -> Vec<Condition> {
     let Some(heartbeats) = node.peers.heartbeats.get() else {
         return Vec::new();
     };
     let (local, mut conditions) = (node.name(), Vec::new());
     for member in &node.config.cluster.nodes {
-        if member.id == node.config.local_id
-            || heartbeats.node_reachability(member.id) != Presence::Reachable
+        if member.id == node.config.local_id || !heartbeats.node_reachability(member.id).is_heard()
         {
             continue;
         }

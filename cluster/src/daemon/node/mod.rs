@@ -100,7 +100,7 @@ impl Node {
             .map_or(Presence::Unknown, |beats| beats.node_reachability(id))
         {
             Presence::Reachable => true,
-            Presence::Lost => false,
+            Presence::Deaf | Presence::Lost => false,
             Presence::Unknown => {
                 id == self.config.local_id
                     || self.status_store.remote_status(id).is_some_and(|remote| {

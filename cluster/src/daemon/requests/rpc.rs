@@ -210,7 +210,7 @@ fn handle_heartbeat_event(node: &Node, event: HeartbeatEvent) {
             let name = node.config.cluster.node_name(peer);
             match change {
                 PeerChange::Presence(presence) => {
-                    let is_lost = presence == Presence::Lost;
+                    let is_lost = matches!(presence, Presence::Deaf | Presence::Lost);
                     fsrepl::warn_or_inform!(is_lost, peer = name, "the peer is {presence}");
                     let links = node
                         .peers
@@ -218,13 +218,14 @@ fn handle_heartbeat_event(node: &Node, event: HeartbeatEvent) {
                         .get()
                         .map(|beats| beats.link_states_to(peer))
                         .unwrap_or_default();
+                    let silence = match presence {
+                        Presence::Deaf => Some(node.config.cluster.profile.promote),
+                        _ => links.iter().map(|link| link.silence).min(),
+                    };
                     // A node that was never reachable has no last heartbeat, so it is unknown when
                     // it became unreachable.
-                    let silence = links
-                        .iter()
-                        .map(|link| link.silence)
-                        .min()
-                        .filter(|_| node.status_store.remote_status(peer).is_some());
+                    let silence =
+                        silence.filter(|_| node.status_store.remote_status(peer).is_some());
                     let since = silence
                         .and_then(|silence| std::time::SystemTime::now().checked_sub(silence));
                     node.status_store.set_unreachable_since(
@@ -282,6 +283,20 @@ fn handle_heartbeat_event(node: &Node, event: HeartbeatEvent) {
         }
         HeartbeatEvent::Farm { from, bytes } => {
             crate::daemon::modules::standalone::dispatch_farm_datagram(node, from, &bytes)
+        }
+        HeartbeatEvent::Resignation {
+            from,
+            module,
+            generation,
+        } => {
+            if let Some(handle) = node.modules.get(&module)
+                && handle.peer_of(node.config.local_id) == Some(from)
+            {
+                // The peer repeats the announcement, so a full mailbox may drop it.
+                let _ = handle
+                    .inputs
+                    .try_send(ModuleMessage::PeerResigned(generation));
+            }
         }
     }
 }

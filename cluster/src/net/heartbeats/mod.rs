@@ -46,6 +46,8 @@ use uuid::Uuid;
 const KIND_HEARTBEAT: u8 = 1;
 /// The datagram kind of a farm message.
 const KIND_FARM: u8 = 2;
+/// The datagram kind of a resignation, whose payload is a generation and a module's name.
+const KIND_RESIGNATION: u8 = 3;
 
 /// An event from the heartbeat thread.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -86,6 +88,12 @@ pub enum HeartbeatEvent {
         from: NodeId,
         /// The bytes passed to [`HeartbeatService::send_load_balancing_datagram`] on that node.
         bytes: Vec<u8>,
+    },
+    /// Another node has given up the primary role of a module in this generation.
+    Resignation {
+        from: NodeId,
+        module: String,
+        generation: Uuid,
     },
 }
 
@@ -228,7 +236,7 @@ impl HeartbeatService {
         let views = self.shared.views.lock();
         views
             .get(&node)
-            .is_some_and(|view| view.uses_unknown_key && view.presence != Presence::Reachable)
+            .is_some_and(|view| view.uses_unknown_key && !view.presence.is_heard())
     }
 
     /// Returns the state of each network path to `node`.
@@ -246,6 +254,16 @@ impl HeartbeatService {
     /// Fails if there are more than [`limits::MAX_FARM_DATAGRAM`] bytes, if the node is unknown, or
     /// if sending fails on every network.
     pub fn send_load_balancing_datagram(&self, to: NodeId, bytes: &[u8]) -> io::Result<()> {
+        self.send_numbered_datagram(KIND_FARM, to, bytes)
+    }
+
+    /// Causes a [`HeartbeatEvent::Resignation`] on node `to`, if any network delivers the datagram.
+    pub fn send_resignation(&self, to: NodeId, module: &str, generation: Uuid) -> io::Result<()> {
+        let bytes = [generation.as_bytes().as_slice(), module.as_bytes()].concat();
+        self.send_numbered_datagram(KIND_RESIGNATION, to, &bytes)
+    }
+
+    fn send_numbered_datagram(&self, kind: u8, to: NodeId, bytes: &[u8]) -> io::Result<()> {
         if bytes.len() > limits::MAX_FARM_DATAGRAM {
             let message = format!(
                 "the datagram is too long: {} bytes, limit {}",
@@ -263,7 +281,7 @@ impl HeartbeatService {
         };
         self.shared
             .links
-            .send_on_all_networks(KIND_FARM, to, &packet.encode())
+            .send_on_all_networks(kind, to, &packet.encode())
     }
 
     /// Returns the local addresses of the heartbeat sockets, in the order of the configured
@@ -491,6 +509,22 @@ pub fn read_boot_id() -> io::Result<Uuid> {
 /// The receive buffer size, which exceeds any valid datagram.
 const BUFFER_LEN: usize = 2048;
 
+/// Returns the event for a numbered datagram, or `None` if its payload is malformed.
+fn decode_payload(kind: u8, packet: Packet<'_>) -> Option<HeartbeatEvent> {
+    let from = packet.from;
+    if kind == KIND_FARM {
+        let bytes = packet.bytes.to_vec();
+        return Some(HeartbeatEvent::Farm { from, bytes });
+    }
+
+    let (generation, module) = packet.bytes.split_first_chunk()?;
+    Some(HeartbeatEvent::Resignation {
+        from,
+        module: std::str::from_utf8(module).ok()?.to_owned(),
+        generation: Uuid::from_bytes(*generation),
+    })
+}
+
 struct TrackedPeer {
     peer: PeerMonitor,
     steady: bool,
@@ -672,7 +706,7 @@ impl HeartbeatThread {
                     Heartbeat::decode(plain).map_err(|_| DatagramError::UnknownProtocol)?;
                 self.handle_heartbeat(socket, &heartbeat);
             }
-            KIND_FARM => {
+            KIND_FARM | KIND_RESIGNATION => {
                 let packet = Packet::decode(plain).ok_or(DatagramError::UnknownProtocol)?;
                 let Some(other) = self.peers.get_mut(&packet.from) else {
                     return Err(DatagramError::UnknownProtocol);
@@ -685,11 +719,9 @@ impl HeartbeatThread {
                         .window
                         .accept_if_not_replayed(packet.epoch, packet.seq)
                 {
-                    let event = HeartbeatEvent::Farm {
-                        from: packet.from,
-                        bytes: packet.bytes.to_vec(),
-                    };
-                    // If the consumer falls behind, drop farm datagrams as the network might.
+                    let event =
+                        decode_payload(kind, packet).ok_or(DatagramError::UnknownProtocol)?;
+                    // If the consumer falls behind, drop these datagrams as the network might.
                     if self.pending_events.len() < limits::MAX_QUEUED_EVENTS {
                         self.pending_events.push_back(event);
                     }

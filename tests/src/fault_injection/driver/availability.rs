@@ -2,10 +2,10 @@
 
 use super::Driver;
 use crate::fault_injection::availability::{
-    LIVENESS_LIMIT, OUTAGE_LIMIT, StatusSample, check_liveness, check_truthful_status,
-    list_commit_gaps,
+    LIVENESS_LIMIT, OUTAGE_LIMIT, StatusSample, check_liveness, check_service,
+    check_truthful_status, list_commit_gaps,
 };
-use crate::fault_injection::check::Violation;
+use crate::fault_injection::check::{AckMode, Violation};
 use crate::fault_injection::fault::Fault;
 use crate::fault_injection::rig::poll_slowly;
 use std::time::Duration;
@@ -94,6 +94,10 @@ impl Driver {
         }
         let mut violations = check_liveness(healed_at, &samples);
         violations.extend(check_truthful_status(&attempts, &samples));
+        // The other rounds have commands that stop the service. `async` permits no handover.
+        if self.options.has_partial_failures && self.options.ack != AckMode::Async {
+            violations.extend(check_service(&attempts, &self.fault_periods));
+        }
         violations
     }
 

@@ -1,6 +1,7 @@
 //! Generates rounds of partial failures, mixed with some crashes and partitions.
 
 use super::{Generator, Step, active_fault_blocks_next_fault};
+use crate::cuts::Cuts;
 use crate::fault_injection::fault::{DataDisk, Fault, Partition, Process, Role, StopScope};
 use crate::fault_injection::partial::{Nodes, PartialFault};
 use crate::rng::Rng;
@@ -33,6 +34,7 @@ pub fn list_partial_failure_classes(role: Role, directory: usize, network: usize
         Fault::Partial(PartialFault::CheckFails(Nodes::Both)),
         Fault::Partial(PartialFault::AddressOnOtherHost),
         Fault::Partial(PartialFault::AddressOnSecondary),
+        Fault::Partition(Partition::Cuts(Cuts::towards(role.to_party()))),
     ]
 }
 

@@ -136,8 +136,15 @@ impl Addresses {
     }
 
     /// Gives up the virtual IPs while a suspended primary may have been superseded.
-    pub fn withdraw(&self, ctx: &ModuleContext, cause: &str) {
-        let (text, code) = match ctx.node.addresses.release_addresses(&ctx.module.name) {
+    pub fn withdraw(&self, ctx: &ModuleContext, cause: &str, keeps_connections: bool) {
+        let manager = &ctx.node.addresses;
+        let result = if keeps_connections {
+            manager.release_addresses_without_reset(&ctx.module.name)
+        } else {
+            manager.release_addresses(&ctx.module.name)
+        };
+
+        let (text, code) = match result {
             Ok(()) => (
                 format!(
                     "removed the virtual addresses until this node is permitted to continue: \

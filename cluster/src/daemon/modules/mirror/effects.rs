@@ -176,12 +176,18 @@ impl Mirror {
             Effect::SendLeaseMessage(session, lease_message) => {
                 quorum::send_lease_message(ctx, session, lease_message)
             }
+            Effect::AnnounceResignation(generation) => {
+                quorum::announce_resignation(ctx, generation)
+            }
             Effect::QueryQuorum => quorum::query_now(ctx, &self.disk),
             Effect::SendToWitness(request) => quorum::send_to_witness(ctx, &self.disk, request),
             Effect::AddAddresses(context) => {
                 inputs.extend(self.addresses.add(ctx, controller, context))
             }
-            Effect::WithdrawAddresses(cause) => self.addresses.withdraw(ctx, &cause),
+            Effect::WithdrawAddresses {
+                cause,
+                keeps_connections,
+            } => self.addresses.withdraw(ctx, &cause, keeps_connections),
             Effect::RestoreAddresses(context) => {
                 inputs.extend(self.addresses.restore(ctx, controller, context))
             }

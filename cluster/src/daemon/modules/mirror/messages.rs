@@ -27,10 +27,12 @@ impl Mirror {
                 }
             }
             ModuleMessage::Presence(presence) => {
-                self.arbitration.record_presence(presence);
-                self.feed_event_to_controller(Event::Presence(presence));
+                self.feed_event_to_controller(Event::Presence(presence))
             }
             ModuleMessage::PeerRestarted => self.feed_input_to_controller(Input::PeerRestarted),
+            ModuleMessage::PeerResigned(generation) => {
+                self.feed_event_to_controller(Event::PeerResigned(generation))
+            }
             ModuleMessage::Steady(steady) => self.feed_event_to_controller(Event::Steady(steady)),
             ModuleMessage::Health(component, condition) => {
                 self.on_health_change(component, condition)

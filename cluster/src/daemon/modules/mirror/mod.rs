@@ -87,6 +87,7 @@ use cluster_config::Module;
 use cluster_core::controller::{Controller, Input};
 use cluster_core::failover::{Command, Event, Machine, Phase, Policy};
 use cluster_core::quorum::QuorumKind;
+use cluster_core::quorum::fence::local_fence_delay;
 use config_comparison::ConfigComparison;
 use connection_hold::ConnectionHolder;
 use context::ModuleContext;
@@ -340,6 +341,8 @@ impl Mirror {
             self.feed_input_to_controller(input);
         }
         self.feed_input_to_controller(Input::Tick);
+        self.arbitration
+            .record_presence(self.controller.inputs().presence);
         self.poll_secondary_probe();
         self.update_node_maintenance();
         self.follow_maintenance_of_primary();
@@ -443,10 +446,12 @@ pub fn build_failover_policy(config: &LocalConfig, module: &Module) -> Policy {
         config.quorum().kind()
     };
     let mut policy = Policy::new(kind, config.cluster.profile);
-    policy.arbitrates_by_fencing = config
-        .cluster
-        .fence_config_if_used_instead_of_quorum()
-        .is_some();
+    if let Some(fence) = config.cluster.fence_config_if_used_instead_of_quorum() {
+        policy.arbitrates_by_fencing = true;
+        if let Some(&peer) = module.nodes.iter().find(|&&id| id != config.local_id) {
+            policy.peer_fence_delay = local_fence_delay(peer, config.local_id, fence.delay);
+        }
+    }
     policy.is_async = module.ack == Ack::Async;
     policy.promises_only_flushes = module.ack == Ack::Fsync;
     policy.preferred = module.preferred;

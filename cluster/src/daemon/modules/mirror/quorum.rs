@@ -126,6 +126,15 @@ pub(super) fn override_witness(ctx: &ModuleContext, disk: &LocalReplica, next: G
     }
 }
 
+pub(super) fn announce_resignation(ctx: &ModuleContext, generation: Generation) {
+    if let Some(heartbeats) = ctx.node.peers.heartbeats.get()
+        && let Err(err) = heartbeats.send_resignation(ctx.peer, &ctx.module.name, generation)
+    {
+        // The announcement is repeated, and the heartbeats warn of the same failure.
+        tracing::debug!(module = ctx.module.name, %err, "failed to announce the resignation");
+    }
+}
+
 pub(super) fn send_lease_message(
     ctx: &ModuleContext,
     (generation, session): Session,
