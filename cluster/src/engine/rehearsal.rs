@@ -35,6 +35,7 @@ pub fn rehearse_start(
         superseded: Vec::new(),
         accepted: false,
         copies_differ: false,
+        is_revocable: true,
     });
     let spec = EngineSpec::from_config(cluster, module, local, role);
     let spec = serde_json::to_vec(&spec).map_err(build_start_failure)?;

@@ -74,6 +74,6 @@ fn mount_unseen(path: &Path, idmap: bool) -> io::Result<()> {
     sys::open_by_handle(root.as_fd(), &handle, libc::O_PATH)?;
 
     let replicated_dir = ReplicatedDir::new(Objects::new(root.into())?, Exclude::default());
-    let mut mounted = fuse::mount(Arc::new(replicated_dir), &dir, idmap, None)?;
+    let mut mounted = fuse::mount(Arc::new(replicated_dir), &dir, idmap, None, || Ok(()))?;
     Ok(mounted.unmount(true)?)
 }
