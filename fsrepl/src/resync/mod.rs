@@ -17,6 +17,7 @@ mod content;
 pub mod digest;
 mod file;
 mod names;
+mod peer_version;
 mod progress;
 pub mod secondary;
 mod source;
@@ -27,7 +28,7 @@ mod trim;
 mod unreadable;
 
 pub use crate::apply::{Plan, Scope};
+pub use peer_version::{PeerVersion, UnreadablePages};
 pub use progress::{Progress, ResyncActivity, ResyncWatchdog};
 pub use source::{BulkChannel, BulkError, ResyncError, ResyncSource, ResyncStream};
 pub(crate) use unreadable::read_buffered_page;
-pub use unreadable::{PeerVersion, UnreadablePages};

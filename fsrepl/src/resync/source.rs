@@ -2,8 +2,8 @@
 
 use super::digest::DiffDensity;
 use super::file::{FileSync, Part};
+use super::peer_version::UnreadablePages;
 use super::progress::Progress;
-use super::unreadable::UnreadablePages;
 use crate::activity_log::{Aspect, DirtyBlocks, DirtySet, Level, RegionKey, count_dirty_bytes};
 use crate::apply::{Plan, ReplicatedDir, Scope};
 use crate::faults::inject_fault_at;

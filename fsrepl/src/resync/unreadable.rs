@@ -6,6 +6,7 @@
 //! the activity logs still cover the page.
 
 use super::file::FileSync;
+use super::peer_version::PeerVersion;
 use super::source::{BulkChannel, ResyncError, ResyncSource};
 use crate::id::ObjectId;
 use crate::limits::{COMPARE_BLOCK, PAGE_BYTES, RESYNC_UNREADABLE_PAGES};
@@ -16,35 +17,7 @@ use crate::os::sys::{Sys, find_next_data, read_fully};
 use crate::ranges::Range;
 use rustix::fd::AsFd;
 use rustix::io::Errno;
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
-
-/// What the secondary has in place of a page that the primary cannot read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum PeerVersion {
-    /// Data that may differ from what the primary had.
-    Uncertain,
-    /// Only zeros, usually because it has never received the page.
-    Zeros,
-    /// Nothing that it can read.
-    Unreadable,
-}
-
-impl PeerVersion {
-    /// Returns a sentence for the operator.
-    pub fn describe(self) -> &'static str {
-        match self {
-            PeerVersion::Uncertain => "the secondary's version may be outdated",
-            PeerVersion::Zeros => "the secondary has only zeros there",
-            PeerVersion::Unreadable => "the secondary cannot read it either",
-        }
-    }
-}
-
-/// Unreadable pages of one directory, by file and offset.
-pub type UnreadablePages = BTreeMap<(ObjectId, u64), PeerVersion>;
 
 fn round_down_to_page(offset: u64) -> u64 {
     offset - offset % PAGE_BYTES
