@@ -15,6 +15,8 @@
 //! - `ledger`: every acknowledged write is present, in order.
 //! - `model`: the mount behaves like a plain directory.
 
+#![cfg(feature = "library")]
+
 pub mod browser;
 pub mod cluster;
 pub mod cuts;

@@ -11,7 +11,7 @@
 //! - `vip_monitor`: checks that only one host has the virtual address
 
 pub mod client;
-mod control;
+pub mod control;
 pub mod etcd;
 pub mod fresh_connections;
 pub mod ledger_server;

@@ -43,7 +43,6 @@ mod disk_full;
 mod disk_images;
 mod encryption;
 mod engine_killed;
-mod etcd;
 mod evidence;
 mod failback;
 mod farm;

@@ -14,6 +14,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 use testbed::SlowSuite;
+use tests::cluster::control::send_control_request;
 use tests::engine::{
     DEFAULT_TIMEOUT, Engine, EngineBuilder, OutputEvent, poll_until_some, understudy_command,
 };
@@ -259,7 +260,7 @@ fn run_node_replacement_with_faults(pair: &mut Pair, faults: &PerHost) -> PerHos
     // This is the request that the daemon sends for `node replace`. It precedes the first
     // replication session with the new disk, so it needs a separate engine run whose disk steps are
     // counted separately.
-    let change = serde_json::from_value(json!("replace_peer")).expect("a change");
+    let change = json!({ "change": "replace_peer" });
     let mut engine = pair
         .primary_engine_command()
         .args(["--alone"])
@@ -275,7 +276,7 @@ fn run_node_replacement_with_faults(pair: &mut Pair, faults: &PerHost) -> PerHos
             .contains(&OutputEvent::Ready)
             .then_some(())?;
         let run = pair.a.dir.join("run");
-        cluster::engine::record_identity_change(&run, "pair", &change, DEFAULT_TIMEOUT).ok()
+        send_control_request(&run, "pair", "record", &change, DEFAULT_TIMEOUT).ok()
     });
     assert!(recorded.is_some(), "the replacement was never recorded");
     engine.kill();

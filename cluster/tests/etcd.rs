@@ -1,9 +1,7 @@
 //! Tests etcd as the quorum. It must let only one node start the successor of a data generation,
 //! regardless of member failures, and must grant nothing after being restored from an old snapshot.
 //!
-//! Tests of whole clusters with etcd are in `host_gone.rs`, `witness_down.rs` and `paused.rs`.
-
-use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
+//! Tests of whole clusters with etcd are in `tests/tests/cluster`.
 
 use cluster::net::CallError;
 use cluster::witness::{EtcdSettings, WitnessClient};
@@ -20,6 +18,9 @@ use tests::hosts::Host;
 use tests::lab::run_scenario;
 use uuid::Uuid;
 
+const SCENARIO_TIMEOUT: Duration = Duration::from_secs(150);
+/// The time in which a request must get a response, including an election.
+const WORK_TIMEOUT: Duration = Duration::from_secs(40);
 const SET: Uuid = Uuid::from_u128(77);
 const ADDRESS: Ipv4Addr = Ipv4Addr::LOCALHOST;
 /// The request timeout that a node uses with the `lan` profile.
