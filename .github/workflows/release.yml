@@ -1,4 +1,4 @@
-# Builds the files of a release. A maintainer signs and publishes them; see docs/releasing.md.
+# Builds the files of a release. A maintainer signs and publishes them; see docs/internals/releasing.md.
 name: Release
 
 on:

@@ -1,8 +1,7 @@
-//! Runs the fence agent on behalf of all processes of a node, so that they do not each run it (ADR
-//! 64).
+//! Runs the fence agent on behalf of all processes of a node, so that they do not each run it.
 //!
 //! Engines can fence the peer without involving their daemon, so the processes of a node share the
-//! fencing state through files in the run directory (docs/formats.md).
+//! fencing state through files in the run directory (docs/internals/formats.md).
 //! [`cluster_core::quorum::fence`] makes the decisions.
 
 use crate::module::launch_probe::find_start_problem;

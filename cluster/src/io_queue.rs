@@ -1,4 +1,4 @@
-//! Moves file I/O to a background thread, so that a hung disk cannot block the caller (ADR 72).
+//! Moves file I/O to a background thread, so that a hung disk cannot block the caller.
 
 use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;

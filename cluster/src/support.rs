@@ -2,8 +2,8 @@
 //!
 //! It reads only the node's directories, so it works without a daemon and includes modules that
 //! failed to load. The result contains no secrets: configuration values are included only if they
-//! are on an allowlist, and all others are masked in the logs (ADR 89). If some secrets cannot be
-//! read, all logs and messages are omitted.
+//! are on an allowlist, and all others are masked in the logs. If some secrets cannot be read, all
+//! logs and messages are omitted.
 
 use crate::redaction::{edit_messages, mask_json, mask_log};
 use cluster_api::TextFile;

@@ -1,5 +1,5 @@
-//! This node's part of the history (ADR 151). It is served from memory, and a background thread
-//! appends the changed records to a file, in which the last line of each record counts.
+//! This node's part of the history. It is served from memory, and a background thread appends the
+//! changed records to a file, in which the last line of each record counts.
 
 use crate::io_queue::IoQueue;
 use crate::module::events::{LogWriter, for_each_line, rotated_path};

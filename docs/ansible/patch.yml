@@ -1,4 +1,4 @@
-# Upgrades the packages of each server and reboots it, one server at a time. See ../ansible.md.
+# Upgrades the packages of each server and reboots it, one server at a time. See ../examples.md.
 - name: Check the cluster
   hosts: nodes
   become: true

@@ -1,4 +1,4 @@
-# Sets up two nodes and a witness, and protects their applications. See ../ansible.md.
+# Sets up two nodes and a witness, and protects their applications. See ../examples.md.
 - name: Install understudy
   hosts: nodes:witness
   become: true

@@ -1,8 +1,8 @@
 //! Durable storage of a replica's [`Identity`](fsrepl_types::identity::Identity).
 //!
 //! It is stored inside the data (`.understudy/identity` in each directory), so that identity and
-//! data roll back together and an unmounted disk is recognised as missing. `docs/formats.md`
-//! describes the file.
+//! data roll back together and an unmounted disk is recognised as missing.
+//! `docs/internals/formats.md` describes the file.
 
 pub(crate) mod cache_marker;
 mod checkpoint_file;

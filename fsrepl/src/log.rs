@@ -1,4 +1,4 @@
-//! Logging functions that the engine shares with the daemon (ADR 153).
+//! Logging functions that the engine shares with the daemon.
 
 use std::fs::File;
 use std::io::{self, Write};

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 pub use rmp_serde::decode::Error as DecodeError;
 
-/// Frame kinds. The numbers are part of the wire format (docs/wire.md).
+/// Frame kinds. The numbers are part of the wire format (docs/internals/wire.md).
 pub mod kind {
     #![allow(missing_docs, reason = "the names describe the operations")]
     pub const WRITE: u8 = 1;

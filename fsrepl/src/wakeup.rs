@@ -1,4 +1,4 @@
-//! Reduces the cost of the periodic work of idle modules (ADR 84).
+//! Reduces the cost of the periodic work of idle modules.
 //!
 //! Most of the cost of a wakeup is that of leaving the processor's idle state and refilling its
 //! caches. Periodic timers therefore expire on a grid that all processes of a host share, so that

@@ -1,4 +1,6 @@
-"""A second implementation of the handshake and the frames of protocol version 5 (docs/wire.md).
+"""A second implementation of the handshake and the frames of protocol version 5.
+
+docs/internals/wire.md describes them.
 
 It shares no code with the product, and must not follow its changes.
 

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# The records of the full tier, which outlast a run (ADR 139). $RECORDS is the directory of one
+# The records of the full tier, which outlast a run. $RECORDS is the directory of one
 # version of the code:
 #   tests.txt          the names of all its tests
 #   RUN/results.tsv    the results of one run, beside the logs of its failures

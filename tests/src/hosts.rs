@@ -132,9 +132,9 @@ pub fn allocate_network_number() -> u8 {
 impl Host {
     /// Keeps the inode of `directory` in memory, if it exists on the disk of [`Host::dir`].
     ///
-    /// An engine takes the eviction of its directory for a power cut (ADR 61), and other tests
-    /// evict the inodes of the whole machine. Other disks are left out, because a descriptor would
-    /// prevent their unmounting.
+    /// An engine takes the eviction of its directory for a power cut, because the inode holds its
+    /// marker of the page cache. Other tests evict the inodes of the whole machine. Other disks are
+    /// left out, because a descriptor would prevent their unmounting.
     pub(crate) fn keep_inode_cached(&self, directory: &Path) {
         let device = |path: &Path| fs::metadata(path).map(|metadata| metadata.dev()).ok();
         if device(directory) != device(&self.dir) {

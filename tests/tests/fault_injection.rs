@@ -1,4 +1,4 @@
-//! Overlapping faults against real daemons, in every `ack` mode; see `docs/fault-injection.md`.
+//! Overlapping faults against real daemons, in every `ack` mode; see `docs/internals/testing.md`.
 
 #[path = "fault_injection/controls.rs"]
 mod controls;

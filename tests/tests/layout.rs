@@ -1,6 +1,6 @@
 //! Checks the structure of the code. The modules within each directory have no cyclic dependencies,
-//! the decision core uses no disks, sockets, processes or clocks, and the tests that the manual
-//! cites exist.
+//! the decision core uses no disks, sockets, processes or clocks, and references to the manual are
+//! valid.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -382,27 +382,120 @@ fn dependency_cycle_is_detected() {
     assert_eq!(source.find_cycles(), ["x: a b"]);
 }
 
-/// In `docs/evidence.md`, each test's name follows the path of its file.
-#[test]
-fn evidence_for_the_readme_names_existing_tests() {
-    let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let read = |path: &str| {
-        fs::read_to_string(workspace.join(path)).unwrap_or_else(|err| panic!("{path}: {err}"))
-    };
-    let (mut source, mut count) = (String::new(), 0);
-    for code in read("docs/evidence.md").split('`').skip(1).step_by(2) {
-        let is_test_name = code.matches('_').count() >= 2
-            && code
-                .chars()
-                .all(|one| one.is_ascii_alphanumeric() || one == '_');
-        if Path::new(code).extension() == Some("rs".as_ref()) {
-            source = read(code);
-        } else if is_test_name {
-            assert!(source.contains(code), "the test {code} does not exist");
-            count += 1;
+/// Returns the text of every file below `directory` that is neither Markdown nor binary, except
+/// build output, logs, and this file with its examples of broken references.
+fn read_non_markdown_files(directory: &Path) -> Vec<(PathBuf, String)> {
+    const SKIPPED_PATHS: [&str; 4] = [".git", "tests/layout.rs", "nohup.out", "target"];
+    const SKIPPED_EXTENSIONS: [&str; 2] = ["log", "md"];
+
+    let mut files = Vec::new();
+    for entry in fs::read_dir(directory).expect("list a directory") {
+        let entry = entry.expect("read a directory entry");
+        let path = entry.path();
+        let extension = path.extension().unwrap_or_default();
+        if SKIPPED_PATHS.iter().any(|suffix| path.ends_with(suffix))
+            || SKIPPED_EXTENSIONS.iter().any(|other| extension == *other)
+        {
+            continue;
+        }
+
+        let kind = entry.file_type().expect("read the type of an entry");
+        if kind.is_dir() {
+            files.extend(read_non_markdown_files(&path));
+        } else if kind.is_file() {
+            let bytes = fs::read(&path).expect("read a file");
+            if let Ok(text) = String::from_utf8(bytes) {
+                files.push((path, text));
+            }
         }
     }
-    assert!(count > 0, "the page names no tests");
+    files
+}
+
+/// Returns the headings of all pages of the manual, which excludes `docs/internals`.
+fn read_manual_headings(workspace: &Path) -> BTreeSet<String> {
+    let mut headings = BTreeSet::new();
+    for entry in fs::read_dir(workspace.join("docs")).expect("list the manual") {
+        let path = entry.expect("read a directory entry").path();
+        if path.extension().is_none_or(|extension| extension != "md") {
+            continue;
+        }
+
+        // In a code block, `#` begins a comment.
+        let page = fs::read_to_string(path).expect("read a page");
+        for line in page.split("```").step_by(2).flat_map(str::lines) {
+            if let Some(heading) = line.strip_prefix('#') {
+                headings.insert(heading.trim_start_matches(['#', ' ']).to_owned());
+            }
+        }
+    }
+    headings
+}
+
+/// Returns each `docs/NAME.md` in `text` that does not exist, and each `"Heading" in the manual`
+/// that is not one of `headings`.
+fn find_broken_references(
+    text: &str,
+    workspace: &Path,
+    headings: &BTreeSet<String>,
+) -> Vec<String> {
+    let mut broken = Vec::new();
+    let is_name_part = |character: char| character.is_alphanumeric() || "-_/".contains(character);
+    for (start, _) in text.match_indices("docs/") {
+        let after_name = text[start..].trim_start_matches(is_name_part);
+        let page = format!("{}.md", &text[start..text.len() - after_name.len()]);
+        if after_name.starts_with(".md") && !workspace.join(&page).exists() {
+            broken.push(page);
+        }
+    }
+
+    // A reference may have escaped quotes, and continue in the next line of a string or comment.
+    let unescaped = text.replace('\\', "");
+    let words = unescaped
+        .split_whitespace()
+        .filter(|word| !["//", "///", "//!", "#"].contains(word));
+    let joined = Vec::from_iter(words).join(" ");
+    for (end, _) in joined.match_indices("\" in the manual") {
+        let heading = joined[..end].rsplit('"').next().unwrap_or_default();
+        if !headings.contains(heading) {
+            broken.push(heading.to_owned());
+        }
+    }
+    broken
+}
+
+#[test]
+fn pages_and_headings_that_code_refers_to_exist() {
+    let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let headings = read_manual_headings(&workspace);
+    let files = read_non_markdown_files(&workspace);
+    assert!(files.iter().any(|(path, _)| path.ends_with("tests/lint")));
+
+    let mut broken = Vec::new();
+    for (path, text) in files {
+        for reference in find_broken_references(&text, &workspace, &headings) {
+            broken.push(format!("{}: {reference}", path.display()));
+        }
+    }
+    assert!(broken.is_empty(), "these do not exist: {broken:#?}");
+}
+
+#[test]
+fn broken_references_to_the_manual_are_detected() {
+    let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let headings = read_manual_headings(&workspace);
+    let text = r#"
+        // See docs/repair.md, `docs/missing.md` and docs/internals/wire.md.
+        let valid = "see \"Bad sectors\" in the manual";
+        let wrapped = "see \"No such \
+            heading\" in the manual";
+        /// "Threat model" in the
+        /// manual is a heading of the internals.
+    "#;
+    assert_eq!(
+        find_broken_references(text, &workspace, &headings),
+        ["docs/missing.md", "No such heading", "Threat model"]
+    );
 }
 
 /// A dependency with other features is compiled again, and so is every crate that uses it.

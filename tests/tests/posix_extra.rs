@@ -1,5 +1,5 @@
 //! Checks that the mount behaves like a plain directory: the same commands must produce the same
-//! output and exit codes in both. `docs/semantics.md` refers to these tests.
+//! output and exit codes in both.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};

@@ -346,7 +346,7 @@ fn shards_complete_a_record_that_only_code_invalidates() {
         .assert_result(1, "On record: 2 passed, 0 failed, 1 ignored, 2 missing")
         .assert_contains("sample/controls::b: not run");
 
-    workspace.write_executable("docs/page.md", "Documentation");
+    workspace.write_executable("docs/introduction.md", "Documentation");
     workspace.write_executable("benches/results/run.json", "{}");
     let second = ["--full", "--shard", "2/2", "--resume"];
     run(&second).assert_result(0, "2 passed, 0 failed, 0 skipped");

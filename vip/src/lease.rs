@@ -1,4 +1,4 @@
-//! Leased addresses, which the kernel removes unless a process renews their lifetime (ADR 73).
+//! Leased addresses, which the kernel removes unless a process renews their lifetime.
 //!
 //! The kernel has no request that only updates an address: `NLM_F_REPLACE` creates a missing one.
 //! A renewal therefore compares the creation time before and after, and removes an address that it

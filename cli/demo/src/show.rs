@@ -192,7 +192,7 @@ const LIMITATIONS: &str = "\n\
      cut.\n\
      To do the same with PostgreSQL on node1 (10.0.0.1) and node2, with node3 as the witness, run \
      as root:";
-/// The commands must match README.md and docs/introduction.md exactly. A test checks this.
+/// The commands must match README.md exactly. A test checks this.
 const SETUP_COMMANDS: &[(&str, &str)] = &[
     ("node1", "understudy init --name demo --address 10.0.0.1"),
     ("node1", "understudy invite"),
@@ -271,17 +271,12 @@ mod tests {
     /// created a module that could not start.
     #[test]
     fn setup_commands_match_documentation() {
-        for (document, text) in [
-            ("README.md", include_str!("../../../README.md")),
-            ("manual", include_str!("../../../docs/introduction.md")),
-        ] {
-            let mut rest = text;
-            for (_, command) in SETUP_COMMANDS {
-                let (_, after) = rest.split_once(command).unwrap_or_else(|| {
-                    panic!("{document} does not contain `{command}` at the expected position")
-                });
-                rest = after;
-            }
+        let mut rest = include_str!("../../../README.md");
+        for (_, command) in SETUP_COMMANDS {
+            let (_, after) = rest.split_once(command).unwrap_or_else(|| {
+                panic!("README.md does not contain `{command}` at the expected position")
+            });
+            rest = after;
         }
     }
 

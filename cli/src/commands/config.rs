@@ -357,7 +357,7 @@ pub fn run_notify_test(args: &NotifyArgs, global: &Global) -> EngineResult {
     let node = local.first().map_or("this machine", |node| &node.name);
     let results = notify::send_test_notification(&cluster.notify, &cluster.name, node);
     if results.is_empty() {
-        let hint = "add a [notify] section with a channel; docs/notifications.md has examples";
+        let hint = "add a [notify] section with a channel; docs/monitoring.md has examples";
         return Err(Failure::new(
             FailureKind::Usage,
             operation,

@@ -1,4 +1,4 @@
-//! The parts of `understudy invite --witness` that involve the other nodes (ADR 140).
+//! The parts of `understudy invite --witness` that involve the other nodes.
 //!
 //! They receive the key before the invitation edits `cluster.toml`. From then on, `config apply`
 //! can therefore complete an interrupted command.

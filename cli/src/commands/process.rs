@@ -96,7 +96,7 @@ pub fn rehearse_engine(args: &EngineArgs, global: &Global) -> EngineResult {
     Ok(())
 }
 
-/// Completes the reservation that `understudy.socket` makes (ADR 132). It reads no data.
+/// Completes the reservation that `understudy.socket` makes. It reads no data.
 pub fn hold_ports() -> EngineResult {
     let hold = || -> io::Result<()> {
         let mut sockets = ListenFd::from_env();

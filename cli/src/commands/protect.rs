@@ -1,4 +1,4 @@
-//! `understudy protect`, `unprotect` and `exec` (ADR 130).
+//! `understudy protect`, `unprotect` and `exec`.
 
 use super::apply::confirm;
 use super::module::{collect_values, usage_error};

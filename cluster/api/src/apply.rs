@@ -1,4 +1,4 @@
-//! The configurations that `config apply` compares and installs (ADR 87).
+//! The configurations that `config apply` compares and installs.
 
 use crate::protect::DirectoryAccess;
 use cluster_config::changes::{Activation, ChangeKind, Coordination};

@@ -1,4 +1,5 @@
-//! The recent measurements of a mirror: replication samples and free space (ADR 104).
+//! The recent measurements of a mirror: replication samples and free space. They are not part of
+//! the exchanged status, because every change of that is broadcast.
 
 use fsrepl_types::latency::CommitLatency;
 use fsrepl_types::report::OpenEnum;

@@ -1,4 +1,4 @@
-//! The requests and responses of a key rotation (ADR 93, ADR 96).
+//! The requests and responses of a key rotation.
 
 use fsrepl_net::limits::MAX_KEYS;
 use fsrepl_net::wire::{Key, KeyRing};

@@ -1,4 +1,4 @@
-//! The request and response for the maintenance of a node (ADR 98).
+//! The request and response for the maintenance of a node.
 
 pub use cluster_core::maintenance::Impact;
 use schemars::JsonSchema;

@@ -1,4 +1,4 @@
-//! The intent and the status of an operation (ADR 127).
+//! The intent and the status of an operation.
 
 use crate::apply::ApplyTask;
 use crate::backup::{RestoreAction, RestoreTask};

@@ -1,4 +1,4 @@
-//! The plan and the tasks of `understudy protect` and `understudy unprotect` (ADR 130).
+//! The plan and the tasks of `understudy protect` and `understudy unprotect`.
 
 use crate::DataSummary;
 use cluster_config::check::ConfigFinding;

@@ -1,4 +1,4 @@
-//! The steps that an operation performs on each node, and their responses (ADR 127).
+//! The steps that an operation performs on each node, and their responses.
 
 use crate::apply::{History, Target};
 use crate::backup::RestoreState;

@@ -1,5 +1,5 @@
 //! The modes and owners of configuration files, as they are copied between nodes and from other
-//! products (ADR 88).
+//! products.
 //!
 //! Invariant: whatever cannot be reproduced on a copy, such as an ACL or an unknown group, reduces
 //! the access to it.

@@ -1,5 +1,5 @@
 //! Users and groups that must have the same numeric IDs on both nodes, because ownership is
-//! replicated by ID. The product only prints the commands that align them (ADR 130).
+//! replicated by ID. The product only prints the commands that align them.
 
 use crate::system;
 use serde::{Deserialize, Serialize};

@@ -1,5 +1,4 @@
-//! Compares two configurations, and classifies each changed key by the action that activates it
-//! (ADR 92).
+//! Compares two configurations, and classifies each changed key by the action that activates it.
 //!
 //! Every structure is destructured without `..`, so a new field does not compile until it has been
 //! classified here.

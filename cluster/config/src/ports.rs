@@ -1,7 +1,7 @@
 //! Binds ports that `understudy.socket` may have reserved, and finds out who holds a port.
 //!
 //! The reservation is a socket of root on the wildcard address, with `SO_REUSEPORT`. The kernel
-//! lets only root bind the port again, and prefers a socket with a specific address (ADR 132).
+//! lets only root bind the port again, and prefers a socket with a specific address.
 
 use fsrepl::os::process::{ProcessStat, all_processes};
 use procfs::net::{TcpNetEntries, TcpState, UdpNetEntries};

@@ -4,7 +4,7 @@
 //! A received configuration replaces the previous one atomically. It is written to a new directory
 //! next to the old one, validated like any other configuration, and then exchanged with it. Files
 //! that are never transferred (keys, hidden files and everything next to `cluster.toml`) are
-//! preserved. Modes and owners are transferred, but never widen the access to a file (ADR 88).
+//! preserved. Modes and owners are transferred, but never widen the access to a file.
 
 mod candidate;
 mod in_place;

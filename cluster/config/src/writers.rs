@@ -1,5 +1,4 @@
-//! Finds the files that determine what root runs, and that another user can write or replace
-//! (ADR 89).
+//! Finds the files that determine what root runs, and that another user can write or replace.
 
 use crate::load::{CLUSTER_FILE, MODULE_FILE, list_module_files};
 use crate::{CheckKind, Cluster, Launch, Module, system};

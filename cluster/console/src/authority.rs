@@ -1,8 +1,8 @@
 //! The key of the console's certificate authority, which is the same on all nodes.
 //!
 //! It is random, so that it outlives a rotation of the cluster key. A node that has no key creates
-//! one, and all nodes adopt the oldest. See docs/adr/0090. The first rotation after the removal of
-//! a node creates a key that supersedes all earlier ones (ADR 132).
+//! one, and all nodes adopt the oldest. The first rotation after the removal of a node creates a
+//! key that supersedes all earlier ones. See `docs/internals/design-interfaces.md`.
 
 use cluster_config::load::CONSOLE_AUTHORITY_FILE;
 use cluster_core::NodeId;

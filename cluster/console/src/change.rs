@@ -1,5 +1,4 @@
-//! Plans and applies configuration changes like `understudy config apply` and `understudy protect`
-//! (ADR 103, ADR 127).
+//! Plans and applies configuration changes like `understudy config apply` and `understudy protect`.
 //!
 //! A change may restart the daemon, so the record of the latest task is in the run directory.
 

@@ -221,7 +221,8 @@ pub fn verify_session(
     Some(Session { user, id })
 }
 
-/// Returns the token with which `user` can read the metrics, and nothing else (ADR 105).
+/// Returns the token with which `user` can read the metrics, and nothing else. It does not depend
+/// on the cluster key, whose rotation would otherwise stop all scrapes.
 pub fn create_metrics_token(user: &User) -> String {
     format!("{}:{}", user.name, derive_metrics_secret(user).to_hex())
 }

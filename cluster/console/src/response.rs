@@ -84,7 +84,7 @@ pub fn not_found_failure() -> HttpFailure {
         StatusCode::NOT_FOUND,
         "cannot find the requested resource",
         "the console has no such URL or object",
-        "see docs/rest-api.md",
+        "see docs/http.md",
     )
 }
 
@@ -94,7 +94,7 @@ pub async fn method_not_allowed_failure() -> HttpFailure {
         StatusCode::METHOD_NOT_ALLOWED,
         "invalid request",
         "the HTTP method is not allowed for this URL",
-        "see docs/rest-api.md",
+        "see docs/http.md",
     )
 }
 

@@ -258,6 +258,6 @@ fn parse_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, HttpFailure> {
 }
 
 fn invalid_request(reason: String) -> HttpFailure {
-    let hint = "see docs/rest-api.md; nothing was done";
+    let hint = "see docs/http.md; nothing was done";
     Failure::new(FailureKind::Usage, "invalid request", reason, hint).into()
 }

@@ -2,7 +2,7 @@
 //!
 //! `understudy console` serves it directly, to the one browser that has its login link, using a
 //! temporary key and certificate. When the setup is complete, it releases the port to the daemon.
-//! See docs/adr/0054.
+//! The daemon cannot serve the setup, because it needs a cluster configuration to start.
 
 use crate::api::{Credentials, CurrentUser, LoginResponse, NoParams, SetupComplete};
 use crate::assets::add_static_page_routes;

@@ -2,7 +2,7 @@
 //!
 //! Any node may change its copy while the others are unreachable. [`Users::merge`] combines two
 //! copies entry by entry, with the same result in any order, and never undoes a removal or a
-//! logout. See docs/adr/0090.
+//! logout. Requiring all nodes for an edit would prevent a removal during an outage.
 
 use argon2::Argon2;
 use argon2::password_hash::PasswordHasher;

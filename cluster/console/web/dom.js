@@ -1,5 +1,5 @@
-// Creates elements, and replaces the regions of the page whose content has changed (ADR 102).
-// Strings always become text nodes, so no response is ever interpreted as markup.
+// Creates elements, and replaces the regions of the page whose content has changed. Strings always
+// become text nodes, so no response is ever interpreted as markup.
 
 /** @typedef {Node | string | false | null | undefined | ContentList} Content */
 /** @typedef {Array<Content>} ContentList */

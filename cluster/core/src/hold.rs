@@ -1,5 +1,5 @@
 //! The reasons for which a module's application is not started, and how they spread between the
-//! nodes (ADR 98, ADR 127).
+//! nodes.
 //!
 //! Each node stores its [`Hold`]. The invariant is that a node whose files may be partly restored
 //! has a hold that neither the operator nor the peer can end before the files are complete.

@@ -1,5 +1,5 @@
-//! The effect of a node's maintenance on each of its modules (ADR 98). The transitions during
-//! maintenance are part of the [failover table](crate::failover::table).
+//! The effect of a node's maintenance on each of its modules. The transitions during maintenance
+//! are part of the [failover table](crate::failover::table).
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

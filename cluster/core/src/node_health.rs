@@ -1,4 +1,5 @@
-//! The health of the parts of a node that a module needs, as an input to failover (ADR 72).
+//! The health of the parts of a node that a module needs, as an input to failover. See
+//! `docs/internals/design-cluster.md`.
 
 use crate::Moment;
 use crate::heartbeat::Profile;

@@ -1,5 +1,5 @@
 //! Records when the copies of a mirror were last compared, and decides when that is due
-//! again (ADR 125).
+//! again.
 //!
 //! Only a comparison finds a write that has bypassed replication. Both nodes store the record and
 //! merge it with the peer's, so that neither a role change nor a restart loses a result. Times are

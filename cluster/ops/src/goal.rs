@@ -1,5 +1,5 @@
-//! Decides whether a start, stop or switchover has completed, for commands and operations alike
-//! (ADR 138). It performs no I/O.
+//! Decides whether a start, stop or switchover has completed, for commands and operations alike. It
+//! performs no I/O.
 
 use crate::wait::Progress;
 use cluster_api as api;

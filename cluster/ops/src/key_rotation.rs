@@ -1,4 +1,4 @@
-//! Implements `understudy key rotate` (ADR 93) and `understudy key rotate --witness` (ADR 96).
+//! Implements `understudy key rotate` and `understudy key rotate --witness`.
 //!
 //! The new key is first accepted everywhere, then used, and finally the others are dropped. After
 //! each step, every party accepts the key with which any node opens connections. An interrupted

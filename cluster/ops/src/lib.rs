@@ -1,4 +1,5 @@
-//! The operations that take several steps on several nodes (ADR 127).
+//! The operations that take several steps on several nodes. See
+//! `docs/internals/design-operations.md`.
 //!
 //! An [`Operation`] locks its nodes, sends them steps through the local daemon, and waits for their
 //! effects. It reports to a [`journal`], which the command that has started it follows.

@@ -1,4 +1,4 @@
-//! Begins or ends the maintenance of a node, while no other node can do so (ADR 98).
+//! Begins or ends the maintenance of a node, while no other node can do so.
 
 use crate::operation::Operation;
 use cluster_api::maintenance::{NodeMaintenance, NodeMaintenanceRequest};

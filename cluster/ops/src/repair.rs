@@ -1,7 +1,7 @@
 //! Repairs a mirror from its secondary.
 //!
 //! An engine only ever repairs the secondary from the primary. The roles are therefore exchanged
-//! first, so that no data changes under a running application (ADR 62).
+//! first, so that no data changes under a running application.
 
 use crate::operation::Operation;
 use crate::steps::{Steps, Switchover, select};

@@ -1,7 +1,8 @@
 //! Records the faults of auxiliary features, which failover does not depend on.
 //!
 //! Such a fault never stops the daemon or prevents its start. It is logged once, and shown as a
-//! status warning until it ends. See docs/adr/0091.
+//! status warning until it ends. Otherwise a mistake would keep the node out of the cluster after
+//! its next restart.
 
 use cluster_api::health::{Condition, ConditionCode};
 use parking_lot::Mutex;

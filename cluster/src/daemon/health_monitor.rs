@@ -1,4 +1,4 @@
-//! The thread that follows the conditions, records them and sends the notifications (ADR 126).
+//! The thread that follows the conditions, records them and sends the notifications.
 //!
 //! It also advertises expired reports. It never waits for a disk, because the other nodes would
 //! otherwise keep showing the last result of a monitor that hangs on the same disk.
@@ -97,7 +97,7 @@ pub(super) fn spawn(node: &Arc<Node>) -> io::Result<()> {
                 });
                 react_to_status(&node, status, &mut tracker);
             };
-            // A fault here must not affect failover (ADR 91).
+            // A fault here must not affect failover.
             if catch_panic(follow_status).is_none() {
                 tracker = IncidentTracker::default();
             }

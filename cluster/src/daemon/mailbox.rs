@@ -69,7 +69,7 @@ impl AddressOperation {
     }
 }
 
-/// The measurements of the client network that affect the status, but not failover (ADR 85).
+/// The measurements of the client network that affect the status, but not failover.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClientPaths {
     /// See [`ModuleState::default_routes`].

@@ -1,5 +1,5 @@
 //! Completes changes without the operator: supervises operations and their locks, confirms a new
-//! arbiter with the peer, and applies changes that this node has missed (ADR 87, ADR 94, ADR 127).
+//! arbiter with the peer, and applies changes that this node has missed.
 
 use super::mailbox::ModuleMessage;
 use super::node::Node;

@@ -1,5 +1,5 @@
-//! Polls an engine for the health of its disks, which also shows whether the engine itself responds
-//! (ADR 72).
+//! Polls an engine for the health of its disks, which also shows whether the engine itself
+//! responds.
 
 use cluster_core::heartbeat::Profile;
 use cluster_core::node_health::{Component, ComponentHealth};

@@ -1,5 +1,5 @@
 //! The thread of a primary engine that ties the virtual IPs and the application to the engine's
-//! right to serve, whether or not the daemon is running (ADR 73).
+//! right to serve, whether or not the daemon is running.
 //!
 //! Until the engine is fenced, the thread only renews the addresses and performs no disk I/O.
 

@@ -1,4 +1,5 @@
-//! The settings that are fixed for one replication session (ADR 95).
+//! The settings that are fixed for one replication session. To change them, the session is
+//! reopened, because a TCP connection cannot be moved.
 
 use super::spec::EngineSpec;
 use crate::net::client::Route;

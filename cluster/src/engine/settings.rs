@@ -1,5 +1,4 @@
-//! The settings that a running engine uses, and the socket on which it reports and updates them
-//! (ADR 92).
+//! The settings that a running engine uses, and the socket on which it reports and updates them.
 //!
 //! An engine outlives the daemon that started it. A later daemon writes the settings that can
 //! change at run time to the specification file, and then requests a reload. The engine also

@@ -1,6 +1,6 @@
 //! Joins a machine to a cluster without copying keys by hand. The operator transfers a short code,
 //! which protects the transfer of the keys and the configuration between the machines. See
-//! docs/adr/0039 for the rationale and docs/wire.md for the format.
+//! docs/internals/design-interfaces.md for the rationale and docs/internals/wire.md for the format.
 //!
 //! - [`Code`]: the invitation code, and `exchange`: the key exchange based on it;
 //! - [`host`]: the inviting node, which adds the guest to the cluster's configuration;

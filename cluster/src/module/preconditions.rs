@@ -1,4 +1,5 @@
-//! Tests what the start of an application needs, without starting it (ADR 142).
+//! Tests what the start of an application needs, without starting it. Even on a scratch copy, an
+//! application may send mail or join its own cluster.
 
 use super::application::StartRecord;
 use super::hostname::Hostname;

@@ -1,5 +1,5 @@
 //! Determines whether an application is running after an operator or a package script may have
-//! stopped or started it (ADR 98).
+//! stopped or started it.
 
 use super::application::StartRecord;
 use super::checks::probe::run_presence_probe;

@@ -1,5 +1,5 @@
 //! Writes the scripts of the templates to the run directory, from where the modules run
-//! them (ADR 130).
+//! them.
 //!
 //! They are part of the program, so an upgrade also corrects the modules that exist already.
 

@@ -2,8 +2,7 @@
 //!
 //! Such an instance may hold old data in memory. `systemctl start` and most start scripts succeed
 //! when the application is already running, so it would be adopted and serve that data. The daemon
-//! therefore starts an application on a new mount only after it has seen that no instance exists
-//! (ADR 65).
+//! therefore starts an application on a new mount only after it has seen that no instance exists.
 
 use super::checks::{CheckContext, probe::run_presence_probe};
 use super::process::{CommandError, CommandSpec, summarize_output};

@@ -1,7 +1,7 @@
 //! systemd drop-ins that refuse to start a module's services on a node that is not its primary.
 //!
 //! The condition is that the replicated directories are mounted by an engine. It is read from the
-//! mount table, so it holds at boot and while the daemon is stopped (ADR 65).
+//! mount table, so it holds at boot and while the daemon is stopped.
 
 use super::systemd::{Systemd, UNIT_DIRECTORY};
 use fsrepl::engine::mount::mountinfo::FUSE_FS_TYPE;

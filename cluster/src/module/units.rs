@@ -1,4 +1,4 @@
-//! Starts, monitors and stops the systemd units of an application (ADR 129).
+//! Starts, monitors and stops the systemd units of an application.
 //!
 //! The *members* of a unit are the units that are `PartOf=` it and those that it activates, and
 //! theirs in turn. systemd neither waits for them at a stop nor reports their failure in the unit's

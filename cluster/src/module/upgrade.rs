@@ -1,4 +1,5 @@
-//! Decides what to do with units that a package script has stopped or replaced (ADR 147).
+//! Decides what to do with units that a package script has stopped or replaced. See
+//! `docs/internals/design-applications.md`.
 
 use super::presence::ApplicationPresence;
 use super::stale::Inspector;

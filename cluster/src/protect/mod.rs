@@ -1,4 +1,4 @@
-//! Plans the takeover of an application that runs under systemd (`understudy protect`, ADR 130).
+//! Plans the takeover of an application that runs under systemd (`understudy protect`).
 //!
 //! [`inspect`] records [`facts`], and judges none of them. [`plan`] turns them into a plan without
 //! I/O, and holds all rules for paths. `cluster_ops` performs the plan, like any other operation.

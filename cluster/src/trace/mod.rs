@@ -1,4 +1,5 @@
-//! Traces the files of applications with fanotify, which never makes them wait (ADR 145).
+//! Traces the files of applications with fanotify, which never makes them wait. See
+//! `docs/internals/design-applications.md`.
 
 pub mod ledger;
 pub mod start;
@@ -21,7 +22,7 @@ fn wait_for_events(group: &Fanotify) -> io::Result<bool> {
     Ok(rustix::io::retry_on_intr(wait)? > 0)
 }
 
-/// Starts a thread whose faults must not affect failover (ADR 91).
+/// Starts a thread whose faults must not affect failover.
 pub fn spawn_nonfatal(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
     let run = || {
         fsrepl::panics::make_thread_panics_nonfatal();

@@ -1,4 +1,4 @@
-//! The witness's side of `understudy key rotate --witness` (ADR 96).
+//! The witness's side of `understudy key rotate --witness`.
 //!
 //! The key directory is read-only, so the differences from its files are stored in the state
 //! directory. The witness generates each new key. A client therefore cannot choose the ID of

@@ -1,5 +1,5 @@
-//! The dirty bitmap: the blocks of files and volumes that may differ on the secondary (ADR 123).
-//! This module performs no I/O.
+//! The dirty bitmap: the blocks of files and volumes that may differ on the secondary. This module
+//! performs no I/O.
 //!
 //! The regions of the activity log are large, so that they rarely need a flush. The bitmap narrows
 //! them to the blocks that a resync must visit. Every region that covers part of a file must
@@ -9,7 +9,7 @@
 //! that is written continuously does not accumulate bits. A layer of level 0 has one bit for 4 KiB,
 //! and each further level is 16 times coarser.
 //!
-//! Invariant (ADR 149): a resync visits every recorded block, except for
+//! Invariant: a resync visits every recorded block, except for
 //! - the operations before a checkpoint that both nodes completed in sync, if the secondary reports
 //!   that its disk holds everything up to that checkpoint; and
 //! - the writes that are replicated during the same resync.
@@ -467,7 +467,7 @@ fn set_bits(pages: &mut Pages, object: ObjectId, (mut from, to): Range) {
     }
 }
 
-// The saved form of the map, which `docs/formats.md` describes.
+// The saved form of the map, which `docs/internals/formats.md` describes.
 
 const MAGIC: &[u8; 8] = b"usblock1";
 /// The size of the largest valid saved map.

@@ -1,4 +1,4 @@
-//! Log positions, which reveal an activity log that was restored from a disk image (ADR 115).
+//! Log positions, which reveal an activity log that was restored from a disk image.
 //!
 //! Only the primary logs replicated changes. An image of its disk lacks the later marks, so a
 //! resync would miss their regions. Every operation therefore carries the position of the primary's

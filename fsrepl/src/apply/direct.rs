@@ -1,4 +1,4 @@
-//! The direct reads and writes of a volume on the primary (ADR 148).
+//! The direct reads and writes of a volume on the primary.
 //!
 //! Unlike any other change, a direct write is replicated before its local outcome is known, so that
 //! both disks work at the same time. Its failure therefore counts as a failed flush.

@@ -1,5 +1,4 @@
-//! Flushes that the application requests, with `fsync` or with a synchronous write (ADRs
-//! 108 and 121).
+//! Flushes that the application requests, with `fsync` or with a synchronous write.
 //!
 //! The secondary's flush is requested under the object's lock. After the lock is released, this
 //! node flushes while the secondary does the same. The request completes when both have finished,

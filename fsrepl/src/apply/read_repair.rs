@@ -1,4 +1,4 @@
-//! Serves and repairs unreadable data from the secondary, as md RAID 1 does (ADR 137).
+//! Serves and repairs unreadable data from the secondary, as md RAID 1 does.
 //!
 //! Data is fetched under the object's lock, and the secondary responds only after it has applied
 //! everything sent so far. At that point of the stream, both copies of the file are equal.

@@ -1,4 +1,4 @@
-//! Files created with `O_TMPFILE` (ADR 58).
+//! Files created with `O_TMPFILE`.
 //!
 //! Until it is linked, such a file is an orphan like any file that was removed while open: it
 //! exists only on the primary and nothing about it is replicated. Its first link copies it into the

@@ -1,6 +1,6 @@
 //! Decides whether a receiver may accept a sender's data, and how much must then be compared. The
 //! decision is a table over the generations of both nodes and never depends on clocks. See
-//! `docs/generations.md`.
+//! `docs/internals/generations.md`.
 
 use crate::activity_log::LogPositions;
 use crate::id::Seq;

@@ -1,4 +1,4 @@
-//! Measures whether the disks of a replica work, at the request of the cluster daemon (ADR 72).
+//! Measures whether the disks of a replica work, at the request of the cluster daemon.
 //!
 //! A probe overwrites and flushes one page of `.understudy/probe`. The application cannot see the
 //! file, and it is neither replicated nor tracked in the activity log. Each directory is probed by

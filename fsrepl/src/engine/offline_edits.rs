@@ -1,5 +1,5 @@
 //! Detects the edits that an operator has made to a stopped, writable replica, and prepares the
-//! replica for the next start (ADR 101).
+//! replica for the next start.
 //!
 //! Such edits can include the replica's own metadata, for example if an archive of the secondary is
 //! unpacked. The record that is needed to detect and repair this is therefore in the
@@ -70,7 +70,7 @@ struct BootRecord {
     started: i64,
 }
 
-/// The state of a replica when its directories became writable. `docs/formats.md`
+/// The state of a replica when its directories became writable. `docs/internals/formats.md`
 /// describes the file.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct EditRecord {

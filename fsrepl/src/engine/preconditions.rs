@@ -1,4 +1,4 @@
-//! Tests whether an engine's storage would permit the loss of its peer (ADR 142).
+//! Tests whether an engine's storage would permit the loss of its peer.
 //!
 //! A running engine works through descriptors that it opened earlier. It therefore does not notice
 //! much of what would fail a new generation, or the start of its successor.

@@ -1,4 +1,4 @@
-//! Responds to the daemon's health requests while an engine is starting (ADR 72).
+//! Responds to the daemon's health requests while an engine is starting.
 //!
 //! A start reads and writes the disks for an unlimited time before the control socket is opened. A
 //! second socket serves the disk probes until then. The daemon therefore measures the disks and not

@@ -1,4 +1,4 @@
-//! Chooses the thread for a request that may wait for the disk (ADR 120).
+//! Chooses the thread for a request that may wait for the disk.
 //!
 //! Running it in the thread that received it saves a thread switch. Only half of the request
 //! threads may do that at a time, so that the others remain free for cached data.

@@ -1,4 +1,4 @@
-//! Decides how files are opened (ADRs 4 and 121).
+//! Decides how files are opened.
 //!
 //! The kernel lets the blocking direct writes to a file overlap only if the reply to OPEN permits
 //! it. Receiving OPEN makes every open slower, however, and can only be ended, for the whole mount.

@@ -1,4 +1,5 @@
-//! The file that holds the number of the last light checkpoint. `docs/formats.md` describes it.
+//! The file that holds the number of the last light checkpoint. `docs/internals/formats.md`
+//! describes it.
 //!
 //! The number advances every second under load. Rewriting the identity that often would commit the
 //! file system's journal twice, and would hold the identity's lock while a disk hangs. This file is

@@ -1,4 +1,4 @@
-//! The identity file of one directory. `docs/formats.md` describes the format.
+//! The identity file of one directory. `docs/internals/formats.md` describes the format.
 
 use super::{META_DIR, boot_id, cache_marker};
 use crate::limits::{IDENTITY_FILE, IDENTITY_HISTORY};

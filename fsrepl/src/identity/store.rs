@@ -1,4 +1,4 @@
-//! Stores a replica's identity (its generation and sync state) in all of its directories (ADR 68).
+//! Stores a replica's identity (its generation and sync state) in all of its directories.
 //!
 //! Every directory holds a complete copy of the identity with a revision number, and the copy with
 //! the highest revision is the valid one. A change is therefore committed by the first copy that
@@ -38,7 +38,7 @@ pub struct IdentityStore {
 
 /// The layout of a replica before some of its directories were replaced by volumes. The identity is
 /// stored in that layout until a new directory receives data, so that a return to it forgets no
-/// consent and no request, and finds no directory removed (ADR 128).
+/// consent and no request, and finds no directory removed.
 #[derive(Debug)]
 struct Predecessor {
     /// The replaced directories.

@@ -1,5 +1,5 @@
-//! The part of a conflict copy that preserves the image of a volume (ADR 83), or a large file of
-//! a directory (ADR 110). In this module, *image* stands for either.
+//! The part of a conflict copy that preserves the image of a volume, or a large file of a
+//! directory. In this module, *image* stands for either.
 //!
 //! Blocks are saved just before the secondary overwrites them, in one of two stores:
 //!

@@ -1,5 +1,4 @@
-//! Observes whether the application's requests complete, and whether they fail for lack of space
-//! (ADR 75).
+//! Observes whether the application's requests complete, and whether they fail for lack of space.
 //!
 //! The engine cannot find that out with a request of its own: if it were killed while one of its
 //! threads waited for the reply, it could never exit.

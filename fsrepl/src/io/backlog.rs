@@ -1,4 +1,4 @@
-//! Paces the scattered direct writes to one file by the speed of the disks (ADR 122).
+//! Paces the scattered direct writes to one file by the speed of the disks.
 //!
 //! Such writes complete in the page cache of both nodes, thousands of times faster than a hard disk
 //! stores them, so a few seconds of them would delay the next flush for minutes.

@@ -1,4 +1,4 @@
-//! Asynchronous direct I/O on the image of a volume, on either node (ADR 148).
+//! Asynchronous direct I/O on the image of a volume, on either node.
 //!
 //! Writes start under the object's lock, in stream order, and one that overlaps a write in flight
 //! waits for it. Any other change first waits for all of them.

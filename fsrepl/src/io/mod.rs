@@ -1,4 +1,4 @@
-//! Concurrent access to the backing file system (ADR 120).
+//! Concurrent access to the backing file system.
 //!
 //! A thread that receives requests or operations serves them itself while their data is cached.
 //! Work that waits for the disk goes to a [`Pool`], so that independent work overlaps.

@@ -1,4 +1,4 @@
-//! Gives the application priority over a resync or a verification (ADR 123). This module is pure.
+//! Gives the application priority over a resync or a verification. This module is pure.
 //!
 //! The background job works in steps. While the application is busy, the steps are small, nothing
 //! is read ahead, and the job pauses or waits for the secondary for as long as it has worked. It

@@ -1,4 +1,4 @@
-//! Detects how a file is accessed, and decides what to prepare for it (ADRs 82, 120 and 121).
+//! Detects how a file is accessed, and decides what to prepare for it.
 //!
 //! This module performs no I/O, and nothing in it affects durability.
 

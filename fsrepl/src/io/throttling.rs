@@ -1,9 +1,9 @@
 //! Keeps the kernel's writeback throttling from starving the flush of a backing file
-//! system (ADR 124).
+//! system.
 //!
 //! While the reads of a disk take more than 2 ms, Linux sends it one buffered write at a time.
 //! Under a database's load, syncfs(2) then takes many minutes, and so does every checkpoint or
-//! resync that needs it. The undo log of a resync is delayed likewise (ADR 149).
+//! resync that needs it. The undo log of a resync is delayed likewise.
 
 use crate::limits::{RELAXED_READ_LATENCY_TARGET, THROTTLED_FLUSH_DELAY};
 use crate::os::block_device::list_request_queues;

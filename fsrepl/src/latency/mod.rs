@@ -1,4 +1,4 @@
-//! Measures the application's commits in this process, which serves one module (ADR 152).
+//! Measures the application's commits in this process, which serves one module.
 //!
 //! The start of a request and the times in an acknowledgement reach a [`CommitTimer`] through the
 //! thread that handles them, so that the layers in between need not pass them on.

@@ -1,4 +1,4 @@
-//! Checks that run while the startup scan for out-of-band modifications is in progress (ADR 67).
+//! Checks that run while the startup scan for out-of-band modifications is in progress.
 //!
 //! The scan recognises a modified object by its ctime, which any further change overwrites. Until
 //! the scan ends, every object is therefore inspected before it is changed or resynchronised, and

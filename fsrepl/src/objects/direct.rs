@@ -1,4 +1,4 @@
-//! Decides when the image of a volume bypasses the page cache (ADR 148).
+//! Decides when the image of a volume bypasses the page cache.
 //!
 //! Whatever is not eligible takes the buffered path of a directory, which gives the same result.
 

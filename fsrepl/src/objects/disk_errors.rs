@@ -1,4 +1,4 @@
-//! Counts the errors of the disk of one directory (ADR 137).
+//! Counts the errors of the disk of one directory.
 //!
 //! A *read error* affects file data, which the peer can supply. *Damage* is anything that the peer
 //! cannot repair in place: a failed write or flush, or unreadable metadata.

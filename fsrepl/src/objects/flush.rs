@@ -1,4 +1,5 @@
-//! The system calls that flush an open object, on either node (ADR 121).
+//! The system calls that flush an open object, on either node. See
+//! `docs/internals/design-replication.md`.
 
 use super::flush_state::{FlushKind, FlushTicket};
 use super::{OpenObject, credentials};

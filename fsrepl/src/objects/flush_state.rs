@@ -1,5 +1,5 @@
-//! The flushes of one open object: their errors, and the changes that they have covered (ADRs 108
-//! and 121). This module performs no I/O.
+//! The flushes of one open object: their errors, and the changes that they have covered. This
+//! module performs no I/O.
 
 use crate::os::sys::Sys;
 use crate::sync::{AtomicU64, Mutex};

@@ -1,4 +1,4 @@
-//! Overwrites an unreadable page with its own content from the peer, on either node (ADR 137).
+//! Overwrites an unreadable page with its own content from the peer, on either node.
 //!
 //! The kernel reads a page before it modifies a part of it. The last page of a file is therefore
 //! written whole, and the file is then truncated to its size again. A record on disk lets

@@ -1,5 +1,6 @@
 //! The limits of a backing file system: how a node measures its own, and records those of its peer
-//! (`.understudy/peer-limits`). `apply/peer_limits.rs` enforces them. See ADR 76.
+//! (`.understudy/peer-limits`). `apply/peer_limits.rs` enforces them. An operation beyond a limit
+//! of the secondary would otherwise end the session, and fail every later resync.
 
 use crate::os::sys::{self, Sys};
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};

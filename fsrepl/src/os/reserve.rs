@@ -1,4 +1,4 @@
-//! Keeps the engine's metadata writable on a full file system (ADR 111).
+//! Keeps the engine's metadata writable on a full file system.
 //!
 //! The essential files are overwritten in place, which needs no data blocks. Creating or renaming a
 //! file still needs an inode or tree space, and on Btrfs even an overwrite needs tree space.

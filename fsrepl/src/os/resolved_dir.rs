@@ -1,4 +1,4 @@
-//! Resolves a configured path, so that no other user can redirect what root does there (ADR 119).
+//! Resolves a configured path, so that no other user can redirect what root does there.
 //!
 //! The application's user often owns a parent of the directory, and can replace it with a symbolic
 //! link at any time. A path is therefore resolved once, and then used only through a descriptor.

@@ -1,4 +1,4 @@
-//! SELinux labels and domains, through the kernel's interfaces (ADR 135).
+//! SELinux labels and domains, through the kernel's interfaces.
 
 use super::sys::{self, Sys};
 use rustix::fd::AsFd;

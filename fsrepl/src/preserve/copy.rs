@@ -1,5 +1,5 @@
-//! The tree copier for conflict copies, exports, restores and new volumes (ADR 116). It preserves
-//! holes, hard links and attributes, and uses reflinks where available.
+//! The tree copier for conflict copies, exports, restores and new volumes. It preserves holes, hard
+//! links and attributes, and uses reflinks where available.
 //!
 //! The source may be hostile. Each entry is opened once, and its type, content and attributes all
 //! come from that descriptor. The target must be inaccessible to other users until the copy is

@@ -1,5 +1,5 @@
 //! Prepares a batch of operations on the secondary, so that they do not wait for the disk one after
-//! another (ADRs 120 and 123).
+//! another.
 //!
 //! Inodes and old data are read concurrently. During a resync, the old state is also saved for the
 //! whole batch, so that one flush covers it. Nothing here changes the replica. Errors are ignored,

@@ -1,4 +1,4 @@
-//! Decides which direct writes an operation must wait for on the secondary (ADR 148).
+//! Decides which direct writes an operation must wait for on the secondary.
 //!
 //! Operations start in stream order, and all but direct writes complete before the next one starts.
 //! An operation must not start before a write that the primary had acknowledged when the operation

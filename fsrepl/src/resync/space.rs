@@ -1,4 +1,4 @@
-//! Estimates whether the primary's data fits on the secondary (ADR 109).
+//! Estimates whether the primary's data fits on the secondary.
 //!
 //! After a resync, the secondary holds the primary's tree instead of its own. Comparing the sizes
 //! of both trees therefore accounts for every deletion, truncation and hole. It costs a walk of

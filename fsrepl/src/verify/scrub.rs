@@ -1,4 +1,4 @@
-//! Rewrites the pages that only one node can read (ADR 137).
+//! Rewrites the pages that only one node can read.
 
 use super::{DifferenceKind, Side, Verifier, VerifyError, invalid_response_error};
 use crate::id::ObjectId;

@@ -1,4 +1,4 @@
-//! Models of the overlapping flushes of one file (ADR 121).
+//! Models of the overlapping flushes of one file.
 
 use crate::checker::{check, expect_failure};
 use crate::flush_state::{FlushErrors, FlushHistory, FlushKind};

@@ -1,4 +1,4 @@
-//! Model-checks the acknowledgement path with loom (ADR 71).
+//! Model-checks the acknowledgement path with loom.
 //!
 //! This crate compiles the shipped source files of `Primary`, `SendQueue` and the flush state a
 //! second time. Their imports resolve to the real code, except for the primitives (`sync`), the

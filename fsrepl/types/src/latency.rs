@@ -1,4 +1,4 @@
-//! The duration of commits, and its parts (ADR 152).
+//! The duration of commits, and its parts.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

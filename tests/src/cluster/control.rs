@@ -1,5 +1,5 @@
 //! A client for the control socket of a daemon or engine: one JSON line in each direction
-//! (`docs/formats.md`).
+//! (`docs/internals/formats.md`).
 
 use serde_json::{Value, json};
 use std::fs::File;

@@ -1,4 +1,4 @@
-//! Seeded fault injection against real daemons; see `docs/fault-injection.md`.
+//! Seeded fault injection against real daemons; see `docs/internals/testing.md`.
 //!
 //! | Module | Responsibility |
 //! |---|---|

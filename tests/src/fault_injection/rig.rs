@@ -317,7 +317,8 @@ impl Rig {
         paths
     }
 
-    /// Returns the directories of the node's complete conflict copies (see `docs/formats.md`).
+    /// Returns the directories of the node's complete conflict copies (see
+    /// `docs/internals/formats.md`).
     pub fn list_conflict_copies(&self, node: usize) -> Vec<PathBuf> {
         self.replica_paths(node)
             .iter()

@@ -1,5 +1,5 @@
 //! Predicts from the state on two disks how much a resync must compare, according to the table in
-//! docs/generations.md.
+//! docs/internals/generations.md.
 
 use serde_json::Value;
 use std::path::Path;
@@ -71,7 +71,8 @@ impl ResyncState {
     }
 }
 
-/// Returns the last light checkpoint of `session` (see `docs/formats.md`), or 0 if it has none.
+/// Returns the last light checkpoint of `session` (see `docs/internals/formats.md`), or 0 if it has
+/// none.
 fn read_light_checkpoint(root: &Path, session: u64) -> u64 {
     let record = std::fs::read(root.join(".understudy/checkpoint")).unwrap_or_default();
     match record.as_chunks().0 {

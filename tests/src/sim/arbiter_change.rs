@@ -1,6 +1,6 @@
 //! Switches a node between the witness and fencing, or from the tiebreaker to a witness, as `config
-//! apply` or a restart with edited files does (ADR 94). Each node changes on its own, so a fault
-//! can interrupt the change at any step.
+//! apply` or a restart with edited files does. Each node changes on its own, so a fault can
+//! interrupt the change at any step.
 
 use super::log::node_name;
 use super::queue::Proc;

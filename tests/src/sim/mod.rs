@@ -1,6 +1,6 @@
 //! A deterministic cluster simulator. It runs the pure decision code of `cluster` in virtual time
 //! with modelled engines, disks, networks and clocks, and injects faults chosen by a seed.
-//! `docs/simulation.md` describes what is modelled.
+//! `docs/internals/testing.md` describes what is modelled.
 //!
 //! - [`Plan`]: the faults and their times; [`Simulator`]: runs a plan and checks the result;
 //! - `world`, `queue`: virtual time; `net`, `host`, `quorum_host`: links and machines;

@@ -261,7 +261,7 @@ pub fn serve_disk(bytes: u64) -> io::Result<()> {
         std::process::abort();
     }));
     // If this process is killed as the last one in its mount namespace, its exit unmounts the disk.
-    // This descriptor defers that until `/dev/fuse` is closed, as in the engine (ADR 81).
+    // This descriptor defers that until `/dev/fuse` is closed, as in the engine.
     let _mount_namespace = File::open("/proc/self/ns/mnt")?;
     // Memory reclaim in this process must not wait for the disk's dirty pages. The threads inherit
     // all three settings. A container may lack the capabilities for the first two.

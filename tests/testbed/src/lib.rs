@@ -1,5 +1,5 @@
-//! Shared infrastructure for the demo, the tests and the benchmarks (docs/adr/0052): simulated
-//! hosts, network namespaces and database shells.
+//! Shared infrastructure for the demo, the tests and the benchmarks: simulated hosts, network
+//! namespaces and database shells.
 //!
 //! All namespaces are anonymous, so the kernel removes them when their creator exits, however it
 //! exits. Errors are returned as values because the demo ships this code. They mean that a program

@@ -64,7 +64,7 @@ fn rest_is_copied_and_the_command_of_the_manual_accepts_the_page() {
         assert_output(rig.try_cli(A, "resync ledger"), 3, &[range]);
         assert_content(fs::read(rig.backing(B, "later")), &later);
 
-        let manual = include_str!("../../../docs/bad-sectors.md");
+        let manual = include_str!("../../../docs/repair.md");
         let commands: Vec<String> = manual
             .lines()
             .filter_map(|line| line.strip_prefix("understudy resync db "))

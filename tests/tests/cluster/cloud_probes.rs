@@ -1,4 +1,4 @@
-//! Emulates the health probes of cloud load balancers, as listed in `docs/recipes.md`.
+//! Emulates the health probes of the cloud load balancers in `docs/networking.md`.
 
 use crate::SCENARIO_TIMEOUT;
 use serde_json::json;

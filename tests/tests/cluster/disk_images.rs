@@ -73,7 +73,8 @@ fn commit_until_checkpoint(rig: &Rig) -> u64 {
     poll_until_some(REACTION_TIMEOUT, find_later).expect("a checkpoint")
 }
 
-/// Returns the number of the checkpoint that the quorum has stored (see `docs/formats.md`).
+/// Returns the number of the checkpoint that the quorum has stored (see
+/// `docs/internals/formats.md`).
 fn read_published_checkpoint(rig: &Rig) -> Option<u64> {
     let hub = &rig.site.hub;
     if let Some(etcd) = &rig.site.etcd {

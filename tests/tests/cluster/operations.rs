@@ -1,5 +1,5 @@
-//! The procedures of `docs/running-operations.md`: operations exclude each other, and yield to an
-//! operator.
+//! The procedures of "Running operations" in `docs/operations.md`: operations exclude each other,
+//! and yield to an operator.
 
 use crate::SCENARIO_TIMEOUT;
 use crate::backup::{assert_succeeds, run, spawn, wait_until, with_witness};

@@ -145,7 +145,7 @@ fn btrfs_subvolume_is_refused_or_named_until_it_is_replaced() {
 
 /// Runs the commands of the manual for the subvolume at `path`.
 fn replace_subvolume(node: &Node, path: &str) {
-    let manual = include_str!("../../../docs/limits.md");
+    let manual = include_str!("../../../docs/guarantees.md");
     let (_, section) = manual
         .split_once("## Btrfs subvolumes")
         .expect("the section exists");

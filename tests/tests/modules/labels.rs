@@ -59,7 +59,7 @@ fn every_list_of_templates_labels_exactly_the_experimental_ones() {
     let listing = String::from_utf8(output.stdout).unwrap();
     let (index, manual) = (read("modules/README.md"), read("docs/applications.md"));
     let manual = manual.split_once("## Using a template").unwrap().1;
-    let stability = read("docs/stability.md");
+    let stability = read("docs/guarantees.md");
     let experimental = find_line(&stability, "| The templates ");
     for template in all_templates() {
         let name = template.name;

@@ -1,5 +1,5 @@
 //! Runs the product's operations against a model of the daemons in virtual time, with a fault, a
-//! command or another operation at every step; see `docs/simulation.md`.
+//! command or another operation at every step; see `docs/internals/testing.md`.
 
 #![allow(clippy::unwrap_used)] // A panic is how a test fails.
 

@@ -1,4 +1,4 @@
-//! The dirty bitmap that a clean stop saves is used once, and never hides a later write (ADR 123).
+//! The dirty bitmap that a clean stop saves is used once, and never hides a later write.
 
 use crate::LIMIT;
 use rustix::process::Signal;

@@ -1,5 +1,5 @@
 //! After a clean stop of the secondary, a resync skips the writes that it has flushed. No other
-//! history may make it skip a difference (ADR 149).
+//! history may make it skip a difference.
 
 use crate::LIMIT;
 use crate::conflict_blocks::{MIB, Site, fill};

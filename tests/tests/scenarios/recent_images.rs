@@ -143,7 +143,7 @@ fn secondary_that_is_restored_after_a_clean_stop_is_compared_in_either_role() {
 /// A process cannot be restored with its memory, so the secondary's record is advanced instead.
 #[test]
 fn primary_that_has_lost_acknowledgements_is_compared() {
-    /// The position of the acknowledgement in the record, from `docs/formats.md`.
+    /// The position of the acknowledgement in the record, from `docs/internals/formats.md`.
     const ACKED: std::ops::Range<usize> = 20..28;
     run_scenario("image-memory", LIMIT, |lab| {
         let mut site = start_site(lab, "memory");

@@ -269,7 +269,7 @@ fn resync_completes_when_snapshot_exceeds_space_limit() {
     });
 }
 
-/// Follows "Serving an outdated copy" in docs/standalone.md.
+/// Follows "Serving an outdated copy" in docs/semantics.md.
 #[test]
 fn outdated_copy_can_be_served_without_a_cluster() {
     run_scenario("serve-outdated", LIMIT, |lab| {

@@ -1,4 +1,5 @@
-//! Fails each step of a destructive procedure with a crash, ENOSPC and EIO (ADR 67).
+//! Fails each step of a destructive procedure with a crash, ENOSPC and EIO.
+//! `docs/internals/design-resync.md` lists those procedures.
 //!
 //! A run without faults lists the steps that each process takes (`faults::inject_disk_fault_at`).
 //! Each case then repeats the procedure in new directories with one fault, restarts whatever exits,

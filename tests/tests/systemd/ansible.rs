@@ -1,4 +1,4 @@
-//! Runs the playbooks of `docs/ansible.md` over SSH.
+//! Runs the playbooks of "Setting up with Ansible" in `docs/examples.md` over SSH.
 
 use super::{Machine, PACKAGE, Pair};
 use std::path::Path;
@@ -30,7 +30,7 @@ const BREAK_DATABASE: &str = r"set -e; cd /etc/systemd/system; mkdir -p postgres
 
 /// The witness is also the control node.
 pub fn run_scenario(lab: &Arc<Lab>, image: &Path) {
-    assert!(include_str!("../../../docs/ansible.md").contains(COMMAND));
+    assert!(include_str!("../../../docs/examples.md").contains(COMMAND));
     let mut pair = Pair::set_up(lab, image, |_| false);
     let control = pair.boot_machine(lab, 2);
     let [one, two] = &pair.nodes;
@@ -56,7 +56,7 @@ pub fn run_scenario(lab: &Arc<Lab>, image: &Path) {
 }
 
 pub fn patch_under_load(lab: &Arc<Lab>, image: &Path) {
-    assert!(include_str!("../../../docs/ansible.md").contains(PATCH_COMMAND));
+    assert!(include_str!("../../../docs/examples.md").contains(PATCH_COMMAND));
     let pair = Pair::set_up(lab, image, |_| true);
     let (witness, control) = (pair.add_witness(lab), pair.boot_machine(lab, 3));
     let [one, two] = &pair.nodes;

@@ -1,11 +1,12 @@
-//! Executes every code block of `docs/video-recording.md`, with an RTSP camera on a third machine.
+//! Executes every code block of "Recording video" in `docs/examples.md`, with an RTSP camera on a
+//! third machine.
 
 use super::{Machine, Pair};
 use std::path::Path;
 use std::sync::Arc;
 use tests::lab::Lab;
 
-const PAGE: &str = include_str!("../../../docs/video-recording.md");
+const PAGE: &str = include_str!("../../../docs/examples.md");
 
 const START_CAMERA: &str = r#"systemd-run --collect --unit camera python3 -c '
 from gi.repository import GLib, Gst, GstRtspServer
@@ -18,9 +19,14 @@ server.get_mount_points().add_factory("/door", stream)
 server.attach(None)
 GLib.MainLoop().run()'"#;
 
-/// Returns the page's code blocks as scripts that ask no questions.
+/// Returns the section's code blocks as scripts that ask no questions.
 fn read_scripts() -> Vec<String> {
-    let blocks = PAGE.split("```").skip(1).step_by(2);
+    let mut sections = PAGE.split("\n## ");
+    let section = sections
+        .find(|section| section.starts_with("Recording video\n"))
+        .expect("the section exists");
+
+    let blocks = section.split("```").skip(1).step_by(2);
     let to_script = |block: &str| {
         let lines = block.lines().skip(1).map(|line| match line.trim_start() {
             line if line.starts_with("understudy ") => format!("{line} --yes\n"),
@@ -43,7 +49,7 @@ fn wait_for_recording(node: &Machine) -> String {
 pub fn run_scenario(lab: &Arc<Lab>, image: &Path) {
     let scripts = read_scripts();
     let [set_up @ .., start, protect, add_check] = &scripts[..] else {
-        panic!("the page has too few code blocks");
+        panic!("the section has too few code blocks");
     };
     let mut pair = Pair::set_up_without_module(lab, image);
     let camera = pair.boot_machine(lab, 2);

@@ -19,7 +19,7 @@ pub const VERSION: u8 = 3;
 pub type Mac = [u8; 6];
 
 /// The servers to which requests were forwarded, by the ID of the request class. A class is one
-/// kind of packet for one virtual address and load-balancing rule (see `docs/wire.md`).
+/// kind of packet for one virtual address and load-balancing rule (see `docs/internals/wire.md`).
 pub type ForwardedRequests = BTreeMap<u16, Members>;
 
 /// The version of a membership map. Maps are ordered by epoch (a change counter), and within one

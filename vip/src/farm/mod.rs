@@ -1,8 +1,8 @@
 //! Farms: one service on several servers behind one address, without a load balancer.
 //!
 //! Every server has the address. One of them responds to ARP and forwards each client's frames to
-//! the server that owns the client's share. Responses go directly to the client. See `docs/farm.md`
-//! for the administrator's view.
+//! the server that owns the client's share. Responses go directly to the client. See
+//! `docs/addresses.md` for the administrator's view.
 //!
 //! Modules without I/O:
 //!

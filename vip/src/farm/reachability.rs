@@ -2,7 +2,7 @@
 //! This module performs no I/O.
 //!
 //! Heartbeats may use another network, so a live server is not necessarily able to serve. Servers
-//! are compared with each other: a fault that affects all of them excludes none (ADR 77).
+//! are compared with each other: a fault that affects all of them excludes none.
 
 use super::share::{Member, Members};
 use serde::{Deserialize, Serialize};

@@ -1,5 +1,5 @@
 //! Translates a heartbeat from the server numbers of its sender into those of the
-//! receiver (ADR 97).
+//! receiver.
 
 use super::heartbeat::{FarmHeartbeat, MapVersion, MembershipMap, PastDistribution};
 use super::roster::Roster;

@@ -1,4 +1,4 @@
-//! Assigns numbers to the names of a farm's servers (ADR 97). This module performs no I/O.
+//! Assigns numbers to the names of a farm's servers. This module performs no I/O.
 //!
 //! Numbers are local to one server. They also name its nftables sets, so a server keeps its number
 //! for as long as it is in use, whatever is added to or removed from the configuration. Each

@@ -1,5 +1,5 @@
-//! Generates the nftables ruleset of a farm. This module performs no I/O. `docs/farm-reference.md`
-//! describes the path of a packet through the rules.
+//! Generates the nftables ruleset of a farm. This module performs no I/O. "How a farm works" in
+//! `docs/networking.md` describes the path of a packet.
 //!
 //! Invariants:
 //! - All rules are in tables named after the module, so foreign rules are never touched.

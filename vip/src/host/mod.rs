@@ -1,4 +1,4 @@
-//! The access to this host's network, for mirrors, farms, monitors and `config check` (ADR 133).
+//! The access to this host's network, for mirrors, farms, monitors and `config check`.
 //!
 //! A [`Snapshot`] lists the interfaces and addresses, and selects the interface of a virtual
 //! address. A [`Watcher`] reports when to read a new one. All calls are synchronous, and a socket

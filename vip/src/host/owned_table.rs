@@ -2,7 +2,7 @@
 //!
 //! Such a table has the `owner` flag (Linux 5.12), so `nft flush ruleset` skips it, and the kernel
 //! deletes it when the socket is closed. `nft` exits after each script, so this module sends the
-//! netlink requests itself (ADR 78).
+//! netlink requests itself.
 
 use super::netlink::Netlink;
 use super::nftables::{

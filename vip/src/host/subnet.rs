@@ -1,4 +1,4 @@
-//! The relation of a virtual address to the node's own addresses and routes (ADR 80).
+//! The relation of a virtual address to the node's own addresses and routes.
 //!
 //! Every virtual address is marked as deprecated. The mark distinguishes it from the node's own
 //! addresses, whichever module has added it.

@@ -160,19 +160,19 @@ conditions! {
         "Fix the cause there; `understudy reset {module}` ends the delay.";
     TakeoverUntested: Info, Never,
         "the application has not run on the secondary for a long time",
-        "The application has [not run on the secondary](takeover-checks.md#testing-a-takeover) \
+        "The application has [not run on the secondary](health.md#testing-a-takeover) \
          for 90 days.",
         "Only a switchover proves that it starts there. At a convenient time, run `understudy \
          swap {module}`.";
     TraceIncomplete: Info, Never,
         "unreplicated files may go unnoticed",
-        "The [trace of the application's files](unreplicated-files.md) is paused, is unsupported, \
-         or has missed a part of the start.",
+        "The [trace of the application's files](health.md#unreplicated-files) is paused, is \
+         unsupported, or has missed a part of the start.",
         "A start is traced again at the next restart or switchover. If the note remains, check \
          manually which files the application reads and writes.";
     PowerCutCopies: Info, Never,
         "conflict copies from a power cut exist",
-        "All conflict copies were made [after a power cut](conflict-copies.md#after-a-power-cut).",
+        "All conflict copies were made [after a power cut](recovery.md#after-a-power-cut).",
         "`understudy conflicts {module}` shows how to use or remove them.";
     RestorePreserved: Info, Never,
         "the files from before a restore use space",
@@ -183,18 +183,18 @@ conditions! {
     NoQuorum: Advisory, Delayed,
         "there is no automatic failover",
         "Neither a quorum nor fencing is configured, so the secondary [takes over only by \
-         command](split-brain.md#without-a-quorum) if the primary is lost.",
+         command](quorum.md#without-a-quorum) if the primary is lost.",
         "Add a witness on a third machine with `understudy invite --witness`. To keep the manual \
          failover, run `understudy acknowledge no_quorum`.";
     SpaceLow: Advisory, Prompt,
         "a file system is nearly full",
         "A replicated directory, a volume, or the state or run directory has [little space or few \
-         inodes](monitoring.md#free-space) left.",
+         inodes](health.md#free-space) left.",
         "Free some space, or grow the file system or the volume.";
     DiskErrors: Advisory, Prompt,
         "a disk has had read errors",
         "A node could not read file data from its disk, which may have [bad \
-         sectors](bad-sectors.md). An acknowledgement lasts until the next error.",
+         sectors](repair.md#bad-sectors). An acknowledgement lasts until the next error.",
         "Run `understudy verify {module}` to find and rewrite other bad sectors, check the disk \
          on {node}, and then run `understudy acknowledge disk_errors`.";
     NetworkFailed: Advisory, Prompt,
@@ -203,7 +203,8 @@ conditions! {
         "Check its cables, interfaces, switches and firewalls.";
     ConflictCopies: Advisory, Prompt,
         "conflict copies exist",
-        "Data that differed between the nodes was saved as a [conflict copy](conflict-copies.md).",
+        "Data that differed between the nodes was saved as a [conflict \
+         copy](recovery.md#conflict-copies).",
         "`understudy conflicts {module}` shows how to use or remove them.";
     StrayWrites: Advisory, Prompt,
         "files were written outside the replica",
@@ -234,7 +235,7 @@ conditions! {
     KeyRotationDue: Advisory, Delayed,
         "a removed node still has valid keys",
         "The cluster key and the key of the console's authority have not both been replaced since \
-         a [node was removed](moving.md#removing-a-node).",
+         a [node was removed](operations.md#removing-a-node).",
         "Run `understudy key rotate` when all nodes are reachable and in sync.";
     UpgradeIncomplete: Advisory, Delayed,
         "an upgrade is incomplete",
@@ -278,7 +279,7 @@ conditions! {
     StatusUnknown: Warning, Prompt,
         "a measurement is missing",
         "A monitor has not reported in time, so the problems that it detects are \
-         [unknown](monitoring.md#conditions).",
+         [unknown](health.md#conditions).",
         "If this lasts, check the disks of {node} and the daemon's log there.";
     ConnectionLost: Warning, Prompt,
         "the replication connection is down",
@@ -316,15 +317,15 @@ conditions! {
          eligible again 30 s after the failure.";
     TakeoverObstacle: Warning, Prompt,
         "the application may be unable to run on one of the nodes",
-        "A [precondition](takeover-checks.md) of a takeover or of continuing alone is not met, or \
-         a node has failed to start the application the last time. \
+        "A [precondition](health.md#takeover-checks) of a takeover or of continuing alone is not \
+         met, or a node has failed to start the application the last time. \
          A failover is [still attempted](applications.md#obstacles-to-a-takeover).",
         "Correct that on {node}.";
     NodeSuspect: Warning, Prompt,
         "a serving node may have a fault",
         "A disk, the engine or the client network of the primary is [not \
-         responding](node-health.md). In a farm, a server has a [network \
-         fault](farm-reference.md#loss-of-the-client-network).",
+         responding](health.md#node-health). In a farm, a server has a [network \
+         fault](networking.md#loss-of-the-client-network).",
         "Check {node}. If the fault lasts and {peer} is in sync and healthy, {peer} takes over, \
          unless automatic failover is off.";
     Resyncing: Warning, Transitional,
@@ -357,12 +358,13 @@ conditions! {
          {peer}.";
     QuorumUnreachable: Warning, Prompt,
         "the quorum is unavailable",
-        "A node cannot reach the quorum or [write to it](witness.md#probes), so the secondary \
+        "A node cannot reach the quorum or [write to it](quorum.md#probes), so the secondary \
          cannot take over.",
         "Restore {quorum}, or the access to it. Until then, keep the primary running.";
     FenceUnavailable: Warning, Prompt,
         "fencing would fail",
-        "The fence agent is missing, or its [`monitor` command](fencing.md#monitoring) fails.",
+        "The fence agent is missing, or its [`monitor` \
+         command](quorum.md#monitoring-the-fence-device) fails.",
         "Check the programs in `[fence]` on {node}, their credentials and the fence device. Until \
          then, keep both nodes running.";
     ArbiterChanging: Warning, Prompt,
@@ -378,7 +380,8 @@ conditions! {
          the node that has the correct ones.";
     KeyMismatch: Warning, Prompt,
         "a node or the witness has a different key",
-        "A node or the witness is running, but has a [different key](keys.md#if-the-keys-differ).",
+        "A node or the witness is running, but has a [different \
+         key](security.md#if-the-keys-differ).",
         "Install the same key file everywhere, and run `understudy reload` on the nodes.";
     NodeRetired: Warning, Prompt,
         "a retired server is running",
@@ -423,7 +426,7 @@ conditions! {
          failover.";
     WritesStalled: Warning, Prompt,
         "writes may be blocked",
-        "No [recent write](monitoring.md#conditions-for-ok) was flushed on both nodes, or a \
+        "No [recent write](health.md#conditions-for-ok) was flushed on both nodes, or a \
          request or commit has been pending for several seconds.",
         "Check the disks of both nodes and the network between them.";
     FlushFailed: Warning, Prompt,
@@ -437,7 +440,7 @@ conditions! {
          verify {module} --repair --source NODE`.";
     DiskDamaged: Warning, Prompt,
         "a disk is damaged",
-        "A write, a flush or an access to metadata has [failed](node-health.md#damaged-disks), \
+        "A write, a flush or an access to metadata has [failed](health.md#damaged-disks), \
          and no `verify` has found both copies readable and equal since.",
         "If {node} is still primary and the other disk is intact, run `understudy swap {module}`. \
          Check or replace the disk, run `understudy verify {module}`, and repair any differences \
@@ -445,7 +448,7 @@ conditions! {
     RecordUnreadable: Warning, Prompt,
         "a record of the daemon is unreadable",
         "The daemon could not read a [file in its state \
-         directory](bad-sectors.md#unreadable-records-of-the-daemon).",
+         directory](repair.md#unreadable-records-of-the-daemon).",
         "Check that disk. Remove the file if it stays unreadable, and run `systemctl restart \
          understudy` on {node}. \"Bad sectors\" in the manual lists what is then forgotten.";
     CopiesUnverified: Warning, Prompt,
@@ -457,8 +460,8 @@ conditions! {
     UnreplicatedData: Warning, Prompt,
         "some of the data is not replicated",
         "The application stores data [outside the replicated \
-         directories](unreplicated-files.md), or on a file system that is [mounted \
-         inside](monitoring.md#mounts-inside-replicated-data) one.",
+         directories](health.md#unreplicated-files), or on a file system that is [mounted \
+         inside](health.md#mounts-inside-replicated-data) one.",
         "Move the data into a replicated directory, or add a `[[replicate]]` table to module.toml \
          while {node} is primary, and create the empty directory on the secondary. If the data is \
          local on purpose, list it in `local_paths` at the top of module.toml. Then run \
@@ -466,7 +469,7 @@ conditions! {
     ReplicationBypassed: Warning, Prompt,
         "a container can bypass replication",
         "A container or mount namespace can [modify the files without \
-         replication](monitoring.md#mounts-that-bypass-replication).",
+         replication](health.md#mounts-that-bypass-replication).",
         "Stop it, or make that mount read-only.";
     UnsafeSetting: Warning, Prompt,
         "a setting can lose data",
@@ -494,15 +497,17 @@ conditions! {
         "To start it, run `understudy start {module}`.";
     Maintenance: Warning, Prompt,
         "the module is in maintenance",
-        "The module is in [maintenance](maintenance.md), so its application is not managed.",
+        "The module is in [maintenance](maintenance.md#maintaining-a-module), so its application \
+         is not managed.",
         "When the work is done, run `understudy maintenance off {module}`.";
     PackageUpgrade: Warning, Prompt,
         "an upgrade of the application is unfinished",
-        "An [upgrade](maintenance.md) has stopped the application, or replaced a running program.",
+        "An [upgrade](maintenance.md#upgrades-without-maintenance-mode) has stopped the \
+         application, or replaced a running program.",
         "If this outlasts the package manager, run `understudy restart {module}`.";
     NodeMaintenance: Warning, Prompt,
         "a node is in maintenance",
-        "A node is in [maintenance](maintenance.md).",
+        "A node is in [maintenance](maintenance.md#maintaining-a-node).",
         "When the work is done, run `understudy maintenance off --node {node}`.";
     Drained: Warning, Prompt,
         "a server is drained",
@@ -515,11 +520,11 @@ conditions! {
     FarmFailure: Warning, Prompt,
         "some clients may not be served",
         "A farm operation has failed and is being retried, or a member is [not confirmed to \
-         serve](monitoring.md#conditions-for-ok-in-a-farm) its clients.",
+         serve](health.md#conditions-for-ok-in-a-farm) its clients.",
         "If this lasts, see `understudy log {module} --node {node}`.";
     FarmConflict: Warning, Prompt,
         "the servers of the farm are incompatible",
-        "A node of a farm has [different virtual IPs](farm.md#changing-the-configuration), or an \
+        "A node of a farm has [different virtual IPs](addresses.md#changing-a-farm), or an \
          incompatible release.",
         "Use the same release on all nodes, and run `understudy config apply`.";
 
@@ -530,8 +535,9 @@ conditions! {
         "Wait a moment. To follow the progress, run `understudy log {module} --follow`.";
     NodeFailed: Critical, Prompt,
         "the serving node has failed",
-        "A disk, the engine or the client network of the primary [has failed](node-health.md), \
-         and the secondary has not taken over. In a farm, no ready server can reach the clients.",
+        "A disk, the engine or the client network of the primary [has \
+         failed](health.md#node-health), and the secondary has not taken over. In a farm, no \
+         ready server can reach the clients.",
         "Repair the fault on {node}. {peer} takes over only if it is in sync and healthy, and \
          automatic failover is on; `understudy status {module}` shows its state.";
     NotResponding: Critical, Prompt,
@@ -604,14 +610,14 @@ conditions! {
          {module} --node {node}`.";
     SplitBrainCopy: Critical, Prompt,
         "acknowledged writes are out of service after a split brain",
-        "The writes of one side of a [split brain](split-brain.md#recovering-from-a-split-brain) \
+        "The writes of one side of a [split brain](recovery.md#recovering-from-a-split-brain) \
          exist only in a conflict copy. This condition can be acknowledged.",
         "To get them back, export the copy as `understudy conflicts {module}` shows, and transfer \
          them into the application. Then remove the copy, or run `understudy acknowledge \
          split_brain_copy {module}`.";
     FenceFailed: Critical, Prompt,
         "fencing has failed",
-        "Writes are suspended because [fencing](fencing.md) has failed.",
+        "Writes are suspended because [fencing](quorum.md#fencing) has failed.",
         "Repair the network or the fence device; fencing is retried automatically. If you have \
          verified that {peer} is powered off, run `understudy fence confirm {peer}` on {node}.";
     Waiting: Critical, Prompt,
@@ -634,7 +640,8 @@ conditions! {
         "Bring {node} back.";
     DownForMaintenance: Critical, Prompt,
         "the module is down, because no node is left to run it",
-        "The module was started, but [maintenance](maintenance.md) has stopped it on its last node.",
+        "The module was started, but [maintenance](maintenance.md#maintaining-a-node) has stopped \
+         it on its last node.",
         "Run `understudy maintenance off --node {node}`. If the outage is intended, run \
          `understudy stop {module}`.";
     AllDrained: Critical, Prompt,

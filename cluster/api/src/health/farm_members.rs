@@ -1,4 +1,4 @@
-//! Compares the members' own reports with the membership map of the responding node (ADR 75).
+//! Compares the members' own reports with the membership map of the responding node.
 
 use super::farm_network::has_network_fault;
 use super::{Condition, ConditionCode};

@@ -1,4 +1,4 @@
-//! The health of the cluster (ADR 126). It never affects failover decisions.
+//! The health of the cluster. It never affects failover decisions.
 //!
 //! Every problem is a [`Condition`], whose code has a row in the [`table`](condition::table). The
 //! monitors of a daemon publish their conditions in its [`store`], and the nodes exchange them. The

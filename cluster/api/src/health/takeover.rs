@@ -1,6 +1,5 @@
-//! The known reasons why a node may be unable to run the application of a mirror (ADR 130). They
-//! affect the status and a switchover, but never a failover: an attempt is better than a
-//! certain outage.
+//! The known reasons why a node may be unable to run the application of a mirror. They affect the
+//! status and a switchover, but never a failover: an attempt is better than a certain outage.
 
 use super::{Condition, ConditionCode};
 use cluster_config::accounts::describe_ids;

@@ -1,4 +1,5 @@
-//! The history of the cluster: moves, conditions and commands, one record for each (ADR 151).
+//! The history of the cluster: moves, conditions and commands, one record for each. Records are not
+//! replicated; a reader merges those of all nodes.
 
 #[cfg(test)]
 mod tests;

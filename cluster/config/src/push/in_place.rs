@@ -1,5 +1,5 @@
 //! Installs a configuration in a directory that is a mount point, and therefore cannot be exchanged
-//! with another (ADR 88).
+//! with another.
 //!
 //! The new files are staged in `.next`. Renaming it to `.commit` is the commit point, after which
 //! `modules/` is exchanged and the other files are renamed into place. Each of these steps can be

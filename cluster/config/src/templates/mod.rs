@@ -5,7 +5,7 @@
 //! contains placeholders, and its `template.toml` describes each value, so that values can be
 //! validated before anything is written. Scripts have no placeholders. They read the module's
 //! `[variables]` instead. They are not copied into a module: the daemon runs those of its own
-//! version, unless the module has a file of the same name (ADR 130).
+//! version, unless the module has a file of the same name.
 //!
 //! This module is pure and does not access the file system.
 

@@ -1,5 +1,5 @@
 //! Handlers that show and change configuration files, and that propose new modules. No response
-//! contains a secret of the configuration (ADR 103).
+//! contains a secret of the configuration.
 
 use super::ConsoleCall;
 use super::audit::log_command;

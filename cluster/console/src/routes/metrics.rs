@@ -1,4 +1,4 @@
-//! Handlers for the metrics and the token that Prometheus needs for them (ADR 105).
+//! Handlers for the metrics and the token that Prometheus needs for them.
 
 use super::ConsoleCall;
 use crate::api::NoParams;

@@ -1,5 +1,5 @@
 // Shows and changes the configuration. Each change is planned first, and applied after a
-// confirmation (ADR 103).
+// confirmation.
 import { request } from "../api.js";
 import { attempt, confirmAction, describeError, dialogButtons, onSubmit, openDialog } from "../dialog.js";
 import { h, keyedRegion, region, withPolling } from "../dom.js";

@@ -1,4 +1,4 @@
-// Protects an application that runs under systemd, like `understudy protect` (ADR 130).
+// Protects an application that runs under systemd, like `understudy protect`.
 import { request } from "../api.js";
 import { confirmAction, dialogButtons, onSubmit, openDialog } from "../dialog.js";
 import { h, region, withPolling } from "../dom.js";

@@ -1,5 +1,5 @@
 //! Keeps the pair's last checkpoint at the witness, which then distinguishes a node that has lost
-//! power from an older disk image (ADR 113).
+//! power from an older disk image.
 //!
 //! The primary's daemon publishes a checkpoint after both engines have recorded it, so I/O never
 //! waits for the witness, and neither replica is ever behind the published number.

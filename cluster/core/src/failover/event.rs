@@ -109,7 +109,7 @@ pub enum Event {
     Verifying(bool),
     /// The witness has reported its record of the module, or that it has none.
     WitnessRecord(Option<Record>),
-    /// Whether this node must not use its arbiter, because the peer may use another one (ADR 94).
+    /// Whether this node must not use its arbiter, because the peer may use another one.
     ArbiterSuspended(bool),
     /// The reason why the tiebreaker must not decide, or `None` once the pair is in sync again.
     Doubt(Option<Doubt>),

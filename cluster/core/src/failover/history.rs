@@ -1,5 +1,5 @@
 //! The record of how often a node has given up the primary role because the module failed there.
-//! It delays moving the module back to that node (ADR 74).
+//! It delays moving the module back to that node.
 
 use crate::Moment;
 use std::time::Duration;

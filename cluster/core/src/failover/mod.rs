@@ -275,14 +275,14 @@ pub struct Policy {
     /// The time allowed for the application to stop.
     pub stop_timeout: Duration,
     /// If true, a primary that lost power while in sync starts without its peer, although the peer
-    /// may have acknowledged writes that never reached the local disk (ADR 20).
+    /// may have acknowledged writes that never reached the local disk.
     pub start_after_power_cut: bool,
     /// True if the module has a virtual IP that the secondary can probe on its interface.
     pub has_probed_address: bool,
     /// True if the module has block volumes.
     pub has_volumes: bool,
     /// True if the module is configured without data, so that its generations only determine which
-    /// node may serve (ADR 114).
+    /// node may serve.
     pub is_dataless: bool,
 }
 

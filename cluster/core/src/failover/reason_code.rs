@@ -152,7 +152,7 @@ pub enum Obstacle {
 }
 
 impl ReasonCode {
-    /// Returns false for the steps of a start, switchover or stop, and for recoveries (ADR 153).
+    /// Returns false for the steps of a start, switchover or stop, and for recoveries.
     pub fn is_warning(self) -> bool {
         use ReasonCode::*;
         match self {

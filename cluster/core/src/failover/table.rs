@@ -82,8 +82,8 @@ const PRIMARY_PHASES: &[Phase] = &[
 ];
 const SECONDARY_PHASES: &[Phase] = &[Joining, Second];
 
-/// Rows that make a stop final (ADR 112). A failure can divert a stopping module to `Waiting`, from
-/// which it would take a role again.
+/// Rows that make a stop final. A failure can divert a stopping module to `Waiting`, from which it
+/// would take a role again.
 const FINAL_STOP_ROWS: &[Row] = rows_of![
     &[Waiting], Evaluate, STOP_REQUESTED => Some(Stopped), [], "stopped by the operator", Stopped;
     &[SwitchoverStop, SwitchoverDrain, SwitchoverOffer, Fencing, StoppingApplication,
@@ -183,7 +183,7 @@ const HEALTH_ROWS: &[Row] = rows_of![
 ];
 
 /// Rows for a primary whose directory or volume another program has unmounted. That program may go
-/// on to delete the mount point, so no automatic restart mounts it again (ADR 118).
+/// on to delete the mount point, so no automatic restart mounts it again.
 const UNMOUNTED_ROWS: &[Row] = rows_of![
     &[Starting, Prim, Restarting, RestartDelay, Returning],
         Evaluate, UNMOUNTED_FAILOVER_READY => Some(SwitchoverStop),
@@ -765,7 +765,7 @@ pub fn build_transition_table() -> Vec<Row> {
     .concat()
 }
 
-/// Renders `docs/failover.md`. A test checks that the file is up to date.
+/// Renders `docs/internals/failover.md`. A test checks that the file is up to date.
 pub fn render_transition_table_markdown(rows: &[Row]) -> String {
     let mut text = String::from(DOCUMENT_HEADER);
     text.push_str("## Phases\n\n| phase | state |\n|---|---|\n");
@@ -837,7 +837,7 @@ Each phase maps to a module state that `understudy status` shows. A node starts 
 `Stopped`. In phase
 `AwaitingGrant`, the node has recorded its intent on disk and is waiting for a grant from \
 its peer or the
-quorum (ADR 21). The daemon decides only on promotion. A primary's
+quorum. The daemon decides only on promotion. A primary's
 engine requests its own grant when it loses the secondary.
 
 ";

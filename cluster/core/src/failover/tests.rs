@@ -106,7 +106,10 @@ fn collect_actions(steps: &[Step]) -> Vec<Action> {
 
 #[test]
 fn failover_document_matches_the_transition_table() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/failover.md");
+    let path = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../../docs/internals/failover.md"
+    );
     let current = render_transition_table_markdown(&table::build_transition_table());
     if std::env::var_os("UNDERSTUDY_BLESS").is_some() {
         std::fs::write(path, &current).unwrap();
@@ -114,7 +117,7 @@ fn failover_document_matches_the_transition_table() {
     let written = std::fs::read_to_string(path).unwrap_or_default();
     assert!(
         written == current,
-        "docs/failover.md does not match the table: regenerate it with UNDERSTUDY_BLESS=1"
+        "docs/internals/failover.md does not match the table: regenerate it with UNDERSTUDY_BLESS=1"
     );
 }
 

@@ -1,4 +1,4 @@
-//! Fencing as the arbiter of a cluster that has no quorum (ADR 64).
+//! Fencing as the arbiter of a cluster that has no quorum.
 //!
 //! Two rules prevent the nodes' data from diverging:
 //!

@@ -11,8 +11,8 @@
 //! ```
 //!
 //! While the arbiter is being changed, the lease is *pinned* to the primary, so that neither node
-//! needs an arbiter (ADR 94). It is also pinned while writes to the quorum fail (ADR 141), and
-//! always with [`QuorumKind::Operator`].
+//! needs an arbiter. It is also pinned while writes to the quorum fail, and always with
+//! [`QuorumKind::Operator`].
 //!
 //! The primary drives the protocol, within one replication session. Round numbers distinguish
 //! delayed messages from current ones.

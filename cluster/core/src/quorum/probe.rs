@@ -1,5 +1,5 @@
-//! Decides when a node probes whether it can write to the witness, and what the results mean (ADR
-//! 141). Reads play no part, because a witness that can grant nothing may still answer them.
+//! Decides when a node probes whether it can write to the witness, and what the results mean. Reads
+//! play no part, because a witness that can grant nothing may still answer them.
 
 use crate::Moment;
 use std::time::Duration;

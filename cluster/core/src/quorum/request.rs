@@ -4,7 +4,7 @@
 //! An engine makes this request when it loses its secondary, and suspends I/O meanwhile. The daemon
 //! makes it for every start as primary. The peer's consent is preferred. If the peer does not
 //! respond, the holder of the failover lease decides. Either node may be a clone or a restored
-//! image, so a reachable witness must confirm the consent (ADR 113).
+//! image, so a reachable witness must confirm the consent.
 //!
 //! This module also contains the peer's side, [`decide_consent_to_peer_request`]. Consent is
 //! irrevocable, and is durable before it is sent.

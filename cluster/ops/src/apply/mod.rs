@@ -1,4 +1,5 @@
-//! Puts a configuration into effect on all nodes, or restores the previous one (ADR 87).
+//! Puts a configuration into effect on all nodes, or restores the previous one. See
+//! `docs/internals/design-operations.md`.
 //!
 //! - [`mod@plan`] chooses the steps from a survey of the nodes.
 //! - `run` performs them, and waits for their effects.

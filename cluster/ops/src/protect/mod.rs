@@ -1,4 +1,4 @@
-//! Takes an application over from systemd, and gives it back (ADR 130).
+//! Takes an application over from systemd, and gives it back.
 //!
 //! The peer starts only after the application has proved to work on the replicated directories.
 //! Until then it has no copy and cannot become primary, so that the takeover can be

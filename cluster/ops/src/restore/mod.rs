@@ -1,4 +1,4 @@
-//! Replaces a module's files with those of a backup, and undoes that (ADR 100).
+//! Replaces a module's files with those of a backup, and undoes that.
 //!
 //! The commit point precedes the first rename. A restore that is interrupted before it leaves the
 //! files as they were. After it, the restore is completed if this node is still the primary.

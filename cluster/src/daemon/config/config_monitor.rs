@@ -1,4 +1,4 @@
-//! Keeps the comparison of the files with the running configuration current (ADR 92).
+//! Keeps the comparison of the files with the running configuration current.
 //!
 //! An idle node only reads the metadata of its files. They are parsed after they have changed, and
 //! compared after they or the state of a module have changed, and for as long as they differ.

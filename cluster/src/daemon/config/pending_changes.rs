@@ -1,5 +1,5 @@
 //! Compares the configuration files with what the daemon, the module threads, the engines and the
-//! applications of this node actually use (ADR 92).
+//! applications of this node actually use.
 //!
 //! The functions read files and query engines, so they must not run on a module's thread.
 

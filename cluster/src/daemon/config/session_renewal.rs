@@ -1,5 +1,4 @@
-//! Reopens the replication sessions that were opened with an earlier key, timeout or address
-//! (ADR 95).
+//! Reopens the replication sessions that were opened with an earlier key, timeout or address.
 //!
 //! To both nodes, this is a loss of the secondary followed by a resync. The daemon chooses the
 //! moment, because only it receives heartbeats. A secondary that loses its session while it misses

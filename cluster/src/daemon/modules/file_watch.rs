@@ -1,5 +1,5 @@
 //! Reports the files that a mirror's application has written outside its directories, and records
-//! those that its start reads (ADR 145). A node reports its files in any role, while they exist.
+//! those that its start reads. A node reports its files in any role, while they exist.
 
 use super::parts::{build_script_environment, list_application_processes};
 use crate::daemon::node::Node;

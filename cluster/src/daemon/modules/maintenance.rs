@@ -1,4 +1,4 @@
-//! The parts of maintenance that the threads of all kinds of module share (ADR 98, ADR 147).
+//! The parts of maintenance that the threads of all kinds of module share.
 
 use super::parts;
 use crate::daemon::mailbox::ModuleMessage;

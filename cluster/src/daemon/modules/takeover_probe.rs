@@ -1,10 +1,10 @@
-//! Probes what a mirror's secondary needs to take over, and its primary to continue alone
-//! (ADR 142). The probes change nothing, and their results affect only the status.
+//! Probes what a mirror's secondary needs to take over, and its primary to continue alone. The
+//! probes change nothing, and their results affect only the status.
 //!
 //! A probe calls the code of its step, in a process with that step's limits and privileges, and
 //! stops before the first side effect. Extend that code instead of imitating it here.
 //!
-//! `docs/takeover-checks.md` lists every precondition. Extend it together with this file.
+//! `docs/health.md` lists every precondition. Extend it together with this file.
 
 use super::parts::{build_inspector, build_script_environment, list_desired_addresses};
 use crate::daemon::mailbox::{ModuleMessage, ModuleSnapshot};

@@ -1,5 +1,5 @@
-//! Probes whether the witness, etcd and the fence agent would work if the peer failed now (ADR
-//! 141). A tiebreaker needs no probe, because the quorum poller sends the same pings as a failover.
+//! Probes whether the witness, etcd and the fence agent would work if the peer failed now. A
+//! tiebreaker needs no probe, because the quorum poller sends the same pings as a failover.
 
 use crate::arbiter::{QuorumHandle, witness_request_timeout};
 use crate::daemon::node::Node;

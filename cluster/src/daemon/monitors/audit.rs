@@ -1,5 +1,5 @@
-//! Warns about scripts that root runs and another user can change (ADR 89), and about containers
-//! that can modify a replica without replication (ADR 119).
+//! Warns about scripts that root runs and another user can change, and about containers that can
+//! modify a replica without replication.
 //!
 //! The daemon still runs those scripts: refusing would turn a wrong file mode into an outage, or
 //! prevent a failover. Files and processes are examined in a thread of their own, so the status

@@ -1,4 +1,4 @@
-//! Collects the conditions of all nodes for the status (ADR 126).
+//! Collects the conditions of all nodes for the status.
 
 use super::{key_mismatch, packet_loss};
 use crate::daemon::config::session_renewal;

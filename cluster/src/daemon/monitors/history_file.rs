@@ -1,5 +1,5 @@
 //! Keeps a mirror's samples in the run directory, so that its history continues after a restart of
-//! the daemon or a reload of the module (ADR 104).
+//! the daemon or a reload of the module.
 
 use crate::daemon::node::Measurements;
 use crate::daemon::socket_directory;

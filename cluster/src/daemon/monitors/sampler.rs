@@ -1,4 +1,4 @@
-//! Samples the replication and the free space of each mirror whose engine is running (ADR 104).
+//! Samples the replication and the free space of each mirror whose engine is running.
 //!
 //! Each mirror has a thread of its own, because a hung disk can block it indefinitely. It has at
 //! most one request in progress, and nothing waits for it.
@@ -31,7 +31,7 @@ pub(crate) fn spawn(node: &Arc<Node>, handle: &ModuleHandle) -> io::Result<()> {
     let (node, module) = (Arc::downgrade(node), handle.module.clone());
     let measurements = Arc::downgrade(&handle.measurements);
     let work = move || {
-        // A fault here must not affect failover (ADR 91).
+        // A fault here must not affect failover.
         fsrepl::panics::make_thread_panics_nonfatal();
         let mut sampler = Sampler {
             node_name,

@@ -1,5 +1,5 @@
 //! Stores the last configuration that was completely in effect, which a rollback restores, and the
-//! history by which a node notices that it has missed a change (ADR 87).
+//! history by which a node notices that it has missed a change.
 
 use crate::state_file;
 use cluster_api::apply::History;

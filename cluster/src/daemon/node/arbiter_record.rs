@@ -1,4 +1,5 @@
-//! Records the arbiter on which the nodes of each mirror have last agreed (ADR 94).
+//! Records the arbiter on which the nodes of each mirror have last agreed. Two nodes cannot change
+//! it at the same instant, and two arbiters could each grant the primary role.
 
 use crate::state_file;
 use cluster_config::{Cluster, Quorum};

@@ -1,4 +1,4 @@
-//! Whether this node is in maintenance, and whether a package manager is running on it (ADR 98).
+//! Whether this node is in maintenance, and whether a package manager is running on it.
 
 use crate::state_file;
 use fsrepl::os::durable;

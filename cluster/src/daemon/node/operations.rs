@@ -1,4 +1,4 @@
-//! The locks of operations on this node, and the operations that it coordinates (ADR 127).
+//! The locks of operations on this node, and the operations that it coordinates.
 //!
 //! Both are kept in the run directory, so that they survive a restart of the daemon but
 //! not a reboot.

@@ -1,4 +1,4 @@
-//! Gives the processes of a module their own host name (ADR 130).
+//! Gives the processes of a module their own host name.
 //!
 //! Each process tree gets a UTS namespace with that name, and its own `/etc/hosts`, in which the
 //! name is that of the local machine. The host is never renamed.

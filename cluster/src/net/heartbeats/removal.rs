@@ -1,7 +1,7 @@
 //! The heartbeats that tell a removed server about its removal after the key has been rotated.
 //!
 //! Such a server would otherwise run its former services and farms when it returns. The heartbeats
-//! are sealed in advance, so that no node has to keep or accept the old key (ADR 132).
+//! are sealed in advance, so that no node has to keep or accept the old key.
 
 use super::KIND_HEARTBEAT;
 use crate::net::REMOVED_SERIAL;

@@ -1,5 +1,5 @@
 //! Inspects the systemd units of an application and their processes without changing
-//! them (ADR 130). The planner says where to look, and everything that is found is recorded.
+//! them. The planner says where to look, and everything that is found is recorded.
 //!
 //! The names of the processes, their open files and the data that they have written are untrusted
 //! input. All reads are bounded, symbolic links that they control are not followed, and nothing of
@@ -112,7 +112,7 @@ pub fn resolve_units(systemd: &Systemd, names: &[String]) -> Result<Vec<String>,
     Ok(resolved)
 }
 
-/// Replaces a service that only groups its instances by the one that is in use (ADR 146).
+/// Replaces a service that only groups its instances by the one that is in use.
 fn resolve_umbrella(systemd: &Systemd, unit: Unit) -> Result<Unit, InspectionError> {
     let names = unit.list_related_units(&["ConsistsOf"]);
     let names = Vec::from_iter(names.iter().map(String::as_str));

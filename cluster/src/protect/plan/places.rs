@@ -1,4 +1,4 @@
-//! Groups the evidence into places, and gives each place one treatment ([`decide`], ADR 144).
+//! Groups the evidence into places, and gives each place one treatment ([`decide`]).
 //!
 //! The places do not depend on the operator's choices, which only remove evidence. An answer
 //! therefore never raises another question.

@@ -9,7 +9,7 @@
 //!
 //! Received bytes stay in the socket until [`Receiver::recv`] returns them, on both transports.
 //! Failure detection depends on this: [`Link::has_unread_bytes`] distinguishes a slow reader from
-//! a silent peer. ADR 57 explains the design.
+//! a silent peer. `docs/internals/design-replication.md` explains the design.
 
 mod send_queue;
 mod tcp_info;

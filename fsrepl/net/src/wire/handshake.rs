@@ -1,4 +1,4 @@
-//! The handshake on a new TCP connection (ADR 69).
+//! The handshake on a new TCP connection.
 //!
 //! 1. Plaintext greetings negotiate the version, mode, channel and key.
 //! 2. A Noise NNpsk0 key exchange, with both greetings as its prologue, authenticates both sides

@@ -3,7 +3,7 @@
 //! `handshake` turns a new TCP stream and a shared key into a `frame::Sealer` and a
 //! `frame::Opener`. `frame::FrameReader` splits the received bytes into frames and opens them. This
 //! layer handles lengths, keys and ordering, but does not interpret operations. The format is
-//! specified in `docs/wire.md`.
+//! specified in `docs/internals/wire.md`.
 
 pub mod datagram;
 pub mod frame;

@@ -3,7 +3,7 @@
 //!
 //! Each variant of [`Request`] names its response type. An engine can outlive the daemon and the
 //! command line across an upgrade, so changes must only add fields, and omitted fields take their
-//! default values. `docs/formats.md` describes the encoding.
+//! default values. `docs/internals/formats.md` describes the encoding.
 
 use crate::engine::options::{Ack, DirectoryOptions};
 use crate::op::{PreserveFailure, Preserved};
@@ -807,7 +807,7 @@ pub struct HealthResponse {
     pub writes: Option<WriteHealth>,
 }
 
-/// A primary's measurements of its write path (ADR 75).
+/// A primary's measurements of its write path.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct WriteHealth {

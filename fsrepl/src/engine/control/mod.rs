@@ -1,7 +1,8 @@
 //! The control socket of a running engine. Each request and each response is one line of JSON.
 //!
-//! `docs/formats.md` describes the format. A running engine holds a lock on a file next to the
-//! socket, which the kernel releases when the engine dies. A socket without that lock is stale.
+//! `docs/internals/formats.md` describes the format. A running engine holds a lock on a file next
+//! to the socket, which the kernel releases when the engine dies. A socket without that lock is
+//! stale.
 
 pub mod api;
 pub mod conflict_commands;

@@ -4,7 +4,7 @@
 //! on top. Open files keep working, but new path lookups would then reach other storage, where
 //! writes succeed without being replicated. [`MountGuard`] keeps the top mount busy and restores
 //! the covers. It never mounts the replica again, because the program that unmounted it may be
-//! about to delete the mount point (ADR 118).
+//! about to delete the mount point.
 //!
 //! From the bottom, the stack consists of the directory, two read-only covers (so that one `umount`
 //! does not expose it), and on the primary the replica.
@@ -539,7 +539,7 @@ fn build_mount_restore_error(dir: &Path, err: &io::Error) -> Failure {
 // modify it. The engine writes through its private tree.
 //
 // The cover is a mount, so it outlives the engine. The next engine adopts it, so the directory
-// stays covered throughout a role change (ADR 117).
+// stays covered throughout a role change.
 
 /// A read-only bind mount of a directory over itself.
 #[derive(Debug)]

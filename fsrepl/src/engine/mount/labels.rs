@@ -1,4 +1,5 @@
-//! Refuses a new directory whose SELinux labels the mount would change (ADR 135).
+//! Refuses a new directory whose SELinux labels the mount would change. Policies give all files of
+//! a FUSE mount one label.
 
 use crate::identity::META_DIR;
 use crate::objects::trees::walk_tree;

@@ -195,7 +195,7 @@ pub(super) fn load_replica_metadata(
 }
 
 /// Combines the `locations` of `directories` with the directories of the replica `name` that new
-/// volumes replace (ADR 128).
+/// volumes replace.
 ///
 /// # Errors
 /// Only such a directory has the identity and is unavailable, or see [`IdentityStore::open`].

@@ -1,5 +1,5 @@
 //! Finds the file systems that are mounted inside a replicated directory or a volume, and store
-//! their data only on this node (ADR 81). No request is sent to any of these file systems.
+//! their data only on this node. No request is sent to any of these file systems.
 
 use super::attachments::is_replica_mount;
 use super::mountinfo::{self, FUSE_FS_TYPE, Mount, OVERLAY_FS_TYPE};

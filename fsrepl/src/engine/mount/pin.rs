@@ -1,4 +1,5 @@
-//! Keeps a mount busy, so that a plain `umount` fails (ADR 118).
+//! Keeps a mount busy, so that a plain `umount` fails. A script that runs
+//! `umount DIR && rm -rf DIR` then deletes nothing.
 
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 use std::io::{self, IoSlice};

@@ -24,8 +24,8 @@ pub struct PrivateTree {
 }
 
 impl PrivateTree {
-    /// Opens `dir` as it would be without its read-only covers, which stay in place (ADR 117).
-    /// Remove the mount of a killed engine before this call.
+    /// Opens `dir` as it would be without its read-only covers, which stay in place. Remove the
+    /// mount of a killed engine before this call.
     pub fn open(resolved: &ResolvedDir) -> Result<PrivateTree, Failure> {
         let dir = resolved.path();
         if dir == Path::new("/") {

@@ -1,4 +1,4 @@
-//! A temporary writable layer over a write-protected replica, for package scripts (ADR 98).
+//! A temporary writable layer over a write-protected replica, for package scripts.
 //!
 //! The layer is an overlay whose lower directory is the read-only cover, so no write reaches the
 //! replica. The cover stays in place below it, and protects the directory once it is unmounted.

@@ -1,5 +1,5 @@
 //! Finds the containers that can write to a backing directory, or below the mount point of a
-//! volume, although it is covered (ADR 119).
+//! volume, although it is covered.
 //!
 //! A private mount namespace does not receive the covers, and whatever it writes is not replicated.
 //! One that exists at the first start or at the end of `unguard` prevents that start. Any other is

@@ -2,7 +2,7 @@
 //! through a mount that was lazily unmounted, or through an overlay.
 //!
 //! These processes get killed, so a doubtful one is omitted. The device then stays attached, which
-//! the status reports (ADR 81).
+//! the status reports.
 
 use super::attachments::find_mount_point;
 use super::holders::{self, Holder};

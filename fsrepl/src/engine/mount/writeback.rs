@@ -1,4 +1,4 @@
-//! Writeback of pages that applications have modified through shared mappings (ADR 66).
+//! Writeback of pages that applications have modified through shared mappings.
 //!
 //! The engine learns of a store to a mapping only when the kernel writes the page back, which by
 //! default takes more than 30 s. The system calls that force writeback wait for the engine, so they

@@ -2,7 +2,7 @@
 //! modified without replication.
 //!
 //! A marker is an empty file in `.understudy` whose name contains the period, so it needs no data
-//! block on a full disk. The names are described in `docs/formats.md`.
+//! block on a full disk. The names are described in `docs/internals/formats.md`.
 
 use crate::id::Timestamp;
 use crate::objects::trees::list_names;

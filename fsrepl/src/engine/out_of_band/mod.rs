@@ -4,7 +4,7 @@
 //! mount. If its directory was edited, emptied or restored while no engine ran, the secondary may
 //! hold the only good version. The primary therefore records [`Marker::Modified`] before it marks
 //! anything dirty, and starts no resync until the secondary has flushed a conflict copy of every
-//! object that the primary cannot show to be unmodified (ADR 67).
+//! object that the primary cannot show to be unmodified.
 
 pub mod boot;
 pub mod ctime_scan;

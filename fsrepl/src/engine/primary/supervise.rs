@@ -536,7 +536,8 @@ impl PrimaryShared {
         }
     }
 
-    /// Records how far `session` got, before this node continues alone or steps down (ADR 115).
+    /// Records how far `session` got, before this node continues alone or steps down. The record
+    /// later reveals a primary that was restored from an image with its memory.
     fn record_session_end(&self, session: u64) {
         self.set_activity_logs_connected(false);
         let acked = self.primary.last_acked_seq();

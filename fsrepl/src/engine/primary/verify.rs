@@ -4,7 +4,7 @@
 //! A repair has four steps: compare, preserve the secondary's version of everything that differs,
 //! restart the session so that its resync overwrites those objects, and compare them again. The
 //! secondary is not modified until the conflict copies of all selected directories are durable or
-//! have been waived (ADR 62).
+//! have been waived.
 
 use super::supervise::differences::{add_findings, replace_on_primary, replace_on_secondary};
 use super::supervise::{PrimaryDirectory, PrimaryShared};

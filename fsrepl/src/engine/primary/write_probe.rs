@@ -1,5 +1,5 @@
 //! Measures whether the application can write and whether its writes are flushed on both nodes, at
-//! the request of the cluster daemon (ADR 75).
+//! the request of the cluster daemon.
 //!
 //! The responding thread takes no lock that is held during I/O, because the daemon kills an engine
 //! that does not respond. Steps that may block run in the `write-probe` thread.

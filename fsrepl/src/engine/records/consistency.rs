@@ -1,5 +1,5 @@
 //! Decides whether a replica's data is fully consistent or only crash-consistent, and which
-//! pre-resync snapshot a replication session takes (ADR 63).
+//! pre-resync snapshot a replication session takes.
 //!
 //! A new boot ID alone does not distinguish a clean reboot from a power cut. An engine that stops
 //! cleanly therefore flushes the tree and writes a [`FlushRecord`]. Without a matching record, data

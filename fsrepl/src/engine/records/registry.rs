@@ -96,7 +96,7 @@ impl Registry {
     }
 
     /// Durably retires the directories of the replica `name` that the volumes among `directories`
-    /// replace (ADR 112).
+    /// replace.
     pub fn retire_volume_sources(
         &self,
         name: &str,

@@ -1,4 +1,4 @@
-//! Limits the dirty data of a volume to what its device can write in a short time (ADR 121).
+//! Limits the dirty data of a volume to what its device can write in a short time.
 //!
 //! A commit and an unmount both wait for that data. The kernel's own limit is a share of the
 //! memory, which a slow link needs minutes to transfer. This module is pure.

@@ -1,5 +1,5 @@
-//! Block volumes (ADR 81). A volume is a replicated directory that holds one image, which the
-//! primary attaches to a loop device through its own FUSE mount.
+//! Block volumes (see `docs/internals/design-storage.md`). A volume is a replicated directory that
+//! holds one image, which the primary attaches to a loop device through its own FUSE mount.
 //!
 //! **The engine never opens a volume's device, file system or mounted image.** Such a call waits
 //! for the engine, so an engine that was killed during it could never exit. A [`helper`] process

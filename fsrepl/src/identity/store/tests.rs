@@ -480,7 +480,7 @@ fn light_checkpoint_counts_only_if_it_is_intact_in_every_directory() {
     fs::write(&path, &image).unwrap();
     assert_eq!(disks.load(&ALL).checkpoint, 7);
 
-    // The record and its digest, from `docs/formats.md`.
+    // The record and its digest, from `docs/internals/formats.md`.
     for at in 0..72 {
         let mut damaged = image.clone();
         damaged[at] ^= 1;

@@ -1,4 +1,5 @@
-//! Opens a file on which the process of another user keeps a lease (ADR 119, ADR 138).
+//! Opens a file on which the process of another user keeps a lease. The kernel would wait 45 s for
+//! that process. Only a proven holder is killed, because unrelated services may share its account.
 
 use super::{Sys, reopen_once, to_errno};
 use crate::limits::{EVICTION_INTERVAL, HOLDER_DESCRIPTORS, LEASE_HOLDER_SEARCHES};

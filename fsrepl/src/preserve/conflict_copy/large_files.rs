@@ -1,4 +1,4 @@
-//! The large files of a conflict copy that is made after a loss of unflushed writes (ADR 110).
+//! The large files of a conflict copy that is made after a loss of unflushed writes.
 //!
 //! Such a file is absent from the copy's tree. Its overwritten blocks are saved like those of a
 //! volume ([`crate::image_copy`]), in the directory `blocks-N` of the copy. The live file is found

@@ -1,7 +1,7 @@
 //! The undo log, which records the previous state of everything that changes after a snapshot.
 //!
 //! The log is append-only, and each record is written before the change that it covers. The log of
-//! a pre-resync snapshot is also flushed first. `docs/formats.md` describes the format.
+//! a pre-resync snapshot is also flushed first. `docs/internals/formats.md` describes the format.
 //!
 //! Records before the last flush marker are validated by their head digests. Later records may be
 //! torn, so their payloads must be valid too. All payloads are verified before a rollback.

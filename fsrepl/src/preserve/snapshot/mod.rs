@@ -16,7 +16,7 @@
 //! The size of a snapshot is limited. When the limit is reached or something cannot be saved, a
 //! view is abandoned before the change is made. A pre-resync snapshot refuses the change instead,
 //! because it may be the last consistent copy. The engine then decides whether to call
-//! [`abandon_snapshot`] (ADR 109).
+//! [`abandon_snapshot`].
 
 pub mod frozen;
 mod log;

@@ -1,4 +1,4 @@
-//! The engine's side of a view: a snapshot that lasts for one backup (ADR 99).
+//! The engine's side of a view: a snapshot that lasts for one backup.
 //!
 //! Each view has a directory of its own in `.understudy/views`, so that a new one never has to wait
 //! for the deletion of an old one. A view does not survive its engine, so nothing is flushed.

@@ -1,5 +1,5 @@
-//! Requests for an immediate checkpoint, from this node or from a secondary that is stopping
-//! (ADR 149), and for a light checkpoint after a flush. No completion depends on this.
+//! Requests for an immediate checkpoint, from this node or from a secondary that is stopping, and
+//! for a light checkpoint after a flush. No completion depends on this.
 
 use super::Primary;
 use crate::event_flag::EventFlag;

@@ -1,5 +1,5 @@
-//! Measures when the secondary last flushed something that it received on the ordered connection
-//! (ADR 75). No completion depends on this.
+//! Measures when the secondary last flushed something that it received on the ordered connection.
+//! No completion depends on this.
 
 use super::{Mode, Primary};
 use crate::op::kind;

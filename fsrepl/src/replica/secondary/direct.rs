@@ -1,4 +1,4 @@
-//! The direct writes of a session, which complete in another thread (ADR 148).
+//! The direct writes of a session, which complete in another thread.
 
 use super::{Applier, Session, SessionEnd, build_ack_header};
 use crate::activity_log::LogPosition;

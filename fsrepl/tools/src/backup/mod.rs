@@ -1,4 +1,4 @@
-//! Runs a backup command against a frozen view of a secondary (ADR 99).
+//! Runs a backup command against a frozen view of a secondary.
 //!
 //! Three processes take part:
 //!

@@ -1,7 +1,7 @@
-//! The record of a module's restores. `docs/formats.md` describes the file.
+//! The record of a module's restores. `docs/internals/formats.md` describes the file.
 //!
 //! Every directory has a copy, because any of them can be removed from the module, and new ones can
-//! be added in any position. The copy with the highest revision is the journal (ADR 154).
+//! be added in any position. The copy with the highest revision is the journal.
 
 use super::RESTORE_DIR;
 use fsrepl::os::durable;

@@ -1,4 +1,4 @@
-//! Replaces the files of a primary with those of a backup, and undoes that (ADR 100).
+//! Replaces the files of a primary with those of a backup, and undoes that.
 //!
 //! Everything is written through the mounts, so it is replicated like any other change. Each
 //! directory has a work area, [`RESTORE_DIR`], with numbered *slots* that hold complete trees:

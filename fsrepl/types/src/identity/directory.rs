@@ -1,4 +1,4 @@
-//! The directories of a replica, as recorded in its metadata file (ADR 68).
+//! The directories of a replica, as recorded in its metadata file.
 //!
 //! All directories share one generation and one [`super::ReplicaState`]. The state of a directory
 //! only records whether its content belongs to that shared history.

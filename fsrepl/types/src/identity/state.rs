@@ -1,7 +1,8 @@
 //! The durable state of a replica and its transitions.
 //!
 //! This module performs no I/O and knows nothing about directories. The engine, the daemon and the
-//! simulator all change the state through it. ADR 61 lists the transitions.
+//! simulator all change the state through it. `docs/internals/design-replication.md` lists the main
+//! transitions.
 
 use crate::report::DataState;
 use serde::{Deserialize, Serialize};

@@ -133,7 +133,7 @@ fn files_without_a_fixture_keep_their_keys() {
     }
 }
 
-/// The bytes were computed from `docs/wire.md`, without the product.
+/// The bytes were computed from `docs/internals/wire.md`, without the product.
 #[test]
 fn envelopes_of_version_1_are_unchanged() {
     let mut datagram = from_hex(

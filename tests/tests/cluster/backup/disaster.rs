@@ -1,4 +1,5 @@
-//! Runs `docs/disaster-recovery.md`: both nodes are lost during a backup to a third host.
+//! Runs "Recovering on a new machine" in `docs/backup.md`: both nodes are lost during a backup to a
+//! third host.
 
 use super::{find_code_block, run, wait_until};
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
@@ -6,10 +7,7 @@ use std::process::Stdio;
 use tests::cluster::{REACTION_TIMEOUT, Setup, Site};
 use tests::lab::run_scenario;
 
-const PAGES: [&str; 2] = [
-    include_str!("../../../../docs/disaster-recovery.md"),
-    include_str!("../../../../docs/backup.md"),
-];
+const PAGE: &str = include_str!("../../../../docs/backup.md");
 
 /// Returns the manual's code block that contains `text`, adapted to the test cluster.
 fn read_block(text: &str) -> String {
@@ -22,10 +20,9 @@ fn read_block(text: &str) -> String {
         (" db", " ledger"),
     ]
     .iter()
-    .fold(
-        find_code_block(&PAGES.concat(), text),
-        |block, (from, to)| block.replace(from, to),
-    )
+    .fold(find_code_block(PAGE, text), |block, (from, to)| {
+        block.replace(from, to)
+    })
 }
 
 #[test]

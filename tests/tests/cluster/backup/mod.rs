@@ -1,4 +1,4 @@
-//! The procedures of `docs/backup.md`, `docs/restore.md` and `docs/disaster-recovery.md`.
+//! The procedures of `docs/backup.md`.
 
 mod disaster;
 mod offline_edits;

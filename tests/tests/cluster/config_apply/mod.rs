@@ -1,4 +1,4 @@
-//! The procedures of `docs/changing-configuration.md` and `docs/moving.md`, under client load.
+//! The procedures of `docs/operations.md`, under client load.
 
 mod failures;
 mod keys;
@@ -12,11 +12,7 @@ use tests::cluster::{Clients, Node, REACTION_TIMEOUT, Setup, Site};
 use tests::engine::poll_until_some;
 use tests::lab::Lab;
 
-const PAGES: [&str; 3] = [
-    include_str!("../../../../docs/changing-configuration.md"),
-    include_str!("../../../../docs/moving.md"),
-    include_str!("../../../../docs/switchover.md"),
-];
+const PAGE: &str = include_str!("../../../../docs/operations.md");
 
 /// The names in the manual, and those in the test cluster.
 const NAMES: [(&str, &str); 5] = [
@@ -47,10 +43,7 @@ impl Bench {
 
     /// Runs a command of the manual on `node`, and prints the longest gap that the clients saw.
     fn run_task(&self, task: &str, node: &Node, command: &str) -> String {
-        assert!(
-            PAGES.iter().any(|page| page.contains(command)),
-            "the manual lacks `{command}`"
-        );
+        assert!(PAGE.contains(command), "the manual lacks `{command}`");
         let rename = |word| {
             NAMES
                 .iter()

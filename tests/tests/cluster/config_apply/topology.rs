@@ -267,7 +267,7 @@ fn removed_module_stops_everywhere_and_keeps_its_data() {
         fs::rename(&hidden, &present).expect("restore the module");
 
         assert_eq!(b.try_run_cli(["module", "remove", "ledger"]).0, Some(3));
-        assert!(super::PAGES[1].contains("understudy module remove db --yes"));
+        assert!(super::PAGE.contains("understudy module remove db --yes"));
         eprintln!("{}", b.run_cli(["module", "remove", "ledger", "--yes"]));
         let history = clients.stop();
         let address = site.virtual_address().to_string();

@@ -131,7 +131,7 @@ fn health_url_fails_while_the_thread_of_the_farm_is_blocked() {
     });
 }
 
-/// Follows "Adding a server" in `docs/farm.md`.
+/// Follows "Adding or removing a server" in `docs/addresses.md`.
 #[test]
 fn third_server_is_added_as_documented() {
     run_scenario("c-farm-third", SCENARIO_TIMEOUT, |lab| {

@@ -136,10 +136,10 @@ fn raw_volume_is_backed_up_and_restored_as_documented() {
         let dir = lab.dir.display().to_string();
         let script = find_code_block(include_str!("../../../../docs/backup.md"), "#!/bin/sh")
             .replace("/etc/restic", &dir);
-        let restore = find_code_block(include_str!("../../../../docs/restore.md"), "--no-preserve")
+        let restore = find_code_block(include_str!("../../../../docs/backup.md"), "--no-preserve")
             .replace("/var/tmp/restore", "restore")
             .replace(" db", " ledger");
-        let by_hand = find_code_block(include_str!("../../../../docs/restore.md"), "dd if=")
+        let by_hand = find_code_block(include_str!("../../../../docs/backup.md"), "dd if=")
             .replace("/var/tmp/restore/var/lib/understudy", "restore$LAB/a/state")
             .replace(" db", " ledger")
             .replace("/db/", "/ledger/");

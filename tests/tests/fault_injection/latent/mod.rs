@@ -1,5 +1,5 @@
 //! If the status is OK, the service survives the loss of either node. See "Latent faults" in
-//! `docs/fault-injection.md`.
+//! `docs/internals/testing.md`.
 
 mod faults;
 mod rig;
@@ -75,7 +75,7 @@ fn healthy_pair_under_load_stays_ok() {
 
 #[test]
 fn exempt_faults_are_few_and_documented() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/takeover-checks.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/health.md");
     let manual = std::fs::read_to_string(path).unwrap();
     let manual = Vec::from_iter(manual.split_whitespace()).join(" ");
     assert!(manual.contains(&format!("reported within {} s", DETECTION_TIME.as_secs())));

@@ -14,7 +14,7 @@ pub const SUITE: SlowSuite = SlowSuite {
     files: &[],
 };
 pub const ROUND_TIMEOUT: Duration = Duration::from_secs(600);
-/// The time within which `docs/takeover-checks.md` promises to report a fault or its repair.
+/// The time within which `docs/health.md` promises to report a fault or its repair.
 pub const DETECTION_TIME: Duration = Duration::from_secs(60);
 /// Timings with which many rounds can share a processor without a spurious failover.
 const TIMES: &str = "heartbeat_interval = '250ms'\ndegrade = '3s'\npromote = '4500ms'\n\

@@ -91,7 +91,7 @@ fn add_file(dir: &Path, source: &Path, name: &str) {
 
 /// Follows "Recovering files from a volume" in the manual, and returns the content of a file.
 fn recover_file(host: &Host, image: &Path, name: &str) -> String {
-    let manual = include_str!("../../../../docs/conflict-copies.md");
+    let manual = include_str!("../../../../docs/recovery.md");
     let mount_point = host.dir.join("old").display().to_string();
     let run_step = |command: &str, max_status: i32| {
         assert!(manual.contains(command), "the manual lacks `{command}`");

@@ -2,7 +2,7 @@
 # that confined.rs sets.
 # shellcheck shell=bash
 
-MANUAL=${BASH_SOURCE[0]%/*}/../../../../docs/selinux.md
+MANUAL=${BASH_SOURCE[0]%/*}/../../../../docs/host-changes.md
 
 # on NODE COMMAND: runs a command as an administrator who has logged in to node 1 or 2.
 on() {

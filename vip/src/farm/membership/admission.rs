@@ -1,4 +1,4 @@
-//! Membership while the servers' configurations list different servers (ADR 97).
+//! Membership while the servers' configurations list different servers.
 //!
 //! The list in force is part of the parameters, and changes like them (see `reconfigure`). A server
 //! that it omits stays in the joining phase, so it has no share, no ARP role and no influence on

@@ -1,4 +1,4 @@
-//! Membership across a restart of the daemon (ADR 78).
+//! Membership across a restart of the daemon.
 //!
 //! A run identifies the connections and rules in a server's kernel, so it outlasts the daemon. A
 //! server is *detached* while its daemon is silent and its kernel still responds to probes for that

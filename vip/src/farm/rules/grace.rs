@@ -1,4 +1,4 @@
-//! The grace period, during which unknown TCP connections are neither reset nor pinned (ADR 143).
+//! The grace period, during which unknown TCP connections are neither reset nor pinned.
 //!
 //! A server that is cut off considers the others lost, and takes their buckets. When it returns,
 //! their clients may reach it before their heartbeats do. The period therefore begins with the

@@ -1,4 +1,4 @@
-//! Hands a running farm from one daemon to the next (ADR 78).
+//! Hands a running farm from one daemon to the next.
 //!
 //! The daemon leaves the addresses, rules and pinned connections in the kernel, however it exits. A
 //! record, which is rewritten whenever new rules have been loaded, lets the next daemon continue

@@ -2,7 +2,7 @@
 //! module performs no I/O.
 //!
 //! The rules must not use `ct` expressions, because loading one enables connection tracking for all
-//! traffic of the host (ADR 86).
+//! traffic of the host.
 
 use super::super::limits;
 use super::super::plan::Plan;
@@ -87,7 +87,7 @@ pub struct RequestClass {
 }
 
 impl RequestClass {
-    /// Returns the number that identifies the class in heartbeats (see `docs/wire.md`).
+    /// Returns the number that identifies the class in heartbeats (see `docs/internals/wire.md`).
     pub fn id(&self) -> u16 {
         let rule = self.address_index * limits::MAX_RULES + self.rule_index;
         (rule * 2) as u16 + u16::from(self.kind == RequestKind::Segment)

@@ -157,7 +157,7 @@ fn add_notes_for_top_level_statement(notes: &mut Notes, statement: &Statement) {
         "virtual_server" | "virtual_server_group" => statement.report_action(
             notes,
             "it balances clients across servers. A module of kind `farm` does that without a \
-             separate load balancer; see docs/farm.md",
+             separate load balancer; see docs/addresses.md",
         ),
         _ => {}
     }

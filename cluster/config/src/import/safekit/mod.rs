@@ -447,7 +447,7 @@ fn read_replicated_directory<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, dr
     if !directory.starts_with('/') {
         let text = format!(
             "`{directory}` is not a Linux directory: add [[replicate]] with the application's \
-             data directory (for Windows, see docs/windows.md)"
+             data directory (for Windows, see docs/examples.md)"
         );
         return reader.report_element(node, text);
     }

@@ -20,7 +20,7 @@ pub(super) fn read_virtual_ips<'a>(
         .then_some(false);
     if attrs.consume_attribute_and_compare("scriptcontrol", "on") {
         let text = "in SafeKit, scripts enabled and disabled the address: use \
-             `understudy undrain` and `understudy drain` instead; see docs/farm.md";
+             `understudy undrain` and `understudy drain` instead; see docs/addresses.md";
         reader
             .notes
             .add_action_required_note(attrs.line, "<vip>", text);

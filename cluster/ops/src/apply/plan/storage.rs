@@ -1,4 +1,5 @@
-//! The part of a plan that concerns added and removed directories and volumes (ADR 128).
+//! The part of a plan that concerns added and removed directories and volumes. The commit point is
+//! the primary's first generation with the new storage.
 
 use super::{PlanError, Planner, Step, Survey};
 use cluster_api::apply::{AddedStorage, NodePreview, PreviewedChange, Purpose, RemovedStorage};

@@ -1,4 +1,4 @@
-//! The web process: an unprivileged child that parses TLS, HTTP and login requests (ADR 131).
+//! The web process: an unprivileged child that parses TLS, HTTP and login requests.
 //!
 //! It has no listeners and no state. The daemon passes it each connection, and answers each
 //! request. This file starts, monitors and replaces the process; `worker` and `sandbox`

@@ -1,4 +1,5 @@
-//! The messages between the daemon and a web process. `docs/wire.md` describes their order.
+//! The messages between the daemon and a web process. `docs/internals/wire.md` describes their
+//! order.
 //!
 //! Both run the same executable, even after an upgrade, so the messages have no version.
 

@@ -1,4 +1,4 @@
-//! Adds and removes the module's virtual IPs. The engine renews their lease (ADR 73).
+//! Adds and removes the module's virtual IPs. The engine renews their lease.
 
 use super::context::ModuleContext;
 use super::engine::to_engine_report;

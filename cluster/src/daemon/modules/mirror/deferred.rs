@@ -1,5 +1,5 @@
 //! Records in the state directory that a replica is outdated, while none of its own disks can be
-//! written (ADR 72).
+//! written.
 //!
 //! The record is transferred to the replica's metadata, and then removed, before the replica counts
 //! as available again. No engine starts in between, so the record applies unconditionally.

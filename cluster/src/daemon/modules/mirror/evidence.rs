@@ -1,5 +1,5 @@
 //! Tracks the measurements on which an OK status depends, and the last known success before an
-//! outage (ADR 75). They affect neither failover nor the health URL.
+//! outage. They affect neither failover nor the health URL.
 //!
 //! Only conclusions are published, and no running ages, because every change of a module's status
 //! is sent to the peer.

@@ -1,5 +1,5 @@
-//! Follows the maintenance of the module and of the node, the runs of the package manager
-//! (ADR 98), and the operator's offline edits (ADR 101).
+//! Follows the maintenance of the module and of the node, the runs of the package manager, and the
+//! operator's offline edits.
 
 use super::Mirror;
 use crate::daemon::mailbox::Refusal;

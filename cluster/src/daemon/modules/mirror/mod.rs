@@ -387,7 +387,7 @@ impl Mirror {
     }
 
     /// Passes a suspension or confirmation of the arbiter to the controller. The arbiter is
-    /// suspended while the peer may use another one (ADR 94).
+    /// suspended while the peer may use another one.
     fn update_arbiter_suspension(&mut self) {
         let is_suspended = self.ctx.node.is_arbiter_suspended(&self.ctx.module.name);
         if is_suspended == self.controller.inputs().is_arbiter_suspended {

@@ -1,5 +1,5 @@
 //! Finds the unreplicated mounts inside a module's data, and the loop devices that its volumes have
-//! left behind (ADR 81). Both are only reported.
+//! left behind. Both are only reported, because the application may depend on such a mount.
 
 use super::context::ModuleContext;
 use super::engine::EngineSupervisor;

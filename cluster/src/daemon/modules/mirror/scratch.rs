@@ -1,5 +1,5 @@
 //! Covers the write-protected directories with scratch layers while package scripts may run, so
-//! that the scripts succeed without modifying the replica (ADR 98).
+//! that the scripts succeed without modifying the replica.
 
 use super::context::ModuleContext;
 use super::data::LocalReplica;

@@ -1,5 +1,4 @@
-//! Probes the disks of the secondary before the application is stopped for a `swap` or a failback
-//! (ADR 72).
+//! Probes the disks of the secondary before the application is stopped for a `swap` or a failback.
 //!
 //! The secondary reports a hung disk only after several seconds, and a switchover that begins in
 //! that time cannot complete. The probe only delays the switchover; the controller still decides.

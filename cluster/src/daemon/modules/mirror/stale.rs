@@ -1,5 +1,5 @@
 //! Prevents stale application instances, which were started before the replica was mounted, from
-//! serving clients (ADR 65).
+//! serving clients.
 //!
 //! Searches for such instances block the module's thread for at most the bounds in
 //! `module::limits`. They run there only when the role changes, while this node serves no clients.

@@ -1,5 +1,5 @@
 //! Records when the application last ran on this node, and the obstacles to running it on either
-//! node (ADR 130).
+//! node.
 
 use super::context::ModuleContext;
 use crate::daemon::mailbox::{ModuleSnapshot, format_rfc3339};

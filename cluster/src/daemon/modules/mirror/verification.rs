@@ -1,4 +1,4 @@
-//! Compares the copies periodically and after an exposure, and remembers the results (ADR 125).
+//! Compares the copies periodically and after an exposure, and remembers the results.
 //!
 //! A node is exposed while the daemon's audit finds a container that can modify its replica
 //! without replication.

@@ -1,5 +1,5 @@
 //! The daemon's part in block volumes: it creates their default directories and stops their users.
-//! The engine attaches and mounts them (ADR 81).
+//! The engine attaches and mounts them.
 
 use cluster_config::{Module, ReplicateConfig};
 use fsrepl::engine::mount::holders::Holder;

@@ -1,4 +1,4 @@
-//! Adds the conclusions about this node's part in a farm to the status that it publishes (ADR 75).
+//! Adds the conclusions about this node's part in a farm to the status that it publishes.
 
 use super::FarmMembership;
 use crate::daemon::mailbox::ModuleSnapshot;

@@ -1,5 +1,4 @@
-//! Follows the maintenance of the module and of the node, and the runs of the package manager
-//! (ADR 98).
+//! Follows the maintenance of the module and of the node, and the runs of the package manager.
 
 use super::Standalone;
 use crate::daemon::mailbox::Refusal;

@@ -1,6 +1,6 @@
 //! Sends ICMP echo requests to the virtual IPs that a peer serves, to detect that this node cannot
 //! reach them. The result affects only the status: a firewall may drop these requests and still
-//! admit the clients, and either node may be at fault (ADR 85).
+//! admit the clients, and either node may be at fault.
 
 use crate::daemon::mailbox::Silence;
 use crate::net::ping::{build_echo_request, is_echo_reply, open_icmp_socket};

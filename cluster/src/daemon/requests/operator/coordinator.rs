@@ -1,5 +1,4 @@
-//! Runs the operations that this node coordinates, in a worker process or in the calling thread
-//! (ADR 127).
+//! Runs the operations that this node coordinates, in a worker process or in the calling thread.
 
 use super::{build_refusal_failure, dispatch_request, locks};
 use crate::daemon::node::Node;

@@ -1,5 +1,5 @@
 //! Combines the measurements that both nodes have taken of a mirror, so that its history continues
-//! across a change of the primary (ADR 104), and the nodes' records of incidents (ADR 151).
+//! across a change of the primary, and the nodes' records of incidents.
 
 use super::{build_usage_failure, call_node_with_timeout, find_module};
 use crate::daemon::node::{HISTORY_LENGTH, ModuleHandle, Node, SAMPLE_INTERVAL};

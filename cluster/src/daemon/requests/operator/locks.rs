@@ -1,5 +1,5 @@
 //! Acquires and releases the locks of operations on this node, and applies them to the operator's
-//! commands (ADR 127).
+//! commands.
 
 use super::{build_refusal_failure, execute_request_on_node, find_node};
 use crate::daemon::config::config_monitor;

@@ -1,4 +1,4 @@
-//! `understudy maintenance`, and the hook of the package manager (ADR 98).
+//! `understudy maintenance`, and the hook of the package manager.
 
 use super::status::is_lost;
 use super::{FIRST_REPORT_TIMEOUT, build_refusal_failure, coordinator, require_known_state};

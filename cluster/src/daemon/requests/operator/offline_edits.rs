@@ -1,4 +1,4 @@
-//! Chooses the first primary of a mirror whose files were writable while it was stopped (ADR 101).
+//! Chooses the first primary of a mirror whose files were writable while it was stopped.
 
 use super::status::is_lost;
 use super::{

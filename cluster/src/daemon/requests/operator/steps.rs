@@ -1,4 +1,4 @@
-//! Performs the steps of operations on this node (ADR 127). The crate `cluster_ops` chooses them.
+//! Performs the steps of operations on this node. The crate `cluster_ops` chooses them.
 
 use super::apply_preview::preview_config;
 use super::{

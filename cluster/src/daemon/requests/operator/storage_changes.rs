@@ -1,5 +1,4 @@
-//! Examines the directories and volumes that a configuration adds to a module or removes from it
-//! (ADR 128).
+//! Examines the directories and volumes that a configuration adds to a module or removes from it.
 
 use super::build_unusable_config_failure;
 use crate::daemon::node::Node;

@@ -1,4 +1,4 @@
-//! The Noise key exchange, with `snow` for the protocol and aws-lc-rs for its primitives (ADR 69).
+//! The Noise key exchange, with `snow` for the protocol and aws-lc-rs for its primitives.
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use aws_lc_rs::agreement::{self, PrivateKey, UnparsedPublicKey, X25519};

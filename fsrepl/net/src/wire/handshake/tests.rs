@@ -172,8 +172,8 @@ fn directions_and_connections_use_distinct_keys() {
     );
 }
 
-/// Plays the connector from the description in `docs/wire.md`. A change that fails this test
-/// requires a new protocol version.
+/// Plays the connector from the description in `docs/internals/wire.md`. A change that fails this
+/// test requires a new protocol version.
 #[test]
 fn handshake_matches_documented_format() {
     let (mut near, far) = connect_socket_pair();

@@ -1,7 +1,7 @@
 //! The record of the paths of a module that must be write-protected from the next boot.
 //!
 //! It is kept apart from the configuration, because the protection must outlast an invalid file and
-//! the removal of the module. `docs/formats.md` describes the file.
+//! the removal of the module. `docs/internals/formats.md` describes the file.
 
 use crate::engine::options::DirectoryOptions;
 use crate::os::durable;

@@ -1,4 +1,4 @@
-//! Measures the replicated directories for a secondary that is short of space (ADR 109).
+//! Measures the replicated directories for a secondary that is short of space.
 
 use super::{PrimaryDirectory, PrimaryShared};
 use crate::apply::Exclude;

@@ -1,4 +1,4 @@
-//! Prepares volumes and large files for a session, and records their state afterwards (ADR 83).
+//! Prepares volumes and large files for a session, and records their state afterwards.
 
 use super::directory::CopyAttempt;
 use super::error::ResyncBlocked;

@@ -1,4 +1,5 @@
-//! The conflict copy that must exist before a resync overwrites this replica (ADR 61).
+//! The conflict copy that must exist before a resync overwrites this replica.
+//! `docs/internals/design-resync.md` lists all paths that destroy data.
 
 use super::directory::CopyAttempt;
 use super::error::{ConflictCopyError, ResyncBlocked};

@@ -1,4 +1,4 @@
-//! The secondary's scan for out-of-band modifications (ADR 67).
+//! The secondary's scan for out-of-band modifications.
 //!
 //! Replication continues during the scan. From the first modification found until the conflict copy
 //! has been made, the secondary refuses every change. A modified object thus keeps its content and

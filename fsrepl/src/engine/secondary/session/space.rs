@@ -1,4 +1,4 @@
-//! Keeps the secondary's consistent copy until a resync is expected to fit (ADR 109).
+//! Keeps the secondary's consistent copy until a resync is expected to fit.
 //!
 //! The state is not durable. After a restart, the resync is attempted with a snapshot, which is
 //! always safe.

@@ -1,4 +1,4 @@
-//! Starts and ends the view that a backup reads (ADR 99).
+//! Starts and ends the view that a backup reads.
 //!
 //! A view belongs to one session in which the pair is in sync. It must end before anything else
 //! changes the tree, because only the operations of that session update it.

@@ -1,4 +1,4 @@
-//! Runs backups on the secondary, on a schedule and for clients (ADR 99).
+//! Runs backups on the secondary, on a schedule and for clients.
 //!
 //! Each backup is a process of its own, `understudy backup --here`. A scheduled one writes its
 //! result to a file, so it survives a restart of the daemon.

@@ -1,5 +1,5 @@
 //! The files of a module's scheduled backups in the state directory.
-//! `docs/formats.md` describes them.
+//! `docs/internals/formats.md` describes them.
 
 use crate::daemon::mailbox::format_rfc3339;
 use crate::state_file;
