@@ -164,7 +164,8 @@ fn switchover_and_restart_refuse_no_connection_to_a_slow_application() {
         // after it has closed its port.
         let site = start_dual_stack_site(lab, |node| {
             let wrapper = r#"run = ["/bin/sh", "-c",
-                "trap 'sleep 0.3; kill $!; sleep 0.3; exit' TERM; sleep 0.6; \"$@\" & wait", "-", "#;
+                "trap 'sleep 0.3; kill $!; sleep 0.3; exit' TERM; sleep 0.6; \"$@\" & wait",
+                "-", "#;
             node.edit_module(|text| text.replace("run = [", wrapper).replace("0.0.0.0", "[::]"));
         });
         let start_clients = |ip| {
