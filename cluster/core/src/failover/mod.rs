@@ -305,7 +305,9 @@ impl Policy {
     /// Removes the parts of this node's replica state that protect only data, if there is none, or
     /// only writes that the `ack` mode does not promise.
     pub fn adjust_for_arbitration(&self, mut replica: Replica) -> Replica {
-        let promises_no_unflushed_write = self.promises_only_flushes || self.is_async;
+        // An asynchronous secondary may lack even the writes that its primary has flushed.
+        let promises_no_unflushed_write =
+            self.promises_only_flushes || self.is_async && replica.role == Role::Primary;
         if promises_no_unflushed_write && replica.retained_writes == Some(RetainedWrites::Flushed) {
             replica.retained_writes = Some(RetainedWrites::Promised);
         }

@@ -202,7 +202,7 @@ impl View {
         let mut replica = self.replica.clone();
         // After a failed write, the loss of the page cache may have taken flushed data with it.
         if self.damage.is_some() && replica.retained_writes == Some(RetainedWrites::Flushed) {
-            replica.retained_writes = Some(RetainedWrites::Unknown);
+            replica.retained_writes = Some(RetainedWrites::Uncertain);
         }
 
         Candidate {

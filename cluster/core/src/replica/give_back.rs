@@ -21,6 +21,8 @@ pub enum RetainedWrites {
     /// Only the flushed ones, because the page cache was lost.
     Flushed,
     /// None for certain, because the page cache was lost and a disk is damaged.
+    Uncertain,
+    /// A value of a later version.
     #[serde(other)]
     Unknown,
 }
@@ -43,8 +45,11 @@ impl Replica {
         let has_promised_writes = match self.retained_writes {
             Some(RetainedWrites::Promised) => true,
             // Nothing but flushes survives the loss of both page caches.
-            Some(RetainedWrites::Flushed) => other.retained_writes == Some(RetainedWrites::Flushed),
-            Some(RetainedWrites::Unknown) | None => false,
+            Some(RetainedWrites::Flushed) => matches!(
+                other.retained_writes,
+                Some(RetainedWrites::Flushed | RetainedWrites::Uncertain)
+            ),
+            Some(RetainedWrites::Uncertain | RetainedWrites::Unknown) | None => false,
         };
         // A node stops being alone before its peer receives its generation.
         let predates_resync = self.alone && self.unexposed_since.is_none();

@@ -3,7 +3,7 @@ use crate::failover::Policy;
 use crate::heartbeat::Profile;
 use crate::quorum::{ConsentRequest, ConsentResponse, QuorumKind, decide_consent_to_peer_request};
 use crate::replica::{
-    Candidate, Election, Generation, Identity, Relation, Replica, Side,
+    Candidate, Election, Generation, Identity, Relation, Replica, RetainedWrites, Side,
     compare_generation_histories, elect_primary,
 };
 
@@ -111,6 +111,37 @@ fn power_cut_prevents_it_only_if_unflushed_writes_are_promised_and_have_survived
     assert!(!pair.is_given_back());
     pair.successor.boot_id = "earlier".into();
     assert!(pair.is_given_back());
+}
+
+#[test]
+fn damaged_disk_gives_the_role_but_does_not_take_it_after_a_site_power_cut() {
+    let mut pair = Pair::new();
+    pair.former.boot_id = "earlier".into();
+    pair.successor.boot_id = "earlier".into();
+    let [mut former, mut successor] = pair.to_candidates();
+
+    successor.replica.retained_writes = Some(RetainedWrites::Uncertain);
+    assert_eq!(elect_primary(&former, &successor, false), Election::Local);
+    former.replica.retained_writes = Some(RetainedWrites::Uncertain);
+    assert_eq!(elect_primary(&former, &successor, false), Election::Peer);
+}
+
+#[test]
+fn asynchronous_secondary_does_not_replace_a_primary_that_fails_to_start() {
+    let mut pair = Pair::new();
+    pair.policy.is_async = true;
+    pair.successor = pair.former.clone();
+    pair.former
+        .record_in_sync(Side::AsyncPrimary, "earlier".into());
+    pair.successor
+        .record_in_sync(Side::Secondary, "earlier".into());
+    pair.former
+        .record_pending_generation_request(Generation::new_v4());
+
+    let [mut primary, secondary] = pair.to_candidates();
+    primary.willing = false;
+    let election = elect_primary(&secondary, &primary, false);
+    assert!(matches!(election, Election::NoWinner(_)), "{election:?}");
 }
 
 #[test]
