@@ -144,7 +144,7 @@ impl ActiveVolume {
     }
 
     /// Checks the file system, and mounts it in a mount namespace that ends with this call. Returns
-    /// its root, or `None` for a raw volume.
+    /// its root, or `None` for a raw volume and in a chroot.
     ///
     /// This reads the metadata and replays the log, so the later mount on the mount point cannot
     /// fail because of the data.
@@ -183,7 +183,11 @@ impl ActiveVolume {
 
         mounts::create_mount_point(path)?;
         let mount = || {
-            sys::enter_new_mount_namespace()?;
+            match sys::enter_new_mount_namespace() {
+                // A chroot cannot hide a mount, so the file system is first mounted when exposed.
+                Err(Errno::INVAL) => return Ok(Ok(None)),
+                result => result?,
+            }
             let dir = ResolvedDir::resolve(path)?;
             if let Err(failure) = self.mount_on(kind, &dir) {
                 return Ok(Err(failure));
