@@ -40,15 +40,15 @@ pub fn run_fence_confirm_command(args: &FenceArgs, global: &Global) -> EngineRes
         let hint = "use a name from cluster.toml";
         return Err(fail(FailureKind::Usage, "there is no such node", hint));
     };
-    let is_reachable = node::fetch_cluster_status(global, None).is_ok_and(|status| {
+    let is_running = node::fetch_cluster_status(global, None).is_ok_and(|status| {
         let mut nodes = status.nodes.iter();
-        nodes.any(|node| node.node == *name && node.reachable)
+        nodes.any(|node| node.node == *name && node.is_heard())
     });
-    if is_reachable {
+    if is_running {
         let hint = "power it off first, then run this command again on the surviving node";
         return Err(fail(
             FailureKind::Refused,
-            "its daemon is still reachable",
+            "its daemon is still sending heartbeats",
             hint,
         ));
     }

@@ -111,6 +111,14 @@ pub struct NodeStatus {
     pub config: ConfigStatus,
 }
 
+impl NodeStatus {
+    /// Returns true if the node is running, even if it receives nothing.
+    pub fn is_heard(&self) -> bool {
+        let mut networks = self.networks.iter();
+        self.reachable || networks.any(|network| network.state == LinkState::OneWay)
+    }
+}
+
 /// The result of comparing a node's configuration files with what its processes use.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]

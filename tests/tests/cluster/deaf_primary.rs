@@ -1,6 +1,7 @@
 //! The primary still sends its heartbeats, but receives nothing.
 
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
+use serde_json::json;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 use std::time::Instant;
@@ -83,6 +84,37 @@ fn tiebreaker_replaces_a_deaf_primary_that_has_resigned() {
         ..Setup::DEFAULT
     };
     assert_deaf_primary_is_replaced("c-deaf-tie", setup, set_input_policy_drop);
+}
+
+/// Regression test: after a gap in the heartbeats, the secondary dropped every resignation.
+#[test]
+fn resignation_is_accepted_after_a_pause_of_the_deaf_primary() {
+    run_scenario("c-deaf-pause", SCENARIO_TIMEOUT, |lab| {
+        let setup = Setup {
+            tiebreaker: true,
+            times: "suspend_timeout = \"10s\"",
+            ..Setup::DEFAULT
+        };
+        let site = Site::start_in_sync(lab, setup);
+        let clients = site.start_clients("c-deaf-pause");
+        clients.wait_for_acks_from("a", 50, WORK_TIMEOUT);
+
+        set_input_policy_drop(&site, true);
+        site.nodes[1].wait_for_status("the doubt", REACTION_TIMEOUT, |status| {
+            status["reason_code"] == "consent_needed"
+        });
+        site.nodes[0].freeze_daemon();
+        let is_silent = || {
+            let status = site.nodes[1].send_daemon_request("status", &json!({}));
+            let silence = status.ok()?["nodes"][0]["networks"][0]["silence_seconds"].as_f64()?;
+            (silence > 2.0).then_some(())
+        };
+        assert!(poll_until_some(REACTION_TIMEOUT, is_silent).is_some());
+        site.nodes[0].thaw();
+
+        clients.wait_for_acks_from("b", 50, WORK_TIMEOUT);
+        site.assert_acked_writes_present(1, &clients.stop());
+    });
 }
 
 /// The primary misses the announcements of its successor too.

@@ -137,6 +137,11 @@ fn secondary_fences_a_primary_that_drops_incoming_ip_packets() {
 
         switch.create_flag_file("b.unreachable");
         crate::deaf_primary::set_input_policy_drop(&site, true);
+        site.nodes[1].wait_for_status("a is unreachable", WORK_TIMEOUT, |status| {
+            status["nodes"][0]["reachable"] == false
+        });
+        assert_eq!(run_fence_confirm(&site.nodes[1], "a"), Some(3));
+
         switch.await_fence_and_power_off(&mut site, 0);
         clients.wait_for_acks_from("b", 100, WORK_TIMEOUT);
         site.assert_acked_writes_present(1, &clients.stop());

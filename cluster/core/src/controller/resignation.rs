@@ -29,6 +29,8 @@ impl Controller {
             && replica.role == Role::Primary
             && !replica.alone
             && !replica.rebooted
+            // This node must then still be able to start alone after a power cut.
+            && !view.policy.start_after_power_cut
     }
 
     pub(super) fn resign_if_stranded(&mut self) {

@@ -714,11 +714,13 @@ impl HeartbeatThread {
                 // The replay window is empty after a restart and would accept old datagrams. So
                 // also require the sender's daemon run (epoch) to be the one that its heartbeats
                 // confirm.
-                if other.peer.peer_daemon_epoch() == Some(packet.epoch)
+                let is_fresh = other.peer.peer_daemon_epoch() == Some(packet.epoch)
                     && other
                         .window
-                        .accept_if_not_replayed(packet.epoch, packet.seq)
-                {
+                        .accept_if_not_replayed(packet.epoch, packet.seq);
+                // A resignation stays true, and a sender that receives nothing cannot confirm its
+                // run again after a pause.
+                if is_fresh || kind == KIND_RESIGNATION {
                     let event =
                         decode_payload(kind, packet).ok_or(DatagramError::UnknownProtocol)?;
                     // If the consumer falls behind, drop these datagrams as the network might.

@@ -244,15 +244,12 @@ fn build_quorum_status(node: &Node) -> api::QuorumStatus {
     }
 }
 
-/// Returns true if the heartbeats of another node have timed out. Shortly after this daemon has
-/// started, a node is neither lost nor reachable.
+/// Returns true if the heartbeats to or from another node have timed out. Shortly after this daemon
+/// has started, a node is neither lost nor reachable.
 pub fn is_lost(node: &Node, id: NodeId) -> bool {
-    id != node.config.local_id
-        && node
-            .peers
-            .heartbeats
-            .get()
-            .is_some_and(|heartbeats| heartbeats.node_reachability(id) == Presence::Lost)
+    let heartbeats = node.peers.heartbeats.get();
+    let presence = heartbeats.map(|heartbeats| heartbeats.node_reachability(id));
+    id != node.config.local_id && matches!(presence, Some(Presence::Deaf | Presence::Lost))
 }
 
 fn build_node_statuses(node: &Node) -> Vec<api::NodeStatus> {
