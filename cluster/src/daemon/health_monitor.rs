@@ -3,12 +3,13 @@
 //! It also advertises expired reports. It never waits for a disk, because the other nodes would
 //! otherwise keep showing the last result of a monitor that hangs on the same disk.
 
-use super::monitors::health::share_assessments;
+use super::monitors::health::{add_remote_modules, share_assessments};
 use super::node::Node;
 use super::socket_directory;
 use crate::daemon::requests::operator::status::{cached_local_status, compute_status_fingerprint};
 use crate::io_queue::IoQueue;
 use cluster_api::health::incidents::{IncidentTracker, OpenIncidents};
+use cluster_api::health::remote_modules::Selection;
 use cluster_api::status::ClusterStatus;
 use fsrepl::os::durable::replace_without_flush;
 use fsrepl::panics::catch_panic;
@@ -89,10 +90,11 @@ pub(super) fn spawn(node: &Arc<Node>) -> io::Result<()> {
             let follow_status = || {
                 let fingerprint = compute_status_fingerprint(&node);
                 last.take_if(|(known, _)| *known != fingerprint);
-                // The nodes that run a module record its incidents and send its notifications.
                 let (_, status) = last.get_or_insert_with(|| {
-                    let status = cached_local_status(&node);
+                    let mut status = cached_local_status(&node);
                     share_assessments(&node, &status);
+                    // While they can, a module's own nodes record and send its incidents.
+                    add_remote_modules(&node, &mut status, Selection::Unreachable);
                     (fingerprint, status)
                 });
                 react_to_status(&node, status, &mut tracker);

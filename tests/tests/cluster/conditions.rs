@@ -463,6 +463,10 @@ fn both_nodes_report_every_module_that_is_not_served() {
             &site.nodes[1],
             "grep 'CRITICAL.* only may be down' <(understudy status --check)",
         );
+        wait_until(
+            &site.nodes[1],
+            "grep module_unreachable <(understudy history --json)",
+        );
     });
 }
 

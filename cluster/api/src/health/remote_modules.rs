@@ -5,20 +5,44 @@
 
 use super::{Condition, ConditionCode, Level, group_by_cause};
 use crate::status::{ClusterStatus, NodeStatus};
+use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-/// The conditions of each module, as one node has assessed them.
-pub type Assessments = BTreeMap<String, Vec<Condition>>;
+/// One node's assessment of a module that it runs.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Assessment {
+    /// True unless an operator has stopped the module. Maintenance and a shutdown do not count.
+    pub is_started: bool,
+    pub conditions: Vec<Condition>,
+}
+
+/// The assessments of one node, by the names of the modules.
+pub type Assessments = BTreeMap<String, Assessment>;
+
+/// The conditions that are adopted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Selection {
+    All,
+    /// Only that a module is unreachable, which none of its own nodes can report.
+    Unreachable,
+}
 
 /// Returns the assessments of the modules in `status` that some node does not run.
-pub fn select_shared_assessments(status: &ClusterStatus) -> Assessments {
+pub fn select_shared_assessments(
+    status: &ClusterStatus,
+    is_started: impl Fn(&str) -> bool,
+) -> Assessments {
     let mut assessments = Assessments::new();
     for module in &status.modules {
         if module.nodes.len() < status.nodes.len() {
             let conditions = status.conditions.iter();
             let own = conditions.filter(|condition| condition.module == module.name);
-            assessments.insert(module.name.clone(), own.cloned().collect());
+            let assessment = Assessment {
+                is_started: is_started(&module.name),
+                conditions: own.cloned().collect(),
+            };
+            assessments.insert(module.name.clone(), assessment);
         }
     }
     assessments
@@ -26,13 +50,17 @@ pub fn select_shared_assessments(status: &ClusterStatus) -> Assessments {
 
 /// Adds the conditions of the modules that are missing in `status`. `advertised` has the last
 /// assessments of the other nodes, by their names.
-pub fn add_remote_modules(status: &mut ClusterStatus, advertised: &BTreeMap<&str, &Assessments>) {
+pub fn add_remote_modules(
+    status: &mut ClusterStatus,
+    advertised: &BTreeMap<&str, &Assessments>,
+    selection: Selection,
+) {
     let mut reports: BTreeMap<&str, Vec<Report<'_>>> = BTreeMap::new();
     for node in &status.nodes {
         let assessments = advertised.get(node.node.as_str()).copied();
-        for (module, conditions) in assessments.into_iter().flatten() {
+        for (module, assessment) in assessments.into_iter().flatten() {
             if status.module(module).is_none() {
-                let report = Report { node, conditions };
+                let report = Report { node, assessment };
                 reports.entry(module).or_default().push(report);
             }
         }
@@ -41,6 +69,7 @@ pub fn add_remote_modules(status: &mut ClusterStatus, advertised: &BTreeMap<&str
     let adopted: Vec<Condition> = reports
         .iter()
         .flat_map(|(module, reports)| select_conditions(module, reports))
+        .filter(|one| selection == Selection::All || one.code == ConditionCode::ModuleUnreachable)
         .collect();
     if adopted.is_empty() {
         return;
@@ -56,18 +85,19 @@ pub fn add_remote_modules(status: &mut ClusterStatus, advertised: &BTreeMap<&str
 /// The assessment of one module by one of its nodes.
 struct Report<'a> {
     node: &'a NodeStatus,
-    conditions: &'a [Condition],
+    assessment: &'a Assessment,
 }
 
 impl Report<'_> {
     fn level(&self) -> Level {
-        let active = self.conditions.iter().filter(|one| !one.acknowledged);
+        let conditions = self.assessment.conditions.iter();
+        let active = conditions.filter(|one| !one.acknowledged);
         active.map(|one| one.level).max().unwrap_or(Level::Ok)
     }
 
     /// Returns the conditions, with the node on which their next steps work.
     fn adopt(&self) -> Vec<Condition> {
-        let mut conditions = self.conditions.to_vec();
+        let mut conditions = self.assessment.conditions.clone();
         for condition in &mut conditions {
             if !condition.next_step.is_empty() {
                 condition.next_step += &format!(" Do that on {}.", self.node.node);
@@ -85,14 +115,9 @@ fn select_conditions(module: &str, reports: &[Report<'_>]) -> Vec<Condition> {
     }
 
     // A module that an operator has stopped is not expected to run.
-    let is_stopped = |condition: &Condition| condition.code == ConditionCode::Stopped;
-    let stopped = reports
-        .iter()
-        .find(|report| report.conditions.iter().any(is_stopped));
-    match (stopped, reports.first()) {
-        (Some(stopped), _) => stopped.adopt(),
-        (None, Some(first)) => vec![describe_unreachable_module(module, first.node)],
-        (None, None) => Vec::new(),
+    match reports.iter().find(|report| report.assessment.is_started) {
+        Some(started) => vec![describe_unreachable_module(module, started.node)],
+        None => reports.first().map_or_else(Vec::new, Report::adopt),
     }
 }
 
@@ -110,8 +135,17 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    /// Returns the status of `c`, if `a` and `b` have reported `codes` for a module that it lacks.
-    fn adopt(reachable: [bool; 2], codes: [Option<ConditionCode>; 2]) -> ClusterStatus {
+    const DOWN: Option<ConditionCode> = Some(ConditionCode::Down);
+    const STOPPED: Option<ConditionCode> = Some(ConditionCode::Stopped);
+    const MAINTENANCE: Option<ConditionCode> = Some(ConditionCode::NodeMaintenance);
+
+    /// Returns the level on `c`, if `a` and `b` have reported `codes` for a module that it lacks.
+    fn adopt(
+        reachable: [bool; 2],
+        codes: [Option<ConditionCode>; 2],
+        is_started: bool,
+        selection: Selection,
+    ) -> Level {
         let nodes = json!([
             { "node": "a", "reachable": reachable[0] },
             { "node": "b", "reachable": reachable[1] },
@@ -120,25 +154,49 @@ mod tests {
         let mut status = serde_json::from_value(json!({ "nodes": nodes })).expect("it is valid");
         let [a, b] = codes.map(|code| {
             let condition = code.map(|code| Condition::new(code, "web", "", "Text."));
-            Assessments::from([("web".to_owned(), Vec::from_iter(condition))])
+            let assessment = Assessment {
+                is_started,
+                conditions: Vec::from_iter(condition),
+            };
+            Assessments::from([("web".to_owned(), assessment)])
         });
-        add_remote_modules(&mut status, &BTreeMap::from([("a", &a), ("b", &b)]));
-        status
+
+        let advertised = BTreeMap::from([("a", &a), ("b", &b)]);
+        add_remote_modules(&mut status, &advertised, selection);
+        assert_eq!(status.causes.is_empty(), status.level() == Level::Ok);
+        status.level()
     }
 
     #[test]
     fn level_is_the_worst_of_the_reachable_nodes() {
-        let (down, stopped) = (Some(ConditionCode::Down), Some(ConditionCode::Stopped));
-        for (reachable, codes, level) in [
+        for (reachable, codes, expected) in [
             ([true, true], [None, None], Level::Ok),
-            ([true, true], [stopped, down], Level::Critical),
-            ([true, false], [None, down], Level::Ok),
-            ([false, false], [None, None], Level::Critical),
-            ([false, false], [stopped, stopped], Level::Warning),
+            ([true, true], [STOPPED, DOWN], Level::Critical),
+            ([true, false], [None, DOWN], Level::Ok),
         ] {
-            let status = adopt(reachable, codes);
-            assert_eq!(status.level(), level, "{reachable:?} {codes:?}");
-            assert_eq!(status.causes.is_empty(), level == Level::Ok);
+            let level = adopt(reachable, codes, true, Selection::All);
+            assert_eq!(level, expected, "{reachable:?} {codes:?}");
         }
+    }
+
+    #[test]
+    fn unreachable_module_is_critical_unless_an_operator_has_stopped_it() {
+        for (code, is_started, expected) in [
+            (None, true, Level::Critical),
+            // The hosts were shut down.
+            (STOPPED, true, Level::Critical),
+            (STOPPED, false, Level::Warning),
+            (MAINTENANCE, false, Level::Warning),
+        ] {
+            let level = adopt([false; 2], [code; 2], is_started, Selection::All);
+            assert_eq!(level, expected, "{code:?} {is_started}");
+        }
+    }
+
+    #[test]
+    fn incidents_cover_only_what_no_node_of_the_module_can_report() {
+        let level = |reachable| adopt(reachable, [DOWN; 2], true, Selection::Unreachable);
+        assert_eq!(level([true, false]), Level::Ok);
+        assert_eq!(level([false, false]), Level::Critical);
     }
 }

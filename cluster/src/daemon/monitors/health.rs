@@ -5,8 +5,9 @@ use crate::daemon::config::session_renewal;
 use crate::daemon::node::Node;
 use crate::daemon::peers::outbox;
 use crate::redaction::mask;
+use cluster_api::health::remote_modules::{self, Selection};
 use cluster_api::health::store::Monitor;
-use cluster_api::health::{Condition, ConditionCode, remote_modules};
+use cluster_api::health::{Condition, ConditionCode};
 use cluster_api::status::{ClusterStatus, ModuleStatus};
 use std::time::Duration;
 
@@ -72,7 +73,7 @@ pub fn assess(node: &Node, status: &mut ClusterStatus) {
 }
 
 /// Adds the conditions of the modules that only other nodes run to an assessed `status`.
-pub fn add_remote_modules(node: &Node, status: &mut ClusterStatus) {
+pub fn add_remote_modules(node: &Node, status: &mut ClusterStatus, selection: Selection) {
     let members = node.config.cluster.nodes.iter();
     let remotes = Vec::from_iter(members.filter_map(|member| {
         let remote = node.status_store.remote_status(member.id)?;
@@ -81,12 +82,13 @@ pub fn add_remote_modules(node: &Node, status: &mut ClusterStatus) {
     let advertised = remotes
         .iter()
         .map(|(name, remote)| (*name, &remote.assessments));
-    remote_modules::add_remote_modules(status, &advertised.collect());
+    remote_modules::add_remote_modules(status, &advertised.collect(), selection);
 }
 
 /// Advertises what the nodes that do not run a module must know of the assessed `status`.
 pub fn share_assessments(node: &Node, status: &ClusterStatus) {
-    let assessments = remote_modules::select_shared_assessments(status);
+    let is_started = |module: &str| node.status_store.desired_state(module).started;
+    let assessments = remote_modules::select_shared_assessments(status, is_started);
     if let Some(version) = node.status_store.set_local_assessments(assessments) {
         node.advertise_state(version);
     }

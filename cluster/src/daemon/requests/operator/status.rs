@@ -6,6 +6,7 @@ use crate::daemon::monitors::{environment, health};
 use crate::daemon::node::{LocalConfig, ModuleHandle, Node};
 use crate::support;
 use cluster_api::codes::FailoverReason;
+use cluster_api::health::remote_modules::Selection;
 use cluster_api::status::{Address, ClusterStatus, ModuleOnNode, ModuleState};
 use cluster_api::{EngineRequest, EngineResponse, SCHEMA, SupportBundle, status as api};
 use cluster_config::ModuleKind;
@@ -35,7 +36,7 @@ const LISTING_TIMEOUT: Duration = Duration::from_secs(300);
 /// copies, and contains no file names, because the console shows it to viewers.
 pub fn cached_status(node: &Node) -> ClusterStatus {
     let mut status = cached_local_status(node);
-    health::add_remote_modules(node, &mut status);
+    health::add_remote_modules(node, &mut status, Selection::All);
     status
 }
 
@@ -149,7 +150,7 @@ pub fn query_full_status(node: &Node, only: Option<&str>) -> ClusterStatus {
     });
     match only {
         Some(name) => status.retain_module(name),
-        None => health::add_remote_modules(node, &mut status),
+        None => health::add_remote_modules(node, &mut status, Selection::All),
     }
     status
 }
