@@ -7,8 +7,13 @@ use tests::engine::{DEFAULT_TIMEOUT, EngineBuilder, poll_until_some};
 use tests::lab::run_scenario;
 
 /// Starts a primary on `directory`, and exchanges `app` during the mount of `fs_type`
-/// on `app/data`.
-fn check(directory: &'static str, fs_type: &'static str, options: &'static [&str]) {
+/// on `app/data`. That follows `hidden_mounts` others of this type.
+fn check(
+    directory: &'static str,
+    fs_type: &'static str,
+    hidden_mounts: usize,
+    options: &'static [&str],
+) {
     run_scenario(&format!("exchanged-{fs_type}"), LIMIT, move |lab| {
         let host = lab.start_host("a");
         let run =
@@ -36,9 +41,9 @@ mount -t tmpfs none /dev/understudy
                 .args(options)
                 .spawn();
         let find_call = || {
-            fs::read_to_string(host.dir.join("calls"))
-                .ok()?
-                .find(&format!("\"{fs_type}\""))
+            let calls = fs::read_to_string(host.dir.join("calls")).ok()?;
+            let count = calls.matches(&format!("\"{fs_type}\"")).count();
+            (count > hidden_mounts).then_some(())
         };
         poll_until_some(DEFAULT_TIMEOUT, find_call).expect("the mount begins");
         run("mv app moved; mv decoy app");
@@ -59,7 +64,7 @@ mount -t tmpfs none /dev/understudy
 
 #[test]
 fn mount_of_a_directory_is_not_redirected() {
-    check("app/data", "fuse.understudy", &[]);
+    check("app/data", "fuse.understudy", 0, &[]);
 }
 
 #[test]
@@ -67,6 +72,7 @@ fn mount_of_a_volume_is_not_redirected() {
     check(
         "image",
         "ext4",
+        1,
         &["--volume", "16MiB", "--mount-point", "app/data"],
     );
 }
