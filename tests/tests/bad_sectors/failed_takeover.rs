@@ -202,6 +202,14 @@ fn failed_switchover_discards_the_repair() {
         assert_eq!(code, Some(1), "{output}");
         assert_eq!(wait_for_service(rig, &content), A);
         assert_never_resynced(rig, A);
+
+        // Regression test: the status promised another takeover.
+        rig.wait_in_sync(A);
+        wait_until("the failed mount is reported", || {
+            let (_, status) = rig.try_cli(A, "status ledger --json");
+            status.contains("The last start of ledger on b failed")
+        });
+
         stop_and_compare_images(rig, A);
         rig.assert_on_both_disks("file", &content);
         assert!(rig.export_conflict_copies(B).is_empty());

@@ -19,7 +19,7 @@ pub struct Installation {
     pub ids: BTreeMap<String, Option<u32>>,
     /// The units and programs that the node lacks, such as `unit shop.service`.
     pub missing: Vec<String>,
-    /// The node's last start of the application, if that has failed.
+    /// The node's last start of the application or its volumes, if that has failed.
     pub failed_start: Option<FailedStart>,
     /// On a primary, the ports of the application. The peer needs the same ones.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]

@@ -43,7 +43,7 @@ impl Takeover {
         &self.record
     }
 
-    /// Records the result of a start. A failure of the storage says nothing about the application.
+    /// Records the result of a start. A failed disk is reported separately.
     pub fn record_start_result(
         &mut self,
         ctx: &ModuleContext,
@@ -51,24 +51,33 @@ impl Takeover {
         step: &Step,
     ) {
         let inputs = controller.inputs();
-        let failure = inputs.last_failure.as_ref().filter(|failure| {
-            failure.component == FailedComponent::Application && inputs.health.is_storage_healthy()
-        });
-        let failed_start = &mut self.record.local.failed_start;
-        match (step.from, step.to, failure) {
-            (Phase::Starting, Phase::Alone | Phase::Prim, _) => *failed_start = None,
-            (Phase::Starting, _, Some(failure))
-                if matches!(
-                    step.reason_code,
-                    ReasonCode::Restart | ReasonCode::ApplicationFailed | ReasonCode::Exhausted
-                ) =>
-            {
-                *failed_start = Some(FailedStart {
-                    reason: failure.reason.clone(),
-                    config: ctx.module.digest.clone(),
-                });
+        if step.from == Phase::Starting && matches!(step.to, Phase::Alone | Phase::Prim) {
+            self.record.local.failed_start = None;
+            return;
+        }
+        let Some(failure) = &inputs.last_failure else {
+            return;
+        };
+
+        let has_start_failed = match (step.from, step.reason_code) {
+            (
+                Phase::Starting,
+                ReasonCode::Restart | ReasonCode::ApplicationFailed | ReasonCode::Exhausted,
+            ) => {
+                failure.component == FailedComponent::Application
+                    && inputs.health.is_storage_healthy()
             }
-            _ => {}
+            // The probes rehearse an engine's start, except that they cannot mount a volume.
+            (Phase::Promoting, ReasonCode::EngineFailed) => {
+                inputs.policy.has_volumes && inputs.health.disk.is_healthy()
+            }
+            _ => false,
+        };
+        if has_start_failed {
+            self.record.local.failed_start = Some(FailedStart {
+                reason: failure.reason.clone(),
+                config: ctx.module.digest.clone(),
+            });
         }
     }
 
