@@ -55,6 +55,12 @@ fn assert_deaf_primary_is_replaced(name: &'static str, setup: Setup, set_deaf: f
         let status = site.nodes[1].module_status();
         assert_eq!(status["nodes"][0]["reachable"], false, "{status:#}");
 
+        let is_critical = || {
+            let (code, _) = site.nodes[0].try_run_cli(["status", "--check"]);
+            (code == Some(2)).then_some(())
+        };
+        assert!(poll_until_some(REACTION_TIMEOUT, is_critical).is_some());
+
         set_deaf(&site, false);
         site.wait_in_sync_with_primary(1);
         site.stop_and_assert_no_data_loss(1, clients, None);

@@ -95,6 +95,7 @@ cases! {
     NoCurrentCopy
     Split
     FenceFailed
+    PrimaryCutOff
     PromotionWaits
     NewestStopped
     Waits
@@ -532,6 +533,15 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
             "{module} accepts no writes. On {node}, {why}.",
             "{node} acknowledges nothing until {peer} is fenced or reachable again.",
             None,
+        ),
+        Case::PrimaryCutOff => (
+            ConditionCode::Waiting,
+            "{module} accepts no writes on {node}, which reaches neither {peer} nor the quorum. \
+             {peer} may have taken over.",
+            "{node} acknowledges nothing until it reaches one of them.",
+            Some(
+                "Check the network and firewall of {node}, and run `understudy status` on {peer}.",
+            ),
         ),
         Case::PromotionWaits => (
             ConditionCode::PromotionRequired,

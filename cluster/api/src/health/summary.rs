@@ -35,7 +35,7 @@ pub(super) fn summarize_module(
     conditions: &[Condition],
     now: SystemTime,
 ) -> (Condition, HealthSummary) {
-    let (case, node, peer) = maintenance::reclassify(module, classify_state(module));
+    let (case, node, peer) = maintenance::reclassify(module, classify_state(module, quorum));
     let renderer = MessageRenderer {
         module,
         quorum,
@@ -132,11 +132,18 @@ pub(super) fn describe_loss_at_start(
     Some(renderer.expand_placeholders("{lost}", Case::InSync)).filter(|text| !text.is_empty())
 }
 
-fn classify_state(module: &ModuleStatus) -> Classification<'_> {
+fn classify_state<'a>(module: &'a ModuleStatus, quorum: &QuorumStatus) -> Classification<'a> {
     if module.restore_state().is_in_progress() {
         (Case::Restoring, None, None)
     } else if module.is_mirror() {
-        classify_mirror_health(module)
+        match classify_mirror_health(module) {
+            (Case::PeerUnreachable, Some(node), peer)
+                if node.reason_code == ReasonCode::Suspended && quorum.reachable == Some(false) =>
+            {
+                (Case::PrimaryCutOff, Some(node), peer)
+            }
+            other => other,
+        }
     } else {
         farm_network::classify_network_faults(module)
             .unwrap_or_else(|| classify_service_or_farm_health(module))

@@ -219,6 +219,24 @@ fn superseded_primary_is_not_a_split_brain() {
     assert_eq!(evaluate_status_json(&split).code, ConditionCode::SplitBrain);
 }
 
+/// Regression test: it was reported as running, and its successor as the node to check.
+#[test]
+fn suspended_primary_without_its_quorum_is_critical() {
+    let suspended = json!({ "reason_code": "suspended", "session": false });
+    let module = override_node_status_fields(make_healthy_status(), 0, &suspended);
+    let module = override_node_status_fields(module, 1, &json!({ "reachable": false }));
+    let module: ModuleStatus = serde_json::from_value(module).unwrap();
+
+    for (is_reachable, level) in [(true, Level::Warning), (false, Level::Critical)] {
+        let quorum = QuorumStatus {
+            reachable: Some(is_reachable),
+            ..make_witness_status()
+        };
+        let summary = evaluate_module_health(&module, &quorum, fixed_test_time());
+        assert_eq!(summary.level, level, "{summary}");
+    }
+}
+
 #[test]
 fn unreachable_peer_is_reported_with_the_outage() {
     let mut module = override_node_status_fields(
