@@ -242,11 +242,7 @@ fn node_without_the_promised_writes_waits_and_is_not_overwritten() {
 
 #[test]
 fn directory_is_given_back_unless_its_exposure_is_recorded() {
-    let options = Options {
-        module_keys: "ack = \"fsync\"",
-        ..DIRECTORY
-    };
-    run("bs-back-directory", options, |rig| {
+    run("bs-back-directory", DIRECTORY, |rig| {
         let content = rig.create_file("file");
         Step::RecordExposure.inject_failure(rig);
         let (code, output) = rig.try_cli(A, "swap ledger --yes");
