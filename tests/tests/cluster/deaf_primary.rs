@@ -81,6 +81,26 @@ fn etcd_replaces_a_primary_that_drops_incoming_ip_packets() {
     assert_deaf_primary_is_replaced("c-deaf-etcd", setup, set_input_policy_drop);
 }
 
+/// Regression test: its heartbeats use UDP, so the secondary kept waiting for it.
+#[test]
+fn witness_replaces_a_primary_that_drops_incoming_tcp() {
+    run_scenario("c-deaf-tcp", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, WITNESS);
+        let clients = site.start_clients("c-deaf-tcp");
+        clients.wait_for_acks_from("a", 50, WORK_TIMEOUT);
+
+        let filter = "table inet closed { chain in { type filter hook input priority 0; \
+                      iif != lo meta l4proto tcp drop; }; }";
+        site.nodes[0].host.run(["nft", filter]);
+        clients.wait_for_acks_from("b", 50, REACTION_TIMEOUT);
+        wait_for_address_on_first_node(&site, false);
+
+        set_input_policy_drop(&site, false);
+        site.wait_in_sync_with_primary(1);
+        site.stop_and_assert_no_data_loss(1, clients, None);
+    });
+}
+
 /// The primary gives up after `suspend_timeout`, and announces that.
 #[test]
 fn tiebreaker_replaces_a_deaf_primary_that_has_resigned() {

@@ -52,6 +52,7 @@ mod first_start;
 mod flapping;
 mod guests;
 mod health_summary;
+mod hidden_replica;
 mod history;
 mod holder;
 mod host_gone;

@@ -4,6 +4,7 @@
 use super::context::ModuleContext;
 use super::deferred::{DeferredOutdate, apply_deferred_outdate};
 use super::disk_worker::DiskWorker;
+use super::hidden_replica::ReplicaInodes;
 use super::state_probe::StateProbe;
 use super::volumes::{AttachedVolumes, VolumeLeftovers, create_default_directories};
 use super::{
@@ -63,6 +64,8 @@ pub struct LocalReplica {
     /// True if a primary engine may have acknowledged writes in a generation that `identity` does
     /// not show yet.
     may_be_stale: bool,
+    /// The directories of the last secondary, until they have been found again after its exit.
+    secondary_inodes: Option<ReplicaInodes>,
     /// A killed engine that has not exited because it is blocked on a disk.
     blocked_engine: Option<Engine>,
     /// Performs all access to the directories.
@@ -141,6 +144,7 @@ impl LocalReplica {
             last_poll_errors: Vec::new(),
             is_unreadable: false,
             may_be_stale: false,
+            secondary_inodes: None,
             blocked_engine: None,
             worker: DiskWorker::new(paths.join(", "), disk_timeout),
             state_worker: DiskWorker::new(config.paths.state.display().to_string(), disk_timeout),
@@ -292,6 +296,12 @@ impl LocalReplica {
     /// changed.
     pub fn update_from_engine_status(&mut self, view: &EngineView) -> bool {
         self.may_be_stale |= view.is_primary() && !view.is_retired;
+        if !view.is_primary() && view.identity.is_some() && self.secondary_inodes.is_none() {
+            // After a failure, the next status repeats this.
+            let inodes = self.access_disks(|_, directories, _| ReplicaInodes::look_up(directories));
+            self.secondary_inodes = inodes.ok();
+        }
+
         let has_changed = view.identity.is_some() && self.identity != view.identity;
         if has_changed {
             self.identity.clone_from(&view.identity);
@@ -299,10 +309,29 @@ impl LocalReplica {
         has_changed
     }
 
+    /// Fails while a copy hides a directory that the last secondary has used. No engine may be
+    /// running.
+    fn ensure_replica_is_visible(&mut self) -> Result<(), Failure> {
+        if let Some(inodes) = self.secondary_inodes.clone() {
+            self.access_disks(move |module, directories, _| {
+                inodes.ensure_visible(module, directories)
+            })??;
+            self.secondary_inodes = None;
+        }
+        Ok(())
+    }
+
+    /// Lets the next read use whatever is at the paths, because an operator starts the module.
+    pub fn accept_visible_directories(&mut self) {
+        self.secondary_inodes = None;
+    }
+
     /// Reads the replica's metadata from disk. No engine may be running. If no directory can be
     /// read, the last known metadata is kept.
     pub fn read_from_disk(&mut self) {
-        let read = self.access_disks(OfflineState::read);
+        let read = self
+            .ensure_replica_is_visible()
+            .and_then(|()| self.access_disks(OfflineState::read));
         let failure = match read {
             Ok(found) => {
                 self.conflict_copies = found.conflict_copies;
@@ -546,6 +575,8 @@ impl LocalReplica {
                 "wait until the daemon has stopped the application",
             ));
         }
+        self.ensure_replica_is_visible()?;
+
         let change = change.clone();
         let identity = self.access_disks(move |module, directories, state| {
             open_offline_replica(module, directories, state)

@@ -27,6 +27,7 @@ impl Mirror {
                 }
             }
             ModuleMessage::Presence(presence) => {
+                self.silent_peer.record_heartbeats(presence);
                 self.feed_event_to_controller(Event::Presence(presence))
             }
             ModuleMessage::PeerRestarted => self.feed_input_to_controller(Input::PeerRestarted),
@@ -75,6 +76,9 @@ impl Mirror {
                 waiting.swap_replies.push(reply);
             }
             ModuleMessage::Command(command, reply) => {
+                if command == Command::Start && self.controller.inputs().phase == Phase::Stopped {
+                    self.disk.accept_visible_directories();
+                }
                 let result = self.run_command(command);
                 if command == Command::Reset {
                     self.takeover.forget_failed_start();

@@ -23,7 +23,7 @@
 //! - `config_comparison` compares the configuration with the peer's.
 //! - `connection_hold` makes new connections wait while the application restarts or moves.
 //! - `data` reads and updates the replica's state, and stops processes that block an unmount, with
-//!   `changed_disks`, `deferred`, `disk_worker`, `state_probe` and `volumes`.
+//!   `changed_disks`, `deferred`, `disk_worker`, `hidden_replica`, `state_probe` and `volumes`.
 //! - `engine` manages the engine processes.
 //! - `evidence` tracks the measurements on which an OK status depends.
 //! - `mount_problems` finds unreplicated mounts and stale loop devices.
@@ -33,6 +33,7 @@
 //! - `scratch` lets package scripts write to a temporary layer over the replica, and
 //!   `kept_writes` keeps the files from it.
 //! - `secondary_probe` delays a switchover until the disks of the secondary have been probed.
+//! - `silent_peer` finds a primary that sends heartbeats, but opens no connection.
 //! - `takeover` records the obstacles to running the application on either node.
 //! - `verification` compares the copies periodically, and remembers the results and disk errors.
 
@@ -50,6 +51,7 @@ mod disk_worker;
 mod effects;
 mod engine;
 mod evidence;
+mod hidden_replica;
 mod hidden_writes;
 mod kept_writes;
 mod maintenance;
@@ -64,6 +66,7 @@ mod readiness;
 mod scratch;
 mod scripted;
 mod secondary_probe;
+mod silent_peer;
 mod stale;
 mod state_probe;
 mod status;
@@ -86,6 +89,7 @@ use client_view::ClientView;
 use cluster_config::Module;
 use cluster_core::controller::{Controller, Input};
 use cluster_core::failover::{Command, Event, Machine, Phase, Policy};
+use cluster_core::heartbeat::Presence;
 use cluster_core::quorum::QuorumKind;
 use cluster_core::quorum::fence::local_fence_delay;
 use config_comparison::ConfigComparison;
@@ -102,6 +106,7 @@ use protection::WriteProtection;
 use publisher::StatusPublisher;
 use scratch::ScratchLayers;
 use secondary_probe::SecondaryProbe;
+use silent_peer::SilentPeer;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -116,6 +121,7 @@ pub struct Mirror {
     engine: EngineSupervisor,
     arbitration: Arbitration,
     secondary_probe: SecondaryProbe,
+    silent_peer: SilentPeer,
     configuration: ConfigComparison,
     application: Application,
     client_view: ClientView,
@@ -182,6 +188,7 @@ impl Mirror {
             evidence: Evidence::new(&node.config.cluster.profile),
             arbitration: Arbitration::new(&ctx),
             secondary_probe: SecondaryProbe::default(),
+            silent_peer: SilentPeer::default(),
             configuration: ConfigComparison::default(),
             protection: WriteProtection::new(&ctx, desired().guard),
             hidden_writes: HiddenWrites::new(&ctx),
@@ -340,6 +347,7 @@ impl Mirror {
         if let Some(input) = quorum::measure_connectivity(&self.ctx, &self.controller) {
             self.feed_input_to_controller(input);
         }
+        self.watch_for_silent_peer();
         self.feed_input_to_controller(Input::Tick);
         self.arbitration
             .record_presence(self.controller.inputs().presence);
@@ -358,6 +366,33 @@ impl Mirror {
         self.update_persistent_guards();
         if self.controller.inputs().phase == Phase::Second {
             self.application.reconcile_secondary();
+        }
+    }
+
+    fn watch_for_silent_peer(&mut self) {
+        let inputs = self.controller.inputs();
+        let is_peer_serving = inputs
+            .peer
+            .as_ref()
+            .is_some_and(|peer| peer.candidate.serving);
+        let lacks_session = is_peer_serving
+            && !inputs.phase.is_primary()
+            && !self.engine.view().is_some_and(|view| view.session)
+            && silent_peer::can_arbitrate(&inputs.policy);
+        let remote = self.ctx.status_store.remote_status(self.ctx.peer);
+        let reported_at = remote.map(|remote| remote.at);
+
+        if let Some(presence) = self
+            .silent_peer
+            .update(Instant::now(), reported_at, lacks_session)
+        {
+            if presence == Presence::Deaf {
+                tracing::warn!(
+                    module = self.ctx.module.name,
+                    "the peer sends heartbeats, but opens no TCP connection; check the firewalls"
+                );
+            }
+            self.feed_event_to_controller(Event::Presence(presence));
         }
     }
 
