@@ -319,7 +319,10 @@ pub fn fetch_module_status(global: &Global, name: &str) -> Result<ModuleStatus, 
     let known: Vec<String> = all.modules.into_iter().map(|module| module.name).collect();
     let hint = match known.is_empty() {
         true => "create one with `understudy protect` or `understudy module create`".to_owned(),
-        false => format!("specify one of: {}", known.join(", ")),
+        false => format!(
+            "specify one of: {}; for a module of other nodes, run the command there",
+            known.join(", ")
+        ),
     };
     Err(Failure::new(
         FailureKind::Usage,
