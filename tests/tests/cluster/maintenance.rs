@@ -225,7 +225,13 @@ fn node_in_maintenance_stays_stopped_and_discards_local_changes() {
         // Both nodes, with a confirmed outage.
         b.run_cli(["maintenance", "on", "--node", "a"]);
         b.run_cli(["maintenance", "on", "--yes"]);
-        wait_for_warning(a, "node_maintenance");
+        a.wait_for_status("the outage", REACTION_TIMEOUT, |status| {
+            status["summary"]["code"] == "down_for_maintenance"
+        });
+        // Only `b` can end the outage.
+        let output = a.run_cli(["status"]);
+        let (_, critical) = output.split_once("CRITICAL").unwrap();
+        assert_eq!(critical.lines().nth(1), Some("  b is in maintenance."));
         run_in_directory(b, DAMAGE);
         b.run_cli(["maintenance", "off"]);
         b.run_cli(["maintenance", "off", "--node", "a"]);

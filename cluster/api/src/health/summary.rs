@@ -74,7 +74,7 @@ pub(super) fn summarize_module(
         item: Condition::STATE_ITEM.to_owned(),
         since: renderer.find_start_of_state(),
         next_step: summary.next_step.clone(),
-        cause_node: find_cause_node(module, case),
+        cause_node: find_cause_node(module, case, node),
         ..Condition::new(
             messages::health_message_template_for(case).0,
             &module.name,
@@ -150,14 +150,15 @@ fn classify_state<'a>(module: &'a ModuleStatus, quorum: &QuorumStatus) -> Classi
     }
 }
 
-/// Returns the node whose loss or maintenance explains the state, or an empty name.
-fn find_cause_node(module: &ModuleStatus, case: Case) -> String {
+/// Returns the node whose loss or maintenance explains the state, or an empty name. `subject`
+/// is the node of the classification.
+fn find_cause_node(module: &ModuleStatus, case: Case, subject: Option<&ModuleOnNode>) -> String {
     let is_cause = |node: &&ModuleOnNode| match case {
         Case::PeerInMaintenance
         | Case::ServerInMaintenance
         | Case::StoppedForMaintenance
-        | Case::DownForMaintenance
         | Case::NewestInMaintenance => node.node_maintenance,
+        Case::DownForMaintenance => subject.is_some_and(|subject| subject.node == node.node),
         Case::Stopped | Case::Restoring | Case::Maintenance => false,
         _ => !node.reachable,
     };
