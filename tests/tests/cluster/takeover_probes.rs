@@ -129,7 +129,7 @@ fn btrfs_subvolume_is_refused_or_named_until_it_is_replaced() {
             secondary,
             &format!("understudy status --json | grep '{pattern}'"),
         );
-        primary.run_cli(["resync", "ledger", "--full", "--no-wait"]);
+        primary.run_cli(["resync", "ledger", "--full", "--no-preserve", "--no-wait"]);
         wait_until(
             primary,
             "understudy status --json | grep 'primary contains a Btrfs subvolume'",
