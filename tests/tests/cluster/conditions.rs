@@ -465,7 +465,7 @@ fn both_nodes_report_every_module_that_is_not_served() {
         );
         wait_until(
             &site.nodes[1],
-            "grep module_unreachable <(understudy history --json)",
+            "grep module_unreachable <(understudy log --since 1h --json)",
         );
     });
 }
