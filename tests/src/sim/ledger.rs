@@ -52,6 +52,9 @@ pub(super) struct Ledger {
     pub in_conflict_copy: Ops,
     /// True if a node has continued alone while a split brain was permitted.
     has_permitted_split: bool,
+    /// For each node, the operations that it lacked when it last did so. They are the peer's side
+    /// of that split, and stay there until a resync saves them.
+    lacked_in_split: [Ops; 2],
     /// For each node, the operations of which it holds a copy that is guaranteed to survive.
     valid_copies: [Ops; 2],
     is_current: [bool; 2],
@@ -125,6 +128,8 @@ impl Ledger {
         let missing = self.acked_writes_that_must_survive() & !has;
         let torn = self.torn[node];
         self.has_permitted_split |= may_diverge;
+        let may_diverge = may_diverge || missing != 0 && missing & !self.lacked_in_split[node] == 0;
+        self.lacked_in_split[node] = if may_diverge { missing } else { 0 };
         self.is_current = [false; 2];
         self.is_current[node] = true;
         // If a split brain is permitted, the peer's copies of operations that this node lacks still
@@ -260,6 +265,20 @@ mod negative_controls {
         assert_eq!(
             in_sync_ledger().record_continuing_without_peer(1, 1, false),
             None
+        );
+    }
+
+    #[test]
+    fn restart_after_a_permitted_split_may_lack_only_the_same_writes() {
+        let mut ledger = in_sync_ledger();
+        assert_eq!(ledger.record_continuing_without_peer(1, 0, true), None);
+        assert_eq!(ledger.record_continuing_without_peer(1, 0, false), None);
+
+        let data = flushed_data_of_both_nodes(0b11, 0);
+        ledger.record_acknowledgement(0, 1, true, data, true);
+        assert_eq!(
+            ledger.record_continuing_without_peer(1, 0, false),
+            Some((Rule::Stale, 0b11))
         );
     }
 
