@@ -39,6 +39,19 @@ impl Controller {
         !view.is_arbiter_suspended && view.policy.kind != QuorumKind::Operator && !is_doubted
     }
 
+    /// Returns true if a gap in the tiebreaker's replies is so recent that this secondary would not
+    /// take over if the primary were lost now.
+    pub fn has_recent_tiebreaker_gap(&self) -> bool {
+        let degrade = self.inputs().policy.profile.degrade;
+        let uncertain_after = self.start_of_uncertainty(self.now.saturating_sub(degrade));
+        self.is_tiebreaker_protecting_data() && self.has_tiebreaker_gap_after(uncertain_after)
+    }
+
+    fn has_tiebreaker_gap_after(&self, time: Moment) -> bool {
+        let replying_since = self.tiebreaker.connectivity.replying_since;
+        replying_since.is_none_or(|since| since > time)
+    }
+
     /// Describes the loss of the peer, for a promotion request that starts at `now`.
     pub fn describe_peer_loss(&self, now: Moment) -> PeerLoss {
         let view = self.inputs();
@@ -127,8 +140,7 @@ impl Controller {
         let contact_at = heard_at.min(ended_at.saturating_sub(profile.degrade));
         let uncertain_after = self.start_of_uncertainty(contact_at);
 
-        let replying_since = watch.connectivity.replying_since;
-        if replying_since.is_none_or(|since| since > uncertain_after) {
+        if self.has_tiebreaker_gap_after(uncertain_after) {
             return Some(Doubt::Isolated);
         }
         if watch.unheard_at.is_some_and(|at| at > uncertain_after) {

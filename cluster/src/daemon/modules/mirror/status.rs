@@ -52,7 +52,7 @@ impl Mirror {
             controller.should_hold_virtual_ips() && !controller.are_virtual_ips_withdrawn();
         snapshot.conditions = self.list_conditions(&snapshot);
         if peer_is_serving || machine.phase() == Phase::Prim {
-            add_quorum_failure_to_status(ctx, peer_is_serving, &mut snapshot);
+            add_quorum_failure_to_status(ctx, controller, peer_is_serving, &mut snapshot);
         }
         self.evidence
             .add_to_status(ctx, controller, &self.disk, &mut snapshot);
@@ -98,11 +98,16 @@ impl Mirror {
 /// Names the reason why this node of an in-sync pair cannot use the quorum, if there is one.
 fn add_quorum_failure_to_status(
     ctx: &ModuleContext,
+    controller: &Controller,
     is_secondary: bool,
     status: &mut ModuleSnapshot,
 ) {
-    let Some(cause) = ctx.node.quorum.failure_reason() else {
-        return;
+    let cause = match ctx.node.quorum.failure_reason() {
+        Some(cause) => cause,
+        None if is_secondary && controller.has_recent_tiebreaker_gap() => {
+            "its replies have just had a gap".to_owned()
+        }
+        None => return,
     };
     let (node, quorum) = (ctx.node.name(), ctx.node.config.quorum().description());
     let reason = format!("{node} cannot use {quorum}: {cause}");
