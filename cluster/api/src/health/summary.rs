@@ -137,10 +137,12 @@ fn classify_state<'a>(module: &'a ModuleStatus, quorum: &QuorumStatus) -> Classi
         (Case::Restoring, None, None)
     } else if module.is_mirror() {
         match classify_mirror_health(module) {
-            (Case::PeerUnreachable, Some(node), peer)
-                if node.reason_code == ReasonCode::Suspended && quorum.reachable == Some(false) =>
+            (Case::PeerUnreachable | Case::NodeSuspect, Some(node), Some(peer))
+                if node.reason_code == ReasonCode::Suspended
+                    && !peer.reachable
+                    && quorum.reachable == Some(false) =>
             {
-                (Case::PrimaryCutOff, Some(node), peer)
+                (Case::PrimaryCutOff, Some(node), Some(peer))
             }
             other => other,
         }
