@@ -330,7 +330,7 @@ impl Trial<'_> {
         poll_until_some(TAKEOVER_TIME, || self.rig.find_primary());
         self.check_service();
         self.rig.site.nodes[A].start_daemon();
-        wait_until("a node serves", || self.rig.find_primary().is_some());
+        self.wait_for_service_or_follow_status();
 
         // The peer can replace any page of a file, which includes all of a volume.
         let is_in_file = match self.case.place {
@@ -352,19 +352,59 @@ impl Trial<'_> {
         }
     }
 
-    /// Waits until the nodes are in sync, and accepts the peer's pages if the status offers that.
-    fn follow_status_until_in_sync(&self) {
-        let is_in_sync = || self.rig.find_synced_primary().is_some();
-        let is_offered = || self.rig.try_cli(A, "status").1.contains(ACCEPT_PEER_PAGES);
-        wait_until("the resync ends or the status offers a way out", || {
-            is_in_sync() || is_offered()
+    /// Waits until a node serves. If `B` cannot write its identity, it may keep the role from `A`,
+    /// which has lost its unflushed writes. The status must then say so, and a promotion must work.
+    fn wait_for_service_or_follow_status(&self) {
+        let is_served = || self.rig.find_primary().is_some();
+        let is_identity =
+            matches!(&self.case.place, Place::Record(name) if name.starts_with("identity"));
+        let needs_operator = || {
+            let (_, status) = self.rig.try_cli(A, "status");
+            is_identity
+                && !is_served()
+                && status.contains("A replicated directory is unavailable on b")
+        };
+        wait_until("a node serves", || {
+            is_served() || self.are_peer_pages_offered() || needs_operator()
         });
-        if !is_in_sync() {
-            self.check_service();
-            let command = format!("{ACCEPT_PEER_PAGES} --no-wait");
-            eprintln!("{}", self.rig.run_cli(A, &command));
-            wait_until("the nodes are in sync", is_in_sync);
+        if !needs_operator() {
+            return;
         }
+
+        self.rig.run_cli(A, "stop ledger --node b");
+        if poll_until_some(RECOVERY_TIME, || self.rig.find_primary()).is_none() {
+            self.rig.run_cli(A, "promote ledger --accept outdated");
+        }
+        wait_until("the promoted node serves", is_served);
+    }
+
+    fn are_peer_pages_offered(&self) -> bool {
+        let (_, status) = self.rig.try_cli(A, "status ledger");
+        status.contains(ACCEPT_PEER_PAGES)
+    }
+
+    /// Waits until the copies are complete, and accepts the peer's pages if the status offers that.
+    fn follow_status_until_in_sync(&self) {
+        // A disk that cannot be written may never be in sync again, but its peer then serves.
+        let is_writable = matches!(self.case.defect, Defect::Curable | Defect::Unreadable);
+        let is_done = || {
+            self.rig.find_synced_primary().is_some()
+                || !is_writable && self.rig.find_primary() == Some(A)
+        };
+
+        // The engine that has offered the command may fail because of the same sector.
+        let command = format!("{ACCEPT_PEER_PAGES} --no-wait");
+        let mut is_accepted = false;
+        wait_until("the resync ends or the status offers a way out", || {
+            if self.are_peer_pages_offered() {
+                self.check_service();
+                let (code, output) = self.rig.try_cli(B, &command);
+                eprintln!("{output}");
+                is_accepted = code == Some(0);
+            }
+            is_accepted || is_done()
+        });
+        wait_until("the nodes are in sync", is_done);
     }
 
     fn verify(&mut self) {

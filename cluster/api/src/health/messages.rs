@@ -84,6 +84,7 @@ cases! {
     GaveUp
     Exhausted
     CannotStart
+    CannotMountOrResync
     DirectoryUnavailable
     CheckWaits
     NoInitialData
@@ -444,6 +445,13 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
             "{module} is down: {down}. {node} cannot start it: {why}.",
             "{complete}",
             None,
+        ),
+        Case::CannotMountOrResync => (
+            ConditionCode::CannotStart,
+            "{module} is down: {down}. {node} cannot mount the data, and {peer} can take over only \
+             after a resync, which has failed: {why}.",
+            "",
+            Some("Do that on {node}; see \"Bad sectors\" in the manual."),
         ),
         Case::DirectoryUnavailable => (
             ConditionCode::DirectoryUnavailable,

@@ -344,6 +344,10 @@ fn classify_why_mirror_module_is_down(module: &ModuleStatus) -> Classification<'
                     pair(Case::DirectoryUnavailable, node_status)
                 }
                 _ if node_status.is_awaiting_retry() => pair(Case::Exhausted, node_status),
+                // A primary resynchronises before its start only if it has failed to mount.
+                Some(ReasonCode::Promoting) if node_status.resync_failure.is_some() => {
+                    pair(Case::CannotMountOrResync, node_status)
+                }
                 _ if node_status.is_in_transition() && node_status.state != State::Second => {
                     match is_starting_first_time(module, node_status) {
                         true => pair(Case::StartingFirstTime, node_status),
@@ -395,7 +399,7 @@ fn classify_why_mirror_module_is_down(module: &ModuleStatus) -> Classification<'
     // before their consequences.
     let rank = |case: Case| match case {
         Case::DaemonGone => 0,
-        Case::Moving | Case::StartingFirstTime => 1,
+        Case::Moving | Case::StartingFirstTime | Case::CannotMountOrResync => 1,
         Case::GaveUp | Case::Exhausted => 2,
         Case::DirectoryUnavailable => 3,
         Case::CannotStart | Case::CheckWaits => 4,
@@ -691,7 +695,9 @@ impl MessageRenderer<'_> {
     /// Returns the text for `{why}`: the cause that the affected node reports.
     fn describe_failure_reason(&self, case: Case) -> String {
         // The path is omitted, because the summary also reaches viewers and notification channels.
-        if let (Case::ResyncFailed, Some(failure)) = (case, self.resync_failure()) {
+        if let (Case::ResyncFailed | Case::CannotMountOrResync, Some(failure)) =
+            (case, self.resync_failure())
+        {
             return failure.error.clone();
         }
         let about_peer = matches!(

@@ -727,12 +727,17 @@ fn mount_storage(
 /// otherwise never take over from a node on which the mount keeps failing.
 fn wait_for_resync_after_failed_mount(shared: &PrimaryShared, stop: &StopSignal) {
     shared.may_connect.set();
-    let started = Instant::now();
+    let mut started = Instant::now();
     while shared.in_sync_session_epoch().is_none()
         && !shared.fenced.load(SeqCst)
         && (shared.is_resyncing.load(SeqCst) || started.elapsed() < FAILED_MOUNT_CONNECT_TIMEOUT)
         && stop.wait(Duration::from_millis(20)).is_none()
-    {}
+    {
+        // An operator can accept the peer's pages only while this engine runs.
+        if shared.page_hold.lock().is_blocking() {
+            started = Instant::now();
+        }
+    }
 }
 
 /// Makes the attached volumes available.

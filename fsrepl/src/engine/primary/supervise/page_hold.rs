@@ -33,6 +33,10 @@ impl PageHold {
         pages.map(UnreadablePages::len).sum()
     }
 
+    pub(crate) fn is_blocking(&self) -> bool {
+        !self.blocking.is_empty()
+    }
+
     /// Permits another attempt.
     pub(crate) fn release(&mut self) {
         self.blocking.clear();
