@@ -40,7 +40,7 @@ pub mod witness;
 /// Notifies systemd that this process is ready to serve commands. Does nothing if systemd did not
 /// start it.
 pub fn notify_systemd_ready() -> std::io::Result<()> {
-    sd_notify::notify(false, &[sd_notify::NotifyState::Ready])
+    sd_notify::notify(&[sd_notify::NotifyState::Ready])
 }
 
 /// Waits until systemd has processed all notifications of this process, like
@@ -52,7 +52,7 @@ pub fn wait_for_systemd() -> std::io::Result<()> {
     use std::{io::Read, os::fd::AsFd};
     let (mut local, remote) = std::os::unix::net::UnixStream::pair()?;
     let barrier = sd_notify::NotifyState::Custom("BARRIER=1");
-    sd_notify::notify_with_fds(false, &[barrier], &[remote.as_fd()])?;
+    sd_notify::notify_with_fds(&[barrier], &[remote.as_fd()])?;
     drop(remote);
     local.set_read_timeout(Some(module::limits::SYSTEMD_RELOAD_TIMEOUT))?;
     local.read_to_end(&mut Vec::new()).map(drop)
@@ -63,5 +63,5 @@ pub fn wait_for_systemd() -> std::io::Result<()> {
 pub fn extend_systemd_stop_timeout(limit: std::time::Duration) {
     let limit = u32::try_from(limit.as_micros()).unwrap_or(u32::MAX);
     // There is no recipient if systemd did not start this process.
-    let _ = sd_notify::notify(false, &[sd_notify::NotifyState::ExtendTimeoutUsec(limit)]);
+    let _ = sd_notify::notify(&[sd_notify::NotifyState::ExtendTimeoutUsec(limit)]);
 }

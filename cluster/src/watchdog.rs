@@ -116,7 +116,7 @@ fn run_notifier(interval: Duration) {
                 thread = name,
                 "a thread of the daemon is stuck; systemd restarts the daemon unless it recovers"
             );
-        } else if let Err(err) = sd_notify::notify(false, &[sd_notify::NotifyState::Watchdog]) {
+        } else if let Err(err) = sd_notify::notify(&[sd_notify::NotifyState::Watchdog]) {
             tracing::warn!(%err, "failed to notify the watchdog of systemd");
         }
         std::thread::sleep(interval);

@@ -11,7 +11,7 @@ use crate::host::tcp::{RESET_TIMEOUT, reset_connections};
 use crate::host::{Address, Snapshot};
 use rtnetlink::packet_core::{Parseable, parse_ip};
 use rtnetlink::packet_route::RouteNetlinkMessage::GetAddress;
-use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage, AddressMessageBuffer};
+use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
 use rustix::io::Errno;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -22,6 +22,8 @@ pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// From `linux/if_addr.h`.
 const IFA_ADDRESS: u16 = 1;
+/// The size of `struct ifaddrmsg`, which precedes the attributes.
+const ADDRESS_HEADER_LEN: usize = 8;
 
 /// Describes the process that renews a module's addresses while the manager is not running.
 #[derive(Clone)]
@@ -133,7 +135,7 @@ fn list_leased_addresses(socket: &Netlink, ips: &[IpAddr]) -> Result<Vec<LeasedA
 fn parse_lease(payload: &[u8], ips: &[IpAddr]) -> Option<LeasedAddress> {
     // Every engine lists all addresses of the node for each renewal, so decoding them all would be
     // too costly with many modules.
-    let attributes = payload.get(size_of::<AddressMessageBuffer>()..)?;
+    let attributes = payload.get(ADDRESS_HEADER_LEN..)?;
     let ip = parse_ip(find_attribute(attributes, IFA_ADDRESS)?)
         .ok()
         .filter(|ip| ips.contains(ip))?;

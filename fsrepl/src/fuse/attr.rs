@@ -1,7 +1,7 @@
 //! Conversions of attributes, errors and timestamps to and from their FUSE representation.
 
 use crate::id::{ObjectId, Timestamp};
-use fuser::{Errno as FuseErrno, FileAttr, FileType, INodeNo, TimeOrNow};
+use fuser::{Errno as FuseErrno, FileAttr, FileType, INodeNo, Mode, TimeOrNow};
 use rustix::fs::{Stat, Timespec, UTIME_NOW, UTIME_OMIT};
 use rustix::io::Errno;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -82,6 +82,20 @@ pub fn to_file_type(mode: u32) -> FileType {
         Type::BlockDevice => FileType::BlockDevice,
         _ => FileType::RegularFile,
     }
+}
+
+/// Combines a file type and permission bits, as in `st_mode`.
+pub fn to_raw_mode(kind: FileType, permissions: Mode) -> u32 {
+    let type_bits = match kind {
+        FileType::Directory => libc::S_IFDIR,
+        FileType::Symlink => libc::S_IFLNK,
+        FileType::NamedPipe => libc::S_IFIFO,
+        FileType::Socket => libc::S_IFSOCK,
+        FileType::CharDevice => libc::S_IFCHR,
+        FileType::BlockDevice => libc::S_IFBLK,
+        FileType::RegularFile => libc::S_IFREG,
+    };
+    type_bits | u32::from(permissions.bits())
 }
 
 /// Encodes a device number in the kernel's 32-bit form.

@@ -2,7 +2,8 @@
 //! or to its replicated directory; the thread that completes the request sends the reply.
 
 use super::attr::{
-    self, negative_entry_attr, reply_statfs, to_file_attr, to_file_type, to_fuse_errno, to_timespec,
+    self, negative_entry_attr, reply_statfs, to_file_attr, to_file_type, to_fuse_errno,
+    to_raw_mode, to_timespec,
 };
 use super::dispatch::Dispatcher;
 use super::invalidate::{Invalidator, Pages};
@@ -21,17 +22,18 @@ use crate::limits::{CACHED_READ_TIME, FUSE_MAX_WRITE, IO_THREADS, KERNEL_TTL};
 use crate::objects::{DirectImage, FlushKind, OpenObject};
 use crate::os::sys::Sys;
 use fuser::{
-    BsdFileFlags, CopyFileRangeFlags, Errno as FuseErrno, FileHandle, Filesystem, FopenFlags,
-    Generation, INodeNo, InitFlags, IoctlFlags, KernelConfig, LockOwner, OpenFlags, Owner,
-    RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty,
-    ReplyEntry, ReplyIoctl, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request,
-    TimeOrNow, WriteFlags,
+    CopyFileRangeFlags, Errno as FuseErrno, FallocateFlags, FileHandle, FileType, Filesystem,
+    FopenFlags, Generation, INodeNo, InitFlags, IoctlFlags, KernelConfig, LockOwner, Mode,
+    OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCopyFileRange, ReplyCreate, ReplyData,
+    ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLseek, ReplyOpen,
+    ReplyStatfs, ReplyWrite, ReplyXattr, Request, SecurityContext, SetAttr, Whence, WriteFlags,
+    XattrFlags,
 };
 use std::cell::RefCell;
 use std::ffi::OsStr;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Instant, SystemTime};
+use std::time::Instant;
 
 /// The FUSE capabilities to enable. These are omitted on purpose:
 /// - the writeback cache, because it reorders writes;
@@ -419,28 +421,19 @@ impl Filesystem for Device {
         &self,
         request: &Request,
         ino: INodeNo,
-        mode: Option<u32>,
-        uid: Option<u32>,
-        gid: Option<u32>,
-        size: Option<u64>,
-        atime: Option<TimeOrNow>,
-        mtime: Option<TimeOrNow>,
-        _ctime: Option<SystemTime>,
+        changes: SetAttr,
         _handle: Option<FileHandle>,
-        _crtime: Option<SystemTime>,
-        _chgtime: Option<SystemTime>,
-        _bkuptime: Option<SystemTime>,
-        _flags: Option<BsdFileFlags>,
         _kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
+        let SetAttr { atime, mtime, .. } = changes;
         let times =
             (atime.is_some() || mtime.is_some()).then(|| (to_timespec(atime), to_timespec(mtime)));
         let changes = SetAttrRequest {
-            mode,
-            uid,
-            gid,
-            size,
+            mode: changes.mode.map(|mode| mode.bits().into()),
+            uid: changes.uid,
+            gid: changes.gid,
+            size: changes.size,
             times,
             sets_mtime: mtime.is_some(),
         };
@@ -469,17 +462,19 @@ impl Filesystem for Device {
         request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        kind: FileType,
+        mode: Mode,
+        umask: Mode,
         rdev: u32,
         owner: Owner,
+        _security_contexts: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let spec = NewObject {
             parent: to_object_id(parent),
             name,
-            mode,
-            umask,
+            mode: to_raw_mode(kind, mode),
+            umask: umask.bits().into(),
             rdev: attr::decode_rdev(rdev),
             target: None,
         };
@@ -491,17 +486,17 @@ impl Filesystem for Device {
         request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        mode: Mode,
+        umask: Mode,
         owner: Owner,
+        _security_contexts: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
-        let mode = mode & 0o7777 | libc::S_IFDIR;
         let spec = NewObject {
             parent: to_object_id(parent),
             name,
-            mode,
-            umask,
+            mode: to_raw_mode(FileType::Directory, mode),
+            umask: umask.bits().into(),
             rdev: 0,
             target: None,
         };
@@ -523,6 +518,7 @@ impl Filesystem for Device {
         name: &OsStr,
         target: &Path,
         owner: Owner,
+        _security_contexts: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let mode = libc::S_IFLNK | 0o777;
@@ -615,23 +611,23 @@ impl Filesystem for Device {
         request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        flags: OpenFlags,
         _kill_suid_gid: bool,
         owner: Owner,
+        _security_contexts: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
-        let mode = mode & 0o7777 | libc::S_IFREG;
         let spec = NewObject {
             parent: to_object_id(parent),
             name,
-            mode,
-            umask,
+            mode: to_raw_mode(FileType::RegularFile, mode),
+            umask: umask.bits().into(),
             rdev: 0,
             target: None,
         };
-        let done = create_reply_callback(reply, self.open_policy.select_flags(flags));
+        let done = create_reply_callback(reply, self.open_policy.select_flags(flags.0));
         self.dispatch_create(request, owner, spec, done);
     }
 
@@ -639,17 +635,19 @@ impl Filesystem for Device {
         &self,
         request: &Request,
         parent: INodeNo,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        flags: OpenFlags,
         _kill_suid_gid: bool,
         owner: Owner,
+        _security_contexts: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let caller = identify_idmapped_caller(request, owner);
-        let done = create_reply_callback(reply, self.open_policy.select_flags(flags));
+        let done = create_reply_callback(reply, self.open_policy.select_flags(flags.0));
         self.dispatch(request, parent, move |bridge| {
-            done(bridge.tmpfile(caller, to_object_id(parent), mode, umask));
+            let mode = to_raw_mode(FileType::RegularFile, mode);
+            done(bridge.tmpfile(caller, to_object_id(parent), mode, umask.bits().into()));
         });
     }
 
@@ -867,16 +865,12 @@ impl Filesystem for Device {
                 to_object_id(ino),
                 offset,
                 true,
-                |next, id, stat, mode, name| {
-                    let attr = stat.map_or_else(
-                        || fuser::FileAttr {
-                            ino: INodeNo(id.0),
-                            kind: to_file_type(mode),
-                            ..negative_entry_attr()
-                        },
-                        |stat| to_file_attr(id, stat),
-                    );
-                    reply.add(INodeNo(id.0), next, name, &KERNEL_TTL, &attr, Generation(0))
+                |next, id, stat, mode, name| match stat {
+                    Some(stat) => {
+                        let attr = to_file_attr(id, stat);
+                        reply.add(next, name, &KERNEL_TTL, &attr, Generation(0))
+                    }
+                    None => reply.add_without_attr(INodeNo(id.0), next, to_file_type(mode), name),
                 },
             );
             match bridge.check_metadata(result) {
@@ -899,8 +893,9 @@ impl Filesystem for Device {
         ino: INodeNo,
         name: &OsStr,
         value: &[u8],
-        flags: i32,
+        flags: XattrFlags,
         _position: u32,
+        _kill_sgid: bool,
         reply: ReplyEmpty,
     ) {
         let done = move |result: Sys<()>| match result {
@@ -915,7 +910,7 @@ impl Filesystem for Device {
             let done = bridge.add_change_record_to_callback(id, FlushKind::Full, done);
             bridge
                 .replicated_dir
-                .setxattr(caller, id, &name, Some(&value), flags, done);
+                .setxattr(caller, id, &name, Some(&value), flags.bits(), done);
         });
     }
 
@@ -994,9 +989,10 @@ impl Filesystem for Device {
         _handle: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
+        let mode = mode.bits();
         let invalidator = self.invalidator.clone();
         let done = move |result| match result {
             Err(err) if failed_fallocate_may_have_zeroed(mode, err) => {
@@ -1024,13 +1020,19 @@ impl Filesystem for Device {
         request: &Request,
         ino: INodeNo,
         _handle: FileHandle,
-        offset: i64,
-        whence: i32,
+        offset: u64,
+        whence: Whence,
         reply: ReplyLseek,
     ) {
         let id = to_object_id(ino);
-        let done = move |bridge: &Bridge, found| match bridge.check_metadata(found) {
-            Ok(position) => reply.offset(position),
+        let offset = offset.cast_signed();
+        let whence = match whence {
+            Whence::Data => libc::SEEK_DATA,
+            Whence::Hole => libc::SEEK_HOLE,
+        };
+
+        let done = move |bridge: &Bridge, found: Sys<i64>| match bridge.check_metadata(found) {
+            Ok(position) => reply.offset(position.cast_unsigned()),
             Err(err) => reply.error(to_fuse_errno(err)),
         };
         if self
@@ -1063,7 +1065,7 @@ impl Filesystem for Device {
         _offset_out: u64,
         _len: u64,
         _flags: CopyFileRangeFlags,
-        reply: ReplyWrite,
+        reply: ReplyCopyFileRange,
     ) {
         reply.error(FuseErrno::ENOSYS);
     }

@@ -57,7 +57,7 @@ impl Dispatcher {
         let reserve = |count| (count < self.max_inline_jobs).then_some(count + 1);
         if self
             .inline_jobs
-            .fetch_update(Relaxed, Relaxed, reserve)
+            .try_update(Relaxed, Relaxed, reserve)
             .is_err()
         {
             return submit_or_run(pool, job);

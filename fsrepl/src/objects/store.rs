@@ -246,7 +246,8 @@ impl Store {
     /// Returns the object's entry, or `None` if it is missing.
     pub fn get(&self, id: ObjectId) -> io::Result<Option<Entry>> {
         self.with_read_transaction(|read| {
-            let value = read.open_table(OBJECTS)?.get(id.0)?;
+            let objects = read.open_table(OBJECTS)?;
+            let value = objects.get(id.0)?;
             value.map(|value| decode_entry(value.value())).transpose()
         })
     }

@@ -9,7 +9,9 @@ use super::subnet::{self, host_prefix_len};
 use rtnetlink::AddressMessageBuilder;
 use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use rtnetlink::packet_route::RouteNetlinkMessage::{DelAddress, NewAddress};
-use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags, AddressMessage, CacheInfo};
+use rtnetlink::packet_route::address::{
+    AddressAttribute, AddressCacheInfo, AddressFlags, AddressMessage,
+};
 use rustix::io::Errno;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::{Duration, Instant};
@@ -217,7 +219,7 @@ pub(crate) fn put_virtual_address(
 ) -> Result<(), Errno> {
     let mut message = build_message(ip, prefix, index);
     let attributes = &mut message.attributes;
-    let mut lifetime = CacheInfo::default();
+    let mut lifetime = AddressCacheInfo::default();
     lifetime.ifa_preferred = 0; // marks the address as deprecated
     lifetime.ifa_valid = if options.is_leased {
         LIFETIME_SECS
@@ -229,8 +231,8 @@ pub(crate) fn put_virtual_address(
         attributes.push(AddressAttribute::Label(label.to_owned()));
     }
     if ip.is_ipv6() {
-        let mut flags = AddressFlags::Nodad;
-        flags.set(AddressFlags::Noprefixroute, !options.needs_subnet_route);
+        let mut flags = AddressFlags::NoDad;
+        flags.set(AddressFlags::NoPrefixRoute, !options.needs_subnet_route);
         attributes.push(AddressAttribute::Flags(flags));
     }
     netlink.execute(NewAddress(message), NLM_F_CREATE | NLM_F_REPLACE)
@@ -249,11 +251,11 @@ pub(crate) fn delete_address(
 fn build_message(ip: IpAddr, prefix: u8, index: u32) -> AddressMessage {
     match ip {
         IpAddr::V4(ip) => AddressMessageBuilder::<Ipv4Addr>::new()
-            .index(index)
+            .ifindex(index)
             .address(ip, prefix)
             .build(),
         IpAddr::V6(ip) => AddressMessageBuilder::<Ipv6Addr>::new()
-            .index(index)
+            .ifindex(index)
             .address(ip, prefix)
             .build(),
     }

@@ -6,9 +6,9 @@
 //! caller pays only for the parts of a large dump that it needs.
 
 use rtnetlink::packet_core::{
-    DoneBuffer, ErrorBuffer, NLA_HEADER_SIZE, NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR,
-    NLM_F_REQUEST, NLMSG_ALIGNTO, NLMSG_DONE, NLMSG_ERROR, NetlinkBuffer, NetlinkHeader,
-    NetlinkMessage, NetlinkPayload, NetlinkSerializable, NlasIterator,
+    DoneBuffer, Emitable, ErrorBuffer, NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST,
+    NetlinkBuffer, NetlinkHeader, NetlinkMessage, NetlinkMessagePayload, NetlinkPayload,
+    NlasIterator,
 };
 use rustix::buffer::spare_capacity;
 use rustix::io::Errno;
@@ -18,6 +18,11 @@ use rustix::net::{
     socket_with,
 };
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+
+// Constants from `linux/netlink.h`.
+const NLMSG_ALIGNTO: usize = 4;
+const NLMSG_ERROR: u16 = 2;
+const NLMSG_DONE: u16 = 3;
 
 /// The size of the receive buffer. The kernel divides a dump into datagrams of half this size.
 const BUFFER_LEN: usize = 64 << 10;
@@ -65,27 +70,27 @@ impl Netlink {
     /// Performs a request that changes something.
     pub(crate) fn execute(
         &self,
-        request: impl NetlinkSerializable,
+        request: impl NetlinkMessagePayload,
         flags: u16,
     ) -> Result<(), Errno> {
-        self.exchange(&encode(request, flags | NLM_F_ACK), usize::MAX, |_| ())
+        self.exchange(&encode(request, flags | NLM_F_ACK)?, usize::MAX, |_| ())
     }
 
     /// Requests one object, and decodes its payload with `parse`.
     pub(super) fn get<T>(
         &self,
-        request: impl NetlinkSerializable,
+        request: impl NetlinkMessagePayload,
         parse: impl Fn(&[u8]) -> Option<T>,
     ) -> Result<T, Errno> {
         let mut found = None;
-        self.exchange(&encode(request, 0), 1, |payload| found = parse(payload))?;
+        self.exchange(&encode(request, 0)?, 1, |payload| found = parse(payload))?;
         found.ok_or(Errno::BADMSG)
     }
 
     /// Lists a table, and returns the entries whose payload `parse` accepts.
     pub(crate) fn dump<T>(
         &self,
-        request: impl NetlinkSerializable,
+        request: impl NetlinkMessagePayload,
         parse: impl Fn(&[u8]) -> Option<T>,
     ) -> Result<Vec<T>, Errno> {
         self.dump_first(usize::MAX, request, parse)
@@ -96,10 +101,10 @@ impl Netlink {
     pub(super) fn dump_first<T>(
         &self,
         limit: usize,
-        request: impl NetlinkSerializable,
+        request: impl NetlinkMessagePayload,
         parse: impl Fn(&[u8]) -> Option<T>,
     ) -> Result<Vec<T>, Errno> {
-        let request = encode(request, NLM_F_DUMP);
+        let request = encode(request, NLM_F_DUMP)?;
         for _ in 0..DUMP_ATTEMPTS {
             let mut found = Vec::new();
             match self.exchange(&request, limit, |payload| found.extend(parse(payload))) {
@@ -173,16 +178,17 @@ impl AsFd for Netlink {
     }
 }
 
-pub(super) fn encode(request: impl NetlinkSerializable, flags: u16) -> Vec<u8> {
+/// Encodes a request. Like the kernel, it answers `EINVAL` to one that the format cannot express.
+pub(super) fn encode(request: impl NetlinkMessagePayload, flags: u16) -> Result<Vec<u8>, Errno> {
     let mut message = NetlinkMessage::new(
         NetlinkHeader::default(),
         NetlinkPayload::InnerMessage(request),
     );
     message.header.flags = NLM_F_REQUEST | flags;
-    message.finalize();
-    let mut bytes = vec![0; message.buffer_len()];
-    message.serialize(&mut bytes);
-    bytes
+
+    let mut bytes = Vec::new();
+    message.emit(&mut bytes).map_err(|_| Errno::INVAL)?;
+    Ok(bytes)
 }
 
 /// Iterates over the messages of a datagram. A truncated one is an error, and the last item.
@@ -190,8 +196,8 @@ pub(super) fn split_datagram(mut rest: &[u8]) -> impl Iterator<Item = Result<Mes
     std::iter::from_fn(move || {
         let bytes = std::mem::take(&mut rest);
         (!bytes.is_empty()).then(|| {
-            let message = NetlinkBuffer::new_checked(bytes).map_err(|_| Errno::BADMSG)?;
-            let length = (message.length() as usize).next_multiple_of(NLMSG_ALIGNTO.into());
+            let message = NetlinkBuffer::new(bytes).map_err(|_| Errno::BADMSG)?;
+            let length = (message.length() as usize).next_multiple_of(NLMSG_ALIGNTO);
             rest = bytes.get(length..).unwrap_or_default();
             Ok(message)
         })
@@ -202,8 +208,8 @@ pub(super) fn split_datagram(mut rest: &[u8]) -> impl Iterator<Item = Result<Mes
 fn parse_outcome(message: &Message<'_>) -> Option<Result<(), Errno>> {
     let payload = message.payload();
     let code = match message.message_type() {
-        NLMSG_DONE => Ok(DoneBuffer::new_checked(payload).map_or(0, |done| done.code())),
-        NLMSG_ERROR => ErrorBuffer::new_checked(payload).map(|err| err.code().map_or(0, i32::from)),
+        NLMSG_DONE => DoneBuffer::new(payload).map(|done| done.code().unwrap_or(0)),
+        NLMSG_ERROR => ErrorBuffer::new(payload, message.flags()).map(|err| err.code()),
         _ => return None,
     };
     Some(match code {
@@ -215,12 +221,10 @@ fn parse_outcome(message: &Message<'_>) -> Option<Result<(), Errno>> {
 
 /// Returns the value of the first attribute of type `kind`, without decoding the others.
 pub(crate) fn find_attribute(attributes: &[u8], kind: u16) -> Option<&[u8]> {
-    let found = NlasIterator::new(attributes)
-        .map_while(Result::ok)
-        .find(|attribute| attribute.kind() == kind)?;
-    found
-        .into_inner()
-        .get(NLA_HEADER_SIZE..found.length().into())
+    NlasIterator::new(attributes)
+        .ok()?
+        .find(|attribute| attribute.kind_bare() == kind)
+        .map(|attribute| attribute.value())
 }
 
 /// Treats the error `harmless` as success, which makes a request idempotent.
@@ -238,10 +242,10 @@ mod tests {
     #[test]
     fn unread_responses_do_not_answer_the_next_request() {
         let netlink = Netlink::open().unwrap();
-        let request = |index| GetLink(LinkUnspec::new_with_index(index).build());
+        let request = |index| GetLink(LinkUnspec::new_with_ifindex(index).build());
         // This leaves the acknowledgement unread.
         netlink
-            .exchange(&encode(request(1), NLM_F_ACK), 1, |_| ())
+            .exchange(&encode(request(1), NLM_F_ACK).unwrap(), 1, |_| ())
             .unwrap();
         assert_eq!(
             netlink.execute(request(i32::MAX as u32), 0),

@@ -3,8 +3,8 @@
 
 use super::netlink::{Message, Netlink, encode, find_attribute};
 use rtnetlink::packet_core::{
-    DefaultNla, Emitable, NLA_F_NESTED, NLM_F_ACK, NLM_F_CREATE, NetlinkSerializable, parse_string,
-    parse_u64_be,
+    EmitWriter, Emitable, EncodeError, NLA_F_NESTED, NLM_F_ACK, NLM_F_CREATE,
+    NetlinkMessagePayload, Nla, parse_string, parse_u64_be,
 };
 use rustix::io::Errno;
 use rustix::net::sockopt::set_socket_recv_buffer_size_force;
@@ -31,7 +31,30 @@ const HEADER_LEN: usize = 4;
 /// of notifications.
 const NOTIFICATION_BUFFER_LEN: usize = 8 << 20;
 
-pub(crate) type Attribute = DefaultNla;
+#[derive(Clone, Debug)]
+pub(crate) enum Attribute {
+    Bytes(u16, Vec<u8>),
+    Nested(u16, Vec<Attribute>),
+}
+
+impl Nla for Attribute {
+    fn kind(&self) -> u16 {
+        match self {
+            Attribute::Bytes(kind, _) => *kind,
+            Attribute::Nested(kind, _) => NLA_F_NESTED | kind,
+        }
+    }
+
+    fn emit_value(&self, out: &mut EmitWriter<'_>) -> Result<(), EncodeError> {
+        match self {
+            Attribute::Bytes(_, value) => {
+                out.append(value);
+                Ok(())
+            }
+            Attribute::Nested(_, attributes) => attributes.as_slice().emit_nested(out),
+        }
+    }
+}
 
 pub(crate) struct Request {
     message_type: u16,
@@ -56,25 +79,22 @@ impl Request {
     }
 }
 
-impl NetlinkSerializable for Request {
+impl NetlinkMessagePayload for Request {
     fn message_type(&self) -> u16 {
         self.message_type
     }
+}
 
-    fn buffer_len(&self) -> usize {
-        HEADER_LEN + self.attributes.as_slice().buffer_len()
-    }
-
-    fn serialize(&self, buffer: &mut [u8]) {
-        let (header, attributes) = buffer.split_at_mut(HEADER_LEN);
+impl Emitable for Request {
+    fn emit_value(&self, out: &mut EmitWriter<'_>) -> Result<(), EncodeError> {
         // The kernel reads the subsystem only in the delimiters of a transaction.
-        header.copy_from_slice(&[self.family, 0, 0, NFNL_SUBSYS_NFTABLES]);
-        self.attributes.as_slice().emit(attributes);
+        out.append(&[self.family, 0, 0, NFNL_SUBSYS_NFTABLES]);
+        self.attributes.as_slice().emit_nested(out)
     }
 }
 
 pub(crate) fn encode_bytes(kind: u16, value: &[u8]) -> Attribute {
-    Attribute::new(kind, value.to_vec())
+    Attribute::Bytes(kind, value.to_vec())
 }
 
 pub(crate) fn encode_string(kind: u16, text: &str) -> Attribute {
@@ -86,9 +106,7 @@ pub(crate) fn encode_number(kind: u16, number: u32) -> Attribute {
 }
 
 pub(crate) fn encode_nested(kind: u16, attributes: &[Attribute]) -> Attribute {
-    let mut value = vec![0; attributes.buffer_len()];
-    attributes.emit(&mut value);
-    Attribute::new(NLA_F_NESTED | kind, value)
+    Attribute::Nested(kind, attributes.to_vec())
 }
 
 /// Performs all of `requests` or none. There must be at least one.
@@ -98,14 +116,14 @@ pub(crate) fn run_transaction(netlink: &Netlink, requests: Vec<Request>) -> Resu
         family: NFPROTO_UNSPEC,
         attributes: Vec::new(),
     };
-    let mut batch = encode(delimiter(NFNL_MSG_BATCH_BEGIN), 0);
+    let mut batch = encode(delimiter(NFNL_MSG_BATCH_BEGIN), 0)?;
     let count = requests.len();
     for (index, request) in requests.into_iter().enumerate() {
         // The first response is thus either the only acknowledgement or the first error.
         let ack = if index + 1 == count { NLM_F_ACK } else { 0 };
-        batch.extend(encode(request, NLM_F_CREATE | ack));
+        batch.extend(encode(request, NLM_F_CREATE | ack)?);
     }
-    batch.extend(encode(delimiter(NFNL_MSG_BATCH_END), 0));
+    batch.extend(encode(delimiter(NFNL_MSG_BATCH_END), 0)?);
     netlink.exchange(&batch, usize::MAX, |_| ())
 }
 
@@ -169,8 +187,11 @@ mod tests {
             (NFT_MSG_DELSETELEM, 9, "ours"),
             (NFT_MSG_DELTABLE, 10, "ours"),
         ] {
-            let mut bytes = encode(Request::new(kind, NFPROTO_UNSPEC, Some(table), &[]), 0);
-            NetlinkBuffer::new(&mut bytes).set_port_number(port);
+            let mut bytes =
+                encode(Request::new(kind, NFPROTO_UNSPEC, Some(table), &[]), 0).unwrap();
+            NetlinkBuffer::new(&mut bytes)
+                .unwrap()
+                .set_port_number(port);
             datagram.extend(bytes);
         }
         let writers: Vec<u32> = split_datagram(&datagram)

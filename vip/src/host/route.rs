@@ -97,11 +97,14 @@ fn query_route<T>(
     destination: IpAddr,
     parse: impl Fn(&[u8]) -> Option<T>,
 ) -> Result<Option<T>, Errno> {
+    if source.is_ipv4() != destination.is_ipv4() {
+        return Err(Errno::AFNOSUPPORT);
+    }
+
     let prefix = host_prefix_len(source);
     let request = RouteMessageBuilder::<IpAddr>::new()
         .destination_prefix(destination, prefix)
-        .and_then(|request| request.source_prefix(source, prefix))
-        .map_err(|_| Errno::AFNOSUPPORT)?;
+        .source_prefix(source, prefix);
     match netlink.get(GetRoute(request.build()), parse) {
         // The last three are the results of unreachable, prohibit and blackhole routes.
         Err(Errno::NETUNREACH | Errno::HOSTUNREACH | Errno::ACCESS | Errno::INVAL) => Ok(None),

@@ -3,7 +3,7 @@
 
 use super::netlink::{Netlink, find_attribute};
 use pnet_base::MacAddr;
-use rtnetlink::packet_core::{Emitable, Parseable, parse_mac, parse_string, parse_u32};
+use rtnetlink::packet_core::{Parseable, parse_mac, parse_string, parse_u32};
 use rtnetlink::packet_route::RouteNetlinkMessage::{GetAddress, GetLink};
 use rtnetlink::packet_route::address::{
     AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage,
@@ -16,6 +16,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 const IFLA_ADDRESS: u16 = 1;
 const IFLA_IFNAME: u16 = 3;
 const IFLA_MTU: u16 = 4;
+/// The size of `struct ifinfomsg`, which precedes the attributes.
+const LINK_HEADER_LEN: usize = 16;
 
 /// The state of an interface at the time of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -277,10 +279,10 @@ pub fn is_in_network(ip: IpAddr, other: IpAddr, prefix: u8) -> bool {
 /// and one that cannot be decoded must not hide the interface.
 fn parse_link(payload: &[u8]) -> Option<Interface> {
     let header = LinkHeader::parse(payload).ok()?;
-    let attribute = |kind| find_attribute(payload.get(header.buffer_len()..)?, kind);
+    let attribute = |kind| find_attribute(payload.get(LINK_HEADER_LEN..)?, kind);
     let flags = header.flags;
     let is_ethernet =
-        header.link_layer_type == LinkLayerType::Ether && !flags.contains(LinkFlags::Noarp);
+        header.link_layer_type == LinkLayerType::Ether && !flags.contains(LinkFlags::NoArp);
     let mac = attribute(IFLA_ADDRESS).and_then(|bytes| parse_mac(bytes).ok());
     Some(Interface {
         name: parse_string(attribute(IFLA_IFNAME)?).ok()?,
@@ -313,7 +315,7 @@ fn parse_address(payload: &[u8]) -> Option<AssignedAddress> {
         index: message.header.index,
         secondary: message.header.flags.contains(AddressHeaderFlags::Secondary)
             && address.is_some_and(|ip: IpAddr| ip.is_ipv4()),
-        usable: !flags.intersects(AddressFlags::Tentative | AddressFlags::Dadfailed),
+        usable: !flags.intersects(AddressFlags::Tentative | AddressFlags::DadFailed),
         deprecated: flags.contains(AddressFlags::Deprecated),
         broadcast,
     })

@@ -1,6 +1,7 @@
 //! Inspects and resets TCP sockets through the kernel's `sock_diag` interface, as `ss` does.
 
 use super::netlink::Netlink;
+use netlink_packet_core::{NetlinkSerializable, Parseable};
 use netlink_packet_sock_diag::inet::{
     ExtensionFlags, InetRequest, InetResponseHeader, SocketId, StateFlags,
 };
@@ -8,7 +9,7 @@ use netlink_packet_sock_diag::{
     AF_INET, AF_INET6, IPPROTO_TCP, SockDiagDestroy, SockDiagMessage, TCP_CLOSE_WAIT,
     TCP_ESTABLISHED, TCP_LISTEN, TCP_SYN_RECV,
 };
-use rtnetlink::packet_core::Parseable;
+use rtnetlink::packet_core::DefaultMessage;
 use rustix::io::Errno;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -38,7 +39,7 @@ impl TcpSocket {
         let request = build_request(family, StateFlags::all(), id);
         Netlink::open_sock_diag()
             .ok()?
-            .get(request, TcpSocket::parse)
+            .get(to_payload(request), TcpSocket::parse)
             .ok()
     }
 
@@ -77,7 +78,7 @@ impl TcpSocket {
         };
         let states = StateFlags::ESTABLISHED | StateFlags::CLOSE_WAIT;
         let request = build_request(self.0.family, states, id);
-        let cookies = Netlink::open_sock_diag()?.dump(request, |payload| {
+        let cookies = Netlink::open_sock_diag()?.dump(to_payload(request), |payload| {
             let socket = TcpSocket::parse(payload).filter(TcpSocket::is_queued)?;
             Some(u64::from_ne_bytes(socket.0.socket_id.cookie))
         })?;
@@ -135,12 +136,12 @@ pub(crate) fn reset_connections_on_ports(
     };
     for &family in families {
         let request = |id| build_request(family, connected.clone(), id);
-        let found = netlink.dump(request(SocketId::new_v6()), parse_selected);
+        let found = netlink.dump(to_payload(request(SocketId::new_v6())), parse_selected);
         for id in found.map_err(ResetError::List)? {
             if Instant::now() > deadline {
                 return Err(ResetError::Timeout { reset_count });
             }
-            match netlink.execute(SockDiagDestroy::new(request(id)), 0) {
+            match netlink.execute(to_payload(SockDiagDestroy::new(request(id))), 0) {
                 Ok(()) => reset_count += 1,
                 Err(Errno::NOENT) => {}
                 Err(Errno::OPNOTSUPP) => return Err(ResetError::Unsupported),
@@ -149,6 +150,14 @@ pub(crate) fn reset_connections_on_ports(
         }
     }
     Ok(reset_count)
+}
+
+/// Encodes `request` for the netlink client, because `netlink-packet-sock-diag` implements the
+/// traits of an older `netlink-packet-core` than `rtnetlink` does.
+fn to_payload(request: impl NetlinkSerializable) -> DefaultMessage {
+    let mut payload = vec![0; request.buffer_len()];
+    request.serialize(&mut payload);
+    DefaultMessage::new(request.message_type(), payload)
 }
 
 /// Builds a request. A dump ignores the addresses in `socket_id`, and ports that are 0.

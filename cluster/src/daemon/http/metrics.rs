@@ -80,9 +80,7 @@ impl MetricWriter<'_> {
             .0
             .encode_descriptor(name, help, None, MetricType::Gauge)?;
         for (labels, value) in samples {
-            family
-                .encode_family(&sanitize_labels(labels))?
-                .encode_gauge(&value)?;
+            family.encode_family(&labels)?.encode_gauge(&value)?;
         }
         Ok(())
     }
@@ -103,21 +101,11 @@ impl MetricWriter<'_> {
             .encode_descriptor(name, help, None, MetricType::Counter)?;
         for (labels, value) in samples {
             family
-                .encode_family(&sanitize_labels(labels))?
+                .encode_family(&labels)?
                 .encode_counter::<NoLabelSet, u64, u64>(&value, None)?;
         }
         Ok(())
     }
-}
-
-/// Sanitises label values. The encoder does not escape them, so a quote would corrupt the whole
-/// response.
-fn sanitize_labels(labels: Labels) -> Labels {
-    let clean = |value: String| value.replace(['"', '\\', '\n'], "_");
-    labels
-        .into_iter()
-        .map(|(name, value)| (name, clean(value)))
-        .collect()
 }
 
 fn build_module_labels(module: &ModuleMetrics) -> Labels {
@@ -667,7 +655,7 @@ fn write_commit_metrics(out: &mut DescriptorEncoder<'_>, modules: &[ModuleMetric
     for module in modules {
         let engine = module.engine.iter();
         for (part, histogram) in engine.flat_map(|engine| &engine.commit_histograms) {
-            let labels = sanitize_labels(with_label(build_module_labels(module), "part", part));
+            let labels = with_label(build_module_labels(module), "part", part);
             let bounds = Histogram::BOUNDS.into_iter().chain([f64::MAX]);
             let buckets = Vec::from_iter(bounds.zip(histogram.buckets));
             family

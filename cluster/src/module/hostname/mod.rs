@@ -211,7 +211,7 @@ fn serve(name: &str, directory: &Path, units: &[OsString]) -> io::Result<()> {
     let _ = fs::remove_file(&socket);
     let listener = UnixListener::bind(&socket)?;
     fs::set_permissions(&socket, fs::Permissions::from_mode(0o666))?;
-    sd_notify::notify(false, &[sd_notify::NotifyState::Ready])?;
+    sd_notify::notify(&[sd_notify::NotifyState::Ready])?;
     loop {
         let (client, _) = listener.accept()?;
         // The gate reports a failure. Any local user can cause one, so it is not logged here.

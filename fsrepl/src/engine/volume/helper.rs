@@ -14,7 +14,7 @@ use crate::limits::{LOOP_DETACH_POLL_INTERVAL, VOLUME_HELPER_EXIT_TIMEOUT};
 use crate::os::helper_command::ignore_stop_signals;
 use crate::os::process::signal_group;
 use fsrepl_types::report::{Failure, FailureKind};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, RecursiveRwLock};
 use rustix::process::Signal;
 use serde_json::Value;
 use std::io::{self, Write};
@@ -38,7 +38,7 @@ pub fn run_if_requested() -> Option<ExitCode> {
 struct VolumeServer {
     spec: VolumeSpec,
     hidden: Mutex<Option<HiddenVolume>>,
-    active: RwLock<Option<ActiveVolume>>,
+    active: RecursiveRwLock<Option<ActiveVolume>>,
 }
 
 fn serve_engine() -> io::Result<()> {
@@ -50,7 +50,7 @@ fn serve_engine() -> io::Result<()> {
     let server = Arc::new(VolumeServer {
         spec: serde_json::from_str(&line)?,
         hidden: Mutex::default(),
-        active: RwLock::default(),
+        active: RecursiveRwLock::default(),
     });
     let control = listen(&server).map_err(|failure| io::Error::other(failure.without_hint()))?;
     writeln!(io::stdout())?;
@@ -137,7 +137,7 @@ impl VolumeServer {
     fn release_after_engine_exit(&self) {
         self.detach_hidden_volume();
 
-        if let Some(volume) = &*self.active.read_recursive() {
+        if let Some(volume) = &*self.active.read() {
             volume.shut_down();
             volume.thaw();
             volume.remove_node();

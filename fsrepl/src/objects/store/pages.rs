@@ -3,7 +3,7 @@
 //! redb trusts the pages that it reads. With a corrupt one, it can hide objects from a resync,
 //! abort the process, or allocate gigabytes. No such page gets past this layer.
 
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use std::fs::File;
@@ -78,12 +78,12 @@ fn compute_checksum(number: u64, page: &[u8]) -> [u8; CHECKSUM] {
 }
 
 impl StorageBackend for PageFile {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         let bytes = self.0.metadata()?.len().saturating_sub(locate_frame(0));
         Ok(bytes.div_ceil(FRAME as u64) * PAGE as u64)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let mut frame = [0; FRAME];
         for (number, part) in (count_pages(offset)?..).zip(out.chunks_mut(PAGE)) {
             let is_complete = match self.0.read_exact_at(&mut frame, locate_frame(number)) {
@@ -93,7 +93,7 @@ impl StorageBackend for PageFile {
             let (checksum, page) = frame.split_at(CHECKSUM);
             if !is_complete || checksum != compute_checksum(number, page) {
                 let reason = format!("page {number} of the object table is corrupt");
-                return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
+                return Err(io::Error::new(io::ErrorKind::InvalidData, reason).into());
             }
             part.copy_from_slice(&page[..part.len()]);
         }
@@ -101,7 +101,7 @@ impl StorageBackend for PageFile {
     }
 
     /// Pads the last page with zeros. Only redb's header is shorter than a page.
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         for (number, part) in (count_pages(offset)?..).zip(data.chunks(PAGE)) {
             let mut frame = [0; FRAME];
             let (checksum, page) = frame.split_at_mut(CHECKSUM);
@@ -112,16 +112,16 @@ impl StorageBackend for PageFile {
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.0.set_len(locate_frame(count_pages(len)?))
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
+        Ok(self.0.set_len(locate_frame(count_pages(len)?))?)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
-        self.0.sync_data()
+    fn sync_data(&self) -> Result<(), BackendError> {
+        Ok(self.0.sync_data()?)
     }
 
     /// Unlocks the file, of which a duplicate descriptor may remain open.
-    fn close(&self) -> io::Result<()> {
-        Ok(flock(&self.0, FlockOperation::Unlock)?)
+    fn close(&self) -> Result<(), BackendError> {
+        flock(&self.0, FlockOperation::Unlock).map_err(|err| io::Error::from(err).into())
     }
 }

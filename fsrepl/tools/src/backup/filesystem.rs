@@ -14,7 +14,7 @@ use fuser::{
     Config, Errno, FileAttr, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, InitFlags,
     KernelConfig, LockOwner, MountOption, OpenFlags, ReplyAttr, ReplyData, ReplyDirectory,
     ReplyEmpty, ReplyEntry, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request,
-    Session, SessionACL, WriteFlags,
+    Session, SessionACL, Whence, WriteFlags,
 };
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
@@ -487,26 +487,23 @@ impl Filesystem for ViewFilesystem {
         _request: &Request,
         _ino: INodeNo,
         handle: FileHandle,
-        offset: i64,
-        whence: i32,
+        offset: u64,
+        whence: Whence,
         reply: ReplyLseek,
     ) {
         let position = self.with_file(handle, |file| {
-            let offset = u64::try_from(offset)
-                .ok()
-                .filter(|offset| *offset < file.size());
-            match (offset.ok_or(Errno::ENXIO)?, whence) {
+            match whence {
+                _ if offset >= file.size() => Err(Errno::ENXIO),
                 // Written ranges would count as holes.
                 _ if self.scratch.is_some() => Err(Errno::ENOSYS),
-                (offset, libc::SEEK_DATA) => self
+                Whence::Data => self
                     .report(self.tree.find_next_data(file, offset))?
                     .ok_or(Errno::ENXIO),
-                (offset, libc::SEEK_HOLE) => self.report(self.tree.find_next_hole(file, offset)),
-                _ => Err(Errno::EINVAL),
+                Whence::Hole => self.report(self.tree.find_next_hole(file, offset)),
             }
         });
         match position {
-            Ok(position) => reply.offset(position as i64),
+            Ok(position) => reply.offset(position),
             Err(err) => reply.error(err),
         }
     }

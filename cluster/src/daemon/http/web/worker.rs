@@ -85,7 +85,7 @@ async fn serve_connection(connection: Connection) -> io::Result<()> {
     if let Some(certificates) = settings.tls {
         let config = RustlsConfig::from_config(Arc::new(certificates.into_server_config()));
         let acceptor = RustlsAcceptor::new(config).handshake_timeout(limits::HANDSHAKE_TIMEOUT);
-        let (client, ()) = acceptor.accept(client, ()).await?;
+        let (client, _) = acceptor.accept(client, ()).await?;
         return exchange.serve(client).await;
     }
     let reading = proxy_protocol::read_preamble(&mut client);
