@@ -288,13 +288,15 @@ pub fn tool_path(name: &str) -> PathBuf {
     path
 }
 
-/// Returns `target/PROFILE`, which contains this test's executable or its `deps` directory.
+/// Returns `target/PROFILE`, which contains this test's executable or, for a test,
+/// `build/PACKAGE/HASH/out`.
 fn cargo_profile_dir() -> PathBuf {
     let exe = std::env::current_exe().expect("find the current executable");
     let dir = exe.parent().expect("the executable has a parent directory");
-    if dir.ends_with("deps") {
-        dir.parent()
-            .expect("deps has a parent directory")
+    if dir.ends_with("out") {
+        dir.ancestors()
+            .nth(4)
+            .expect("cargo has built this executable")
             .to_owned()
     } else {
         dir.to_owned()

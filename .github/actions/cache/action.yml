@@ -9,8 +9,6 @@ runs:
         key: ${{ github.job }}-${{ hashFiles('Cargo.*', '.cargo/*', '.github/in-debian', 'tests/setup') }}
         path: |
           target/cargo-registry
-          target/debug/.fingerprint
           target/debug/build
-          target/debug/deps/*.*
           target/tools/.crates.toml
           target/tools/bin
