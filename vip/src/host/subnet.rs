@@ -105,7 +105,7 @@ fn set_route(netlink: &Netlink, route: RouteMessage, is_needed: bool) -> Result<
 
 fn build_ipv4_route(ip: Ipv4Addr, prefix: u8) -> RouteMessageBuilder<Ipv4Addr> {
     let host_mask = u32::MAX.checked_shr(u32::from(prefix)).unwrap_or(0);
-    RouteMessageBuilder::<Ipv4Addr>::new()
+    RouteMessageBuilder::<Ipv4Addr>::new_static()
         .destination_prefix(Ipv4Addr::from_bits(ip.to_bits() & !host_mask), prefix)
         .scope(RouteScope::Link)
         .priority(BASE_METRIC | (ip.to_bits() & host_mask))
@@ -113,7 +113,7 @@ fn build_ipv4_route(ip: Ipv4Addr, prefix: u8) -> RouteMessageBuilder<Ipv4Addr> {
 
 fn build_ipv6_route(ip: Ipv6Addr, prefix: u8) -> RouteMessageBuilder<Ipv6Addr> {
     let host_mask = u128::MAX.checked_shr(u32::from(prefix)).unwrap_or(0);
-    RouteMessageBuilder::<Ipv6Addr>::new()
+    RouteMessageBuilder::<Ipv6Addr>::new_static()
         .destination_prefix(Ipv6Addr::from_bits(ip.to_bits() & !host_mask), prefix)
         .priority(BASE_METRIC | (ip.to_bits() & 0x0fff_ffff) as u32)
 }

@@ -656,7 +656,7 @@ fn write_commit_metrics(out: &mut DescriptorEncoder<'_>, modules: &[ModuleMetric
         let engine = module.engine.iter();
         for (part, histogram) in engine.flat_map(|engine| &engine.commit_histograms) {
             let labels = with_label(build_module_labels(module), "part", part);
-            let bounds = Histogram::BOUNDS.into_iter().chain([f64::MAX]);
+            let bounds = Histogram::BOUNDS.into_iter().chain([f64::INFINITY]);
             let buckets = Vec::from_iter(bounds.zip(histogram.buckets));
             family
                 .encode_family(&labels)?

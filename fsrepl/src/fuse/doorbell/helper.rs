@@ -13,8 +13,8 @@ use crate::fuse::limits::{BLOCK_BYTES, WATCHDOG_PERIOD, WATCHDOG_SILENT_PERIODS}
 use crate::os::helper_command::ignore_stop_signals;
 use crate::os::sys;
 use fuser::{
-    Config, Errno, FileAttr, FileHandle, Filesystem, INodeNo, LockOwner, OpenFlags, ReplyAttr,
-    ReplyData, ReplyWrite, Request, Session, SessionACL, WriteFlags,
+    Config, Errno, FileAttr, FileHandle, Filesystem, INodeNo, InitFlags, KernelConfig, LockOwner,
+    OpenFlags, ReplyAttr, ReplyData, ReplyWrite, Request, Session, SessionACL, WriteFlags,
 };
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, poll};
@@ -133,6 +133,12 @@ impl Engine {
 struct DoorbellFile(Arc<Mutex<Engine>>);
 
 impl Filesystem for DoorbellFile {
+    fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
+        // Rings are answered one at a time, so nothing is gained by letting them overlap.
+        config.remove_capabilities(InitFlags::FUSE_ASYNC_DIO);
+        Ok(())
+    }
+
     fn getattr(&self, _: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
         let attr = FileAttr {
             ino,

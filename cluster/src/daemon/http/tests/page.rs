@@ -255,12 +255,12 @@ fn metric_names_are_unique_and_documented() {
 }
 
 #[test]
-fn special_characters_in_labels_are_replaced() {
+fn special_characters_in_labels_are_escaped() {
     let mut metrics = build_sample_metrics();
     metrics.peers[0].name = "a\"b\\c\nd".into();
     assert!(
         render_metrics(metrics)
             .unwrap()
-            .contains(r#"understudy_peer_reachable{peer="a_b_c_d"} 1"#)
+            .contains(r#"understudy_peer_reachable{peer="a\"b\\c\nd"} 1"#)
     );
 }
