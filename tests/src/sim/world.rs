@@ -253,7 +253,9 @@ impl World {
         host.up = false;
         (host.daemon, host.engine) = (None, None);
         host.app.state = AppState::Down;
+        // Reports that were waiting for a paused daemon must not reach the next boot.
         host.app.run = host.next_run_id();
+        host.engine_run = host.next_run_id();
         host.paused_until = [0; 3];
         (host.addresses, host.claimed_at) = (false, None);
         host.fence = None;
