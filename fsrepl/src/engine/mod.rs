@@ -65,3 +65,5 @@ pub mod startup_probe;
 mod status;
 pub mod stop;
 pub mod volume;
+
+pub use preconditions::build_hidden_replica_failure;

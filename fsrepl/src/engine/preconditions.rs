@@ -76,13 +76,18 @@ fn ensure_same_directory(name: &str, tree: &PrivateTree, root: BorrowedFd<'_>) -
         return Ok(());
     }
 
-    Err(Failure::new(
+    Err(build_hidden_replica_failure(name, path))
+}
+
+/// Builds the error for a copy at `path` that hides the replica of the module `name`.
+pub fn build_hidden_replica_failure(name: &str, path: &Path) -> Failure {
+    Failure::new(
         FailureKind::Failed,
         format!("cannot use {}", path.display()),
-        "it leads to a copy, and the directory that receives the changes is hidden",
+        "it leads to a copy, and the directory that has received the changes is hidden",
         format!(
             "unmount what hides it; to move to the copy instead, stop and start {name} on this \
-             node, which resynchronises it"
+             node while the other one is the primary"
         ),
-    ))
+    )
 }

@@ -4,7 +4,7 @@
 use super::context::ModuleContext;
 use super::deferred::{DeferredOutdate, apply_deferred_outdate};
 use super::disk_worker::DiskWorker;
-use super::hidden_replica::ReplicaInodes;
+use super::hidden_replica::UsedDirectories;
 use super::state_probe::StateProbe;
 use super::volumes::{AttachedVolumes, VolumeLeftovers, create_default_directories};
 use super::{
@@ -65,7 +65,7 @@ pub struct LocalReplica {
     /// not show yet.
     may_be_stale: bool,
     /// The directories of the last secondary, until they have been found again after its exit.
-    secondary_inodes: Option<ReplicaInodes>,
+    used_directories: UsedDirectories,
     /// A killed engine that has not exited because it is blocked on a disk.
     blocked_engine: Option<Engine>,
     /// Performs all access to the directories.
@@ -144,7 +144,7 @@ impl LocalReplica {
             last_poll_errors: Vec::new(),
             is_unreadable: false,
             may_be_stale: false,
-            secondary_inodes: None,
+            used_directories: UsedDirectories::new(&config.paths.run, &module.name, &config.boot),
             blocked_engine: None,
             worker: DiskWorker::new(paths.join(", "), disk_timeout),
             state_worker: DiskWorker::new(config.paths.state.display().to_string(), disk_timeout),
@@ -296,10 +296,13 @@ impl LocalReplica {
     /// changed.
     pub fn update_from_engine_status(&mut self, view: &EngineView) -> bool {
         self.may_be_stale |= view.is_primary() && !view.is_retired;
-        if !view.is_primary() && view.identity.is_some() && self.secondary_inodes.is_none() {
+        if !view.is_primary() && view.identity.is_some() && !self.used_directories.is_known() {
+            let used = self.used_directories.clone();
+            let remembered = self.access_disks(|_, directories, _| used.remember(directories));
             // After a failure, the next status repeats this.
-            let inodes = self.access_disks(|_, directories, _| ReplicaInodes::look_up(directories));
-            self.secondary_inodes = inodes.ok();
+            if let Ok(used) = remembered.flatten() {
+                self.used_directories = used;
+            }
         }
 
         let has_changed = view.identity.is_some() && self.identity != view.identity;
@@ -312,18 +315,18 @@ impl LocalReplica {
     /// Fails while a copy hides a directory that the last secondary has used. No engine may be
     /// running.
     fn ensure_replica_is_visible(&mut self) -> Result<(), Failure> {
-        if let Some(inodes) = self.secondary_inodes.clone() {
-            self.access_disks(move |module, directories, _| {
-                inodes.ensure_visible(module, directories)
-            })??;
-            self.secondary_inodes = None;
-        }
+        let used = self.used_directories.clone();
+        self.access_disks(|module, directories, _| used.ensure_visible(module, directories))??;
+
+        // A disk that is missing now may return with another device number.
+        self.used_directories.forget();
         Ok(())
     }
 
-    /// Lets the next read use whatever is at the paths, because an operator starts the module.
+    /// Lets the next read use whatever is at the paths. The peer must be the primary, so that a
+    /// copy is resynchronised before it can be promoted.
     pub fn accept_visible_directories(&mut self) {
-        self.secondary_inodes = None;
+        self.used_directories.forget();
     }
 
     /// Reads the replica's metadata from disk. No engine may be running. If no directory can be

@@ -76,7 +76,11 @@ impl Mirror {
                 waiting.swap_replies.push(reply);
             }
             ModuleMessage::Command(command, reply) => {
-                if command == Command::Start && self.controller.inputs().phase == Phase::Stopped {
+                let inputs = self.controller.inputs();
+                if command == Command::Start
+                    && inputs.phase == Phase::Stopped
+                    && inputs.serving_peer().is_some()
+                {
                     self.disk.accept_visible_directories();
                 }
                 let result = self.run_command(command);
