@@ -844,13 +844,15 @@ impl World {
         let now = host.clock.local_time(self.now);
         let mut policy = self.policy_of(node, Proc::Daemon);
         policy.promises_only_flushes = self.config.write_behind;
-        from.replica = policy.adjust_for_arbitration(host.disk.replica.clone());
-        if self.defects.overstates_retained_writes {
-            from.replica.retained_writes = Some(RetainedWrites::Promised);
-        }
         let Some(controller) = host.daemon.as_ref().map(|daemon| &daemon.controller) else {
             return;
         };
+        let replica = host.disk.replica.clone();
+        let replica = controller.inputs().account_for_disk_faults(replica);
+        from.replica = policy.adjust_for_arbitration(replica);
+        if self.defects.overstates_retained_writes {
+            from.replica.retained_writes = Some(RetainedWrites::Promised);
+        }
         let loss = controller.describe_peer_loss(now);
         let consent_request = ConsentRequest { from, next };
         let request = LeadRequest::new(policy.kind, policy.profile, consent_request, now, loss)

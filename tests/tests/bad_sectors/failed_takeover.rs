@@ -109,14 +109,18 @@ fn count_failed_starts(rig: &Rig) -> usize {
 /// Cuts the power of `A`, and waits until the takeover has failed. The daemon of `A` is not
 /// started.
 fn fail_over(rig: &mut Rig) {
-    // After a crash during a checkpoint, `A` would count as an older image.
+    wait_for_last_checkpoint(rig);
+    rig.reboot(A);
+    wait_until("the takeover fails", || count_failed_starts(rig) > 0);
+}
+
+/// After a crash during a checkpoint, `A` would count as an older image.
+fn wait_for_last_checkpoint(rig: &Rig) {
     wait_until("the checkpoints have ended", || {
         let before = read_checkpoint(rig, B);
         let has_changed = || (read_checkpoint(rig, B) != before).then_some(());
         poll_until_some(CHECKPOINT_GAP, has_changed).is_none()
     });
-    rig.reboot(A);
-    wait_until("the takeover fails", || count_failed_starts(rig) > 0);
 }
 
 fn read_checkpoint(rig: &Rig, node: usize) -> serde_json::Value {
@@ -188,6 +192,29 @@ fn bad_sector_below_the_superblock_gives_the_role_back() {
 #[test]
 fn bad_sector_below_the_root_inode_gives_the_role_back() {
     assert_bad_sector_gives_role_back("bs-back-inode", |rig| rig.locate_inode(B, ""));
+}
+
+/// Regression test: `A` waited for an operator, because `B` had no record of its attempt.
+#[test]
+fn secondary_that_cannot_record_its_takeover_leaves_the_role() {
+    run("bs-back-identity", VOLUME, |rig| {
+        let content = rig.create_file("file");
+        wait_for_last_checkpoint(rig);
+        for entry in fs::read_dir(rig.backing(B, ".understudy")).unwrap() {
+            let entry = entry.unwrap();
+            if entry.file_name().to_string_lossy().starts_with("identity") {
+                let position = blocks::locate_data(&entry.path(), 0).unwrap();
+                rig.add_bad_sector(B, position, Defect::Unwritable);
+            }
+        }
+
+        rig.reboot(A);
+        rig.site.nodes[B].wait_for_status("the obstacle", REACTION_TIMEOUT, |status| {
+            status["reason_code"] == "directory_unavailable"
+        });
+        rig.site.nodes[A].start_daemon();
+        assert_eq!(wait_for_service(rig, &content), A);
+    });
 }
 
 #[test]

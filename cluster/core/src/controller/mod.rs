@@ -926,7 +926,8 @@ impl Controller {
 
         let view = self.machine.decision_inputs();
         let mut party = view.to_primary_candidate();
-        party.replica = view.policy.adjust_for_election(self.stored.replica.clone());
+        let replica = view.account_for_disk_faults(self.stored.replica.clone());
+        party.replica = view.policy.adjust_for_election(replica);
         // Without data, a newer generation does not keep the peer from starting while the
         // application is still being stopped here.
         party.serving |= party.replica.is_dataless

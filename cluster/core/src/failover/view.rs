@@ -197,14 +197,19 @@ impl View {
             && self.unavailable.is_none()
     }
 
-    /// Returns this node as a candidate for the primary role.
-    pub fn to_primary_candidate(&self) -> Candidate {
-        let mut replica = self.replica.clone();
+    /// Adds to this node's `replica` what its metadata does not record about its disks.
+    pub fn account_for_disk_faults(&self, mut replica: Replica) -> Replica {
+        replica.is_unavailable = self.unavailable.is_some();
         // After a failed write, the loss of the page cache may have taken flushed data with it.
         if self.damage.is_some() && replica.retained_writes == Some(RetainedWrites::Flushed) {
             replica.retained_writes = Some(RetainedWrites::Uncertain);
         }
+        replica
+    }
 
+    /// Returns this node as a candidate for the primary role.
+    pub fn to_primary_candidate(&self) -> Candidate {
+        let replica = self.account_for_disk_faults(self.replica.clone());
         Candidate {
             node: self.node,
             replica: self.policy.adjust_for_election(replica),

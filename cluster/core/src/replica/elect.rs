@@ -227,13 +227,16 @@ fn elect_in_same_generation(local_candidate: &Candidate, peer: &Candidate) -> El
 }
 
 /// Returns true if `candidate` lacks only unpromised writes of `unwilling`, whose takeover has
-/// ended before it began a generation.
+/// ended before it began a generation, or cannot even be requested.
 fn replaces_failed_start(candidate: &Candidate, unwilling: &Candidate) -> bool {
     let failed = &unwilling.replica;
+    let has_failed =
+        failed.is_unavailable || !failed.generations_requested_but_not_granted().is_empty();
+
     // An earlier version would not consent.
     candidate.willing
         && failed.retained_writes.is_some()
-        && !failed.generations_requested_but_not_granted().is_empty()
+        && has_failed
         && candidate.replica.can_replace(failed)
 }
 

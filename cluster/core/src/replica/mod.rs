@@ -86,6 +86,13 @@ pub struct Replica {
         skip_serializing_if = "std::ops::Not::not"
     )]
     pub is_unreadable: bool,
+    /// True if the metadata is known, but the replica cannot be used at present.
+    #[serde(
+        rename = "unavailable",
+        default,
+        skip_serializing_if = "std::ops::Not::not"
+    )]
+    pub is_unavailable: bool,
     /// True if an operator has forced this node's promotion, and the pair has not been in sync
     /// since.
     #[serde(rename = "forced", default, skip_serializing_if = "std::ops::Not::not")]
@@ -120,6 +127,7 @@ impl Default for Replica {
             lease_holder: LeaseHolder::Peer,
             is_dataless: false,
             is_unreadable: false,
+            is_unavailable: false,
             is_forced: false,
             checkpoint: None,
             unexposed_since: None,
@@ -249,6 +257,7 @@ impl Replica {
             lease_holder: identity.lease_holder,
             is_dataless: false,
             is_unreadable: false,
+            is_unavailable: false,
             is_forced: identity.state.has_run_degraded()
                 && identity.state.origin() == Origin::Forced,
             checkpoint: Some(identity.checkpoint),

@@ -145,6 +145,22 @@ fn asynchronous_secondary_does_not_replace_a_primary_that_fails_to_start() {
 }
 
 #[test]
+fn secondary_that_cannot_record_its_request_is_replaced_but_a_stopped_one_is_not() {
+    let mut pair = Pair::after_power_cut();
+    pair.successor = pair.former.clone();
+    pair.successor.record_in_sync(Side::Secondary, BOOT.into());
+
+    let [former, mut secondary] = pair.to_candidates();
+    secondary.willing = false;
+    let election = elect_primary(&former, &secondary, false);
+    assert!(matches!(election, Election::NoWinner(_)), "{election:?}");
+
+    secondary.replica.is_unavailable = true;
+    assert_eq!(elect_primary(&former, &secondary, false), Election::Local);
+    assert_eq!(elect_primary(&secondary, &former, false), Election::Peer);
+}
+
+#[test]
 fn node_that_may_be_an_image_does_not_get_the_role() {
     let changes: [fn(&mut Identity); 4] = [
         |former| former.checkpoint -= 1,

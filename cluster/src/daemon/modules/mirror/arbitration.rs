@@ -96,10 +96,9 @@ impl Arbitration {
             // outdated.
             return None;
         }
-        candidate.replica = controller
-            .inputs()
-            .policy
-            .adjust_for_arbitration(disk.replica_state());
+        let inputs = controller.inputs();
+        let replica = inputs.account_for_disk_faults(disk.replica_state());
+        candidate.replica = inputs.policy.adjust_for_arbitration(replica);
         let (Some(set), Some(next)) = (disk.replica_set_id(), candidate.replica.intent) else {
             let cause = "this node has no copy of the data".into();
             return Some(Event::Refused(cause));
