@@ -90,9 +90,10 @@ pub fn run_engine(args: &EngineArgs, global: &Global) -> EngineResult {
     )
 }
 
+/// Prints the outcome as one line of JSON, which the daemon reads.
 pub fn rehearse_engine(args: &EngineArgs, global: &Global) -> EngineResult {
-    cluster::engine::rehearse(&args.spec, &global.runtime_dirs())?;
-    output::print_line(cluster::engine::REHEARSAL_PASSED);
+    let outcome = cluster::engine::rehearse(&args.spec, &global.runtime_dirs());
+    output::print_line(&serde_json::json!(outcome).to_string());
     Ok(())
 }
 

@@ -30,7 +30,7 @@ pub use link_choice::LinkAdvice;
 pub use process::{
     Engine, EngineExit, EnginePaths, ProcessEvent, is_daemon_managed, rotate_stderr_log,
 };
-pub use rehearsal::{REHEARSAL_PASSED, rehearse_start};
+pub use rehearsal::rehearse_start;
 pub use run::{PeerDialer, load_key_ring, rehearse, run};
 pub use session::OutdatedSetting;
 pub use settings::{RunningSettings, SettingsRequest, has_settings_socket, request_settings};

@@ -8,20 +8,8 @@ use crate::module::process::run_prepared_command;
 use cluster_config::{Cluster, Module};
 use cluster_core::NodeId;
 use fsrepl_types::report::{Failure, FailureKind};
-use serde::Deserialize;
 use std::path::Path;
 use uuid::Uuid;
-
-/// The line that a rehearsal prints if it has found no obstacle.
-pub const REHEARSAL_PASSED: &str = "ready";
-
-/// The error of a command with `--json`.
-#[derive(Deserialize)]
-struct PrintedFailure {
-    operation: String,
-    reason: String,
-    hint: String,
-}
 
 /// Rehearses the start of the engine with which node `local` would become the primary of `module`.
 pub fn rehearse_start(
@@ -42,30 +30,20 @@ pub fn rehearse_start(
 
     // The warnings of an engine would otherwise reach the journal in every round.
     let mut command = paths.build_command("rehearse", Path::new("/proc/self/fd/0"));
-    command.arg("--json").env_remove("JOURNAL_STREAM");
+    command.env_remove("JOURNAL_STREAM");
     let timeout = PROBE_SCRIPT_TIMEOUT;
     let run = run_prepared_command(command, Some(&spec), timeout, REHEARSAL_OUTPUT_BYTES)
         .map_err(build_start_failure)?;
-
-    let mut lines = run.output.lines();
-    if let Some(failure) = lines.find_map(|line| serde_json::from_str(line).ok()) {
-        let PrintedFailure {
-            operation,
-            reason,
-            hint,
-        } = failure;
-        return Err(Failure::new(FailureKind::Failed, operation, reason, hint));
-    }
 
     let program = paths.program.to_string_lossy();
     let output = run
         .require_success(&program, timeout)
         .map_err(build_start_failure)?;
     // An empty file succeeds too, as a shell script.
-    if !output.lines().any(|line| line == REHEARSAL_PASSED) {
-        return Err(build_start_failure(format!("{program} is damaged")));
-    }
-    Ok(())
+    let outcome = output
+        .lines()
+        .find_map(|line| serde_json::from_str(line).ok());
+    outcome.unwrap_or_else(|| Err(build_start_failure(format!("{program} is damaged"))))
 }
 
 fn build_start_failure(reason: impl ToString) -> Failure {

@@ -94,6 +94,9 @@ pub const ECHO_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The interval between two rounds of the probes of a takeover.
 pub const TAKEOVER_PROBE_INTERVAL: Duration = Duration::from_secs(15);
+/// The longest time for which the probes that start a process are omitted, to spare a node with
+/// many modules. They then run in every second round, and still report a fault within 60 s.
+pub const MAX_PROCESS_PROBE_PAUSE: Duration = Duration::from_secs(30);
 /// The interval after a round that has found an obstacle.
 pub const TAKEOVER_PROBE_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 /// The number of bytes that are retained from the output of an engine's rehearsal.

@@ -8,7 +8,7 @@
 //! need write access.
 
 use super::mount::guard::ReadOnlyCover;
-use super::mount::has_protective_read_only_mount;
+use super::mount::{find_protective_read_only_mount_id, mountinfo, replication_failure};
 use super::options::{DirectoryOptions, EngineResult};
 use super::privilege;
 use super::volume::rehearsal::rehearse_activation;
@@ -39,8 +39,10 @@ pub fn run(name: &str, directories: &[DirectoryOptions], idmap: bool) -> EngineR
 
     // This comes last, because a namespace keeps a copy of every mount until the process exits.
     for directory in directories {
+        let mount_point = mountinfo::canonicalize_mount_point(&directory.path)
+            .map_err(|err| replication_failure(&directory.path, err))?;
         // Otherwise a scratch layer is mounted, a promotion has begun, or the engine reports why.
-        if !has_protective_read_only_mount(&directory.path) {
+        if find_protective_read_only_mount_id(&mount_point)?.is_none() {
             continue;
         }
         sys::run_in_disposable_thread(|| mount_unseen(&directory.path, idmap)).map_err(|err| {

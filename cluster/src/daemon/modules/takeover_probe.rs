@@ -33,7 +33,7 @@ use procfs::process::{LimitValue, Process};
 use std::mem::replace;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use std::{fs, io};
 
 /// An abandoned request would occupy one of the engine's connections, so the report expires
@@ -69,14 +69,20 @@ impl TakeoverProbe {
         let (node, module, shared) = (Arc::downgrade(node), module.clone(), inputs.clone());
         let work = move || {
             let (mut local, mut suspected, mut probed) = (Observer::default(), Vec::new(), None);
+            let mut processes_passed_at: Option<Instant> = None;
             while let Some(node) = node.upgrade() {
                 let inputs = shared.lock().clone();
                 let mut results = local.update(&node, &module, inputs.role);
                 let _ = mailbox.send(ModuleMessage::Installed(local.installation.clone()));
                 let is_installed = local.installation.missing.is_empty();
+                let pause = compute_process_probe_pause(node.modules.names().len());
+                let starts_processes = processes_passed_at.is_none_or(|at| at.elapsed() >= pause);
                 let mut found = inputs.role.map_or_else(Vec::new, |role| {
                     let peer = (peer, &inputs.peer);
                     results.extend(run_probes(&node, &module, peer, role, is_installed));
+                    if starts_processes && !role.is_primary {
+                        results.extend(run_process_probes(&node, &module, is_installed));
+                    }
                     list_obstacles(node.name(), &module.name, role, results)
                 });
                 // A probe can race with a change of the role or of a file, so it must fail twice.
@@ -94,12 +100,18 @@ impl TakeoverProbe {
                     node.publish_conditions(Monitor::Takeover, &module.name, found, Some(lifetime));
                 }
                 drop((current, node));
-                let delay = match suspected.is_empty() && is_installed {
+                let has_passed = suspected.is_empty() && is_installed;
+                if starts_processes {
+                    processes_passed_at = has_passed.then(Instant::now);
+                }
+                let delay = match has_passed {
                     true => limits::TAKEOVER_PROBE_INTERVAL,
                     false => limits::TAKEOVER_PROBE_RETRY_INTERVAL,
                 };
-                if triggers.recv_timeout(delay) == Err(RecvTimeoutError::Disconnected) {
-                    return;
+                match triggers.recv_timeout(delay) {
+                    Ok(()) => processes_passed_at = None,
+                    Err(RecvTimeoutError::Timeout) => {}
+                    Err(RecvTimeoutError::Disconnected) => return,
                 }
             }
         };
@@ -211,7 +223,6 @@ fn run_probes(
         ("records", check_records(node, name, role)),
     ];
     if !role.is_primary {
-        let environment = build_script_environment(&node.config, module);
         let ports = needs.ports.iter().copied().take(limits::MAX_PROBED_PORTS);
         let ports = match shares_network_with(node, peer) {
             true => Ok(()),
@@ -221,17 +232,10 @@ fn run_probes(
         let reports_instances = ports.is_ok()
             && uses_default_system_directories(&node.config.dir, &paths.state, &paths.run);
         results.extend([
-            ("engine", check_engine_start(node, module)),
             ("storage", check_required_paths(module)),
             ("addresses", check_addresses(node, module)),
             ("ports", ports),
         ]);
-        if is_installed {
-            results.push((
-                "programs",
-                preconditions::check_programs(module, &environment),
-            ));
-        }
         if let Some(inspector) = build_inspector(node, module).filter(|_| is_installed) {
             results.push(("files", preconditions::check_files(module, &needs.files)));
             let result = preconditions::check_application(module, &inspector, reports_instances);
@@ -239,6 +243,23 @@ fn run_probes(
         }
     }
     results
+}
+
+/// Runs those probes of a secondary that start a process.
+fn run_process_probes(node: &Node, module: &Module, is_installed: bool) -> Results {
+    let mut results = vec![("engine", check_engine_start(node, module))];
+    if is_installed {
+        let environment = build_script_environment(&node.config, module);
+        let result = preconditions::check_programs(module, &environment);
+        results.push(("programs", result));
+    }
+    results
+}
+
+/// Returns the time for which a success of [`run_process_probes`] is not repeated. With few
+/// modules, that is less than one round.
+fn compute_process_probe_pause(module_count: usize) -> Duration {
+    Duration::from_secs(module_count as u64).min(limits::MAX_PROCESS_PROBE_PAUSE)
 }
 
 fn list_obstacles(node: &str, name: &str, role: Role, results: Results) -> Vec<Condition> {
