@@ -7,7 +7,7 @@
 use super::PrimaryShared;
 use crate::engine::control::api::UnreadableRange;
 use crate::id::ObjectId;
-use crate::limits::{PAGE_BYTES, RESYNC_UNREADABLE_PAGES};
+use crate::limits::PAGE_BYTES;
 use crate::resync::{PeerVersion, UnreadablePages, read_buffered_page};
 use fsrepl_types::report::EngineReason;
 use std::collections::BTreeMap;
@@ -129,11 +129,11 @@ impl PrimaryShared {
         mut skipped: PagesByDirectory,
         accepted: &PagesByDirectory,
     ) -> Option<ObjectId> {
-        // If a rewrite has not cured a page, the next attempt needs its acceptance again.
+        // If a rewrite has not cured a page, the next attempt needs its acceptance again. Each
+        // command of the operator adds a bounded number of pages.
         for (&directory, pages) in accepted {
             for (&page, &version) in pages {
-                let count = skipped.get(&directory).map_or(0, UnreadablePages::len);
-                if count < RESYNC_UNREADABLE_PAGES && self.is_unreadable(directory, page) {
+                if self.is_unreadable(directory, page) {
                     let pages = skipped.entry(directory).or_default();
                     pages.entry(page).or_insert(version);
                 }
