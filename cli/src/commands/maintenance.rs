@@ -44,27 +44,27 @@ fn format_verb(args: &MaintenanceArgs) -> &'static str {
     }
 }
 
-/// Polls `find_pending` until it returns `None`. Otherwise it describes what is outstanding.
+/// Polls `assess_progress` until the change is complete, or cannot complete by itself.
 fn wait_until_settled(
     operation: &str,
     pace: &OperationOptions,
-    find_pending: impl Fn() -> Result<Option<String>, Failure>,
+    assess_progress: impl Fn() -> Result<Progress, Failure>,
 ) -> EngineResult {
     if pace.no_wait {
         return Ok(());
     }
-    let assess = || match find_pending() {
-        Ok(pending) => Ok(pending.map_or(Progress::Done, Progress::Working)),
+    let assess = || match assess_progress() {
         // A daemon may be restarting. The operation continues regardless.
         Err(failure) if failure.kind == FailureKind::Unreachable => {
             Ok(Progress::Working(failure.without_hint()))
         }
-        Err(failure) => Err(failure),
+        result => result,
     };
     let title = format!("`understudy {operation}` has not completed");
     let result = Wait::new(&title, pace.timeout).poll(assess);
     result.map(drop).map_err(|mut failure| {
-        if failure.hint.is_empty() && failure.kind == FailureKind::TimedOut {
+        let is_pending = matches!(failure.kind, FailureKind::TimedOut | FailureKind::Refused);
+        if failure.hint.is_empty() && is_pending {
             failure.hint = "it continues in the background; see `understudy status`".into();
         }
         failure
@@ -99,7 +99,7 @@ fn switch_module(name: &str, args: &MaintenanceArgs, global: &Global) -> EngineR
         .map(|reply| reply.node.as_str())
         .collect();
     wait_until_settled(verb, &args.pace, || {
-        find_pending_module_step(&node::fetch_module_status(global, name)?, &nodes, is_on)
+        assess_module_progress(&node::fetch_module_status(global, name)?, &nodes, is_on)
     })?;
     let changed = response.changed != Some(false);
     if global.json {
@@ -123,11 +123,11 @@ fn switch_module(name: &str, args: &MaintenanceArgs, global: &Global) -> EngineR
 
 /// Describes what `nodes` have yet to do. After maintenance, that includes starting
 /// the application.
-fn find_pending_module_step(
+fn assess_module_progress(
     module: &ModuleStatus,
     nodes: &[&str],
     is_on: bool,
-) -> Result<Option<String>, Failure> {
+) -> Result<Progress, Failure> {
     let states = || {
         module
             .nodes
@@ -138,13 +138,11 @@ fn find_pending_module_step(
     // A secondary stays in maintenance until it has received the whole of a restore.
     let mut complete = states().filter(|member| !member.restore.may_be_incomplete());
     if let Some(one) = complete.find(|member| member.maintenance != is_on) {
-        return Ok(Some(format!(
-            "{} has not applied the setting yet",
-            one.node
-        )));
+        let reason = format!("{} has not applied the setting yet", one.node);
+        return Ok(Progress::Working(reason));
     }
     if is_on || module.is_mirror() && states().any(ModuleOnNode::is_serving) {
-        return Ok(None);
+        return Ok(Progress::Done);
     }
     if let Some(one) = states().find(|member| member.is_awaiting_retry()) {
         return Err(Failure::new(
@@ -160,7 +158,8 @@ fn find_pending_module_step(
     let is_pending = |member: &&ModuleOnNode| {
         member.state != State::Stop && !member.is_serving() && !member.is_drained()
     };
-    Ok(states().find(is_pending).map(describe))
+    let pending = states().find(is_pending).map(describe);
+    Ok(pending.map_or(Progress::Done, Progress::Working))
 }
 
 fn switch_node(args: &MaintenanceArgs, global: &Global) -> EngineResult {
@@ -175,7 +174,7 @@ fn switch_node(args: &MaintenanceArgs, global: &Global) -> EngineResult {
         });
         node::call_daemon(global, &request, node::REQUEST_TIMEOUT)
     };
-    let first = send(Some(is_on).filter(|_| !args.pace.dry_run))?;
+    let first = send((!args.pace.dry_run).then_some(is_on))?;
     let changed = first.changed || first.on != is_on;
     if changed && !global.json {
         for one in &first.modules {
@@ -185,7 +184,7 @@ fn switch_node(args: &MaintenanceArgs, global: &Global) -> EngineResult {
     }
     if !args.pace.dry_run {
         wait_until_settled(verb, &args.pace, || {
-            find_pending_node_step(&first, &send(None)?)
+            assess_node_progress(&first, &send(None)?)
         })?;
     }
     if global.json {
@@ -233,10 +232,10 @@ fn describe_effect(module: &ModuleMaintenance, is_on: bool) -> &'static str {
 
 /// Describes a module that has yet to stop, move or recover. `first` is the response to
 /// the command.
-fn find_pending_node_step(
+fn assess_node_progress(
     first: &NodeMaintenance,
     now: &NodeMaintenance,
-) -> Result<Option<String>, Failure> {
+) -> Result<Progress, Failure> {
     let fail = |reason: String| {
         let operation = format!("cannot complete the change of maintenance on {}", now.node);
         Err(Failure::new(FailureKind::Failed, operation, reason, ""))
@@ -252,13 +251,15 @@ fn find_pending_node_step(
                 .iter()
                 .any(|before| before.module == *name && before.impact == Impact::Switchover);
         match &one.error {
-            _ if !one.settled => return Ok(Some(format!("{name}: {}", one.reason))),
+            _ if one.blocked => return Ok(Progress::Blocked(format!("{name}: {}", one.reason))),
+            _ if !one.settled => return Ok(Progress::Working(format!("{name}: {}", one.reason))),
             Some(error) if now.on => return fail(format!("{name}: {error}")),
             _ if is_moved && !one.served_elsewhere => {
-                return Ok(Some(format!("{name} is not serving on the other node yet")));
+                let reason = format!("{name} is not serving on the other node yet");
+                return Ok(Progress::Working(reason));
             }
             _ => {}
         }
     }
-    Ok(None)
+    Ok(Progress::Done)
 }

@@ -42,6 +42,9 @@ pub struct ModuleMaintenance {
     pub started: bool,
     /// True if the module has stopped for the maintenance, or has recovered from it.
     pub settled: bool,
+    /// True if the module cannot recover from the maintenance by itself.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub blocked: bool,
     /// True if another node is serving the module.
     pub served_elsewhere: bool,
     /// The explanation of the module's state on this node.

@@ -453,6 +453,12 @@ fn both_nodes_report_every_module_that_is_not_served() {
             let status = node.run_cli(["status", "--json"]);
             assert!(status.contains("down_for_maintenance"), "{status}");
         }
+
+        // Regression test: in the wrong order, the command waited for its whole timeout.
+        let (code, output) = b.try_run_cli(["maintenance", "off"]);
+        assert_eq!(code, Some(3), "{output}");
+        b.run_cli(["maintenance", "on", "--yes"]);
+
         a.run_cli(["maintenance", "off"]);
         b.run_cli(["maintenance", "off"]);
         run(a, "understudy reset only; understudy start only");

@@ -9,7 +9,7 @@ use cluster_api::maintenance::{ModuleMaintenance, NodeMaintenance, NodeMaintenan
 use cluster_api::operation::OperationKind;
 use cluster_api::{NodeOutcome, SCHEMA};
 use cluster_config::{Module, ModuleKind};
-use cluster_core::failover::{Readiness, ReasonCode, State};
+use cluster_core::failover::{Obstacle, Readiness, ReasonCode, State};
 use cluster_core::maintenance::{Impact, LocalRole, OtherNodes, assess_impact};
 use crossbeam::channel::bounded;
 use fsrepl_types::report::Failure;
@@ -179,11 +179,16 @@ fn inspect_module(
         true => local.state == State::Stop,
         false => !started || needs_operator || local.readiness == Readiness::Ready,
     };
+    // Other obstacles often end by themselves, as when the peer is still booting.
+    let has_lasting_obstacle = local.reason_code.known().is_some_and(|code| {
+        code == ReasonCode::PeerIneligible || code.obstacle() == Some(Obstacle::NeedsOperator)
+    });
     Some(ModuleMaintenance {
         module: module.name.clone(),
         impact: assess_impact(role, others),
         started,
         settled: local.node_maintenance == is_on && has_reached_goal,
+        blocked: !is_on && !has_reached_goal && has_lasting_obstacle,
         served_elsewhere: others.is_serving,
         reason: local.here.reason,
         error: local.scratch_error,
