@@ -4,7 +4,7 @@ use crate::id::ObjectId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// What the secondary has in place of a page that the primary cannot read.
+/// The content of the secondary for a page that the primary cannot read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PeerVersion {

@@ -7,7 +7,7 @@
 //! - `etcd`: an etcd cluster that replaces the witness
 //! - `ledger_server`: the test application, which maintains a ledger and is accessed over TCP
 //! - `client`: clients of that application, which record the acknowledgements
-//! - `fresh_connections`: clients that connect anew for each request
+//! - `fresh_connections`: clients that open a new connection for each request
 //! - `vip_monitor`: checks that only one host has the virtual address
 
 pub mod client;
