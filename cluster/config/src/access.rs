@@ -246,8 +246,8 @@ fn ignore_group(mode: u32) -> u32 {
 fn restrict_mode_by_acl(mode: u32, acl: &[u8]) -> u32 {
     let mask = (mode >> 3) & 0o7;
     // A 4-byte version is followed by entries with a 16-bit tag, 16-bit permissions and an ID.
-    let entries = acl.get(4..).unwrap_or_default().chunks_exact(8);
-    entries.fold(mode, |mode, entry| {
+    let (entries, _) = acl.get(4..).unwrap_or_default().as_chunks::<8>();
+    entries.iter().fold(mode, |mode, entry| {
         let granted = u32::from(entry[2]) & mask;
         match entry[0] {
             OWNING_GROUP => mode & (0o707 | granted << 3),

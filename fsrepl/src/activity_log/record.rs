@@ -63,7 +63,7 @@ impl DigestKey {
 
     fn encode_block(&self, position: u64, number: u64, data: &[u8; DATA]) -> Block {
         let mut block = Block::default();
-        for (i, sector) in block.0.chunks_exact_mut(SECTOR).enumerate() {
+        for (i, sector) in block.0.as_chunks_mut::<SECTOR>().0.iter_mut().enumerate() {
             let (bytes, digest) = sector.split_at_mut(SECTOR - 8);
             bytes[..SECTOR_DATA].copy_from_slice(&data[i * SECTOR_DATA..][..SECTOR_DATA]);
             bytes[SECTOR_DATA..].copy_from_slice(&number.to_le_bytes());
@@ -75,7 +75,7 @@ impl DigestKey {
     fn decode_block(&self, position: u64, block: &Block) -> DecodedBlock {
         let mut data = Box::new([0; DATA]);
         let mut numbers = [0; SECTORS];
-        for (i, sector) in block.0.chunks_exact(SECTOR).enumerate() {
+        for (i, sector) in block.0.as_chunks::<SECTOR>().0.iter().enumerate() {
             let (bytes, digest) = sector.split_at(SECTOR - 8);
             if digest != self.compute_sector_digest(position, i, bytes) {
                 return DecodedBlock::Damaged;

@@ -104,7 +104,8 @@ fn fuzz_activity_log(input: &[u8]) -> bool {
         return false;
     };
     let mut image = IMAGE.clone();
-    apply_block_patches(image.chunks_exact_mut(BLOCK), patches);
+    let (blocks, _) = image.as_chunks_mut::<BLOCK>();
+    apply_block_patches(blocks.iter_mut().map(|block| &mut block[..]), patches);
     if mode & 1 != 0 {
         recompute_activity_log_checksums(&mut image);
     }
@@ -125,13 +126,13 @@ fn recompute_activity_log_checksums(image: &mut [u8]) {
     let ring_key = blake3::derive_key("understudy dirty log records 1", &image[8..24]);
     let superblock_key = blake3::derive_key("understudy dirty log superblock 1", &[]);
     let last = image.len() / BLOCK - 1;
-    for (index, block) in image.chunks_exact_mut(BLOCK).enumerate() {
+    for (index, block) in image.as_chunks_mut::<BLOCK>().0.iter_mut().enumerate() {
         let (key, position) = match index {
             0 => (&superblock_key, 0),
             _ if index == last => (&superblock_key, 1),
             _ => (&ring_key, index as u64 - 1),
         };
-        for (sector, number) in block.chunks_exact_mut(512).zip(0u8..) {
+        for (sector, number) in block.as_chunks_mut::<512>().0.iter_mut().zip(0u8..) {
             let (content, checksum) = sector.split_at_mut(512 - 8);
             let mut hasher = blake3::Hasher::new_keyed(key);
             hasher.update(content).update(&position.to_le_bytes());
@@ -226,7 +227,7 @@ fn fuzz_object_table(input: &[u8]) -> bool {
         let mut image = fs::read(FILE).expect("read the table");
         // The file's magic number and each page's checksum take 8 bytes.
         let (magic, frames) = image.split_at_mut(8);
-        let frames = frames.chunks_exact_mut(8 + BLOCK);
+        let frames = frames.as_chunks_mut::<{ 8 + BLOCK }>().0.iter_mut();
         if let [0xff, patches @ ..] = input {
             let checksums = frames.map(|frame| &mut frame[..8]);
             apply_block_patches([magic].into_iter().chain(checksums), patches);

@@ -284,11 +284,10 @@ impl Workload {
     /// legitimately lost data.
     pub fn reset_baseline(&mut self, root: &Path) -> io::Result<()> {
         self.actors = None;
-        for n in 0..REGISTERS {
+        for (n, register) in self.registers.iter_mut().enumerate() {
             let version = read_register(root, n)?.unwrap_or(0);
-            let last = self.registers[n].last;
-            self.registers[n] = Register {
-                last,
+            *register = Register {
+                last: register.last,
                 highest_attempted: version,
                 acknowledged: version,
                 flushed: 0,

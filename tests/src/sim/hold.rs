@@ -112,7 +112,7 @@ impl World {
             return;
         }
         for node in [from, 1 - from] {
-            let forced = Some(Hold::default()).filter(|_| self.defects.maintenance_ends_restore);
+            let forced = self.defects.maintenance_ends_restore.then(Hold::default);
             let daemon = self.hosts[node].daemon.as_ref();
             let has_peer_restored = daemon
                 .and_then(|daemon| daemon.peer_hold)

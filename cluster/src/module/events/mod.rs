@@ -293,7 +293,7 @@ impl LogWriter {
             .mode(0o640)
             .open(path)?;
         let size = file.metadata()?.len();
-        let mut last = [b'\n'];
+        let mut last = *b"\n";
         if size > 0 {
             file.seek(SeekFrom::Start(size - 1))?;
             file.read_exact(&mut last)?;

@@ -176,7 +176,7 @@ fn render_drop_in(module: &str, hostname: &Hostname, text: &str) -> String {
             let (flags, program) = split_flags(words[0]);
             let gate = format_command(&flags.replace('@', ""), ROLE_GATE, module, hostname);
             // With `@`, the second word is the name of the process.
-            let name = Some(&*program).filter(|_| !flags.contains('@'));
+            let name = (!flags.contains('@')).then_some(&*program);
             let arguments = Vec::from_iter(name.into_iter().chain(words[1..].iter().copied()));
             drop_in += &format!("{key}={gate} {program} {}\n", arguments.join(" "));
         }

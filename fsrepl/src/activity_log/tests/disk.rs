@@ -165,10 +165,8 @@ pub fn split_into_blocks(log: LogImage) -> Result<Vec<Block>, LogLoadError> {
     if bytes.len() % BLOCK != 0 {
         return Err(LogLoadError::Size);
     }
-    Ok(bytes
-        .chunks_exact(BLOCK)
-        .map(|chunk| Block(chunk.try_into().unwrap()))
-        .collect())
+    let (blocks, _) = bytes.as_chunks();
+    Ok(blocks.iter().copied().map(Block).collect())
 }
 
 fn powered_off_error() -> io::Error {

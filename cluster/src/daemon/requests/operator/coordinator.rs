@@ -115,7 +115,7 @@ fn remove_old_journals(node: &Node) -> io::Result<()> {
         let path = entry.path();
         let id = path.file_stem()?.to_str()?.parse().ok()?;
         let has_ended = !locate_intent(run, id).exists();
-        Some((entry.metadata().ok()?.modified().ok()?, path)).filter(|_| has_ended)
+        has_ended.then_some((entry.metadata().ok()?.modified().ok()?, path))
     };
     let mut journals = Vec::from_iter(
         fs::read_dir(locate_directory(run))?

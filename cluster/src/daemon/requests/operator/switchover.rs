@@ -173,7 +173,7 @@ pub(super) fn check_risks(
     }));
     let reason = risks.join("; also, ");
     if risks.is_empty() || args.dry_run {
-        return Ok(Some(reason).filter(|_| !risks.is_empty()));
+        return Ok((!risks.is_empty()).then_some(reason));
     }
     let target = args
         .to
