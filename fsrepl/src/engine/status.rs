@@ -56,10 +56,13 @@ impl StatusCell {
 
     /// Like [`StatusCell::set`], but derives the new line from the current one while holding the
     /// lock.
+    ///
+    /// A fatal error is final. Other threads keep running after it, and the daemon must still see
+    /// it whenever it asks.
     pub fn update(&self, derive: impl FnOnce(&StateLine) -> StateLine) {
         let mut current = self.line.lock();
         let line = derive(&current.0);
-        if current.0 == line {
+        if current.0 == line || current.0.reason_code == EngineReason::Failed {
             return;
         }
         *current = (line.clone(), SystemTime::now());
@@ -130,5 +133,33 @@ impl StatusCell {
     /// Returns the current state and the time of its last change.
     pub fn get(&self) -> (StateLine, SystemTime) {
         self.line.lock().clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression test: a resync replaced the line, so the daemon kept a fenced engine in service.
+    #[test]
+    fn fatal_error_is_never_replaced() {
+        let waiting = StateLine {
+            state: State::Wait,
+            data: DataState::Uptodate,
+            reason: "waiting".into(),
+            reason_code: EngineReason::Unreachable.into(),
+            cause: None,
+        };
+        let status = StatusCell::new(Arc::new(drop), waiting);
+        let set = |state, reason, code| status.set(state, DataState::Uptodate, reason, code);
+
+        set(State::Wait, "the volume has failed", EngineReason::Failed);
+        set(
+            State::Alone,
+            "a page is unreadable",
+            EngineReason::ResyncFailed,
+        );
+        set(State::Wait, "a consequence", EngineReason::Failed);
+        assert_eq!(status.get().0.reason, "the volume has failed");
     }
 }

@@ -820,6 +820,8 @@ fn wait_for_stop(
                 return Some(failure);
             }
             Some(StopReason::Fatal(failure)) => {
+                // It may have occurred just before the engine began to serve.
+                shared.report_fatal_error(&failure);
                 fatal.get_or_insert(failure);
                 // Without the mounts, a running application would reach the backing directories and
                 // its writes would succeed. The mounts therefore stay, and fail all requests, until

@@ -494,24 +494,21 @@ impl PrimaryShared {
     /// Handles a fatal error. Suspended requests fail, and the engine stops.
     pub(crate) fn fail_fatally(&self, failure: Failure, stop: &Sender<StopReason>) {
         self.primary.fail_suspended_ops(rustix::io::Errno::IO);
-        // The fence that follows a fatal error causes further ones, which must not hide the first.
-        let has_failed = self.status.get().0.reason_code == EngineReason::Failed;
-        if self.serving.load(SeqCst) && !has_failed {
-            // `status` reports this state until all open files have been closed.
-            let (reason, reason_code, cause) = (
-                failure.to_string(),
-                EngineReason::Failed.into(),
-                Some(failure.cause),
-            );
-            self.status.set_state_line(StateLine {
-                state: State::Wait,
-                data: DataState::Uptodate,
-                reason,
-                reason_code,
-                cause,
-            });
+        if self.serving.load(SeqCst) {
+            self.report_fatal_error(&failure);
         }
         let _ = stop.send(StopReason::Fatal(failure));
+    }
+
+    /// Shows `failure` in the status until the engine exits, unless an earlier one is shown.
+    pub(crate) fn report_fatal_error(&self, failure: &Failure) {
+        self.status.set_state_line(StateLine {
+            state: State::Wait,
+            data: DataState::Uptodate,
+            reason: failure.to_string(),
+            reason_code: EngineReason::Failed.into(),
+            cause: Some(failure.cause),
+        });
     }
 
     /// Returns the epoch of the current session if the pair is in sync.
