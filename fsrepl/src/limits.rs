@@ -281,6 +281,8 @@ pub const IDENTITY_FILE: u64 = 64 * 1024;
 pub const IDENTITY_UNSEEN_REVISIONS: u64 = 1 << 32;
 /// Maximum concurrent clients per control socket.
 pub const CONTROL_CLIENTS: usize = 16;
+/// The time for which a starting process waits for the lock of its control socket.
+pub const CONTROL_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum bytes per request or response on a control socket.
 pub const MAX_CONTROL_LINE: usize = 1024 * 1024;
 /// Idle time after which a control client is disconnected.

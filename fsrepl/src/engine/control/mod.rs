@@ -10,7 +10,7 @@ pub mod estimate;
 pub mod handoff;
 pub(super) mod responses;
 
-use crate::limits::{CONTROL_CLIENTS, CONTROL_IDLE_TIMEOUT, MAX_CONTROL_LINE};
+use crate::limits::{CONTROL_CLIENTS, CONTROL_IDLE_TIMEOUT, CONTROL_LOCK_TIMEOUT, MAX_CONTROL_LINE};
 use api::SCHEMA;
 use fsrepl_types::report::{Cause, Failure, FailureKind};
 use parking_lot::Mutex;
@@ -163,6 +163,9 @@ impl Drop for ControlServer {
 }
 
 /// Takes the engine's lock. Returns `None` if another engine holds it.
+///
+/// A child shares the lock until it executes its program, so the lock can briefly outlive a process
+/// that was killed, and there is no event for its release.
 fn take_lock(path: &Path) -> io::Result<Option<File>> {
     let file = File::options()
         .create(true)
@@ -170,10 +173,15 @@ fn take_lock(path: &Path) -> io::Result<Option<File>> {
         .write(true)
         .mode(0o600)
         .open(path)?;
-    match flock(&file, FlockOperation::NonBlockingLockExclusive) {
-        Ok(()) => Ok(Some(file)),
-        Err(rustix::io::Errno::WOULDBLOCK) => Ok(None),
-        Err(error) => Err(error.into()),
+
+    let deadline = Instant::now() + CONTROL_LOCK_TIMEOUT;
+    loop {
+        match flock(&file, FlockOperation::NonBlockingLockExclusive) {
+            Ok(()) => return Ok(Some(file)),
+            Err(rustix::io::Errno::WOULDBLOCK) if Instant::now() >= deadline => return Ok(None),
+            Err(rustix::io::Errno::WOULDBLOCK) => std::thread::sleep(CONTROL_LOCK_TIMEOUT / 100),
+            Err(error) => return Err(error.into()),
+        }
     }
 }
 
@@ -674,6 +682,21 @@ mod tests {
             None => Err(invalid_request("the verb is missing")),
             Some(_) => Ok(request),
         }
+    }
+
+    /// Regression test: a child of a killed daemon kept the next daemon from starting.
+    #[test]
+    fn lock_that_outlives_its_owner_is_awaited() {
+        let run = tempfile::tempdir().unwrap();
+        let path = run.path().join("daemon.lock");
+        let inherited = take_lock(&path).unwrap().unwrap();
+        assert!(take_lock(&path).unwrap().is_none());
+
+        std::thread::spawn(move || {
+            std::thread::sleep(CONTROL_LOCK_TIMEOUT / 20);
+            drop(inherited);
+        });
+        assert!(take_lock(&path).unwrap().is_some());
     }
 
     fn send_test_command(
