@@ -12,6 +12,9 @@ FB_LOCKS=${FB_LOCKS:-/tmp/firebird}
 FB_ALIASES=${FB_ALIASES:-/etc/firebird/3.0/databases.conf}
 CHECK_SECONDS=${CHECK_SECONDS:-4}
 STOP_SECONDS=${STOP_SECONDS:-20}
+LOGIN_ERROR="user name and password are not defined"
+# Its modification time is that of the last refused login.
+REFUSAL_FILE=$APP_RUN/refused-login
 # Also read by wait_ready.
 export UNIT_USED=
 
@@ -39,19 +42,54 @@ processes() {
     if [ -n "$UNIT_USED" ]; then unit_pid "$UNIT_USED"; else pid_of_launched firebird; fi
 }
 
-# run_query DATABASE QUERY: connects over TCP, as clients do.
+# run_isql DATABASE QUERY: connects over TCP, as clients do. Without credentials it uses invalid ones,
+# because their refusal still shows that the server responds.
+run_isql() (
+    ISC_USER=$(read_variable "$FB_USER" "$FB_PASSWORD_FILE" ISC_USER 2> /dev/null)
+    ISC_PASSWORD=$(read_variable "$FB_USER" "$FB_PASSWORD_FILE" ISC_PASSWORD 2> /dev/null)
+    export ISC_USER="${ISC_USER:-understudy}" ISC_PASSWORD="${ISC_PASSWORD:-unknown}"
+    # The client writes to the server's lock directory, so it must not run as root.
+    printf 'SET HEADING OFF;\n%s;\n' "$2" | run_with_timeout "$CHECK_SECONDS" "$FB_USER" "$fb_isql" -bail -quiet "localhost/$FB_PORT:$1" 2>&1
+)
+
+# run_query DATABASE QUERY: prints the result or the error. A recent refusal of the login is repeated
+# without asking the server, which delays its response by 8 s after several failed logins that are
+# less than 8 s apart. It would then appear to hang.
 run_query() {
-    [ -r "$FB_PASSWORD_FILE" ] || {
-        printf 'cannot read %s, which must contain ISC_USER and ISC_PASSWORD: copy it from the node where Firebird was installed first (mode 0600)\n' "$FB_PASSWORD_FILE"
+    if [ -O "$APP_RUN" ] && [ -n "$(find "$REFUSAL_FILE" -newermt '9 seconds ago' ! -newermt now 2> /dev/null)" ]; then
+        print_line "$LOGIN_ERROR"
         return 1
-    }
-    (
-        ISC_USER=$(read_variable "$FB_USER" "$FB_PASSWORD_FILE" ISC_USER)
-        ISC_PASSWORD=$(read_variable "$FB_USER" "$FB_PASSWORD_FILE" ISC_PASSWORD)
-        export ISC_USER ISC_PASSWORD
-        # The client writes to the server's lock directory, so it must not run as root.
-        printf 'SET HEADING OFF;\n%s;\n' "$2" | run_with_timeout "$CHECK_SECONDS" "$FB_USER" "$fb_isql" -bail -quiet "localhost/$FB_PORT:$1" 2>&1
-    )
+    fi
+
+    query_output=$(run_isql "$1" "$2")
+    query_status=$?
+    case $query_output in *"$LOGIN_ERROR"*) [ ! -O "$APP_RUN" ] || touch "$REFUSAL_FILE" ;; esac
+    print_line "$query_output"
+    return "$query_status"
+}
+
+# describe_refusal DATABASE ERROR: explains an error with which a working server refuses a client.
+# Fails for any other error.
+describe_refusal() {
+    case $2 in
+        *"$LOGIN_ERROR"*) print_line "Firebird refused the login of the check. Put a valid ISC_USER and ISC_PASSWORD in $FB_PASSWORD_FILE on both nodes (mode 0600)" ;;
+        *"no permission for"*) print_line "Firebird refused the query of the check in $1. Grant the privilege, or change CHECK_QUERY" ;;
+        *"database $1 shutdown"*) print_line "database $1 has been shut down. To end its maintenance, run gfix -online $1" ;;
+        *) return 1 ;;
+    esac
+}
+
+check_sql() {
+    [ -n "$(processes)" ] || fail "Firebird is not running"
+    for fb_database in $FB_DATABASES; do
+        fb_output=$(run_query "$fb_database" "${CHECK_QUERY:-SELECT 1 FROM RDB\$DATABASE}")
+        case $? in
+            0) continue ;;
+            124 | 137) fail "Firebird did not respond for $fb_database within $CHECK_SECONDS s" ;;
+        esac
+        fb_refusal=$(describe_refusal "$fb_database" "$fb_output") || fail "Firebird, $fb_database: $fb_output"
+        report_refusal "$fb_refusal"
+    done
 }
 
 # shellcheck disable=SC2016 # the names of system tables contain $
@@ -76,7 +114,11 @@ check_data_locations() {
 
 check_settings() {
     for fb_database in $FB_DATABASES; do
-        case $(run_query "$fb_database" "$forced_writes_query" | tr -d ' \n') in
+        if ! fb_output=$(run_query "$fb_database" "$forced_writes_query"); then
+            report_unexamined "$(describe_refusal "$fb_database" "$fb_output" || print_line "cannot query the settings of $fb_database: $fb_output")"
+            continue
+        fi
+        case $(print_line "$fb_output" | tr -d ' \n') in
             0) report_dangerous_setting "forced writes of $fb_database" off "commits are acknowledged before they reach a disk, so a crash can destroy the database" "run gfix -write sync $fb_database" ;;
         esac
         fb_more=$(run_query "$fb_database" "$secondary_files_query" | grep '/' || :)
@@ -92,6 +134,7 @@ audit_application() {
     prepare_run_directory
     check_data_locations
     check_settings
+    audit_check check_sql
 }
 
 detect_instance() {

@@ -92,9 +92,11 @@ postmaster() {
 # Prints the PIDs of all processes of this server, including those that outlived the postmaster.
 processes() { servers_in_directory "$pg_real_data" "$PG_USER" postgres; }
 
-# run_query SQL: runs psql as PG_USER, ignoring any psqlrc file. Errors omit the excerpt of the
-# statement, which may contain a secret.
-run_query() {
+# run_client PROGRAM ARGUMENTS...: runs a client as PG_USER, with that user's password file.
+run_client() {
+    client_program=$PG_BIN/$1
+    shift
+
     # Use the socket directory, or the listen address if there is no socket.
     query_host=$(pid_file 5)
     query_port=$(pid_file 4)
@@ -104,8 +106,68 @@ run_query() {
         printf 'the server is not running\n' >&2
         return 1
     }
-    PGCONNECT_TIMEOUT=$CHECK_SECONDS run_with_timeout "$CHECK_SECONDS" "$PG_USER" "$PG_BIN/psql" -X -q -A -t -w -v ON_ERROR_STOP=1 -v VERBOSITY=terse \
-        -h "$query_host" -p "$query_port" -d "${PG_DATABASE:-postgres}" -c "SET statement_timeout = '${CHECK_SECONDS}s'" -c "$1"
+
+    # The client's own messages are matched in English.
+    run_with_timeout "$CHECK_SECONDS" "$PG_USER" env LANGUAGE=C PGCONNECT_TIMEOUT="$CHECK_SECONDS" PGPASSFILE="$(password_file)" \
+        "$client_program" -h "$query_host" -p "$query_port" -d "${PG_DATABASE:-postgres}" "$@"
+}
+
+password_file() { print_line "${PGPASSFILE:-$(getent passwd "$PG_USER" | cut -d : -f 6)/.pgpass}"; }
+
+# run_query SQL [VERBOSITY]: runs psql, ignoring any psqlrc file. By default, errors omit the excerpt
+# of the statement, which may contain a secret.
+run_query() {
+    run_client psql -X -q -A -t -w -v ON_ERROR_STOP=1 -v VERBOSITY="${2:-terse}" \
+        -c "SET statement_timeout = '${CHECK_SECONDS}s'" -c "$1"
+}
+
+# is_refused_login ERROR: succeeds if a connection has failed although the server works. The server
+# may have translated the error, and psql does not show its code, so pg_isready decides.
+is_refused_login() {
+    case $1 in
+        *"timeout expired"*) return 1 ;;
+        # pg_isready would also accept a server that cannot read these files.
+        *global/* | *base/[0-9]* | *pg_tblspc/* | *pg_xact/*) return 1 ;;
+    esac
+    run_client pg_isready --quiet --timeout="$CHECK_SECONDS"
+}
+
+# lacks_privilege SQL: succeeds if the statement fails with the SQLSTATE insufficient_privilege.
+lacks_privilege() { run_query "$1" verbose 2>&1 > /dev/null | grep -q ' 42501: '; }
+
+check_sql() {
+    pg_query=${CHECK_QUERY:-SELECT 1}
+    pg_error=$(run_query "$pg_query" 2>&1 > /dev/null)
+    case $? in
+        0) return ;;
+        124 | 137) fail "PostgreSQL did not respond to '$pg_query' within $CHECK_SECONDS s" ;;
+        # The connection has failed.
+        2)
+            if is_refused_login "$pg_error"; then
+                report_refused_login "$pg_error"
+                return
+            fi
+            ;;
+        *)
+            if lacks_privilege "$pg_query"; then
+                report_refusal "PostgreSQL refused the query of the check ($pg_error). Grant the privilege to $PG_USER, or change CHECK_QUERY"
+                return
+            fi
+            ;;
+    esac
+    fail "PostgreSQL: $pg_error"
+}
+
+# report_refused_login ERROR
+report_refused_login() {
+    case $1 in
+        *"too many clients"* | *"remaining connection slots"*)
+            report_refusal "PostgreSQL has no free connections: raise max_connections or close some connections"
+            ;;
+        *)
+            report_refusal "PostgreSQL refused the login of the check (${1##*failed: }). Allow $PG_USER to log in to ${PG_DATABASE:-postgres} through the socket, or put its password in $(password_file) on both nodes"
+            ;;
+    esac
 }
 
 # The WAL and tablespaces may be outside the data directory, and the other node needs them too.
@@ -160,6 +222,7 @@ audit_application() {
     check_directory
     check_settings
     check_settings_of_users
+    audit_check check_sql
 }
 
 # Debian's instance is the one that matches the unit, or else the data directory, or the only one.

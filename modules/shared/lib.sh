@@ -809,6 +809,14 @@ report_unlocated_files() {
     if [ "$AUDITING" = yes ]; then fail "$1"; else warn "$1"; fi
 }
 
+# report_refusal TEXT: reports that the server has refused the login or the query of a check. The
+# check must then pass: the server is alive, and neither a restart nor a move would admit it.
+report_refusal() { report_unexamined "$1"; }
+
+# audit_check FUNCTION: runs a check during the audit, so that its refusals appear in the status.
+# Its failure is left to the check itself.
+audit_check() { ("$1") 2> /dev/null || :; }
+
 # report_problem TEXT: reports a setting that can lose data.
 report_problem() { report_condition unsafe_setting "$*"; }
 

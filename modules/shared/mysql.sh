@@ -92,8 +92,11 @@ run_client() {
 }
 
 # LOAD DATA LOCAL is disabled: a malicious server on the socket could request any file that root can
-# read.
-run_query() { run_client "$my_client" --local-infile=0 --batch --skip-column-names --connect-timeout="$CHECK_SECONDS" -e "$1"; }
+# read. MySQL's client shows the error code of an expired password only if it may connect with one.
+run_query() {
+    run_client "$my_client" --local-infile=0 --loose-connect-expired-password --batch --skip-column-names \
+        --connect-timeout="$CHECK_SECONDS" -e "$1"
+}
 
 # ---- start ---------------------------------------------------------------------------------------
 
@@ -339,6 +342,12 @@ stop_and_report() {
     print_line "$PRODUCT has stopped"
 }
 
+# print_error_code LINE: prints the server's code in an error of the client. MariaDB's client wraps an
+# error that precedes the TLS handshake in its own error 2002.
+print_error_code() {
+    print_line "$1" | sed -n 's/^ERROR 2002 .*: \([0-9]*\) - .*/\1/p; s/^ERROR \([0-9]*\).*/\1/p'
+}
+
 check_sql() {
     find_server
     check_clients
@@ -348,19 +357,24 @@ check_sql() {
         0) exit 0 ;;
         124 | 137) fail "$PRODUCT did not respond to '$my_query' within $CHECK_SECONDS s" ;;
     esac
-    case $my_output in
-        # The server is alive. A restart would disconnect all clients.
-        *"Too many connections"*)
-            warn "$PRODUCT has no free connections: raise max_connections or close some connections"
-            exit 0
+
+    my_error=$(print_line "$my_output" | grep '^ERROR' | tail -n 1)
+    case $(print_error_code "$my_error") in
+        # The limits of the server, and those of the account.
+        1040 | 1203 | 1226)
+            report_refusal "$PRODUCT has no free connections ($my_error): raise the limit, or close some connections"
             ;;
-        # The server is alive. Neither a restart nor a failover would change the password.
-        *"ERROR 1045"* | *"ERROR 1698"*)
-            warn "$PRODUCT refused the login, so '$my_query' was not run. Set MYSQL_LOGIN to an option file with user and password"
-            exit 0
+        # Wrong credentials, a refused host or method of authentication, an expired password, a locked
+        # account, and MySQL's offline mode.
+        1045 | 1698 | 1129 | 1130 | 1251 | 1524 | 1820 | 1862 | 3118 | 3955 | 4150 | 4151 | 3032)
+            report_refusal "$PRODUCT refused the login of the check ($my_error). Set MYSQL_LOGIN to an option file with a valid user and password"
             ;;
+        # No privilege for a database, table, column, operation or routine.
+        1044 | 1142 | 1143 | 1227 | 1370)
+            report_refusal "$PRODUCT refused the query of the check ($my_error). Grant the privilege, or change CHECK_QUERY"
+            ;;
+        *) fail "$PRODUCT: $my_output" ;;
     esac
-    fail "$PRODUCT: $my_output"
 }
 
 # Called by `audit` while the application is running on this node.
@@ -368,6 +382,7 @@ audit_application() {
     find_server
     check_data_locations
     check_settings
+    audit_check check_sql
 }
 
 detect_instance() {

@@ -36,16 +36,35 @@ processes() {
 
 master() { if [ -n "$UNIT_USED" ]; then unit_pid "$UNIT_USED"; else pid_of_launched web; fi; }
 
-# request_url URL: succeeds on any HTTP response other than 5xx.
+# request_url URL: succeeds on any HTTP response other than 5xx, and if the server responds but TLS
+# rejects either side. `web_refusal` is then the cause.
 request_url() {
+    web_refusal=
     if has_command curl; then
-        web_code=$(curl --silent --output /dev/null --max-time "$CHECK_SECONDS" --write-out '%{http_code}' "$1") || return 1
+        request_with_curl "$1"
     elif has_command wget; then
-        web_code=$(wget --quiet --server-response --tries=1 --timeout="$CHECK_SECONDS" -O /dev/null "$1" 2>&1 | sed -n 's/^ *HTTP[^ ]* \([0-9]*\).*/\1/p' | tail -n 1)
+        request_with_wget "$1"
     else
         fail "neither curl nor wget is installed on this node: install one, or use a check of kind \"http\""
     fi
+    [ -z "$web_refusal" ] || return 0
     case ${web_code:-000} in 000 | 5*) return 1 ;; esac
+}
+
+request_with_curl() {
+    web_code=
+    web_output=$(curl --silent --show-error --output /dev/null --max-time "$CHECK_SECONDS" --write-out '%{http_code}' "$1" 2>&1)
+    case $?:$web_output in
+        0:*) web_code=${web_output##*"$NEWLINE"} ;;
+        # The server's certificate is not trusted, or the server has sent a TLS alert.
+        51:* | 60:* | *" alert "*) web_refusal=$(print_line "$web_output" | grep -o 'curl: .*' | head -n 1) ;;
+    esac
+}
+
+request_with_wget() {
+    web_output=$(wget --quiet --server-response --tries=1 --timeout="$CHECK_SECONDS" -O /dev/null "$1" 2>&1)
+    [ $? != 5 ] || web_refusal="the server's certificate is not trusted"
+    web_code=$(print_line "$web_output" | sed -n 's/^ *HTTP[^ ]* \([0-9]*\).*/\1/p' | tail -n 1)
 }
 
 is_responding() { [ -n "$(master)" ] && request_url "$CHECK_URL"; }
@@ -99,4 +118,5 @@ stop_server() {
 check_http() {
     find_server
     request_url "$CHECK_URL" || fail "$PRODUCT: the request for $CHECK_URL failed (HTTP status: ${web_code:-none}, timeout: $CHECK_SECONDS s)"
+    [ -z "$web_refusal" ] || report_refusal "$PRODUCT responds, but $CHECK_URL cannot be requested ($web_refusal). Correct the certificate, or change CHECK_URL"
 }

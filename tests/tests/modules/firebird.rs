@@ -112,6 +112,39 @@ fn hung_server_fails_check_and_can_be_killed() {
     });
 }
 
+/// Regression test: a new password or the maintenance of a database caused restarts.
+#[test]
+fn refusals_are_warnings() {
+    const PASSWORD_FILE: &str = "/etc/firebird/3.0/SYSDBA.password";
+    with_firebird_host("module-firebird-refusals", |mut rig| {
+        rig.run_script("start").assert_success();
+        run_sql(&rig, r"CREATE USER guest PASSWORD '\''guest'\''; COMMIT");
+        let login = format!("printf 'ISC_USER=guest\\nISC_PASSWORD=guest\\n' > {PASSWORD_FILE}");
+        rig.host.run(["sh", "-c", &login]);
+        rig.set_variable("CHECK_QUERY", "SELECT n FROM missing");
+        rig.run_script("check-sql").assert_failure();
+        rig.set_variable("CHECK_QUERY", "SELECT n FROM t");
+        rig.assert_refusal_is_a_warning("refused the query");
+
+        let shut_down =
+            format!("gfix -user sysdba -password secret -shut full -force 0 localhost:{DATABASE}");
+        rig.host.run(["sh", "-c", &shut_down]);
+        rig.run_script("start").assert_success();
+        rig.assert_refusal_is_a_warning("gfix -online");
+
+        for change in ["sed -i s/PASSWORD=guest/PASSWORD=old/", "rm"] {
+            rig.host
+                .run(["sh", "-c", &format!("{change} {PASSWORD_FILE}")]);
+            rig.force_stop().assert_success();
+            rig.run_script("start").assert_success();
+            // The server would delay its response to one of so many failed logins.
+            for _ in 0..3 {
+                rig.assert_refusal_is_a_warning("refused the login");
+            }
+        }
+    });
+}
+
 /// Regression test: Firebird 3 occasionally ignores SIGTERM, so the module did not stop before its
 /// `stop_timeout`.
 #[test]

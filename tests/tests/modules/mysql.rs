@@ -101,6 +101,7 @@ test_both_flavors!(
     reports_dangerous_settings,
     reports_tables_outside_data_directory,
     reports_refused_login,
+    restricted_account_is_a_warning,
     port_checks_do_not_get_node_addresses_banned,
     user_cannot_become_root,
 );
@@ -247,6 +248,28 @@ fn reports_refused_login(mut database: Database<'_>) {
         .assert_success()
         .assert_does_not_contain("WARNING");
     database.rig.run_script("stop").assert_success();
+}
+
+/// Regression test: only a wrong password was tolerated.
+fn restricted_account_is_a_warning(mut database: Database<'_>) {
+    database.start();
+    database.run_sql("CREATE USER monitor@localhost");
+    let login = database.rig.host.dir.join("login");
+    fs::write(&login, "[client]\nuser = monitor\n").unwrap();
+    let rig = &mut database.rig;
+    rig.set_variable("MYSQL_LOGIN", path_as_str(&login));
+    rig.set_variable("CHECK_QUERY", "SELECT missing");
+    rig.run_script("check-sql").assert_failure();
+    rig.set_variable("CHECK_QUERY", "SELECT 1 FROM mysql.user");
+    rig.assert_refusal_is_a_warning("refused the query");
+
+    for restriction in ["PASSWORD EXPIRE", "ACCOUNT LOCK"] {
+        database.run_sql(&format!("ALTER USER monitor@localhost {restriction}"));
+        database.start();
+        database
+            .rig
+            .assert_refusal_is_a_warning("refused the login");
+    }
 }
 
 /// Regression test: with default settings, the server blocked both nodes' addresses after 100 runs

@@ -386,6 +386,47 @@ fn edits_of_the_first_start_survive_a_power_cut() {
     });
 }
 
+/// Regression test: once local logins needed a password, the server was restarted until it failed.
+#[test]
+fn refused_login_or_privilege_is_a_warning() {
+    with_database("module-postgresql-refusals", |mut database| {
+        database.rig.run_script("start").assert_success();
+        database.run_sql("ALTER ROLE postgres PASSWORD 'secret'; CREATE ROLE guest");
+
+        let query = "SET ROLE guest; TABLE pg_authid";
+        database.rig.set_variable("CHECK_QUERY", query);
+        database
+            .rig
+            .assert_refusal_is_a_warning("permission denied");
+        database.rig.set_variable("CHECK_QUERY", "SELECT 1");
+
+        // A server that cannot read its files also ends the login, but does not work.
+        let rig = &database.rig;
+        let [map, aside] =
+            ["pg_filenode.map", "aside"].map(|name| database.data.join("global").join(name));
+        fs::rename(&map, &aside).unwrap();
+        rig.run_script("check-sql")
+            .assert_failure()
+            .assert_contains("pg_filenode.map");
+        fs::rename(&aside, &map).unwrap();
+
+        for (method, cause) in [("reject", "rejects"), ("scram-sha-256", "no password")] {
+            let rule = format!("local all all {method}\n");
+            fs::write(database.data.join("pg_hba.conf"), rule).unwrap();
+            rig.run_script("stop").assert_success();
+            rig.run_script("start").assert_success();
+            rig.assert_refusal_is_a_warning(cause);
+        }
+
+        let store_password = "mount -t tmpfs none ~postgres && cd ~postgres &&
+            echo '*:*:*:postgres:secret' | install -m 600 -o postgres /dev/stdin .pgpass";
+        rig.host.run(["sh", "-c", store_password]);
+        rig.run_script("check-sql")
+            .assert_success()
+            .assert_does_not_contain("WARNING");
+    });
+}
+
 #[test]
 fn failed_check_omits_the_excerpt_of_its_query() {
     with_database("module-postgresql-excerpt", |mut database| {

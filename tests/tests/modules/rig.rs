@@ -122,6 +122,32 @@ impl<'a> Rig<'a> {
         self.run_script_with_env("stop", &["UNDERSTUDY_FORCE=1"])
     }
 
+    /// Asserts that `check-sql` passes with a warning that contains `cause`, and that the audit
+    /// makes a condition of it.
+    #[track_caller]
+    pub fn assert_refusal_is_a_warning(&self, cause: &str) {
+        self.run_script("check-sql")
+            .assert_success()
+            .assert_contains("WARNING")
+            .assert_contains(cause);
+
+        // `audit` would also load the shared files of other templates.
+        let manifest = fs::read_to_string(self.module_dir.join("template.toml")).unwrap();
+        for library in ["mysql.sh", "container.sh"] {
+            let path = self.module_dir.join(library);
+            if path.exists() && !manifest.contains(library) {
+                fs::remove_file(path).unwrap();
+            }
+        }
+
+        let audit = self.run_script_with_env("audit", &["UNDERSTUDY_SERVING=1"]);
+        let text = audit.assert_success().text;
+        let is_reported = text
+            .lines()
+            .any(|line| line.starts_with("condition status_unknown") && line.contains(cause));
+        assert!(is_reported, "{text}");
+    }
+
     /// Asserts whether the `probe` script reports a running instance.
     #[track_caller]
     pub fn assert_probe_reports_running(&self, expected: bool) -> ScriptResult {

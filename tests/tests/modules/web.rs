@@ -139,3 +139,33 @@ fn nginx_start_check_and_stop() {
 fn apache_start_check_and_stop() {
     test_web_server_module("apache", "apache2", render_apache_config);
 }
+
+/// Regression test: a certificate that curl did not trust restarted every server of the farm.
+#[test]
+fn untrusted_certificate_is_a_warning() {
+    run_scenario("module-nginx-tls", LIMIT, |lab| {
+        let host = lab.start_host("a");
+        let dir = host.dir.display();
+        let create_certificate = format!(
+            "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=test \
+             -keyout {dir}/key -out {dir}/certificate"
+        );
+        host.run(["sh", "-c", &create_certificate]);
+        let tls =
+            format!("8080 ssl; ssl_certificate {dir}/certificate; ssl_certificate_key {dir}/key;");
+        let file = host.dir.join("server.conf");
+        fs::write(&file, render_nginx_config(&host).replace("8080;", &tls)).unwrap();
+
+        let mut rig = Rig::new(&host, "nginx");
+        rig.set_variable("WEB_CONFIG", path_as_str(&file));
+        rig.set_variable("CHECK_URL", "https://127.0.0.1:8080/");
+        rig.run_script("start").assert_success();
+        rig.run_script("check-http")
+            .assert_success()
+            .assert_contains("WARNING")
+            .assert_contains("certificate problem");
+
+        rig.run_script("stop").assert_success();
+        rig.run_script("check-http").assert_failure();
+    });
+}
