@@ -45,17 +45,13 @@ start_application() {
 
 stop_application() {
     find_application
-    if [ -z "$(processes)" ]; then
+    if has_launched_stopped application processes; then
         print_line "the application is not running"
         return
     fi
     if is_forced_stop; then print_line "forcing the application to stop"; else print_line "stopping the application"; fi
     if ! is_forced_stop; then
-        # shellcheck disable=SC2046 # one argument per process ID
-        signal TERM $(processes)
-        until none_running processes; do
-            sleep "$POLL_INTERVAL"
-        done
+        stop_launched application TERM processes processes
     else
         kill_and_wait 10 processes || fail "processes did not exit after SIGKILL: $(processes | tr '\n' ' ')"
     fi

@@ -46,6 +46,14 @@ fail() {
     exit 1
 }
 
+# Like fail, but also ends the script from a command substitution, whose caller would take the empty
+# output for a result.
+abort_script() {
+    (fail "$@")
+    kill -s TERM $$
+    exit 1
+}
+
 # Succeeds if this is a forced stop, which follows a clean stop that timed out.
 is_forced_stop() { [ "${UNDERSTUDY_FORCE:-0}" = 1 ]; }
 
@@ -415,11 +423,28 @@ servers_in_directory() {
     filter_servers "$working_processes" "$@"
 }
 
-# read_launched NAME: sets launched_pid and launched_start_time as recorded by `launch`. Fails if
-# there is no record, or if APP_RUN belongs to another user.
+# launched_unit NAME: prints the name of the transient unit that `launch NAME` uses under systemd.
+launched_unit() { print_line "understudy-app-$MODULE-$1.service"; }
+
+# read_launched NAME: sets launched_pid and launched_start_time for the server of `launch NAME`. That
+# is the main process of its unit, which anyone may have restarted, or else the recorded process,
+# which may have exited. Fails if there is neither.
 read_launched() {
+    launched_pid=0
+    if systemd_is_running; then
+        launched_pid=$(systemctl show --property=MainPID --value "$(launched_unit "$1")") ||
+            abort_script "cannot ask systemd about $(launched_unit "$1"): check 'systemctl status'"
+    fi
+    if [ "${launched_pid:-0}" != 0 ]; then
+        launched_start_time=$(process_start_time "$launched_pid")
+        return
+    fi
+
+    # A directory of another user proves nothing.
     [ -O "$APP_RUN" ] || return 1
-    { read -r launched_pid launched_start_time < "$APP_RUN/$1.pid"; } 2> /dev/null
+    { read -r launched_pid launched_start_time < "$APP_RUN/$1.pid"; } 2> /dev/null || return 1
+    # Earlier versions recorded 0 for a unit that had exited at once.
+    [ "${launched_pid:-0}" != 0 ]
 }
 
 # session_pids NAME [PROGRAM...]: prints the PIDs in the session created by `launch NAME`,
@@ -498,7 +523,7 @@ check_program_of() {
 
 # launch NAME USER COMMAND...: starts a server in the background in a new session. Under systemd it
 # also gets its own control group, so that it is not terminated with the caller. Pass `root` as USER
-# if the server drops privileges itself.
+# if the server drops privileges itself. Set LAUNCH_STOP_SIGNAL if systemd must not stop it with TERM.
 launch() {
     launch_name=$1
     launch_user=$2
@@ -513,15 +538,18 @@ launch() {
     find "$APP_LOG" "$APP_LOG.1" -maxdepth 0 -type f -perm -o=r -exec chmod go= {} + 2> /dev/null || :
     # A new unit would not have the module's host name.
     if systemd_is_running && has_command systemd-run && [ -z "${UNDERSTUDY_HOSTNAME:-}" ]; then
-        launch_unit=understudy-app-$MODULE-$launch_name.service
+        launch_unit=$(launched_unit "$launch_name")
+        rm -f -- "$APP_RUN/$launch_name.pid"
+        # The unit outlives its main process while systemd kills the others.
+        wait_for_exit 10 filter_busy_unit "$launch_unit" || fail "$launch_unit has not stopped: see 'systemctl status $launch_unit'"
         systemctl reset-failed "$launch_unit" 2> /dev/null || :
         # At shutdown, systemd stops this unit after understudy, which has already stopped the
         # server cleanly.
         systemd-run --quiet --collect --unit="$launch_unit" --uid="$launch_user" --property=KillMode=mixed \
+            --property="KillSignal=SIG${LAUNCH_STOP_SIGNAL:-TERM}" \
             --slice=understudy-applications.slice --property=Before=understudy.service \
             --property="StandardOutput=append:$APP_LOG" --property="StandardError=append:$APP_LOG" "$@" ||
             fail "systemd-run failed to start $1"
-        launch_pid=$(systemctl show --property=MainPID --value "$launch_unit")
     else
         # Each step uses exec, so the server keeps the subshell's PID.
         (
@@ -534,8 +562,8 @@ launch() {
             exec setsid runuser -u "$launch_user" -- "$@"
         ) &
         launch_pid=$!
+        printf '%s %s\n' "$launch_pid" "$(process_start_time "$launch_pid")" > "$APP_RUN/$launch_name.pid"
     fi
-    printf '%s %s\n' "$launch_pid" "$(process_start_time "$launch_pid")" > "$APP_RUN/$launch_name.pid"
 }
 
 # pid_of_launched NAME: prints the PID of the process started by `launch NAME` if it is still alive.
@@ -545,6 +573,30 @@ pid_of_launched() {
     if is_alive "$launched_pid" && [ "$stat_start_time" = "$launched_start_time" ]; then
         printf '%s\n' "$launched_pid"
     fi
+}
+
+# has_launched_stopped NAME PROCESSES: succeeds if the command prints no PIDs, and systemd is not about to start
+# the server of `launch NAME` again.
+has_launched_stopped() { ! unit_has_job "$(launched_unit "$1")" && [ -z "$(pid_of_launched "$1")" ] && none_running "$2"; }
+
+# stop_launched NAME SIGNAL TARGETS PROCESSES: sends the signal to the PIDs that the command TARGETS
+# prints, and waits until PROCESSES prints none. If systemd was restarting the server, the new one is
+# signalled too. The module's stop_timeout limits the wait.
+#
+# `systemctl stop` would deadlock at shutdown, when the unit stops only after understudy.
+stop_launched() {
+    stopped_pid=$(pid_of_launched "$1")
+    # shellcheck disable=SC2046 # one argument per process ID
+    signal "$2" $("$3")
+
+    until has_launched_stopped "$1" "$4"; do
+        sleep "$POLL_INTERVAL"
+        current_pid=$(pid_of_launched "$1")
+        if [ -n "$current_pid" ] && [ "$current_pid" != "$stopped_pid" ]; then
+            stopped_pid=$current_pid
+            signal "$2" "$current_pid"
+        fi
+    done
 }
 
 # log_tail [UNIT]: prints the server's last log lines, for an error report.
@@ -577,7 +629,7 @@ wait_ready() {
         fi
         # A server can be briefly undetectable while it starts, so fail only after five consecutive
         # misses.
-        if [ -z "$("$3")" ] && ! unit_has_job; then
+        if [ -z "$("$3")" ] && ! unit_has_job "${UNIT_USED:-}"; then
             wait_misses=$((wait_misses + 1))
             if [ "$wait_misses" -ge 5 ]; then
                 log_tail "${UNIT_USED:-}" >&2
@@ -633,9 +685,43 @@ use_configured_unit() {
     UNIT_USED=$2
 }
 
-# Succeeds while systemd has yet to complete the start of UNIT_USED, which may wait for other units.
+# unit_has_job UNIT: succeeds while systemd has yet to complete a start or restart of the unit, which
+# may wait for other units.
 unit_has_job() {
-    [ -n "${UNIT_USED:-}" ] && systemctl list-jobs --no-legend -- "$UNIT_USED" 2> /dev/null | grep -q ' start '
+    [ -n "$1" ] && systemd_is_running && systemctl list-jobs --no-legend -- "$1" 2> /dev/null | grep -qE ' (re)?start '
+}
+
+# filter_busy_unit UNIT: prints the unit unless it has stopped completely.
+filter_busy_unit() {
+    case $(systemctl is-active "$1" 2> /dev/null) in active | activating | deactivating | reloading) print_line "$1" ;; esac
+}
+
+# is_being_restarted UNIT: succeeds while systemd restarts the unit on request, unless one step of
+# that has taken RESTART_SECONDS. A restart after a crash does not count.
+is_being_restarted() {
+    unit_has_job "$1" || return 1
+    restart_state=$(TZ=UTC systemctl show --property=ActiveState,NRestarts,StateChangeTimestamp "$1") || return 1
+    # A requested restart resets the number of crashes only after it has stopped the unit.
+    print_line "$restart_state" | grep -qx -e ActiveState=deactivating -e NRestarts=0 || return 1
+
+    restart_step=$(print_line "$restart_state" | sed -n 's/^StateChangeTimestamp=//p')
+    restart_step=$(date -d "$restart_step" +%s) || return 1
+    [ $(($(now) - restart_step)) -lt "${RESTART_SECONDS:-120}" ]
+}
+
+# run_check NAME FUNCTION: runs a health check of UNIT_USED, or else of the server of `launch NAME`.
+# A failure is ignored during a restart from outside, such as that of a package upgrade.
+run_check() {
+    check_output=$("$2" 2>&1)
+    check_status=$?
+
+    check_unit=${UNIT_USED:-$(launched_unit "$1")}
+    if [ "$check_status" != 0 ] && is_being_restarted "$check_unit"; then
+        warn "systemd is restarting $check_unit"
+        return 0
+    fi
+    [ -z "$check_output" ] || print_line "$check_output" >&2
+    return "$check_status"
 }
 
 # unit_pid UNIT: prints the unit's main PID, or nothing if it has none.

@@ -317,8 +317,7 @@ stop_server() {
         signal KILL $(processes)
     else
         # SIGTERM is a normal shutdown. If it exceeds stop_timeout, the daemon forces the stop.
-        # shellcheck disable=SC2046
-        signal TERM $(processes)
+        stop_launched server TERM processes processes
     fi
     if is_forced_stop; then
         wait_for_exit 3 processes || kill_and_wait 10 processes || fail "processes did not exit after SIGKILL: $(processes | tr '\n' ' '); they are probably blocked on an unresponsive disk"
@@ -332,7 +331,7 @@ stop_and_report() {
     find_server
     # Otherwise the next client would start the server again.
     [ -z "$UNIT_USED" ] || disable_sockets_of "$UNIT_USED"
-    if [ -z "$(processes)" ]; then
+    if has_launched_stopped server processes; then
         [ -z "$UNIT_USED" ] || stop_unit "$UNIT_USED"
         print_line "$PRODUCT is not running on $MYSQL_DATA"
         exit 0
@@ -349,7 +348,6 @@ print_error_code() {
 }
 
 check_sql() {
-    find_server
     check_clients
     my_query=${CHECK_QUERY:-SELECT 1}
     my_output=$(run_query "$my_query" 2>&1)

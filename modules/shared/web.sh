@@ -96,7 +96,7 @@ start_server() {
 
 stop_server() {
     find_server
-    if [ -z "$(processes)" ]; then
+    if has_launched_stopped web processes; then
         [ -z "$UNIT_USED" ] || stop_unit "$UNIT_USED"
         print_line "$PRODUCT is not running"
         exit 0
@@ -107,7 +107,7 @@ stop_server() {
         kill_and_wait 10 processes || fail "processes did not exit after SIGKILL: $(processes | tr '\n' ' ')"
     else
         print_line "stopping $PRODUCT after the requests in progress"
-        if [ -n "$UNIT_USED" ]; then stop_unit "$UNIT_USED"; else signal "$GRACEFUL_SIGNAL" "$(master)"; fi
+        if [ -n "$UNIT_USED" ]; then stop_unit "$UNIT_USED"; else stop_launched web "$GRACEFUL_SIGNAL" master processes; fi
         until none_running processes; do
             sleep "$POLL_INTERVAL"
         done
@@ -116,7 +116,6 @@ stop_server() {
 }
 
 check_http() {
-    find_server
     request_url "$CHECK_URL" || fail "$PRODUCT: the request for $CHECK_URL failed (HTTP status: ${web_code:-none}, timeout: $CHECK_SECONDS s)"
     [ -z "$web_refusal" ] || report_refusal "$PRODUCT responds, but $CHECK_URL cannot be requested ($web_refusal). Correct the certificate, or change CHECK_URL"
 }

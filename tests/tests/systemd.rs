@@ -26,6 +26,8 @@ mod confined;
 mod console_unit;
 #[path = "systemd/instances.rs"]
 mod instances;
+#[path = "systemd/launched.rs"]
+mod launched;
 #[path = "systemd/ports.rs"]
 mod ports;
 #[path = "systemd/protect.rs"]
@@ -186,6 +188,13 @@ fn apparmor_keeps_confining_protected_applications() {
             5 * SCENARIO_TIMEOUT,
             confined::run_with_apparmor,
         );
+    }
+}
+
+#[test]
+fn launched_server_can_be_restarted_from_outside() {
+    if SLOW.should_run() {
+        run_with_image("systemd-launched", "base", launched::restart_from_outside);
     }
 }
 
