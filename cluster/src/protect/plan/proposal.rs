@@ -2,7 +2,9 @@
 
 use super::paths::{find_named_after_host, has_name, may_be_replicated};
 use super::profile::Profile;
-use super::scope::find_matching_template;
+use super::scope::{
+    find_matching_template, is_template_service, is_template_socket, list_generic_units,
+};
 use super::{NO_HOSTNAME, Options, Refusal, places};
 use crate::module::unit_properties::Unit;
 use crate::protect::facts::{Facts, Port, Reach};
@@ -53,22 +55,22 @@ pub fn propose_module(facts: &Facts, options: &Options) -> Result<ProtectionPlan
         let paths = options.local_paths.iter();
         module["local_paths"] = build_list(paths.map(|path| path.to_string_lossy()));
     }
-    let has_template =
-        |unit: &Unit| template.is_some_and(|template| template.has_service(unit.name()));
     let uses_service = template.is_none_or(Template::uses_service);
     let managed = facts
         .list_named_units()
-        .filter(|unit| uses_service || !has_template(unit));
+        .filter(|unit| uses_service || !is_template_service(facts, unit))
+        .filter(|unit| !is_template_socket(facts, unit));
     let names = Vec::from_iter(managed.map(Unit::name));
     if !names.is_empty() {
         module["application"]["units"] = build_list(names);
     }
-    let others = Vec::from_iter(facts.units.iter().filter(|unit| !has_template(unit)));
+    let others = Vec::from_iter(list_generic_units(facts));
     remove_check_of_internal_service(&mut module, facts, &others, options)?;
     add_timeouts(&mut module, &others);
     add_checks(&mut module, facts, &others, options, &mut plan);
     add_compared_settings(&mut module, facts, &plan);
     add_warnings_about_related_units(facts, &mut plan);
+    add_warnings_about_sockets(facts, &mut plan);
     plan.task.text = format!("# Created by `understudy protect`.\n{module}");
     Ok(plan)
 }
@@ -383,6 +385,17 @@ fn add_warnings_about_related_units(facts: &Facts, plan: &mut ProtectionPlan) {
         plan.warnings.push(format!(
             "systemd stops {dependent} together with the application, and nothing starts it again \
              unless you add it to the command."
+        ));
+    }
+}
+
+fn add_warnings_about_sockets(facts: &Facts, plan: &mut ProtectionPlan) {
+    let units = facts.list_named_units();
+    for socket in units.filter(|unit| is_template_socket(facts, unit)) {
+        plan.warnings.push(format!(
+            "{} stays disabled, so the server listens only where its own settings say. \
+             Make sure that they include the addresses of your clients.",
+            socket.name()
         ));
     }
 }

@@ -32,9 +32,26 @@ pub fn find_matching_template(units: &[Unit]) -> Option<&'static Template> {
 /// Returns the units without a template. A template knows the directories of its application, so
 /// only the operator can add to them.
 pub fn list_generic_units(facts: &Facts) -> impl Iterator<Item = &Unit> {
-    let template = find_matching_template(&facts.units);
     let units = facts.units.iter();
-    units.filter(move |unit| template.is_none_or(|template| !template.has_service(unit.name())))
+    units.filter(|unit| !is_template_service(facts, unit) && !is_template_socket(facts, unit))
+}
+
+pub fn is_template_service(facts: &Facts, unit: &Unit) -> bool {
+    find_matching_template(&facts.units).is_some_and(|template| template.has_service(unit.name()))
+}
+
+/// Returns true for a socket that activates the template's service. Only the template may start
+/// that service, so its sockets stay stopped.
+pub fn is_template_socket(facts: &Facts, unit: &Unit) -> bool {
+    if !unit.name().ends_with(".socket") {
+        return false;
+    }
+    facts
+        .units
+        .iter()
+        .filter(|service| is_template_service(facts, service))
+        .flat_map(|service| service.list_names("TriggeredBy"))
+        .any(|trigger| trigger == unit.name())
 }
 
 pub fn list_generic_processes(facts: &Facts) -> impl Iterator<Item = &Process> {

@@ -413,6 +413,26 @@ fn template_is_combined_with_the_other_units() {
     assert!(module.checks.iter().all(|check| check.name != "clients"));
 }
 
+/// Regression test: the module listed `mariadb.socket`, which the template's scripts stop.
+#[test]
+fn socket_of_the_template_is_not_listed() {
+    let mut facts = make_facts("TriggeredBy=shop.socket", &["/srv/shop"]);
+    facts.units.extend([
+        make_unit("shop.socket", ""),
+        make_unit("mariadb.socket", ""),
+        make_unit("mariadb.service", "TriggeredBy=mariadb.socket"),
+    ]);
+    facts.listed = Vec::from_iter(facts.units.iter().map(|unit| unit.name().to_owned()));
+
+    let proposal = propose_module(&facts, &make_options()).unwrap();
+    let expected = ["shop.service", "shop.socket", "mariadb.service"];
+    assert_eq!(load(&proposal).units(), expected);
+    // The takeover still stops it on both nodes.
+    assert_eq!(proposal.task.units, facts.listed);
+    let mut warnings = proposal.warnings.iter();
+    assert!(warnings.any(|text| text.starts_with("mariadb.socket stays disabled")));
+}
+
 #[test]
 fn choice_of_a_subdirectory_does_not_hide_the_data_around_it() {
     let facts = make_facts("", &["/var/lib/shop", "/var/lib/shop/uploads"]);
