@@ -398,6 +398,14 @@ fn mariadb_template_survives_swap_reboot_and_host_loss() {
 }
 
 #[test]
+fn mariadb_is_protected_after_a_reboot() {
+    if SLOW.should_run() {
+        let scenario = templates::protect_mariadb_after_reboot;
+        run_with_image("systemd-mariadb-reboot", "templates", scenario);
+    }
+}
+
+#[test]
 fn samba_template_survives_swap_reboot_and_host_loss() {
     if SLOW.should_run() {
         run_with_image("systemd-samba", "templates", templates::fail_over_samba);

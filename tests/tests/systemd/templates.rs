@@ -132,10 +132,57 @@ pub fn fail_over_mariadb(lab: &Arc<Lab>, image: &Path) {
     assert_runs_only_on(one, two, &MARIADB);
 }
 
+/// Regression test: after a reboot, the package's socket unit is active. `protect` listed it in the
+/// module, whose scripts stopped it.
+pub fn protect_mariadb_after_reboot(lab: &Arc<Lab>, image: &Path) {
+    let pair = Pair::set_up_without_module(lab, image);
+    for node in &pair.nodes {
+        node.run_shell_command(&format!("set -e; {}", MARIADB.install));
+        node.reboot();
+        node.run_shell_command("systemctl is-active mariadb.socket");
+    }
+
+    let primary = &pair.nodes[0];
+    primary.run_shell_command(MARIADB.initialise);
+    primary.run_shell_command("understudy protect mariadb --name app --address 10.0.0.100 --yes");
+    pair.hub.run(["sh", "-c", MARIADB.write, "-", "7"]);
+
+    restart_from_outside(primary, "mariadb.service");
+    assert_eq!(pair.hub.run(["sh", "-c", MARIADB.read]), "7\n");
+
+    primary.run_shell_command("understudy unprotect app --yes");
+    primary.run_shell_command("systemctl is-enabled mariadb.socket && mariadb-admin ping");
+}
+
 pub fn fail_over_samba(lab: &Arc<Lab>, image: &Path) {
     let mut pair = Pair::set_up_without_module(lab, image);
     create_module(&pair, &SAMBA);
+    restart_from_outside(&pair.nodes[0], "understudy-app-app-smbd.service");
     fail_over(lab, &mut pair, &SAMBA);
+}
+
+/// Restarts `unit` as needrestart does, and holds it between its stop and its start until a check
+/// has run. Regression test: the scripts knew only the first process, and counted a failure.
+fn restart_from_outside(primary: &Machine, unit: &str) {
+    const IS_EXCUSED: &str = "understudy status --json | grep 'systemd is restarting'";
+    primary.run_shell_command(&format!(
+        "set -e; mkdir /run/systemd/system/{unit}.d; touch /run/hold
+        echo 'while [ -e /run/hold ]; do sleep 0.1; done' > /run/hold.sh
+        printf '[Service]\\nExecStopPost=+/bin/sh /run/hold.sh\\n' \
+            > /run/systemd/system/{unit}.d/hold.conf
+        systemctl daemon-reload; systemctl restart --no-block {unit}"
+    ));
+    primary.wait_for_shell_command(IS_EXCUSED);
+
+    primary.run_shell_command("rm /run/hold");
+    primary.wait_for_shell_command(&format!("systemctl is-active {unit}"));
+    let print_invocation = format!("systemctl show -p InvocationID {unit}");
+    let invocation = primary.run_shell_command(&print_invocation);
+    primary.wait_for_shell_command(&format!("! {IS_EXCUSED}"));
+    primary.run_shell_command(
+        "understudy status --json > /run/status && ! grep -E 'ERROR|did not respond' /run/status",
+    );
+    assert_eq!(primary.run_shell_command(&print_invocation), invocation);
 }
 
 pub fn fail_over_docker(lab: &Arc<Lab>, image: &Path) {
