@@ -36,6 +36,8 @@ mod protect;
 mod pulled_cable;
 #[path = "systemd/rolling_upgrade.rs"]
 mod rolling_upgrade;
+#[path = "systemd/routine.rs"]
+mod routine;
 #[path = "systemd/sandbox.rs"]
 mod sandbox;
 #[path = "systemd/stale_redis.rs"]
@@ -124,6 +126,13 @@ fn console_setup_converts_running_postgresql_to_module() {
 fn console_converts_a_detected_service_to_a_module() {
     if SLOW.should_run() {
         run_with_image("systemd-console-unit", "base", console_unit::run_scenario);
+    }
+}
+
+#[test]
+fn postgresql_keeps_the_effects_of_routine_administration() {
+    if SLOW.should_run() {
+        run_with_image("systemd-routine-pg", "base", routine::administer_postgresql);
     }
 }
 
