@@ -185,14 +185,18 @@ create_directory_for() {
     run_as "$1" mkdir -p -m "$2" -- "$3"
 }
 
+# set_aside PATH REASON: moves PATH, which the module has not created, into a new directory next to it.
+set_aside() {
+    aside_directory=$(mktemp -d -- "${1%/}.kept-XXXXXX") || fail "cannot create a directory next to $1 (see above), which must be moved because $2: rename or remove it"
+    mv -- "${1%/}" "$aside_directory/" || fail "cannot move $1 (see above), which is necessary because $2: rename or remove it"
+    print_line "moved $1 into $aside_directory, because $2"
+}
+
 # claim_directory USER MODE DIRECTORY: like create_directory_for, but for world-writable locations
 # such as /tmp, where another user may have taken the name.
 claim_directory() {
     if [ -e "$3" ] || [ -L "$3" ]; then
-        is_directory_of "$1" "$3" || {
-            print_line "removing $3: it is not a directory owned by '$1' or root"
-            rm -rf --one-file-system -- "$3"
-        }
+        is_directory_of "$1" "$3" || set_aside "$3" "it is not a directory owned by '$1' or root"
     fi
     create_directory_for "$1" "$2" "$3"
     is_directory_of "$1" "$3" || fail "$3 must be a directory owned by user '$1', but another user keeps recreating it: check its owner (ls -ld $3)"
@@ -202,10 +206,10 @@ claim_directory() {
 is_directory_of() { [ -n "$(find "$2" -maxdepth 0 -type d \( -user "$1" -o -user 0 \) -print 2> /dev/null)" ]; }
 
 # Ensures that APP_RUN exists and that only root can write to it and to the log directory. An
-# APP_RUN that other users could write is removed first, because its contents are untrusted.
+# APP_RUN that other users could write is set aside first, because its contents are untrusted.
 prepare_run_directory() {
     if [ -L "$APP_RUN" ] || { [ -e "$APP_RUN" ] && ! only_root_can_write "$APP_RUN"; }; then
-        rm -rf -- "$APP_RUN"
+        set_aside "$APP_RUN" "users other than root can change it" >&2
     fi
     log_directory=$(dirname "$APP_LOG")
     mkdir -p -- "$APP_RUN" "$log_directory" || fail "cannot create $APP_RUN and $log_directory"

@@ -88,7 +88,12 @@ fn recovers_after_forced_stop() {
         rig.force_stop().assert_success();
         rig.assert_probe_reports_running(false);
         rig.assert_not_running("firebird");
+
+        // Regression test: a start emptied the lock directory.
+        let [backup, lock] = ["/tmp/firebird/fb_shop.fbk", "/tmp/firebird/fb_lock_stale"];
+        rig.host.run(["touch", backup, lock]);
         rig.run_script("start").assert_success();
+        rig.host.run(["test", "-e", backup, "-a", "!", "-e", lock]);
         assert_eq!(run_sql(&rig, "SELECT MAX(n) FROM t"), "8");
         rig.run_script("stop").assert_success();
         rig.assert_not_running("firebird");

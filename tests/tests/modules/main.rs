@@ -10,6 +10,7 @@ mod containers;
 mod edits;
 mod firebird;
 mod generic;
+mod kept_files;
 mod labels;
 mod machines;
 mod mysql;

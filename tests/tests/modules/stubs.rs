@@ -494,6 +494,10 @@ fn k3s_lifecycle() {
         rig.run_script("stop").assert_success();
         rig.assert_not_running("sleep");
         let calls = rig.take_stub_call_log();
+        assert!(
+            !calls.contains("--force"),
+            "the drain deletes pods without a controller: {calls}"
+        );
         let drained = calls.find("kubectl drain one").expect("drained");
         assert!(
             drained
