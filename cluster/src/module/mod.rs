@@ -73,6 +73,8 @@ pub struct CallContext {
     pub next: String,
     /// The action in progress: `start`, `stop`, `restart`, `swap`, `failover`, `check`, …
     pub action: String,
+    /// The last time at which this node became the secondary (RFC 3339). Only set for a start.
+    pub became_secondary_at: Option<String>,
 }
 
 impl CallContext {
@@ -82,6 +84,7 @@ impl CallContext {
             state: state.to_owned(),
             next: next.to_owned(),
             action: action.to_owned(),
+            became_secondary_at: None,
         }
     }
 }
@@ -139,7 +142,11 @@ impl Environment {
             .as_ref()
             .map(|dir| dir.to_string_lossy().into_owned());
         let hostname = self.hostname.as_ref().map(|hostname| hostname.name.clone());
-        let optional = [("TEMPLATE_DIR", template_dir), ("HOSTNAME", hostname)];
+        let optional = [
+            ("TEMPLATE_DIR", template_dir),
+            ("HOSTNAME", hostname),
+            ("BECAME_SECONDARY_AT", context.became_secondary_at.clone()),
+        ];
         let optional = optional
             .into_iter()
             .filter_map(|(name, value)| Some((name, value?)));

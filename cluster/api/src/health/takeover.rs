@@ -54,6 +54,9 @@ pub struct TakeoverRecord {
     /// The time at which this node was first a secondary without having run the application.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub untested_since: Option<String>,
+    /// The last time at which this node became the secondary (RFC 3339).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub became_secondary_at: Option<String>,
 }
 
 impl TakeoverRecord {

@@ -71,7 +71,7 @@ impl Application {
     }
 
     /// Starts the application. Returns the failure if it could not be prepared.
-    pub fn start(&mut self, context: ScriptContext) -> Option<Input> {
+    pub fn start(&mut self, context: CallContext) -> Option<Input> {
         if let Err(reason) = self.prepare() {
             return Some(Input::Event(Event::AppFailed(reason)));
         }
@@ -100,21 +100,21 @@ impl Application {
     }
 
     pub fn stop(&self, context: ScriptContext) {
-        self.send_command(ApplicationRunner::stop, context);
+        self.send_command(ApplicationRunner::stop, context.into());
     }
 
     pub fn force_stop(&self, context: ScriptContext) {
-        self.send_command(ApplicationRunner::force_stop, context);
+        self.send_command(ApplicationRunner::force_stop, context.into());
     }
 
     pub fn kill(&self, context: ScriptContext) {
-        self.send_command(ApplicationRunner::kill, context);
+        self.send_command(ApplicationRunner::kill, context.into());
     }
 
     /// Resets the application's health checks and sends a command to the application.
-    fn send_command(&self, command: fn(&ApplicationRunner, CallContext), context: ScriptContext) {
+    fn send_command(&self, command: fn(&ApplicationRunner, CallContext), context: CallContext) {
         self.checks.set_application_running(false);
-        command(&self.runner, context.into());
+        command(&self.runner, context);
     }
 
     /// Kills a running application, and waits briefly. Returns false if it is still running.

@@ -4,6 +4,7 @@
 use super::arbitration::FenceError;
 use super::{Mirror, quorum};
 use crate::engine::{GenerationSpec, RoleSpec};
+use crate::module::CallContext;
 use crate::module::stale::StaleError;
 use cluster_core::controller::{Effect, Input, Promotion};
 use cluster_core::failover::Phase;
@@ -192,7 +193,13 @@ impl Mirror {
                 inputs.extend(self.addresses.restore(ctx, controller, context))
             }
             Effect::RemoveAddresses(context) => self.addresses.remove(ctx, context),
-            Effect::StartApplication(context) => inputs.extend(self.application.start(context)),
+            Effect::StartApplication(context) => {
+                let context = CallContext {
+                    became_secondary_at: self.takeover.record().became_secondary_at.clone(),
+                    ..context.into()
+                };
+                inputs.extend(self.application.start(context));
+            }
             Effect::LeaveApplicationToOperator => self.application.leave_to_operator(ctx),
             Effect::StopApplication(context) => self.application.stop(context),
             Effect::ForceStopApplication(context) => self.application.force_stop(context),

@@ -17,6 +17,7 @@ pub(super) struct Takeover {
     record: TakeoverRecord,
     /// While the application is running, the time at which that was last recorded.
     recorded_at: Option<Instant>,
+    was_secondary: bool,
     probe: TakeoverProbe,
 }
 
@@ -27,6 +28,7 @@ impl Takeover {
         Ok(Takeover {
             record,
             recorded_at: None,
+            was_secondary: false,
             probe: TakeoverProbe::spawn(&ctx.node, &ctx.module, ctx.peer, mailbox)?,
         })
     }
@@ -97,7 +99,14 @@ impl Takeover {
             self.record.last_ran_at = Some(format_rfc3339(SystemTime::now()));
             self.recorded_at = is_running.then(Instant::now);
         }
-        if status.state == State::Second && module.application.is_some() {
+
+        let is_secondary = status.state == State::Second && module.application.is_some();
+        if is_secondary && !self.was_secondary {
+            self.record.became_secondary_at = Some(format_rfc3339(SystemTime::now()));
+        }
+        self.was_secondary = is_secondary;
+
+        if is_secondary {
             let (record, now) = (&mut self.record, SystemTime::now());
             if record.last_ran_at.is_none() && record.untested_since.is_none() {
                 record.untested_since = Some(format_rfc3339(now));
