@@ -1,8 +1,8 @@
-# Functions shared by the Podman and Docker modules. The container is recreated at each start, from
-# an image that both nodes have and from data in replicated directories.
+# Functions shared by the Podman and Docker modules. A container is reused until its definition
+# changes or the module has run on the other node. It is then renamed and replaced.
 #
 # Reads CONTAINER, IMAGE, CONTAINER_OPTIONS, CONTAINER_COMMAND and CHECK_COMMAND. The module's
-# server.sh sets ENGINE.
+# server.sh sets ENGINE, and ENGINE_OPTIONS, which override CONTAINER_OPTIONS.
 # shellcheck shell=sh
 CONTAINER=${CONTAINER:-$MODULE}
 IMAGE=${IMAGE:-}
@@ -12,12 +12,28 @@ CHECK_COMMAND=${CHECK_COMMAND:-}
 CHECK_SECONDS=${CHECK_SECONDS:-4}
 STOP_SECONDS=${STOP_SECONDS:-30}
 
-# The --format arguments are Go templates.
-has_image() { "$ENGINE" image inspect "$1" > /dev/null 2>&1; }
-state_of() { timeout -k 1 "$CHECK_SECONDS" "$ENGINE" inspect --type container --format '{{.State.Status}}' "$1" 2> /dev/null; }
-health_of() { timeout -k 1 "$CHECK_SECONDS" "$ENGINE" inspect --type container --format '{{if .State.Health}}{{.State.Health.Status}}{{end}}' "$1" 2> /dev/null; }
-mounts_of() { "$ENGINE" inspect --type container --format '{{range .Mounts}}{{.Type}} {{.RW}} {{.Source}}{{println}}{{end}}' "$1"; }
-restart_policy_of() { "$ENGINE" inspect --type container --format '{{.HostConfig.RestartPolicy.Name}}' "$1" 2> /dev/null; }
+# The prefix of the labels, which includes the version of their format.
+LABEL=understudy.v1
+# The time limit for a query outside a health check, and for examining one container's files.
+QUERY_SECONDS=20
+SCAN_SECONDS=5
+
+# property_of CONTAINER TEMPLATE [SECONDS]: prints the result of a Go template.
+property_of() { timeout -k 1 "${3:-$QUERY_SECONDS}" "$ENGINE" inspect --type container --format "$2" "$1"; }
+
+state_of() { property_of "$1" '{{.State.Status}}' "$CHECK_SECONDS" 2> /dev/null; }
+health_of() { property_of "$1" '{{if .State.Health}}{{.State.Health.Status}}{{end}}' "$CHECK_SECONDS" 2> /dev/null; }
+mounts_of() { property_of "$1" '{{range .Mounts}}{{.Type}} {{.RW}} {{.Source}}{{println}}{{end}}'; }
+restart_policy_of() { property_of "$1" '{{.HostConfig.RestartPolicy.Name}}' 2> /dev/null; }
+label_of() { property_of "$1" "{{index .Config.Labels \"$2\"}}"; }
+name_of() { property_of "$1" '{{.Name}}' | sed 's,^/,,'; }
+id_of_image() { timeout -k 1 "$QUERY_SECONDS" "$ENGINE" image inspect --format '{{.Id}}' "$1" 2> /dev/null; }
+
+# list_containers OPTION...: prints the IDs that `ps` selects.
+list_containers() { timeout -k 1 "$QUERY_SECONDS" "$ENGINE" ps "$@" --quiet; }
+
+# name_filter SUFFIX: prints the filter for the container's name, followed by a regular expression.
+name_filter() { print_line "name=^$(print_line "$CONTAINER" | sed 's/\./\\./g')$1\$"; }
 
 find_engine() {
     require_command "$ENGINE" "install $ENGINE on this node"
@@ -69,26 +85,170 @@ check_mounts() {
     esac
 }
 
+# ---- a container's own files ---------------------------------------------------------------------
+
+# list_written_files CONTAINER: prints the files that it has written outside its mounts.
+list_written_files() {
+    layer=$(property_of "$1" '{{index .GraphDriver.Data "UpperDir"}}' 2> /dev/null)
+    if [ -d "$layer" ]; then
+        # The engine creates empty files as mount points.
+        timeout -k 1 "$SCAN_SECONDS" find "$layer" -ignore_readdir_race \( -type f -size +0 -o -type l \) -printf '/%P\n'
+        return
+    fi
+
+    # Other storage drivers offer only `diff`, which is slower and also lists directories. Those
+    # that are mount points or precede their own entries are omitted.
+    layer_mounts=$(property_of "$1" '{{range .Mounts}}{{println .Destination}}{{end}}') || return
+    layer_changes=$(timeout -k 1 "$SCAN_SECONDS" "$ENGINE" diff "$1") || return
+    print_line "$layer_changes" | sed -n '/^C \/[^/]*$/d; s,^[AC] \(.*\),\1/,p' | LC_ALL=C sort |
+        awk 'NR > 1 && index($0, last) != 1 { print last } { last = $0 } END { if (NR) print last }' |
+        sed 's,/$,,' | grep -vxF -- "$layer_mounts" || :
+}
+
+# find_own_data CONTAINER: prints up to three of its written files, except logs, locks, temporary
+# files and those in `local_paths`. Fails if the files cannot be listed.
+find_own_data() {
+    { list_written_files "$1" || print_line failed; } | awk '
+        function is_local(path,    count, paths, i) {
+            count = split(ENVIRON["UNDERSTUDY_LOCAL_PATHS"], paths, ":")
+            for (i = 1; i <= count; i++) {
+                sub(/\/?$/, "/", paths[i])
+                if (index(path "/", paths[i]) == 1) return 1
+            }
+            return 0
+        }
+        function is_transient(path) {
+            if (path ~ /\.(db|rdb|sqlite3?)$/ && path !~ /^\/var\/cache\//) return 0
+            return path ~ /^\/(run|tmp|var\/(cache|lock|log|run|tmp))\// ||
+                path ~ /\/(\.cache|__pycache__)\// ||
+                path ~ /\.(lock|log|log\.[0-9].*|pid|sock|tmp)$/ ||
+                path ~ /\/\.[a-z]*_history$/ ||
+                path == "/etc/mtab"
+        }
+        $0 == "failed" { exit 1 }
+        is_local($0) || is_transient($0) { next }
+        { printf "%s%s", (found ? ", " : ""), $0 }
+        ++found == 3 { exit }
+    '
+}
+
+# Such files do not follow the module. They block nothing, because many images write some.
+report_own_data() {
+    if ! own_data=$(find_own_data "$1"); then
+        report_unexamined "cannot list the files that container $(name_of "$1") has written within $SCAN_SECONDS s: check them with '$ENGINE diff'"
+    elif [ -n "$own_data" ]; then
+        report_condition stray_writes "container $(name_of "$1") has written files outside its mounts, which the other node lacks. Mount a replicated directory there, or list their paths in local_paths. Examples: $own_data"
+    fi
+}
+
+# ---- start ---------------------------------------------------------------------------------------
+
+# Prints a digest of everything that requires a new container when it changes.
+print_definition_digest() {
+    {
+        printf '%s\n' "$image_id" "$CONTAINER_OPTIONS" "$CONTAINER_COMMAND" "${UNDERSTUDY_BECAME_SECONDARY_AT:-}"
+
+        # The engine reads the files and variables that these options name only at the creation.
+        previous_word=
+        for word in $CONTAINER_OPTIONS; do
+            case "$previous_word $word" in
+                "--env-file "* | *" --env-file="*) cat -- "${word#--env-file=}" 2>&1 ;;
+                "--env "* | "-e "* | *" --env="*) printenv -- "${word#--env=}" ;;
+            esac
+            previous_word=$word
+        done
+    } | sha256sum | cut -d ' ' -f 1
+}
+
+# Succeeds if this module has created the container. `commit` copies labels into an image, so the
+# label also names the image for which it is valid.
+is_own_container() { [ "$(property_of "$1" "{{index .Config.Labels \"$LABEL.owner\"}} {{.Image}}" | sed 's/ \(.*\) \1$//')" = "$MODULE" ]; }
+
+# is_reusable ID: succeeds if the container is intact, and has the current definition.
+is_reusable() {
+    reuse_facts=$(property_of "$1" "{{.State.Status}} {{index .Config.Labels \"$LABEL.definition\"}} {{.Image}}") || fail_engine_unresponsive
+    case ${reuse_facts%% *} in dead | removing | stopping | unknown) return 1 ;; esac
+    [ "${reuse_facts#* }" = "$definition $image_id" ]
+}
+
+create_container() {
+    # shellcheck disable=SC2086 # the settings are space-separated lists
+    "$ENGINE" create --label "$LABEL.owner=$MODULE $image_id" --label "$LABEL.definition=$definition" \
+        --name "$CONTAINER" $CONTAINER_OPTIONS $ENGINE_OPTIONS "$IMAGE" $CONTAINER_COMMAND > /dev/null
+}
+
+# replace_container ID: renames the existing container, and creates a new one.
+replace_container() {
+    if is_own_container "$1"; then
+        old_name=$CONTAINER-old-$1
+    else
+        old_name=$CONTAINER-kept-$1
+    fi
+    stop_containers "$1"
+    "$ENGINE" rename "$1" "$old_name" || fail "$ENGINE failed to rename container $CONTAINER (see above): rename it, or remove it if you do not need its files"
+
+    if ! create_container; then
+        # The old container is reused if the administrator undoes a mistake in the options.
+        "$ENGINE" rename "$1" "$CONTAINER" || warn "the previous container keeps the name $old_name"
+        fail "$ENGINE failed to create container $CONTAINER (see above)"
+    fi
+    print_line "created a new container; the previous one is kept as $old_name"
+}
+
+# Removes the module's replaced containers, except the last one and the last one that has data.
+remove_old_containers() {
+    old_ids=$(list_containers --all --filter "$(name_filter '-old-[0-9a-f]{12}')") || return
+    [ "$(print_line "$old_ids" | wc -l)" -gt 1 ] || return 0
+    old_ids=$(for old_id in $old_ids; do print_line "$(creation_time_of "$old_id") $old_id"; done | sort -rn | cut -d ' ' -f 2)
+
+    keeps_one=no
+    keeps_data=no
+    for old_id in $old_ids; do
+        is_own_container "$old_id" || continue
+        old_data=$(find_own_data "$old_id") || return
+        if [ -n "$old_data" ] && [ "$keeps_data" = no ]; then
+            keeps_data=yes
+        elif [ "$keeps_one" = yes ]; then
+            print_line "removing the old container $(name_of "$old_id")"
+            "$ENGINE" rm "$old_id" > /dev/null || return
+        fi
+        keeps_one=yes
+    done
+}
+
+# creation_time_of CONTAINER: prints the time in milliseconds since the epoch.
+creation_time_of() { created_at=$(property_of "$1" '{{json .Created}}') && date -d "$(print_line "$created_at" | tr -d '"')" +%s%3N; }
+
 start_container() {
     find_engine
     prepare_run_directory
-    if [ "$(state_of "$CONTAINER")" = running ]; then
-        print_line "container $CONTAINER is already running"
-        return
-    fi
-    if ! has_image "$IMAGE"; then
-        "$ENGINE" ps > /dev/null || fail_engine_unresponsive
+    case $(state_of "$CONTAINER") in
+        running)
+            print_line "container $CONTAINER is already running"
+            return
+            ;;
+        # Podman misses the exit of a container whose monitor was killed, until it asks the runtime.
+        stopping) list_containers --all --sync > /dev/null || fail_engine_unresponsive ;;
+    esac
+
+    existing_id=$(list_containers --all --filter "$(name_filter '')") || fail_engine_unresponsive
+    image_id=$(id_of_image "$IMAGE") ||
         fail "image $IMAGE is not on this node: run '$ENGINE pull $IMAGE' or '$ENGINE load'. Images are not replicated, so both nodes need the same one"
+    definition=$(print_definition_digest)
+
+    if [ -z "$existing_id" ]; then
+        create_container || fail "$ENGINE failed to create container $CONTAINER (see above)"
+    elif ! is_reusable "$existing_id"; then
+        replace_container "$existing_id"
     fi
-    "$ENGINE" rm --force "$CONTAINER" > /dev/null 2>&1 || :
-    # shellcheck disable=SC2086 # the setting is a space-separated list
-    "$ENGINE" create --name "$CONTAINER" $CONTAINER_OPTIONS "$IMAGE" $CONTAINER_COMMAND > /dev/null || fail "$ENGINE failed to create container $CONTAINER (see above)"
     check_mounts "$CONTAINER"
     summarize_problems
+
     print_line "starting container $CONTAINER from $IMAGE"
     # Redirected, so that no background process keeps this script's output open.
     "$ENGINE" start "$CONTAINER" < /dev/null > /dev/null 2> "$APP_RUN/started" || fail "$ENGINE start $CONTAINER: $(cat "$APP_RUN/started")"
     wait_ready "container $CONTAINER" is_responding running progress
+    remove_old_containers || warn "failed to remove the older containers $CONTAINER-old-*: remove those that you do not need with '$ENGINE rm'"
 }
 
 is_responding() {
@@ -105,24 +265,80 @@ run_check_command() {
     timeout -k 1 "$CHECK_SECONDS" "$ENGINE" exec "$CONTAINER" $CHECK_COMMAND > /dev/null 2>&1
 }
 
+# ---- stop ----------------------------------------------------------------------------------------
+
+# Keeps the engine from starting a stopped container at boot, when this node may be the secondary.
+disable_start_at_boot() {
+    case $(restart_policy_of "$1") in
+        always) safe_policy=unless-stopped ;;
+        # Docker applies this policy at boot if the last exit status was not 0.
+        on-failure) safe_policy=no ;;
+        *) return 0 ;;
+    esac
+    if "$ENGINE" update --restart "$safe_policy" "$1" > /dev/null 2>&1; then
+        print_line "changed the restart policy of container $(name_of "$1") to '$safe_policy', so that it does not start at boot"
+    else
+        warn "$ENGINE cannot change the restart policy of container $(name_of "$1"), so it may start at boot: copy the files that you need, and remove it"
+    fi
+}
+
+# list_unstopped ID...: prints the containers that still have processes.
+list_unstopped() {
+    for unstopped_id; do
+        case $(state_of "$unstopped_id") in
+            running | paused | restarting) print_line "$unstopped_id" ;;
+            # Podman keeps this state after an interrupted stop.
+            stopping) ! is_alive "$(property_of "$unstopped_id" '{{.State.Pid}}')" || print_line "$unstopped_id" ;;
+            # It was removed because of --rm, or the engine does not respond.
+            "")
+                if ! unstopped_found=$(list_containers --filter "id=$unstopped_id") || [ -n "$unstopped_found" ]; then
+                    print_line "$unstopped_id"
+                fi
+                ;;
+        esac
+    done
+}
+
+# stop_containers ID...: stops the containers, or kills them in a forced stop. None is removed.
+stop_containers() {
+    stopping_ids=$*
+    # shellcheck disable=SC2046 # one argument per container ID
+    set -- $(list_unstopped "$@")
+    if [ $# -gt 0 ]; then
+        # Podman does not stop a paused container.
+        for paused_id; do
+            [ "$(state_of "$paused_id")" != paused ] || "$ENGINE" unpause "$paused_id" > /dev/null
+        done
+
+        if is_forced_stop; then
+            "$ENGINE" kill "$@" > /dev/null 2>&1 || :
+            # Docker would restart a container that is waiting for its restart policy.
+            "$ENGINE" stop --time 0 "$@" > /dev/null 2>&1 || :
+        else
+            "$ENGINE" stop --time "$STOP_SECONDS" "$@" > /dev/null || fail "$ENGINE stop failed (see above)"
+        fi
+        wait_for_exit 5 list_unstopped "$@" || fail "$ENGINE failed to stop a container, which may still be running: check it with '$ENGINE ps'"
+    fi
+
+    for stopped_id in $stopping_ids; do
+        disable_start_at_boot "$stopped_id"
+    done
+}
+
 stop_container() {
     find_engine
-    stop_found=$(timeout -k 1 20 "$ENGINE" ps --all --quiet --filter "name=^$CONTAINER\$") || fail_engine_unresponsive
+    stop_found=$(list_containers --all --filter "$(name_filter '')") || fail_engine_unresponsive
     if [ -z "$stop_found" ]; then
         print_line "there is no container $CONTAINER"
         return
     fi
-    if is_forced_stop; then
-        print_line "forcing container $CONTAINER to stop"
-        "$ENGINE" kill "$CONTAINER" > /dev/null 2>&1 || :
-    else
-        print_line "stopping container $CONTAINER"
-        "$ENGINE" stop --time "$STOP_SECONDS" "$CONTAINER" > /dev/null || fail "$ENGINE stop $CONTAINER failed (see above)"
-    fi
-    # Removing the container prevents a manual start by name. The next `start` recreates it.
-    "$ENGINE" rm --force "$CONTAINER" > /dev/null || fail "$ENGINE failed to remove container $CONTAINER: it may still be running"
+
+    if is_forced_stop; then print_line "forcing container $CONTAINER to stop"; else print_line "stopping container $CONTAINER"; fi
+    stop_containers "$stop_found"
     print_line "container $CONTAINER has stopped"
 }
+
+# ---- probe, check and audit ----------------------------------------------------------------------
 
 # probe_containers FILTER: reports the running containers that match. If the engine is not
 # installed, nothing is reported, because `start` fails with an explanation.
@@ -148,12 +364,13 @@ check_container() {
 # Called by `audit` while the application is running on this node.
 audit_application() {
     prepare_run_directory
-    if [ -z "${COMPOSE_FILE_OF_MODULE:-}" ]; then
-        check_mounts "$CONTAINER"
-        return
+    audit_found=$CONTAINER
+    if [ -n "${COMPOSE_FILE_OF_MODULE:-}" ]; then
+        audit_found=$(list_monitored) || fail_engine_unresponsive
     fi
-    audit_found=$(compose_ids) || fail_engine_unresponsive
+
     for audit_id in $audit_found; do
         check_mounts "$audit_id"
+        report_own_data "$audit_id"
     done
 }

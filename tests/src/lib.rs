@@ -21,6 +21,7 @@ pub mod browser;
 pub mod cluster;
 pub mod cuts;
 pub mod disk;
+pub mod docker;
 pub mod durability;
 pub mod engine;
 pub mod farm_faults;

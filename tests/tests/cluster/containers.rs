@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 use tests::cluster::{PORT, Setup, Site};
-use tests::engine::poll_until_some;
+use tests::docker::{install_docker, start_docker, wait_for_docker};
 use tests::hosts::Host;
-use tests::lab::{helper_binary, run_scenario, tool_path};
+use tests::lab::{helper_binary, run_scenario};
 
 /// Starting a container takes several seconds on a busy machine.
 const LIMIT: Duration = Duration::from_secs(300);
@@ -134,22 +134,6 @@ fn fail_over_and_switch_back(mut site: Site, name: &str) {
     site.stop_and_assert_no_data_loss(0, clients, Some(watch));
 }
 
-/// A script that mounts Debian's Docker (`$1`) over any other installation. It uses crun, because
-/// runc requires cgroups.
-const INSTALL_DOCKER: &str = r#"set -e
-for own in /run /dev/shm /etc/docker /opt/containerd /var/lib/containers; do
-    mkdir -p $own
-    mount -t tmpfs -o mode=755 tmpfs $own
-done
-umount -l /sys/fs/cgroup || :
-mount -t cgroup2 none /sys/fs/cgroup
-mount -o remount,bind,ro /sys/fs/cgroup
-mount --bind "$1" /usr/local/bin
-echo '{"default-runtime": "crun", "runtimes": {
-    "crun": {"path": "/usr/bin/crun", "runtimeArgs": ["--cgroup-manager=disabled"]}
-}}' > /etc/docker/daemon.json
-"#;
-
 fn run_shell_script(host: &Host, script: &str, path: &Path) -> String {
     host.run([
         "sh".as_ref(),
@@ -160,29 +144,10 @@ fn run_shell_script(host: &Host, script: &str, path: &Path) -> String {
     ])
 }
 
-fn install_docker(host: &Host) {
-    run_shell_script(host, INSTALL_DOCKER, &tool_path("docker"));
-}
-
-fn wait_for_docker(host: &Host) {
-    let responds = || {
-        host.try_run(["docker", "--host=unix:///run/docker.sock", "ps"])
-            .status
-            .success()
-            .then_some(())
-    };
-    poll_until_some(WORK_TIMEOUT, responds).expect("Docker responds");
-}
-
 fn set_up_docker_host(host: &Host, archive: &Path) {
     let fresh = !host.dir.join("storage").exists();
     install_docker(host);
-    run_shell_script(
-        host,
-        r#"setsid -f dockerd --log-level warn --data-root "$1/storage" >> "$1-docker.log" 2>&1"#,
-        &host.dir,
-    );
-    wait_for_docker(host);
+    start_docker(host);
     if fresh {
         run_shell_script(host, &format!("docker import \"$1\" {IMAGE}"), archive);
     }

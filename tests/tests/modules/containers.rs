@@ -6,8 +6,8 @@ use crate::rig::{Rig, create_owned_dir, path_as_str};
 use tests::engine::poll_until_some;
 use tests::lab::run_scenario;
 
-/// A script that builds an image from a shell and its libraries.
-const BUILD_IMAGE: &str = r#"set -e
+/// A script that builds an image from a shell and its libraries, in `$1` and with the engine `$2`.
+pub const BUILD_IMAGE: &str = r#"set -e
 root=$1
 for program in /bin/sh /bin/sleep /bin/cat; do
     for file in $program $(ldd "$program" | grep -o '/[^ ]*'); do
@@ -15,13 +15,13 @@ for program in /bin/sh /bin/sleep /bin/cat; do
         cp -L "$file" "$root$file"
     done
 done
-mkdir -p "$root/data" "$root/proc" "$root/dev" "$root/sys" "$root/etc"
-tar -C "$root" -c . | podman import -q - understudy-test:1 > /dev/null
+mkdir -p "$root/data" "$root/proc" "$root/dev" "$root/sys" "$root/etc" "$root/tmp"
+tar -C "$root" -c . | "$2" import - understudy-test:1 > /dev/null
 "#;
 
 /// The test application. It appends a line at every start, so that the replicated directory shows
 /// how often it ran.
-const APPLICATION: &str =
+pub const APPLICATION: &str =
     "echo started >> /data/log\ntrap 'exit 0' TERM\nwhile :; do sleep 0.1; done\n";
 
 #[test]
@@ -47,7 +47,7 @@ fn podman_container_starts_is_checked_and_stops() {
             "-c",
             "umount -l /sys/fs/cgroup; mount -t cgroup2 none /sys/fs/cgroup",
         ]);
-        host.run(["sh", "-c", BUILD_IMAGE, "-", path_as_str(&root)]);
+        host.run(["sh", "-c", BUILD_IMAGE, "-", path_as_str(&root), "podman"]);
         std::fs::write(data.join("application"), APPLICATION).unwrap();
         let limits =
             "--ulimit nofile=1024:1024 --ulimit nproc=1000:1000 --cgroups=disabled --network=none";
@@ -64,6 +64,9 @@ fn podman_container_starts_is_checked_and_stops() {
         rig.run_script("check-container")
             .assert_failure()
             .assert_contains("missing");
+        rig.run_script("stop")
+            .assert_success()
+            .assert_contains("there is no container");
         rig.run_script("start")
             .assert_failure()
             .assert_contains("image understudy-test:2 is not on this node")
@@ -81,9 +84,7 @@ fn podman_container_starts_is_checked_and_stops() {
         rig.run_script("stop").assert_success();
         rig.assert_probe_reports_running(false);
         rig.assert_not_running("sleep");
-        rig.run_script("stop")
-            .assert_success()
-            .assert_contains("there is no container");
+        rig.run_script("stop").assert_success();
         rig.run_script("start").assert_success();
         // The check already passes with the line from the first start, so wait for the second line.
         let has_restarted = || {

@@ -6,6 +6,7 @@
 
 mod attacker;
 mod audit;
+mod container_files;
 mod containers;
 mod edits;
 mod firebird;

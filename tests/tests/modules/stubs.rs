@@ -35,9 +35,10 @@ case "$1 $2" in
     kill\ *) echo exited > "$STAND_IN/container" ;;
     rm\ *) rm -f "$STAND_IN/container" ;;
     exec\ *) [ -e "$STAND_IN/works" ] ;;
-    "ps --all") [ ! -e "$STAND_IN/container" ] || echo 4711 ;;
+    "ps --all") [ ! -e "$STAND_IN/container" ] || echo shop ;;
     "compose --project-name")
         case " $* " in
+            *" config --hash "*) echo web 1 ;;
             *" up --no-start "*) echo created > "$STAND_IN/container" ;;
             *" start "*) echo running > "$STAND_IN/container" ;;
             *" stop "* | *" kill "*) echo exited > "$STAND_IN/container" ;;
@@ -47,6 +48,7 @@ case "$1 $2" in
     inspect\ *)
         [ -e "$STAND_IN/container" ] || { echo "Error: No such container: $last" >&2; exit 1; }
         case $5 in
+            *compose.service*) echo web ;;
             *State.Status*) cat "$STAND_IN/container" ;;
             *Health*) cat "$STAND_IN/health" 2> /dev/null || echo ;;
             *RestartPolicy*) cat "$STAND_IN/policy" 2> /dev/null || echo no ;;
@@ -85,7 +87,7 @@ fn docker_container_lifecycle() {
             .assert_does_not_contain("WARNING");
         assert!(
             rig.take_stub_call_log()
-                .contains("docker create --name shop --volume /srv/shop:/data shop:1\n")
+                .contains(" --name shop --volume /srv/shop:/data shop:1\n")
         );
         rig.run_script("check-container").assert_success();
         fs::write(rig.stub_state_dir().join("silent"), "").unwrap();
@@ -108,13 +110,12 @@ fn docker_container_lifecycle() {
         rig.run_script("stop").assert_success();
         let calls = rig.take_stub_call_log();
         assert!(
-            calls.contains("docker stop --time 30 shop\n")
-                && calls.contains("docker rm --force shop\n"),
+            calls.contains("docker stop --time 30 shop\n") && !calls.contains("docker rm"),
             "{calls}"
         );
         rig.run_script("check-container")
             .assert_failure()
-            .assert_contains("missing");
+            .assert_contains("exited");
         rig.set_variable("CHECK_COMMAND", "");
         fs::write(
             rig.stub_state_dir().join("mounts"),
@@ -164,7 +165,7 @@ fn docker_compose_project_lifecycle() {
         rig.run_script("stop").assert_success();
         let calls = rig.take_stub_call_log();
         assert!(
-            calls.contains("stop --timeout 30") && calls.contains("down"),
+            calls.contains("stop --timeout 30") && !calls.contains("down"),
             "{calls}"
         );
         rig.run_script("stop")

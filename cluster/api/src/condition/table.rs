@@ -208,8 +208,8 @@ conditions! {
         "`understudy conflicts {module}` shows how to use or remove them.";
     StrayWrites: Advisory, Prompt,
         "files were written outside the replica",
-        "A program has written files to a [scratch layer](maintenance.md#scratch-layers), or to \
-         the mount point of a volume while it was not \
+        "A program has written files to a [scratch layer](maintenance.md#scratch-layers), to a \
+         [container](examples.md#containers), or to the mount point of a volume while it was not \
          [protected](host-changes.md#write-protection). They are kept, but are not part of the \
          module's data.",
         "Copy the files that you need to the primary, and delete them on {node}.";

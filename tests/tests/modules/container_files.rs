@@ -1,0 +1,335 @@
+//! Tests which containers and files the `podman` and `docker` templates keep, with the real engines
+//! and Compose.
+
+use crate::WAIT_TIMEOUT;
+use crate::containers::{APPLICATION, BUILD_IMAGE};
+use crate::rig::{Rig, create_owned_dir, path_as_str};
+use serde_json::{Value, json};
+use std::fs;
+use std::time::Duration;
+use tests::docker::{DOCKER_HOST, install_docker, start_docker};
+use tests::engine::poll_until_some;
+use tests::lab::run_scenario;
+
+/// Each call to Compose takes several seconds on a busy machine.
+const LIMIT: Duration = Duration::from_secs(600);
+const IMAGE: &str = "understudy-test:1";
+const SERVER: &str = "/bin/sh /data/application";
+/// The test machine's limits may be lower than Podman's defaults.
+const PODMAN_LIMITS: &str = "--ulimit nofile=1024:1024 --ulimit nproc=1000:1000 --cgroups=disabled";
+
+/// A module whose container or project is named `tried`.
+struct Fixture<'a> {
+    rig: Rig<'a>,
+    engine: &'static str,
+    /// The options of a single container.
+    options: String,
+}
+
+impl Fixture<'_> {
+    /// Runs an administrator's commands, in which `engine` and `compose` are the programs.
+    #[track_caller]
+    fn run(&self, script: &str) -> String {
+        let script = format!(
+            "export DOCKER_HOST={DOCKER_HOST}; cd {}; OPTIONS='{}'
+             engine() {{ {} \"$@\"; }}
+             compose() {{ docker-compose --project-name tried \"$@\"; }}
+             {script}",
+            self.rig.host.dir.display(),
+            self.options,
+            self.engine
+        );
+        let output = self.rig.host.run(["sh", "-ec", &script]);
+        output.trim().to_owned()
+    }
+
+    #[track_caller]
+    fn restart(&self) {
+        self.rig.run_script("stop").assert_success();
+        self.rig.run_script("start").assert_success();
+    }
+
+    fn simulate_run_on_other_node(&mut self) {
+        self.rig.run_script("stop").assert_success();
+        let now = self.run("date -u +%FT%T.%3NZ");
+        self.rig
+            .set_variable("UNDERSTUDY_BECAME_SECONDARY_AT", &now);
+        self.rig.run_script("start").assert_success();
+    }
+
+    /// Returns `/etc/note` of each container whose name contains `name`, in alphabetical order.
+    fn read_notes(&self, name: &str) -> String {
+        self.run(&format!(
+            "for id in $(engine ps --all --quiet --filter name={name}); do
+                 engine export $id | tar -xO etc/note 2> /dev/null || echo none
+             done | sort | xargs"
+        ))
+    }
+
+    fn write_project(&mut self, mut services: Value) {
+        let dir = &self.rig.host.dir;
+        for service in services.as_object_mut().unwrap().values_mut() {
+            service["image"] = json!(IMAGE);
+            service["volumes"] = json!([format!("{}/data:/data", dir.display())]);
+        }
+
+        let file = dir.join("compose.yaml");
+        fs::write(&file, json!({ "services": services }).to_string()).unwrap();
+        self.rig
+            .set_variable("COMPOSE_FILE_OF_MODULE", path_as_str(&file));
+    }
+}
+
+fn with_engine(name: &str, engine: &'static str, test: fn(Fixture<'_>)) {
+    run_scenario(name, LIMIT, move |lab| {
+        let host = lab.start_host("a");
+        let data = create_owned_dir(&host, "data", "root");
+        fs::write(data.join("application"), APPLICATION).unwrap();
+        let mut rig = Rig::new(&host, engine);
+
+        let mut options = format!("--network=none --volume {}:/data", data.display());
+        install_docker(&host);
+        if engine == "docker" {
+            start_docker(&host);
+        } else {
+            options = format!("{PODMAN_LIMITS} {options}");
+        }
+
+        rig.set_replicated_directories(&[&data]);
+        rig.set_variable("DOCKER_HOST", DOCKER_HOST);
+        rig.set_variable("UNDERSTUDY_SERVING", "1");
+        rig.set_variable("CONTAINER", "tried");
+        rig.set_variable("IMAGE", IMAGE);
+        rig.set_variable("CONTAINER_OPTIONS", &options);
+        rig.set_variable("CONTAINER_COMMAND", SERVER);
+        rig.set_variable("CHECK_SECONDS", "20");
+        rig.set_variable("STOP_SECONDS", "2");
+        let fixture = Fixture {
+            rig,
+            engine,
+            options,
+        };
+        fixture.run(&format!("set -- root {engine}\n{BUILD_IMAGE}"));
+        test(fixture);
+    });
+}
+
+/// Regression test: every stop deleted these files.
+fn check_own_files(mut fixture: Fixture<'_>) {
+    fixture.rig.set_variable("STRICT", "yes");
+    fixture.rig.run_script("start").assert_success();
+    fixture.run("engine exec tried sh -c 'echo x > /tmp/x; echo x > /a.log; echo x > /a.lock'");
+    let audit = fixture.rig.run_script("audit").assert_success();
+    audit.assert_does_not_contain("condition");
+
+    fixture.run("engine exec tried sh -c 'echo one > /etc/note'");
+    fixture.restart();
+    fixture.rig.force_stop().assert_success();
+    fixture.rig.assert_not_running("sleep");
+    fixture.rig.run_script("start").assert_success();
+    assert_eq!(fixture.read_notes("tried"), "one");
+
+    let audit = fixture.rig.run_script("audit").assert_success();
+    audit
+        .assert_contains("condition stray_writes container tried ")
+        .assert_contains("Examples: /etc/note\n");
+    fixture.rig.set_variable("UNDERSTUDY_LOCAL_PATHS", "/etc");
+    let audit = fixture.rig.run_script("audit").assert_success();
+    audit.assert_does_not_contain("condition");
+}
+
+#[test]
+fn podman_container_keeps_its_files_in_a_restart() {
+    with_engine("podman-files", "podman", check_own_files);
+}
+
+#[test]
+fn docker_container_keeps_its_files_in_a_restart() {
+    with_engine("docker-files", "docker", check_own_files);
+}
+
+/// Regression test: the first start removed the administrator's container.
+fn check_replacements(mut fixture: Fixture<'_>) {
+    fixture.run(&format!(
+        "engine run --name tried $OPTIONS {IMAGE} /bin/sh -c 'echo foreign > /etc/note'"
+    ));
+    fixture.restart();
+    fixture.run("engine exec tried sh -c 'echo one > /etc/note'");
+
+    // A mistake that the engine rejects replaces nothing.
+    fixture.rig.run_script("stop").assert_success();
+    fixture.rig.set_variable("CONTAINER_OPTIONS", "--mistake");
+    fixture.rig.run_script("start").assert_failure();
+    assert_eq!(fixture.read_notes("tried$"), "one");
+
+    let options = format!("{} --env-file {}/env", fixture.options, fixture.run("pwd"));
+    fixture.rig.set_variable("CONTAINER_OPTIONS", &options);
+    for value in ["1", "2", "3"] {
+        fixture.run(&format!("echo VALUE={value} > env"));
+        fixture.restart();
+        assert_eq!(fixture.run("engine exec tried sh -c 'echo $VALUE'"), value);
+    }
+    // A container without data does not displace one with data.
+    assert_eq!(fixture.read_notes("tried-old"), "none one");
+
+    fixture.run("engine exec tried sh -c 'echo two > /etc/note'");
+    fixture.simulate_run_on_other_node();
+    assert_eq!(fixture.read_notes("tried-old"), "two");
+
+    fixture.run("engine exec tried sh -c 'echo three > /etc/note'");
+    fixture.run(&format!(
+        "echo image > root/etc/note; tar -C root -c . | engine import - {IMAGE}"
+    ));
+    fixture.restart();
+    assert_eq!(fixture.read_notes("tried$"), "image");
+    assert_eq!(fixture.read_notes("tried-old"), "three");
+    assert_eq!(fixture.read_notes("tried-kept"), "foreign");
+}
+
+#[test]
+fn podman_keeps_replaced_and_foreign_containers() {
+    with_engine("podman-replace", "podman", check_replacements);
+}
+
+#[test]
+fn docker_keeps_replaced_and_foreign_containers() {
+    with_engine("docker-replace", "docker", check_replacements);
+}
+
+#[test]
+fn stopped_podman_container_does_not_start_at_boot() {
+    with_engine("podman-boot", "podman", |mut fixture| {
+        let options = format!("{} --restart always", fixture.options);
+        fixture.rig.set_variable("CONTAINER_OPTIONS", &options);
+        fixture.rig.run_script("start").assert_success();
+        fixture.rig.run_script("stop").assert_success();
+
+        // This is the command of podman-restart.service.
+        fixture.run("podman start --all --filter restart-policy=always");
+        assert_eq!(fixture.run("podman ps --quiet"), "");
+    });
+}
+
+/// This happens when systemd empties the module's scope.
+#[test]
+fn podman_container_is_reused_after_its_monitor_was_killed() {
+    with_engine("podman-killed", "podman", |fixture| {
+        fixture.rig.run_script("start").assert_success();
+        fixture.run(
+            "podman exec tried sh -c 'echo one > /etc/note'
+             kill -KILL $(podman inspect --format '{{.State.ConmonPid}} {{.State.Pid}}' tried)",
+        );
+
+        // The daemon forces a stop that has failed.
+        if !fixture.rig.run_script("stop").success {
+            fixture.rig.force_stop().assert_success();
+        }
+        fixture.rig.run_script("start").assert_success();
+        assert_eq!(fixture.run("podman exec tried cat /etc/note"), "one");
+    });
+}
+
+#[test]
+fn stopped_compose_project_does_not_start_at_boot() {
+    with_engine("compose-boot", "docker", |mut fixture| {
+        fixture.write_project(json!({
+            "one": { "command": SERVER, "restart": "always" },
+            "two": { "command": SERVER, "restart": "on-failure" },
+        }));
+        fixture.rig.run_script("start").assert_success();
+        fixture.rig.force_stop().assert_success();
+
+        fixture.run("kill $(cat /run/docker.pid)");
+        fixture.rig.assert_not_running("dockerd");
+        start_docker(fixture.rig.host);
+        assert_eq!(fixture.run("docker ps --quiet"), "");
+        assert_eq!(fixture.read_notes("tried"), "none none");
+    });
+}
+
+/// Regression test: both containers counted as failed.
+#[test]
+fn compose_project_works_with_a_migration_and_a_finished_run() {
+    with_engine("compose-jobs", "docker", |mut fixture| {
+        fixture.write_project(json!({
+            "migrate": { "command": "/bin/sh -c 'echo done >> /data/migrated'" },
+            "web": {
+                "command": SERVER,
+                "ports": ["8080:80"],
+                "depends_on": { "migrate": { "condition": "service_completed_successfully" } },
+            },
+            "worker": { "command": SERVER },
+        }));
+        fixture.rig.run_script("start").assert_success();
+        assert_eq!(fixture.run("cat data/migrated"), "done");
+
+        fixture.run(
+            "compose run -T --no-deps --name job web /bin/sh -c 'echo job > /etc/note; exit 3' || :
+             compose run --detach --no-deps web /bin/sleep 600",
+        );
+        fixture.rig.run_script("check-container").assert_success();
+        fixture.rig.run_script("stop").assert_success();
+        assert_eq!(fixture.run("docker ps --quiet"), "");
+        fixture.rig.run_script("start").assert_success();
+        assert_eq!(fixture.read_notes("job"), "job");
+
+        // A server has failed whatever its exit status, and a worker if that is not 0.
+        for command in [
+            "docker stop tried_web_1",
+            "docker start tried_web_1; docker kill tried_worker_1",
+        ] {
+            fixture.run(command);
+            let has_failed = || {
+                let result = fixture.rig.run_script("check-container");
+                result.text.contains("is exited").then_some(())
+            };
+            poll_until_some(WAIT_TIMEOUT, has_failed).expect(command);
+        }
+    });
+}
+
+/// Regression test: every stop deleted these files.
+#[test]
+fn compose_project_keeps_the_files_of_its_containers() {
+    with_engine("compose-files", "docker", |mut fixture| {
+        let write_note = |fixture: &Fixture<'_>, note: &str| {
+            fixture.run(&format!(
+                "docker exec tried_web_1 sh -c 'echo {note} > /etc/note'"
+            ));
+        };
+        let read_saved_notes = "for image in $(docker images --quiet 'understudy-old/tried/*'); do
+                 docker run --rm --network=none $image /bin/cat /etc/note
+             done | sort | xargs";
+        let server = json!({ "command": SERVER });
+        fixture.write_project(json!({ "web": server, "other": server }));
+        fixture.rig.run_script("start").assert_success();
+        write_note(&fixture, "one");
+        let audit = fixture.rig.run_script("audit").assert_success();
+        audit.assert_contains("condition stray_writes");
+
+        // Changing or removing another service does not affect the container.
+        fixture.write_project(json!({ "web": server, "other": { "command": "/bin/sleep 600" } }));
+        fixture.restart();
+        fixture.write_project(json!({ "web": server }));
+        fixture.restart();
+        fixture.rig.run_script("check-container").assert_success();
+        assert_eq!(fixture.read_notes("web"), "one");
+        assert_eq!(fixture.run(read_saved_notes), "");
+
+        fixture.write_project(json!({ "web": { "command": SERVER, "environment": ["A=1"] } }));
+        fixture.restart();
+        assert_eq!(fixture.read_notes("web"), "none");
+        assert_eq!(fixture.run(read_saved_notes), "one");
+
+        for note in ["two", "three"] {
+            write_note(&fixture, note);
+            fixture.simulate_run_on_other_node();
+            assert_eq!(fixture.read_notes("web"), "none");
+        }
+        assert_eq!(fixture.run(read_saved_notes), "one three");
+
+        write_note(&fixture, "four");
+        fixture.restart();
+        assert_eq!(fixture.read_notes("web"), "four");
+    });
+}
