@@ -3,6 +3,8 @@
 //! same data. The first host returns as the secondary, and the module is switched back. The
 //! container runs the ledger application, so every acknowledged operation is checked.
 
+mod routines;
+
 use crate::WORK_TIMEOUT;
 use crate::common::power_cycle_primary_and_wait_until_in_sync;
 use std::fs;
