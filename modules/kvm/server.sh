@@ -13,14 +13,17 @@ AGENT=$APP_RUN/agent
 
 if [ -n "$KVM_XML" ]; then BACKEND=libvirt; else BACKEND=qemu; fi
 
+# shellcheck source=modules/kvm/definition.sh
+. "${UNDERSTUDY_TEMPLATE_DIR:-$(dirname "$0")}/definition.sh"
+
 find_guest() {
     if [ "$BACKEND" = libvirt ]; then
         require_command virsh "install libvirt (Debian: libvirt-daemon-system, libvirt-clients), or describe the guest in KVM_ARGUMENTS"
     else
         [ -n "$KVM_ARGUMENTS" ] || fail "no guest is configured: set KVM_XML to a libvirt domain file, or KVM_ARGUMENTS to a file of QEMU arguments"
         require_command "$KVM_QEMU" "install QEMU (Debian: qemu-system-x86), or correct KVM_QEMU"
-        require_command flock "install util-linux"
     fi
+    require_command flock "install util-linux"
 }
 
 # Runs virsh with a pipe as its output and error, because SELinux may silently keep it from writing to a file.
@@ -110,8 +113,15 @@ check_arguments() {
     rm -f "$APP_RUN/disks.$$"
 }
 
+# list_disks [--inactive]: prints the kind, device, target and source of each disk.
+list_disks() {
+    (export LC_ALL=C; run_virsh domblklist "$KVM_GUEST" --details "$@") || fail "libvirt cannot list the disks of $KVM_GUEST"
+}
+
 check_domain() {
-    (export LC_ALL=C; run_virsh domblklist "$KVM_GUEST" --details) > "$APP_RUN/disks.$$" || fail "libvirt cannot list the disks of $KVM_GUEST"
+    # A disk may be attached only until the next boot, or only from then on.
+    domain_disks=$(list_disks && list_disks --inactive) || exit 1
+    print_line "$domain_disks" | awk '{ line = $0; $1 = $1 } !seen[$0]++ { print line }' > "$APP_RUN/disks.$$"
     while read -r disk_kind disk_device _ disk_source; do
         if [ "$disk_device" = disk ] && [ "$disk_source" != - ]; then
             case $disk_kind in
@@ -124,9 +134,10 @@ check_domain() {
         fi
     done < "$APP_RUN/disks.$$"
     run_virsh dumpxml "$KVM_GUEST" > "$APP_RUN/domain.$$"
-    domain_nvram=$(sed -n 's/.*<nvram[^>]*>\([^<]*\)<.*/\1/p' "$APP_RUN/domain.$$")
+    domain_nvram=$(locate_nvram "$APP_RUN/domain.$$")
     [ -z "$domain_nvram" ] || check_replicated "the NVRAM file" "$(dirname "$domain_nvram")"
     ! grep -q "cache=['\"]unsafe" "$APP_RUN/domain.$$" || unsafe "cache of a disk of $KVM_GUEST"
+    [ "$AUDITING" = no ] || audit_definition "$APP_RUN/domain.$$"
     rm -f "$APP_RUN/disks.$$" "$APP_RUN/domain.$$"
 }
 

@@ -25,7 +25,7 @@ const BOOT_SECTOR: &[u8] = &[
     0xba, 0x04, 0x06, 0xb8, 0x00, 0x20, 0xef, 0xf4, 0xeb, 0xfd, // power off
 ];
 
-fn create_disk(path: &Path) {
+pub fn create_disk(path: &Path) {
     let mut bytes = vec![0; 1 << 20];
     bytes[..BOOT_SECTOR.len()].copy_from_slice(BOOT_SECTOR);
     bytes[510..512].copy_from_slice(&[0x55, 0xaa]);

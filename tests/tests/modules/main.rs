@@ -13,6 +13,7 @@ mod firebird;
 mod generic;
 mod kept_files;
 mod labels;
+mod libvirt;
 mod machines;
 mod mysql;
 mod postgresql;

@@ -496,7 +496,9 @@ const SOURCES: &[TemplateSource] = &[
         "podman": "start" "stop" "probe" "check-container" "server.sh"
             + "lib.sh" "container.sh" "audit"
     ),
-    template_source!("kvm": "start" "stop" "probe" "check-guest" "server.sh" + "lib.sh" "audit"),
+    template_source!(
+        "kvm": "start" "stop" "probe" "check-guest" "server.sh" "definition.sh" + "lib.sh" "audit"
+    ),
     template_source!("nfs": "start" "stop" "probe" "check-server" "server.sh" + "lib.sh" "audit"),
     template_source!("samba": "start" "stop" "probe" "check-server" "server.sh" + "lib.sh" "audit"),
     template_source!("samba-nfs": "start" "stop" "probe" "server.sh" + "lib.sh" "audit"),

@@ -22,6 +22,9 @@ use std::{fs, io, sync::Arc, thread};
 const NODE_STATE: &str = "alternatives cni containerd containers docker dpkg kubelet nfs \
                           rancher/k3s/agent systemd";
 
+/// The directories in which the `kvm` template maintains libvirt's state. Its audit covers them.
+const LIBVIRT_STATE: &[&str] = &["/etc/libvirt/qemu", "/var/lib/libvirt"];
+
 /// The watches whose application may be running. The tracer serves them all.
 static TRACED: Mutex<BTreeMap<String, std::sync::Weak<FileWatch>>> = Mutex::new(BTreeMap::new());
 /// The reason why the tracer may have missed recent writes.
@@ -53,6 +56,9 @@ impl FileWatch {
         let mut ignored = [module.application_directories(), module.local_paths.clone()].concat();
         ignored.extend([&paths.state, &paths.run].map(PathBuf::clone));
         ignored.extend(NODE_STATE.split(' ').map(|name| lib.join(name)));
+        if module.template == Some("kvm") {
+            ignored.extend(LIBVIRT_STATE.iter().map(PathBuf::from));
+        }
         let watch = Arc::new(FileWatch {
             node: node.clone(),
             module: module.clone(),

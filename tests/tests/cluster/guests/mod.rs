@@ -42,39 +42,7 @@ fn mount_empty_run_dir(host: &Host) {
     host.run(["mount", "-t", "tmpfs", "tmpfs", "/run"]);
 }
 
-/// Starts libvirtd as on a host without systemd, with directories private to that host.
-///
-/// The script also creates the libvirt user, because the package that normally does so requires an
-/// init system.
-const LIBVIRT: &str = r#"set -e
-own=$1
-umount -l /sys/fs/cgroup
-mount -t cgroup2 none /sys/fs/cgroup
-for place in /etc/libvirt /var/lib/libvirt /var/cache/libvirt /var/log/libvirt; do
-    mkdir -p "$place" "$own$place"
-    mount --bind "$own$place" "$place"
-done
-mkdir -p /var/log/libvirt/qemu
-for file in passwd group; do
-    cp "/etc/$file" "$own/$file"
-    mount --bind "$own/$file" "/etc/$file"
-done
-grep -q '^libvirt-qemu:' /etc/passwd ||
-    echo 'libvirt-qemu:x:64055:64055::/:/usr/sbin/nologin' >> /etc/passwd
-grep -q '^libvirt-qemu:' /etc/group || echo 'libvirt-qemu:x:64055:' >> /etc/group
-cat > /etc/libvirt/qemu.conf <<'END'
-user = "root"
-group = "root"
-stdio_handler = "file"
-cgroup_controllers = []
-security_driver = "none"
-remember_owner = 0
-namespaces = []
-END
-printf 'unix_sock_group = "root"\nauth_unix_ro = "none"\nauth_unix_rw = "none"\n' \
-    > /etc/libvirt/libvirtd.conf
-exec libvirtd -d
-"#;
+const LIBVIRT: &str = include_str!("start-libvirt");
 
 fn set_up_host(host: &Host, launcher: Launcher) {
     mount_empty_run_dir(host);
