@@ -99,6 +99,16 @@ guest_is_running() {
     fi
 }
 
+# Succeeds while libvirt has paused the guest to copy its memory, as for a snapshot. That can take
+# minutes, and libvirt resumes the guest afterwards.
+is_paused_by_job() {
+    [ "$BACKEND" = libvirt ] || return 1
+    case $(LC_ALL=C virsh_quick domstate "$KVM_GUEST" --reason 2> /dev/null | head -n 1) in
+        "paused (saving)" | "paused (creating snapshot)" | "paused (dumping)" | "paused (migrating)") return 0 ;;
+        *) return 1 ;;
+    esac
+}
+
 unsafe() { report_dangerous_setting "$1" unsafe "the guest's flushes are ignored, so a crash or a failover can destroy its file systems" "set cache='none' or cache='writeback'"; }
 
 check_arguments() {

@@ -633,7 +633,10 @@ shift
 state=$STAND_IN/guest
 case $1 in
     define) [ -e "$state" ] || echo 'shut off' > "$state" ;;
-    domstate) [ -e "$state" ] || exit 1; cat "$state"; echo ;;
+    domstate)
+        [ -e "$state" ] || exit 1
+        if [ "$3" = --reason ]; then cat "$state"; else sed 's/ (.*//' "$state"; fi
+        echo ;;
     start) echo running > "$state" ;;
     shutdown)
         if [ -e "$STAND_IN/pressed" ]; then echo 'shut off' > "$state"
@@ -694,7 +697,9 @@ fn libvirt_guest_lifecycle() {
         rig.run_script("check-guest")
             .assert_failure()
             .assert_contains("its agent did not respond");
-        fs::write(rig.stub_state_dir().join("guest"), "paused\n").unwrap();
+        fs::write(rig.stub_state_dir().join("guest"), "paused (saving)\n").unwrap();
+        rig.run_script("check-guest").assert_success();
+        fs::write(rig.stub_state_dir().join("guest"), "paused (I/O error)\n").unwrap();
         rig.run_script("check-guest")
             .assert_failure()
             .assert_contains("guest win is paused");
