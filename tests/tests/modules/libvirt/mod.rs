@@ -3,6 +3,8 @@
 //! The guest is the boot sector of `machines`, which counts its boots on its disk.
 
 mod definition;
+mod firmware;
+mod routine;
 
 use crate::WAIT_TIMEOUT;
 use crate::machines::create_disk;
@@ -10,9 +12,12 @@ use crate::rig::{Rig, path_as_str};
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use testbed::SlowSuite;
+use tests::cluster::{Setup, Site};
 use tests::engine::poll_until_some;
 use tests::hosts::Host;
+use tests::lab::Lab;
 use tests::machines::QEMU;
 
 const LIBVIRT: SlowSuite = SlowSuite {
@@ -46,6 +51,11 @@ fn start_libvirt(host: &Host) {
         symlink(shared, cache.join("libvirt")).unwrap();
     }
     host.run(["sh", "-c", START_LIBVIRT, "-", path_as_str(&directory)]);
+}
+
+fn boot_with_libvirt(host: &Host) {
+    host.run(["mount", "-t", "tmpfs", "tmpfs", "/run"]);
+    start_libvirt(host);
 }
 
 /// The guest `tiny`, as an administrator of one host sees it.
@@ -134,4 +144,25 @@ fn create_rig<'a>(host: &'a Host, data: &Path) -> (Rig<'a>, Guest<'a>) {
     rig.set_variable("CHECK_SECONDS", "20");
     rig.set_replicated_directories(&[data]);
     (rig, Guest::new(host, data))
+}
+
+/// Creates two nodes with libvirt and a witness, but no module.
+fn create_site(lab: &Arc<Lab>, data: &Path) -> Site {
+    let setup = Setup {
+        witness: true,
+        ..Setup::default()
+    };
+    let on_boot = Box::new(boot_with_libvirt);
+    Site::create_without_module(lab, setup, vec![data.to_owned()], on_boot)
+}
+
+/// Creates the module for the guest in `data`, and starts it on the first node.
+fn create_module(site: &mut Site, data: &Path) {
+    let settings = [
+        format!("directory={}", data.display()),
+        format!("domain_file={}/domain.xml", data.display()),
+        "guest=tiny".to_owned(),
+        "strict=yes".to_owned(),
+    ];
+    site.create_module_from_template("kvm", &settings);
 }
