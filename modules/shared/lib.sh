@@ -700,17 +700,32 @@ filter_busy_unit() {
     case $(systemctl is-active "$1" 2> /dev/null) in active | activating | deactivating | reloading) print_line "$1" ;; esac
 }
 
+# Records that `start` has succeeded, so that later changes of the unit have another cause. Call it
+# if systemd completes the start of the unit before the server responds.
+record_start() { prepare_run_directory && now > "$APP_RUN/start-time"; }
+
 # is_being_restarted UNIT: succeeds while systemd restarts the unit on request, unless one step of
-# that has taken RESTART_SECONDS. A restart after a crash does not count.
+# that has taken RESTART_SECONDS. After `record_start`, the server's own start is a further step. A
+# restart after a crash does not count.
 is_being_restarted() {
-    unit_has_job "$1" || return 1
-    restart_state=$(TZ=UTC systemctl show --property=ActiveState,NRestarts,StateChangeTimestamp "$1") || return 1
-    # A requested restart resets the number of crashes only after it has stopped the unit.
-    print_line "$restart_state" | grep -qx -e ActiveState=deactivating -e NRestarts=0 || return 1
+    systemd_is_running || return 1
+    # With a job, any change of the unit counts. Without one, only a change after our own start does.
+    restart_after=0
+    unit_has_job "$1" || restart_after=$(cat "$APP_RUN/start-time" 2> /dev/null) || return 1
+
+    restart_state=$(LC_ALL=C TZ=UTC systemctl show --property=ActiveState,NRestarts,StateChangeTimestamp "$1") || return 1
+    if [ "$restart_after" = 0 ]; then
+        # A requested restart resets the number of crashes only after it has stopped the unit.
+        print_line "$restart_state" | grep -qx -e ActiveState=deactivating -e NRestarts=0 || return 1
+    else
+        print_line "$restart_state" | grep -qxE 'ActiveState=(deactivating|activating|active)' || return 1
+        print_line "$restart_state" | grep -qx NRestarts=0 || return 1
+    fi
 
     restart_step=$(print_line "$restart_state" | sed -n 's/^StateChangeTimestamp=//p')
+    [ -n "$restart_step" ] || return 1
     restart_step=$(date -d "$restart_step" +%s) || return 1
-    [ $(($(now) - restart_step)) -lt "${RESTART_SECONDS:-120}" ]
+    [ "$restart_step" -gt "$restart_after" ] && [ $(($(now) - restart_step)) -lt "${RESTART_SECONDS:-120}" ]
 }
 
 # run_check NAME FUNCTION: runs a health check of UNIT_USED, or else of the server of `launch NAME`.

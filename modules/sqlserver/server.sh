@@ -28,60 +28,99 @@ find_server() {
 
 processes() { if [ -n "$UNIT_USED" ]; then unit_pid "$UNIT_USED"; else session_pids sqlservr; fi; }
 
-# The login file contains LOGIN=... and PASSWORD=..., so the password is never on a command line. Without
-# that file, the refusal of the login still shows that the server responds.
-run_query() {
-    (
-        SQLCMDUSER=$(read_variable "$MSSQL_USER" "$MSSQL_LOGIN" LOGIN 2> /dev/null)
-        SQLCMDPASSWORD=$(read_variable "$MSSQL_USER" "$MSSQL_LOGIN" PASSWORD 2> /dev/null)
-        export SQLCMDUSER="${SQLCMDUSER:-understudy}" SQLCMDPASSWORD="${SQLCMDPASSWORD:-none}"
-        # -C trusts the server's certificate. The connection uses this node's loopback interface.
-        run_with_timeout "$CHECK_SECONDS" "$MSSQL_USER" "$sqlcmd" -C -S "$MSSQL_ADDRESS" -l "$CHECK_SECONDS" -t "$CHECK_SECONDS" -b -h -1 -W -Q "SET NOCOUNT ON; $1" 2>&1
-    )
+# Prints the name of the login. Without a login file, a refusal still shows that the server responds.
+print_login() {
+    mssql_login=$(read_variable "$MSSQL_USER" "$MSSQL_LOGIN" LOGIN 2> /dev/null)
+    print_line "${mssql_login:-understudy}"
 }
 
-# is_login_refused OUTPUT: succeeds if the server is ready, but does not accept the login. It also refuses
-# logins while it upgrades its system databases.
-is_login_refused() {
-    case $1 in
-        *"script upgrade mode"*) return 1 ;;
-        *"Login failed for user"*) return 0 ;;
-    esac
+# run_sqlcmd QUERY [OPTION...]: prints each row in one line, with a space between the columns. The
+# password is never on a command line.
+run_sqlcmd() (
+    mssql_query=$1
+    shift
+    SQLCMDUSER=$(print_login)
+    SQLCMDPASSWORD=$(read_variable "$MSSQL_USER" "$MSSQL_LOGIN" PASSWORD 2> /dev/null)
+    export SQLCMDUSER SQLCMDPASSWORD="${SQLCMDPASSWORD:-none}"
+
+    # -C trusts the server's certificate. The connection uses this node's loopback interface.
+    run_with_timeout "$CHECK_SECONDS" "$MSSQL_USER" "$sqlcmd" -C -S "$MSSQL_ADDRESS" -l "$CHECK_SECONDS" -t "$CHECK_SECONDS" \
+        -b -h -1 -W -w 4000 "$@" -Q "SET NOCOUNT ON; $mssql_query" 2>&1
+)
+
+# Queries the catalogue. The login's default database may be recovering or offline.
+run_query() { run_sqlcmd "$1" -d master; }
+
+# is_upgrading OUTPUT: succeeds if the server refuses logins while it upgrades its system databases.
+is_upgrading() {
+    case $1 in *"script upgrade mode"*) return 0 ;; esac
     return 1
 }
 
-describe_refused_login() { print_line "SQL Server refuses the login in $MSSQL_LOGIN, which must contain LOGIN=name and PASSWORD=password (mode 0600)"; }
+# is_refusal OUTPUT: succeeds if the server has refused the login, or a query for lack of a permission.
+is_refusal() {
+    # Errors of a login have no number and may be translated, but they quote its name.
+    mssql_name=$(print_login)
+    case $1 in
+        *"Login failed"* | *"'$mssql_name'"* | *"\"$mssql_name\""*) return 0 ;;
+    esac
+    print_line "$1" | grep -qE '^Msg (229|230|262|297|300|916),'
+}
 
-# Prints the databases that are not usable yet, with their states.
+# describe_refusal OUTPUT
+describe_refusal() {
+    print_line "SQL Server refuses the login in $MSSQL_LOGIN, or its query. Check its permissions, and that the file contains LOGIN=name and PASSWORD=password (mode 0600): $1"
+}
+
+# Runs CHECK_QUERY. A refusal is no failure, because a restart would not correct a password.
+check_query() {
+    mssql_output=$(run_sqlcmd "${CHECK_QUERY:-SELECT 1}")
+    case $? in
+        0) ;;
+        124 | 137) fail "SQL Server did not respond within $CHECK_SECONDS s" ;;
+        *)
+            is_refusal "$mssql_output" || fail "SQL Server: $mssql_output"
+            report_refusal "$(describe_refusal "$mssql_output")"
+            ;;
+    esac
+}
+
+# Prints the databases that are not usable yet, with their states. The two columns have different
+# collations, so the server would refuse to concatenate them.
 not_online() {
-    run_query "SELECT name + ' ' + state_desc FROM sys.databases WHERE state_desc NOT IN ('ONLINE', 'OFFLINE')"
+    run_query "SELECT name, state_desc FROM sys.databases WHERE state_desc NOT IN ('ONLINE', 'OFFLINE')"
 }
 
 check_files() {
-    run_query "SELECT physical_name FROM sys.master_files" > "$APP_RUN/files.$$" || {
-        start_error=$(cat "$APP_RUN/files.$$")
-        rm -f "$APP_RUN/files.$$"
-        ! is_login_refused "$start_error" || start_error=$(describe_refused_login)
-        report_unlocated_files "cannot query the locations of the database files: $start_error"
+    mssql_files=$(run_query "SELECT physical_name FROM sys.master_files") || {
+        ! is_refusal "$mssql_files" || mssql_files=$(describe_refusal "$mssql_files")
+        report_unlocated_files "cannot query the locations of the database files: $mssql_files"
         return 0
     }
-    sed -n 's/\/[^/]*$//p' "$APP_RUN/files.$$" | sort -u > "$APP_RUN/places.$$"
-    while IFS= read -r start_directory; do
-        check_replicated "a database file" "$start_directory"
+
+    # The server hides the rows from a login that lacks the permission, and reports no error.
+    if [ -z "$mssql_files" ]; then
+        report_unlocated_files "cannot query the locations of the database files, because the login in $MSSQL_LOGIN lacks a permission: in the database master, run GRANT VIEW ANY DEFINITION TO [$(print_login)]"
+        return 0
+    fi
+
+    print_line "$mssql_files" | sed -n 's/\/[^/]*$//p' | sort -u > "$APP_RUN/places.$$"
+    while IFS= read -r mssql_directory; do
+        check_replicated "a database file" "$mssql_directory"
     done < "$APP_RUN/places.$$"
-    rm -f "$APP_RUN/files.$$" "$APP_RUN/places.$$"
+    rm -f "$APP_RUN/places.$$"
 }
 
 check_settings() {
-    start_delayed=$(run_query "SELECT name FROM sys.databases WHERE delayed_durability_desc = 'FORCED'") || {
+    if ! mssql_delayed=$(run_query "SELECT name FROM sys.databases WHERE delayed_durability_desc = 'FORCED'") ||
+        ! mssql_unverified=$(run_query "SELECT name FROM sys.databases WHERE page_verify_option_desc <> 'CHECKSUM'"); then
         report_unexamined "cannot query the settings of the databases"
         return 0
-    }
-    start_delayed=$(printf '%s' "$start_delayed" | tr '\n' ' ')
-    [ -z "${start_delayed% }" ] ||
-        report_dangerous_setting "delayed durability of ${start_delayed% }" FORCED "the last acknowledged commits are lost in a failover" "run ALTER DATABASE ... SET DELAYED_DURABILITY = DISABLED"
-    start_unverified=$(run_query "SELECT name FROM sys.databases WHERE page_verify_option_desc <> 'CHECKSUM'" | tr '\n' ' ')
-    [ -z "${start_unverified% }" ] || warn "torn pages are not detected in ${start_unverified% }: run ALTER DATABASE ... SET PAGE_VERIFY CHECKSUM"
+    fi
+
+    [ -z "$mssql_delayed" ] ||
+        report_dangerous_setting "delayed durability of $mssql_delayed" FORCED "the last acknowledged commits are lost in a failover" "run ALTER DATABASE ... SET DELAYED_DURABILITY = DISABLED"
+    [ -z "$mssql_unverified" ] || warn "torn pages are not detected in $mssql_unverified: run ALTER DATABASE ... SET PAGE_VERIFY CHECKSUM"
 }
 
 # Called by `audit` while the application is running on this node.
@@ -90,4 +129,8 @@ audit_application() {
     prepare_run_directory
     check_files
     check_settings
+
+    # The key stays there even if MSSQL_DATA is elsewhere.
+    check_replicated "the key of encrypted data" /var/opt/mssql/secrets
+    audit_check check_query
 }

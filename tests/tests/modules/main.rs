@@ -19,8 +19,10 @@ mod mysql;
 mod postgresql;
 mod rig;
 mod samba;
+mod sqlserver;
 mod stubs;
 mod trust;
+mod vendor_stubs;
 mod web;
 
 use std::time::Duration;

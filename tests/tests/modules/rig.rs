@@ -122,15 +122,8 @@ impl<'a> Rig<'a> {
         self.run_script_with_env("stop", &["UNDERSTUDY_FORCE=1"])
     }
 
-    /// Asserts that `check-sql` passes with a warning that contains `cause`, and that the audit
-    /// makes a condition of it.
-    #[track_caller]
-    pub fn assert_refusal_is_a_warning(&self, cause: &str) {
-        self.run_script("check-sql")
-            .assert_success()
-            .assert_contains("WARNING")
-            .assert_contains(cause);
-
+    /// Runs `audit` as on the serving node.
+    pub fn run_serving_audit(&self) -> ScriptResult {
         // `audit` would also load the shared files of other templates.
         let manifest = fs::read_to_string(self.module_dir.join("template.toml")).unwrap();
         for library in ["mysql.sh", "container.sh"] {
@@ -140,8 +133,19 @@ impl<'a> Rig<'a> {
             }
         }
 
-        let audit = self.run_script_with_env("audit", &["UNDERSTUDY_SERVING=1"]);
-        let text = audit.assert_success().text;
+        self.run_script_with_env("audit", &["UNDERSTUDY_SERVING=1"])
+    }
+
+    /// Asserts that `check-sql` passes with a warning that contains `cause`, and that the audit
+    /// makes a condition of it.
+    #[track_caller]
+    pub fn assert_refusal_is_a_warning(&self, cause: &str) {
+        self.run_script("check-sql")
+            .assert_success()
+            .assert_contains("WARNING")
+            .assert_contains(cause);
+
+        let text = self.run_serving_audit().assert_success().text;
         let is_reported = text
             .lines()
             .any(|line| line.starts_with("condition status_unknown") && line.contains(cause));

@@ -12,7 +12,11 @@ use std::fs;
 use std::path::Path;
 use tests::lab::run_scenario;
 
-fn run_with_stubs(name: &str, template: &'static str, body: impl FnOnce(Rig<'_>) + Send + 'static) {
+pub fn run_with_stubs(
+    name: &str,
+    template: &'static str,
+    body: impl FnOnce(Rig<'_>) + Send + 'static,
+) {
     run_scenario(name, LIMIT, move |lab| {
         let host = lab.start_host("a");
         host.run(["chmod", "755", path_as_str(&host.dir)]);
@@ -347,98 +351,6 @@ fn oracle_lifecycle() {
         rig.run_script("start")
             .assert_failure()
             .assert_contains("ORA-01157");
-    });
-}
-
-/// A sqlcmd stub. One database is reported as recovering in the first two queries, and another is
-/// always restoring.
-const SQLCMD: &str = r#"
-for text; do :; done
-pid=$(cat "$STAND_IN/server" 2> /dev/null)
-[ -n "$pid" ] && kill -0 "$pid" 2> /dev/null || { echo 'TCP Provider: Error code 0x2749'; exit 1; }
-[ "$SQLCMDUSER" = watcher ] && [ "$SQLCMDPASSWORD" = secret ] ||
-    { echo "Login failed for user '$SQLCMDUSER'."; exit 1; }
-case $text in
-    *state_desc*)
-        echo 'standby RESTORING'
-        echo >> "$STAND_IN/looked"
-        [ "$(wc -l < "$STAND_IN/looked")" -gt 2 ] || echo 'shop RECOVERING' ;;
-    *master_files*) printf '/var/opt/mssql/data/master.mdf\n/srv/far/shop.ldf\n' ;;
-    *delayed_durability*) echo shop ;;
-    *page_verify*) ;;
-    *) echo 1 ;;
-esac
-"#;
-
-#[test]
-fn sqlserver_lifecycle() {
-    run_with_stubs("module-sqlserver", "sqlserver", |mut rig| {
-        let (server, login, data) = (
-            rig.host.dir.join("sqlservr"),
-            rig.host.dir.join("login"),
-            rig.host.dir.join("mssql"),
-        );
-        rig.install_stub("sqlcmd", SQLCMD);
-        fs::create_dir_all(data.join("data")).unwrap();
-        rig.write_stub(&server, "echo $$ > \"$STAND_IN/server\"\nexec sleep 600\n");
-        rig.set_variable("MSSQL_SERVER", path_as_str(&server));
-        rig.set_variable("MSSQL_USER", "nobody");
-        rig.set_variable("MSSQL_LOGIN", path_as_str(&login));
-        rig.set_variable("MSSQL_DATA", path_as_str(&data));
-        rig.set_replicated_directories(&[&data, Path::new("/var/opt/mssql")]);
-        // Regression test: a refused login restarted a working server.
-        for script in ["start", "check-sql"] {
-            rig.run_script(script)
-                .assert_success()
-                .assert_contains("refuses the login");
-        }
-        rig.set_variable("UNDERSTUDY_SERVING", "1");
-        // The rig installs all shared files, and the audit would read those of other templates.
-        for name in ["mysql.sh", "container.sh"] {
-            fs::remove_file(rig.host.dir.join("module").join(name)).unwrap();
-        }
-        rig.run_script("audit")
-            .assert_failure()
-            .assert_contains("PASSWORD=password");
-        rig.force_stop().assert_success();
-        fs::write(&login, "LOGIN=watcher\nPASSWORD=secret\n").unwrap();
-        rig.run_script("check-sql").assert_failure();
-        rig.set_variable("PROGRESS", "0");
-        let result = rig
-            .run_script("start")
-            .assert_success()
-            .assert_contains("SQL Server is not ready yet after")
-            .assert_contains("shop RECOVERING");
-        let result = result
-            .assert_contains("not usable: standby RESTORING")
-            .assert_contains("SQL Server is ready")
-            .assert_contains("/srv/far, which is not replicated");
-        result.assert_contains("DANGEROUS SETTING delayed durability of shop = FORCED");
-        rig.run_script("check-sql").assert_success();
-        assert!(
-            !rig.take_stub_call_log().contains("secret"),
-            "the password appeared on a command line"
-        );
-        rig.run_script("stop").assert_success();
-        rig.assert_not_running("sleep");
-        let mut attacker = Attacker::set_up(rig.host, "nobody", "sqlservr");
-        attacker.plant_malicious_state_files();
-        fs::write(
-            &login,
-            format!(
-                "LOGIN='watcher'\nPASSWORD=\"secret\"\ntouch {}/made\n",
-                attacker.protected_dir.display()
-            ),
-        )
-        .unwrap();
-        attacker.assert_attack_failed(&rig.run_script("start").assert_success().text);
-        attacker.assert_attack_failed(
-            &rig.force_stop()
-                .assert_success()
-                .assert_contains("has stopped")
-                .text,
-        );
-        rig.assert_not_running("sleep");
     });
 }
 
