@@ -23,10 +23,16 @@ sql() {
     sql_seconds=$1
     {
         printf 'WHENEVER SQLERROR EXIT FAILURE\nWHENEVER OSERROR EXIT FAILURE\nSET HEADING OFF FEEDBACK OFF PAGESIZE 0 LINESIZE 4000 TRIMSPOOL ON\n'
+        # The site's glogin.sql may have changed the output, and `&` in a query is no variable.
+        printf 'SET TIMING OFF TAB OFF DEFINE OFF\n'
         cat
         printf '\nEXIT\n'
     } | run_with_timeout "$sql_seconds" "$ORACLE_USER" "$ORACLE_HOME/bin/sqlplus" -S -L / as sysdba
 }
+
+# Precedes STARTUP and SHUTDOWN, which also print errors when they succeed.
+# shellcheck disable=SC2034 # read by start and stop
+IGNORE_ERRORS="WHENEVER SQLERROR CONTINUE$NEWLINE"
 
 run_query() { printf '%s;\n' "$1" | sql "$CHECK_SECONDS"; }
 
@@ -43,8 +49,42 @@ processes() {
     done
 }
 
+# Prints STARTED, MOUNTED or OPEN, or else an error.
 # shellcheck disable=SC2016 # the dollar sign is part of an SQL name
-is_open() { case $(run_query 'SELECT status FROM v$instance' 2> /dev/null) in *OPEN*) return 0 ;; esac; return 1; }
+query_status() { run_query 'SELECT status FROM v$instance' 2>&1; }
+
+is_open() { query_status | grep -q '^OPEN'; }
+
+# is_refusal OUTPUT: succeeds if a running instance has refused the login or a privilege. The causes
+# are authentication, the limits of sessions and processes, and an audit file that cannot be written.
+# A local login can also be refused without any instance.
+is_refusal() {
+    print_line "$1" | grep -qE 'ORA-(01017|01031|00018|00020|09817|09925)' && [ -n "$(processes)" ]
+}
+
+# describe_refusal OUTPUT
+describe_refusal() { print_line "$ORACLE_SID refuses the login or the query of user $ORACLE_USER. Test it with 'sqlplus / as sysdba': $1"; }
+
+# Runs CHECK_QUERY. A refusal is no failure, because the instance could not be started again without
+# the login.
+check_query() {
+    ora_result=$(run_query "${CHECK_QUERY:-SELECT open_mode FROM v\$database}" 2>&1)
+    case $? in
+        0) ;;
+        124 | 137) fail "$ORACLE_SID did not respond within $CHECK_SECONDS s" ;;
+        *)
+            is_refusal "$ora_result" || fail "$ORACLE_SID: $ora_result"
+            report_refusal "$(describe_refusal "$ora_result")"
+            return 0
+            ;;
+    esac
+
+    [ -z "${CHECK_QUERY:-}" ] || return 0
+    case $ora_result in
+        *"READ WRITE"*) ;;
+        *) fail "$ORACLE_SID is open as '$(printf '%s' "$ora_result" | tr -d '\n')', not READ WRITE" ;;
+    esac
+}
 
 # Succeeds if a data file is in backup mode. The database must be mounted or open.
 # shellcheck disable=SC2016 # the dollar sign is part of an SQL name
@@ -75,7 +115,11 @@ check_oratab() {
 
 # shellcheck disable=SC2016 # the dollar sign is part of an SQL name
 check_files() {
-    run_query 'SELECT name FROM v$datafile UNION SELECT name FROM v$tempfile UNION SELECT name FROM v$controlfile UNION SELECT member FROM v$logfile' > "$APP_RUN/files.$$" 2>&1 || {
+    ora_query='SELECT name FROM v$datafile UNION SELECT name FROM v$tempfile UNION SELECT name FROM v$controlfile UNION SELECT member FROM v$logfile'
+    # Without its flashback logs, the other node cannot open the database. They need not prevent a start here.
+    [ "$AUDITING" = no ] || ora_query=$ora_query' UNION SELECT name FROM v$flashback_database_logfile'
+
+    run_query "$ora_query" > "$APP_RUN/files.$$" 2>&1 || {
         ora_error=$(tr '\n' ' ' < "$APP_RUN/files.$$")
         rm -f "$APP_RUN/files.$$"
         report_unlocated_files "cannot query the locations of the database files: $ora_error"
@@ -108,4 +152,5 @@ audit_application() {
     check_oratab
     check_files
     check_settings
+    audit_check check_query
 }

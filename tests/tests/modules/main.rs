@@ -16,6 +16,7 @@ mod labels;
 mod libvirt;
 mod machines;
 mod mysql;
+mod oracle;
 mod postgresql;
 mod rig;
 mod samba;

@@ -78,6 +78,7 @@ fn assert_valid_module(template: &Template, files: &[RenderedFile]) {
         "schema",
         "template",
         "owners",
+        "local_paths",
         "kind",
         "nodes",
         "preferred_node",
