@@ -11,6 +11,7 @@ mod containers;
 mod edits;
 mod firebird;
 mod generic;
+mod k3s;
 mod kept_files;
 mod labels;
 mod libvirt;
