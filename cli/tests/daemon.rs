@@ -545,7 +545,13 @@ fn missing_daemon_exits_with_6_and_a_hint() {
 
 #[test]
 fn init_recommends_the_virtual_profile_only_in_a_virtual_machine() {
-    for (detector, is_virtual) in [("/bin/true", true), ("/bin/false", false), ("/none", false)] {
+    // A link to itself cannot be run. For a missing program, the machine's own would be found.
+    let detectors = [
+        ("/bin/true", true),
+        ("/bin/false", false),
+        ("systemd-detect-virt", false),
+    ];
+    for (detector, is_virtual) in detectors {
         let dir = tempfile::tempdir().expect("a directory");
         std::os::unix::fs::symlink(detector, dir.path().join("systemd-detect-virt"))
             .expect("create a link");

@@ -68,6 +68,15 @@ now() { date +%s; }
 
 # ---- users ---------------------------------------------------------------------------------------
 
+# export_account USER: replaces the variables of root's account with those of USER, which setpriv
+# does not do. Call it in a subshell.
+export_account() {
+    account_entry=$(getent passwd "$1") || fail "there is no user '$1' on this node: create it on every node"
+    account_without_shell=${account_entry%:*}
+    export USER="${account_entry%%:*}" LOGNAME="${account_entry%%:*}"
+    export HOME="${account_without_shell##*:}" SHELL="${account_entry##*:}"
+}
+
 # run_as USER COMMAND...: runs the command as USER, without a login session or an intermediate
 # process. The working directory is /, because USER may have no access to the module's directory.
 run_as() {
@@ -76,7 +85,7 @@ run_as() {
     if [ "$(id -un)" = "$as_user" ]; then
         "$@"
     elif has_command setpriv; then
-        (cd / && exec setpriv --reuid="$as_user" --regid="$(id -g "$as_user")" --init-groups -- "$@")
+        (cd / && export_account "$as_user" && exec setpriv --reuid="$as_user" --regid="$(id -g "$as_user")" --init-groups -- "$@")
     elif has_command runuser; then
         (cd / && exec runuser -u "$as_user" -- "$@")
     else
@@ -561,6 +570,7 @@ launch() {
             if [ "$(id -un)" = "$launch_user" ]; then
                 exec setsid "$@"
             elif has_command setpriv; then
+                export_account "$launch_user"
                 exec setsid setpriv --reuid="$launch_user" --regid="$(id -g "$launch_user")" --init-groups -- "$@"
             fi
             exec setsid runuser -u "$launch_user" -- "$@"

@@ -12,6 +12,8 @@ MYSQL_OPTIONS=${MYSQL_OPTIONS:-}
 CHECK_SECONDS=${CHECK_SECONDS:-4}
 # Also read by wait_ready.
 export UNIT_USED=
+# MySQL's client reads ~/.mylogin.cnf despite --no-defaults, and it may name another server.
+export MYSQL_TEST_LOGIN_FILE=/nonexistent
 
 # in_program_directory COMMAND...: prints the path of the first command that is in MYSQL_BIN; fails
 # if none is.

@@ -344,6 +344,8 @@ pub fn format_change(change: &ConfigChange) -> String {
 
 pub fn run_notify_test(args: &NotifyArgs, global: &Global) -> EngineResult {
     let NotifyCommand::Test = args.command;
+    super::daemon_environment::enter(global, &["notify", "test"]);
+
     let operation = "cannot send a test notification";
     let cluster = load_cluster(&global.config).map_err(|problems| {
         Failure::new(

@@ -5,6 +5,7 @@ mod apply;
 mod backup;
 mod config;
 mod conflicts;
+mod daemon_environment;
 mod declines;
 mod fence;
 mod help;

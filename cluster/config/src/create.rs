@@ -68,6 +68,7 @@ fn detect_instance(template: &Template, values: &Values) -> Result<Vec<(String, 
     let output = Command::new("timeout")
         .args(["--verbose", "--signal=KILL", "20", "sh", "-c"])
         .arg(libraries + "! systemd_is_running || [ $(id -u) != 0 ] || detect_instance")
+        .envs(crate::environment::build_login_environment())
         .envs(values.iter().map(|(key, v)| (format!("key_{key}"), v)))
         .output()
         .map_err(|err| Failure::from_io("cannot examine the application", &err, ""))?;

@@ -18,6 +18,7 @@ pub mod compare;
 pub mod create;
 pub mod disks;
 pub mod edit;
+pub mod environment;
 pub mod import;
 pub mod limits;
 pub mod load;

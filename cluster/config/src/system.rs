@@ -101,8 +101,7 @@ pub fn find_launch_problem(program: &Path) -> Option<String> {
             Some(format!("is not executable, as on a noexec mount ({err})"))
         })
     };
-    // The default is that of `execvp`.
-    let directories = std::env::var_os("PATH").unwrap_or_else(|| "/bin:/usr/bin".into());
+    let directories = crate::environment::build_search_path();
     let locate = |path: &Path| {
         if path.is_absolute() {
             return examine_file(path).map_or_else(|| Ok(path.to_owned()), Err);

@@ -12,6 +12,7 @@ pub use running::{RUNNING_COMMANDS, RunningCommands};
 
 use super::limits;
 use crate::redaction::{mask, try_refresh_secrets};
+use cluster_config::environment::build_login_environment;
 use fsrepl::os::process::{ProcessIdentity, kill_process_tree, open_pidfd};
 use fsrepl::os::sys::{detach_child_and_reset_inherited_state, gate_child_before_exec};
 use running::Registration;
@@ -34,19 +35,14 @@ use std::time::{Duration, Instant};
 pub struct CommandSpec {
     /// The program and its arguments.
     pub command: Vec<OsString>,
-    /// The environment, in addition to the few inherited variables.
+    /// The environment, in addition to the variables of a login.
     pub environment: Vec<(String, String)>,
     /// The working directory.
     pub working_dir: PathBuf,
 }
 
-/// The environment variables that children inherit. The daemon's own variables, such as its service
-/// manager's sockets and its log level, are excluded.
-const INHERITED_VARIABLES: [&str; 5] = ["PATH", "HOME", "LANG", "LC_ALL", "TZ"];
-const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-
 impl CommandSpec {
-    /// Returns a command that runs in the root directory, with only the inherited variables.
+    /// Returns a command that runs in the root directory, with only the variables of a login.
     pub fn new(command: impl IntoIterator<Item = impl Into<OsString>>) -> CommandSpec {
         CommandSpec {
             command: command.into_iter().map(Into::into).collect(),
@@ -80,13 +76,7 @@ impl CommandSpec {
             .args(arguments)
             .current_dir(&self.working_dir)
             .env_clear()
-            .env("PATH", DEFAULT_PATH);
-        for name in INHERITED_VARIABLES {
-            if let Some(value) = std::env::var_os(name) {
-                command.env(name, value);
-            }
-        }
-        command
+            .envs(build_login_environment())
             .envs(self.environment.iter().map(|(name, value)| (name, value)))
             .stdin(Stdio::null());
         detach_child_and_reset_inherited_state(&mut command);

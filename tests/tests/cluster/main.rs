@@ -82,6 +82,7 @@ mod repeated_swaps;
 mod resync_space;
 mod samba;
 mod saturated_disks;
+mod script_environment;
 mod scripted_address;
 mod secondary_killed;
 mod several_directories;

@@ -9,6 +9,7 @@ mod audit;
 mod container_files;
 mod containers;
 mod edits;
+mod environment;
 mod firebird;
 mod generic;
 mod k3s;
