@@ -534,6 +534,18 @@ check_program_of() {
     case $2 in */*) [ "$(id -u "$1")" != 0 ] || require_root_controlled "$2" ;; esac
 }
 
+# escape_for_unit WORD: sets `escaped_word` to the argument of a service that its program receives
+# as WORD. systemd replaces `$NAME` and `${NAME}`, unless each dollar sign is doubled.
+escape_for_unit() {
+    escaped_word=
+    escape_rest=$1
+    while [ "${escape_rest#*\$}" != "$escape_rest" ]; do
+        escaped_word=$escaped_word${escape_rest%%\$*}\$\$
+        escape_rest=${escape_rest#*\$}
+    done
+    escaped_word=$escaped_word$escape_rest
+}
+
 # launch NAME USER COMMAND...: starts a server in the background in a new session. Under systemd it
 # also gets its own control group, so that it is not terminated with the caller. Pass `root` as USER
 # if the server drops privileges itself. Set LAUNCH_STOP_SIGNAL if systemd must not stop it with TERM.
@@ -556,6 +568,14 @@ launch() {
         # The unit outlives its main process while systemd kills the others.
         wait_for_exit 10 filter_busy_unit "$launch_unit" || fail "$launch_unit has not stopped: see 'systemctl status $launch_unit'"
         systemctl reset-failed "$launch_unit" 2> /dev/null || :
+        launch_program=$1
+        shift
+        for launch_word; do
+            escape_for_unit "$launch_word"
+            shift
+            set -- "$@" "$escaped_word"
+        done
+        set -- "$launch_program" "$@"
         # At shutdown, systemd stops this unit after understudy, which has already stopped the
         # server cleanly.
         systemd-run --quiet --collect --unit="$launch_unit" --uid="$launch_user" --property=KillMode=mixed \

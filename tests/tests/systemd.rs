@@ -14,6 +14,8 @@ mod administrator;
 mod ansible;
 #[path = "systemd/apt.rs"]
 mod apt;
+#[path = "systemd/arguments.rs"]
+mod arguments;
 #[path = "systemd/boot_guard.rs"]
 mod boot_guard;
 #[path = "systemd/catalogue.rs"]
@@ -225,6 +227,13 @@ fn sandboxes_of_the_packaged_units_take_effect() {
 fn directories_are_protected_from_boot() {
     if SLOW.should_run() {
         run_with_image("systemd-boot-guard", "base", boot_guard::run_scenario);
+    }
+}
+
+#[test]
+fn commands_keep_their_dollar_signs_and_have_a_home() {
+    if SLOW.should_run() {
+        run_with_image("systemd-arguments", "base", arguments::run_scenario);
     }
 }
 

@@ -25,6 +25,9 @@ pub(super) const DAEMON_UNIT: &str = "understudy.service";
 /// The D-Bus service, object and interface of systemd's manager.
 const DBUS_MANAGER: &str =
     "org.freedesktop.systemd1 /org/freedesktop/systemd1 org.freedesktop.systemd1.Manager";
+/// The option that keeps `systemd-run` from replacing `${NAME}` in a command. It exists from
+/// systemd 254.
+const NO_EXPANSION_OPTION: &str = "--expand-environment=no";
 
 /// The properties that [`UnitState`] contains.
 const UNIT_PROPERTIES: &str = "Id,LoadState,ActiveState,SubState,Result,InvocationID,Job,Type,\
@@ -188,9 +191,28 @@ impl Systemd {
         arguments.push(format!("--slice={APPLICATIONS_SLICE}").into());
         arguments.push(format!("--property=Before={DAEMON_UNIT}").into());
         arguments.push(format!("--unit={}", scope_name(module)).into());
+
+        let has_dollar_sign = |word: &OsString| word.as_encoded_bytes().contains(&b'$');
+        if command.iter().any(has_dollar_sign) && !self.rejects_expansion_option() {
+            arguments.push(NO_EXPANSION_OPTION.into());
+        }
+
         arguments.push("--".into());
         arguments.extend(command);
         arguments
+    }
+
+    /// Returns true if `systemd-run` is older than [`NO_EXPANSION_OPTION`], and thus never expands
+    /// the command of a scope. Without an answer it returns false, because a start that fails is
+    /// better than one with altered arguments.
+    fn rejects_expansion_option(&self) -> bool {
+        let probe = CommandSpec::new([
+            self.systemd_run.as_os_str(),
+            NO_EXPANSION_OPTION.as_ref(),
+            "--version".as_ref(),
+        ]);
+        let result = probe.run_and_require_success("systemd-run", limits::SYSTEMD_TIMEOUT);
+        matches!(result, Err(CommandError::Failed { .. }))
     }
 
     /// Moves the module's engine from the daemon's unit into its own scope.
@@ -410,6 +432,35 @@ impl UnitState {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::module::test_script::write_shell_script;
+
+    /// A `systemd-run` that does not know the option.
+    const OLD_SYSTEMD_RUN: &str = r#"case $* in *--expand-environment*) exit 1 ;; esac
+while [ "$1" != -- ]; do shift; done; shift; exec "$@""#;
+    /// One that alters the command unless it has the option.
+    const NEW_SYSTEMD_RUN: &str = r#"case $* in
+    *--version) exit ;; *--expand-environment=no*) ;; *'$'*) exec echo expanded ;;
+esac
+while [ "$1" != -- ]; do shift; done; shift; exec "$@""#;
+
+    /// Regression test: newer versions of `systemd-run` replaced the variables in `run`.
+    #[test]
+    fn command_in_a_scope_keeps_its_dollar_signs() {
+        for script in [OLD_SYSTEMD_RUN, NEW_SYSTEMD_RUN] {
+            let dir = tempfile::tempdir().unwrap();
+            let systemd = Systemd {
+                systemctl: "false".into(),
+                systemd_run: dir.path().join("systemd-run"),
+                busctl: "false".into(),
+            };
+            write_shell_script(&systemd.systemd_run, script);
+
+            let command = vec!["echo".into(), "${NAME} $$".into()];
+            let spec = CommandSpec::new(systemd.wrap_command_in_scope("db", command));
+            let result = spec.run(None, limits::SYSTEMD_TIMEOUT).unwrap();
+            assert_eq!(result.output.trim(), "${NAME} $$");
+        }
+    }
 
     #[test]
     fn unit_state_is_parsed() {
