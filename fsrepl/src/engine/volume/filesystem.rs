@@ -20,6 +20,20 @@ const SYSTEM_DIRECTORIES: [&str; 4] = ["/usr/sbin", "/usr/bin", "/sbin", "/bin"]
 /// follow the link.
 const STDIN_DIRECTORY: &str = "/proc/self/fd/0/.";
 
+/// The features of a new ext4, all of which Linux 5.12 and e2fsprogs 1.43 support. `none` discards
+/// those of `mke2fs.conf`.
+const EXT4_FEATURES: &str = "none,has_journal,ext_attr,resize_inode,dir_index,filetype,extent,\
+                             64bit,flex_bg,sparse_super,large_file,huge_file,dir_nlink,\
+                             extra_isize,metadata_csum";
+/// The features of XFS that Linux 5.12 lacks: how `mkfs.xfs` reports each, and the option that
+/// disables it.
+const RECENT_XFS_FEATURES: &[(&str, [&str; 2])] = &[
+    ("nrext64=1", ["-i", "nrext64=0"]),
+    ("exchange=1", ["-i", "exchange=0"]),
+    ("parent=1", ["-n", "parent=0"]),
+    ("metadir=1", ["-m", "metadir=0"]),
+];
+
 /// Returns the package that provides the tools for `filesystem`, if one of them is missing.
 pub(super) fn find_missing_package(filesystem: Filesystem) -> Option<&'static str> {
     let (package, tools): (_, &[&str]) = match filesystem {
@@ -60,9 +74,14 @@ fn build_command(name: &str) -> io::Result<Command> {
 
 /// Runs `command`. If it fails, the error contains the start of its output.
 fn run_command(command: &mut Command) -> io::Result<()> {
+    capture_output(command).map(drop)
+}
+
+/// Like [`run_command`], but returns the standard output.
+fn capture_output(command: &mut Command) -> io::Result<String> {
     let output = run_in_own_domain(command)?;
     if output.status.success() {
-        return Ok(());
+        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
     let program = command.get_program().display();
     let (status, text) = (output.status, summarize_output(&output));
@@ -82,19 +101,57 @@ fn summarize_output(output: &Output) -> String {
 /// contains only zeros.
 ///
 /// Blocks and log sectors have the size of a page, so that the backing file system never has to
-/// read a page in order to write a part of it.
+/// read a page in order to write a part of it. The features do not follow the local defaults,
+/// because the peer may have an older kernel or checker.
 pub fn format(filesystem: Filesystem, image: &File, is_zeroed: bool) -> io::Result<()> {
-    let options: &[&str] = match filesystem {
-        // The discard shows mke2fs that the inode tables are zero, so the kernel does not write
-        // them after the first mount.
-        Filesystem::Ext4 if is_zeroed => &["-F", "-b", "4096", "-E", "discard,lazy_journal_init=1"],
-        Filesystem::Ext4 => &["-F", "-b", "4096"],
-        Filesystem::Xfs => &["-f", "-s", "size=4096"],
+    let build_mkfs = || build_command(&format!("mkfs.{filesystem}"));
+    format_with(build_mkfs, filesystem, image, is_zeroed)
+}
+
+fn format_with(
+    build_mkfs: impl Fn() -> io::Result<Command>,
+    filesystem: Filesystem,
+    image: &File,
+    is_zeroed: bool,
+) -> io::Result<()> {
+    let run_mkfs = |options: &[&str]| {
+        let mut command = build_mkfs()?;
+        // The image has no name yet.
+        command.args(options).arg("/proc/self/fd/0");
+        capture_output(command.stdin(image.try_clone()?))
     };
-    let mut command = build_command(&format!("mkfs.{filesystem}"))?;
-    // The image has no name yet.
-    command.arg("-q").args(options).arg("/proc/self/fd/0");
-    run_command(command.stdin(image.try_clone()?))
+
+    let mut options: Vec<&str> = Vec::new();
+    match filesystem {
+        Filesystem::Ext4 => {
+            options.extend(["-F", "-b", "4096", "-I", "256", "-O", EXT4_FEATURES]);
+            // The discard shows mke2fs that the inode tables are zero, so the kernel does not
+            // write them after the first mount.
+            if is_zeroed {
+                options.extend(["-E", "discard,lazy_journal_init=1"]);
+            }
+        }
+        Filesystem::Xfs => {
+            options.extend(["-f", "-s", "size=4096"]);
+            // mkfs.xfs rejects the name of a feature that it does not know, so a dry run shows
+            // which ones it would enable.
+            let geometry = run_mkfs(&[&options[..], &["-N"]].concat())?;
+            options.extend(list_options_against_recent_features(&geometry));
+        }
+    }
+
+    options.push("-q");
+    run_mkfs(&options).map(drop)
+}
+
+/// Returns the options that disable those [`RECENT_XFS_FEATURES`] which `geometry` has enabled.
+fn list_options_against_recent_features(geometry: &str) -> Vec<&'static str> {
+    let settings = Vec::from_iter(geometry.split([' ', ',', '\n']));
+    RECENT_XFS_FEATURES
+        .iter()
+        .filter(|(enabled, _)| settings.contains(enabled))
+        .flat_map(|(_, options)| *options)
+        .collect()
 }
 
 /// Returns true if `image` has the superblock signature of `filesystem`.
@@ -220,4 +277,77 @@ pub(super) fn count_errors(device: &LoopDevice) -> u64 {
 pub(super) fn are_flushes_disabled(device: &LoopDevice) -> bool {
     fs::read_to_string(format!("/proc/fs/ext4/{}/options", device.name()))
         .is_ok_and(|options| options.lines().any(|option| option == "nobarrier"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tempfile::NamedTempFile;
+
+    /// The size in bytes, which exceeds the minimum of XFS.
+    const IMAGE_BYTES: u64 = 320 << 20;
+
+    /// Formats an image with `sh -c SCRIPT` as mkfs, and returns what `inspector` prints for it.
+    fn format_and_inspect(
+        kind: Filesystem,
+        script: &str,
+        inspector: &[&str],
+    ) -> io::Result<String> {
+        let image = NamedTempFile::new()?;
+        image.as_file().set_len(IMAGE_BYTES)?;
+        let build_mkfs = || {
+            let mut shell = build_command("sh")?;
+            shell.env("PATH", SYSTEM_DIRECTORIES.join(":"));
+            shell.args(["-c", script, "mkfs"]);
+            Ok(shell)
+        };
+        format_with(build_mkfs, kind, image.as_file(), true)?;
+
+        let mut command = build_command(inspector[0])?;
+        capture_output(command.args(&inspector[1..]).arg(image.path()))
+    }
+
+    /// Regression test: an older `e2fsck` on the peer could not check the volume.
+    #[test]
+    fn ext4_does_not_get_the_features_of_the_local_configuration() {
+        if find_missing_package(Filesystem::Ext4).is_some() {
+            return testbed::skip("e2fsprogs is not installed");
+        }
+        let config = NamedTempFile::new().unwrap();
+        let text = "[fs_types]\next4 = {\nfeatures = has_journal,extent,fast_commit,casefold\n}\n\
+                    small = {\n}\n";
+        fs::write(&config, text).unwrap();
+        let script = format!("MKE2FS_CONFIG={} mkfs.ext4 \"$@\"", config.path().display());
+
+        let report = format_and_inspect(Filesystem::Ext4, &script, &["dumpe2fs", "-h"]).unwrap();
+        let mut lines = report.lines();
+        let features = lines.find_map(|line| line.strip_prefix("Filesystem features:"));
+        assert_eq!(
+            Vec::from_iter(features.unwrap().split_whitespace()),
+            Vec::from_iter(EXT4_FEATURES.split(',').skip(1))
+        );
+    }
+
+    /// Regression test: an older kernel on the peer could not mount the volume.
+    #[test]
+    fn xfs_does_not_get_a_recent_default_feature() {
+        if find_missing_package(Filesystem::Xfs).is_some() {
+            return testbed::skip("xfsprogs is not installed");
+        }
+        // This is the default of later versions.
+        let script = r#"case $* in *nrext64*) ;; *) set -- -i nrext64=1 "$@" ;; esac
+            exec mkfs.xfs "$@""#;
+        let report = format_and_inspect(Filesystem::Xfs, script, &["xfs_db", "-r", "-c", "info"]);
+        let report = report.unwrap();
+        assert!(report.contains("nrext64=0"), "{report}");
+    }
+
+    #[test]
+    fn only_enabled_features_of_xfs_are_named() {
+        let geometry = "= exchange=1   metadir=0\nnaming =version 2 ftype=1, parent=1\n";
+        assert_eq!(
+            list_options_against_recent_features(geometry),
+            ["-i", "exchange=0", "-n", "parent=0"]
+        );
+    }
 }
