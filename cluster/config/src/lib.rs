@@ -47,7 +47,7 @@ pub use load::{load_cluster, load_cluster_and_modules, load_module};
 pub use module::{
     AddressLossPolicy, AddressScript, Affinity, Application, BalanceRule, Boot, Check, CheckKind,
     CheckTiming, FailurePolicy, Farm, Launch, Module, ModuleKind, Protocol, ReplicateConfig,
-    Threshold, VirtualIp,
+    Threshold, VirtualIp, default_volume_directory,
 };
 pub use parse::{is_valid_name, parse_duration, parse_size};
 

@@ -303,7 +303,7 @@ impl ReplicateConfig {
 
 /// Returns the default directory of a volume's image, relative to the state directory.
 /// `packaging/after-removal` preserves its first component.
-pub(crate) fn default_volume_directory(module: &str, volume: &str) -> PathBuf {
+pub fn default_volume_directory(module: &str, volume: &str) -> PathBuf {
     Path::new("volumes").join(module).join(volume)
 }
 

@@ -7,6 +7,7 @@ mod disk_errors;
 mod faults;
 mod lifecycle;
 mod migration;
+mod monitoring;
 mod mounts;
 
 use std::fs;

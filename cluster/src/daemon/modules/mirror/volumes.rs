@@ -1,7 +1,7 @@
 //! The daemon's part in block volumes: it creates their default directories and stops their users.
 //! The engine attaches and mounts them.
 
-use cluster_config::{Module, ReplicateConfig};
+use cluster_config::{Module, ReplicateConfig, default_volume_directory};
 use fsrepl::engine::mount::holders::Holder;
 use fsrepl::engine::mount::volume_users::find_users;
 use fsrepl::engine::mount::{self, attachments, volume};
@@ -9,8 +9,12 @@ use fsrepl::engine::options::DirectoryOptions;
 use fsrepl::os::process::{ProcessIdentity, signal_process};
 use fsrepl_types::volume::device_path;
 use rustix::process::Signal;
-use std::os::unix::fs::DirBuilderExt;
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+
+const SEARCH_BY_ALL: u32 = 0o111;
 
 /// Creates the missing image directories, or the internal directory of a mirror without data,
 /// inside the state directory `state`. A directory elsewhere is left to the operator, because its
@@ -27,12 +31,35 @@ pub(super) fn create_default_directories(
         let is_image = directory.volume.is_some() && path.starts_with(&state);
         if (is_image || *path == internal) && !mount::has_engine_mount(path) {
             // The caller opens the directory next, and reports if it is missing.
-            let _ = std::fs::DirBuilder::new()
-                .recursive(true)
-                .mode(0o700)
-                .create(path);
+            let _ = create_private_directory(path);
+        }
+
+        let default = state.join(default_volume_directory(module, &directory.name));
+        if *path == default || *path == internal {
+            let parents = path.ancestors().skip(1);
+            for parent in parents.take_while(|parent| *parent != state) {
+                if let Err(err) = allow_search(parent) {
+                    tracing::warn!(%err, path = %parent.display(), "failed to allow searching");
+                }
+            }
         }
     }
+}
+
+/// Creates `path` for root alone. Its missing parents get the usual mode.
+fn create_private_directory(path: &Path) -> io::Result<()> {
+    path.parent().map_or(Ok(()), fs::create_dir_all)?;
+    fs::DirBuilder::new().mode(0o700).create(path)
+}
+
+/// Lets all users pass through `parent`, which earlier versions made private. The directory below
+/// it is a mount point, and a monitoring agent reports every mount point that it cannot reach.
+fn allow_search(parent: &Path) -> io::Result<()> {
+    let mode = fs::metadata(parent)?.permissions().mode();
+    if mode & SEARCH_BY_ALL == SEARCH_BY_ALL {
+        return Ok(());
+    }
+    fs::set_permissions(parent, Permissions::from_mode(mode | SEARCH_BY_ALL))
 }
 
 /// The volumes that a running engine had attached when this value was created.
