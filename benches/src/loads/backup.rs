@@ -28,7 +28,9 @@ const RESTORE: &str = "restore of 100,000 files";
 fn start_backup(node: &Node, script: &str) -> Result<Child> {
     let mut command = node.host.command(understudy_binary());
     command.arg("--run").arg(node.host.dir.join("run"));
-    command.args(["backup", MODULE, "--", "sh", "-c", script]);
+    // A backup that lists nothing fails.
+    let script = format!("{script} && ls $UNDERSTUDY_BACKUP_PATHS > /dev/null");
+    command.args(["backup", MODULE, "--", "sh", "-c", &script]);
     let piped = std::process::Stdio::piped;
     let mut child = command.stdin(piped()).stdout(piped()).spawn()?;
     let mut line = String::new();

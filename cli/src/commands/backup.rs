@@ -100,15 +100,28 @@ fn run_locally(args: &BackupArgs, global: &Global, node: &str) -> Result<ExitCod
         timeout: args.timeout,
     };
     let result = run_backup(&options, &lock);
-    let error = match &result {
+
+    let error = match result.as_ref().map(|outcome| outcome.exit_code) {
         Ok(0) => None,
         Ok(code) => Some(format!("the command exited with status {code}")),
         Err(failure) => Some(failure.reason.clone()),
     };
+    let omitted = match &result {
+        // A command that was given by hand may be meant to save only a part.
+        Ok(outcome) if args.record || outcome.is_everything_omitted => &outcome.omitted[..],
+        _ => &[],
+    };
+    let omitted = Vec::from_iter(omitted.iter().map(|path| path.display().to_string()));
+    for path in &omitted {
+        stream::write_log_line(&format!(
+            "understudy: the command has left out {path}; name that path in it"
+        ));
+    }
+
     record
-        .map_or(Ok(()), |record| record.finish(error))
+        .map_or(Ok(()), |record| record.finish(error, omitted))
         .map_err(fail)?;
-    result.map(ExitCode::from)
+    result.map(|outcome| outcome.exit_code.into())
 }
 
 struct Client<'a> {

@@ -234,7 +234,10 @@ impl Operator {
                 )
             }
             Command::CheckVolume => format!("volume check {MODULE} {} --yes", VOLUME.0),
-            Command::Backup => format!("backup {MODULE} --timeout 15s -- true"),
+            Command::Backup => {
+                let data = node.data[0].display();
+                format!("backup {MODULE} --timeout 15s -- ls {data}")
+            }
             Command::Restore => {
                 let (backup, data) = (self.backup.display(), node.data[0].display());
                 format!("restore {MODULE} --from {backup} --path {data}/{RESTORED_FILE} --yes")

@@ -120,6 +120,7 @@ mod tests {
             started: format_rfc3339(at(started)),
             finished: Some(format_rfc3339(at(started + 10))),
             error: error.map(Into::into),
+            omitted: Vec::new(),
             sequence: started * 1000,
         }
     }

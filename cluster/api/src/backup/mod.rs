@@ -84,6 +84,9 @@ pub struct BackupAttempt {
     /// since the epoch, or more if that is needed to exceed the value of the previous run.
     #[serde(default)]
     pub sequence: u64,
+    /// The directories and volumes that a successful run has left out.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub omitted: Vec<String>,
 }
 
 /// The results of a module's scheduled backups on both nodes.

@@ -206,6 +206,11 @@ conditions! {
         "Data that differed between the nodes was saved as a [conflict \
          copy](recovery.md#conflict-copies).",
         "`understudy conflicts {module}` shows how to use or remove them.";
+    BackupIncomplete: Advisory, Prompt,
+        "the backup lacks a directory or volume",
+        "The last scheduled backup has [left out](backup.md#when-a-backup-fails) a directory or \
+         volume.",
+        "Add the path to the command of `[backup]`, and run `understudy backup {module}`.";
     StrayWrites: Advisory, Prompt,
         "files were written outside the replica",
         "A program has written files to a [scratch layer](maintenance.md#scratch-layers), to a \

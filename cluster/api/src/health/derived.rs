@@ -116,6 +116,7 @@ pub(super) fn list_conditions(status: &ClusterStatus) -> Vec<Condition> {
         found.extend(list_farm_settings_problems(module));
         found.extend(find_drift(module));
         found.extend(find_backup_problem(module));
+        found.extend(list_backup_omissions(module));
         found.extend(list_split_brain_copies(module));
         found.extend(find_conflict_copies(module));
         found.extend(list_operator_states(module));
@@ -303,6 +304,18 @@ fn find_backup_problem(module: &ModuleStatus) -> Option<Condition> {
     };
     let text = format!("The backup of {name} {problem}, and {last_success}.");
     Some(Condition::new(Code::BackupFailed, name, "", text))
+}
+
+/// Returns a condition for each path, so that an acknowledgement does not cover another one.
+fn list_backup_omissions(module: &ModuleStatus) -> impl Iterator<Item = Condition> {
+    let name = &module.name;
+    let backup = module.local.backup.as_ref();
+    let attempt = backup.and_then(|backup| backup.history.last_attempt.as_ref());
+    let paths = attempt.into_iter().flat_map(|attempt| &attempt.omitted);
+    paths.map(move |path| {
+        let text = format!("The last backup of {name} has left out {path}.");
+        Condition::new(Code::BackupIncomplete, name, "", text).with_item(path.clone())
+    })
 }
 
 /// Returns a condition for each copy, so that an acknowledgement does not cover a later one.

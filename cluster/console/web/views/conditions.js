@@ -35,7 +35,8 @@ const banner = (item, details, actions) => h("div", { class: `callout cause ${ne
  * @param {Api.Module | undefined} module
  */
 function detailsLink(code, module) {
-  const tab = ["conflict_copies", "power_cut_copies", "split_brain_copy", "backup_failed"].includes(code) ? "storage" : "";
+  const tab = ["conflict_copies", "power_cut_copies", "split_brain_copy", "backup_failed",
+    "backup_incomplete"].includes(code) ? "storage" : "";
   const href = module ? buildLink("module", module.name, tab) : PENDING_CODES.includes(code) && hasRole("admin") && buildLink("config");
   return href && href !== location.hash && h("a", { href }, t("details"));
 }

@@ -1,6 +1,7 @@
 //! The messages between a backup and its [helper](super::helper), which runs the same executable.
 //! Each is one packet of JSON on a socket pair, with at most one file descriptor.
 
+use super::coverage::Coverage;
 use fsrepl_types::volume::VolumeOptions;
 use rustix::fd::{BorrowedFd, OwnedFd};
 use rustix::io::Errno;
@@ -10,6 +11,7 @@ use rustix::net::{
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::path::PathBuf;
@@ -33,8 +35,12 @@ pub(super) enum Instruction {
 /// The helper's only message, which it sends after the command has exited.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Report {
-    /// The exit status of the command, or 128 plus the number of the signal that ended it.
-    Exited(u8),
+    Exited {
+        /// The exit status of the command, or 128 plus the number of the signal that ended it.
+        code: u8,
+        /// The use of each volume's device and mount, by its device node.
+        volumes: BTreeMap<PathBuf, Coverage>,
+    },
     Failed {
         reason: String,
         hint: String,

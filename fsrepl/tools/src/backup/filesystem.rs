@@ -1,6 +1,7 @@
 //! The FUSE file system that shows a [`FrozenTree`]. Its content never changes, so the kernel may
 //! cache everything.
 
+use super::coverage::DirectoryUsage;
 use super::scratch::Scratch;
 use fsrepl::apply::Exclude;
 use fsrepl::fuse::attr::{negative_entry_attr, reply_statfs, to_file_attr, to_file_type};
@@ -32,6 +33,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 const REQUEST_THREADS: usize = 4;
+/// The number of entries in the listing of an empty directory.
+const DOT_ENTRIES: usize = 2;
 const CAPABILITIES: [InitFlags; 5] = [
     InitFlags::FUSE_ASYNC_READ,
     InitFlags::FUSE_PARALLEL_DIROPS,
@@ -66,6 +69,7 @@ pub(super) struct ViewFilesystem {
     /// Present if the file system's only file, the image of a volume, is writable.
     scratch: Option<Scratch>,
     on_error: ErrorHandler,
+    usage: Arc<DirectoryUsage>,
     nodes: Mutex<FxHashMap<u64, Node>>,
     open: Mutex<FxHashMap<u64, Arc<OpenObject>>>,
     next_handle: AtomicU64,
@@ -77,6 +81,7 @@ impl ViewFilesystem {
         exclude: Exclude,
         scratch: Option<Scratch>,
         on_error: ErrorHandler,
+        usage: Arc<DirectoryUsage>,
     ) -> ViewFilesystem {
         let root = Node {
             object: tree.root().clone(),
@@ -89,6 +94,7 @@ impl ViewFilesystem {
             exclude,
             scratch,
             on_error,
+            usage,
             nodes: Mutex::new([(INodeNo::ROOT.0, root)].into_iter().collect()),
             open: Mutex::default(),
             next_handle: AtomicU64::new(1),
@@ -174,6 +180,7 @@ impl ViewFilesystem {
         let Some(object) = found.filter(|_| !self.is_excluded(&dir, name)) else {
             return Ok(negative_entry_attr());
         };
+        self.usage.record_lookup();
         let attr = self.read_attr(&object)?;
         let needs_path = attr.kind == fuser::FileType::Directory && !self.exclude.is_empty();
         let mut nodes = self.nodes.lock();
@@ -310,6 +317,7 @@ impl Filesystem for ViewFilesystem {
         _kill_suid_gid: bool,
         reply: ReplyOpen,
     ) {
+        self.usage.record_content_use();
         let file = self
             .get_node(ino)
             .and_then(|node| self.report(self.tree.open_file(&node.object)));
@@ -406,7 +414,7 @@ impl Filesystem for ViewFilesystem {
     fn readdir(
         &self,
         _request: &Request,
-        _ino: INodeNo,
+        ino: INodeNo,
         handle: FileHandle,
         offset: u64,
         mut reply: ReplyDirectory,
@@ -415,6 +423,12 @@ impl Filesystem for ViewFilesystem {
         let Some(OpenObject::Directory(entries)) = open.as_deref() else {
             return reply.error(Errno::EBADF);
         };
+        if ino == INodeNo::ROOT && entries.len() > DOT_ENTRIES {
+            self.usage.record_root_listing();
+        } else {
+            self.usage.record_content_use();
+        }
+
         for (index, entry) in entries.iter().enumerate().skip(offset as usize) {
             let (ino, kind) = (
                 self.to_node_id(entry.inode),

@@ -6,6 +6,7 @@
 //! closed, which also happens if the serving process dies.
 
 use super::channel::{Channel, Instruction, Report};
+use super::coverage::{Coverage, VolumeWatch};
 use fsrepl::engine::backup_command;
 use fsrepl::engine::volume::view::VolumeView;
 use fsrepl::limits::{BACKUP_STOP_TIMEOUT, VIEW_CHECK_INTERVAL};
@@ -17,15 +18,18 @@ use rustix::io::Errno;
 use rustix::mount::{MountFlags, MountPropagationFlags, MoveMountFlags, mount, move_mount};
 use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, getpid, set_child_subreaper, wait};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
-use std::io;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 use std::sync::Arc;
 use std::time::Instant;
 
 pub(super) const COMMAND: &str = "backup-helper";
+
+/// The watch on each volume, by its device node.
+type VolumeWatches = BTreeMap<PathBuf, io::Result<VolumeWatch>>;
 
 /// Runs the helper if this process was started as one, and returns `None` otherwise. A program that
 /// runs backups must call this at the start of `main`.
@@ -76,7 +80,8 @@ fn run_command(
         "create a mount namespace",
         "run the command as root",
     ))?;
-    let stdin = mount_view(channel, volumes)?;
+    let mut watches = VolumeWatches::new();
+    let stdin = mount_view(channel, volumes, &mut watches)?;
     // The inherited working directory may be in the live tree, below the view.
     let working_directory = working_directory.unwrap_or_else(|_| "/".into());
     std::env::set_current_dir(&working_directory).map_err(describe_failure(
@@ -110,7 +115,28 @@ fn run_command(
     let code = status
         .exit_status()
         .or(status.terminating_signal().map(|signal| 128 + signal));
-    Ok(Report::Exited(code.map_or(u8::MAX, |code| code as u8)))
+    Ok(Report::Exited {
+        code: code.map_or(u8::MAX, |code| code as u8),
+        volumes: finish_watches(watches),
+    })
+}
+
+/// A volume that could not be watched counts as examined, because the backup may well be complete.
+fn finish_watches(watches: VolumeWatches) -> BTreeMap<PathBuf, Coverage> {
+    let mut volumes = BTreeMap::new();
+    for (node, watch) in watches {
+        let coverage = watch.and_then(VolumeWatch::finish).unwrap_or_else(|err| {
+            let _ = writeln!(
+                io::stderr(),
+                "understudy: cannot tell whether the command has read the volume {}: {err}; check \
+                 the backup yourself",
+                node.display()
+            );
+            Coverage::Examined
+        });
+        volumes.insert(node, coverage);
+    }
+    volumes
 }
 
 /// Waits for `child`, and meanwhile reaps the orphans that this process has adopted.
@@ -125,7 +151,11 @@ fn wait_for_child(child: Pid) -> io::Result<WaitStatus> {
 }
 
 /// Mounts everything that the channel provides, and returns the command's standard input.
-fn mount_view(channel: &Channel, volumes: &mut Vec<VolumeView>) -> Result<OwnedFd, Report> {
+fn mount_view(
+    channel: &Channel,
+    volumes: &mut Vec<VolumeView>,
+    watches: &mut VolumeWatches,
+) -> Result<OwnedFd, Report> {
     let mut node_directories = BTreeSet::new();
     loop {
         let (instruction, fd) = channel
@@ -154,6 +184,9 @@ fn mount_view(channel: &Channel, volumes: &mut Vec<VolumeView>) -> Result<OwnedF
                         hint,
                     ))?;
                 volumes.push(volume);
+
+                let watch = VolumeWatch::start(&node, options.mount.as_deref());
+                watches.insert(node, watch);
             }
         }
     }

@@ -11,11 +11,13 @@
 //! The engine never waits for the other two, so neither can delay replication or a failover.
 
 mod channel;
+mod coverage;
 mod filesystem;
 pub mod helper;
 mod scratch;
 
 use channel::{Channel, Instruction, Report};
+use coverage::{Coverage, DirectoryUsage};
 use filesystem::{ErrorHandler, ViewFilesystem};
 use fsrepl::apply::Exclude;
 use fsrepl::engine::backup_command;
@@ -35,9 +37,11 @@ use rustix::fd::AsFd;
 use rustix::io::Errno;
 use scratch::Scratch;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io;
 use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
@@ -46,6 +50,8 @@ use std::time::{Duration, Instant};
 
 /// The reason code of a backup whose view ended before the command did.
 pub const VIEW_LOST: &str = "backup_view_lost";
+/// The reason code of a backup whose command has succeeded without using the view.
+pub const EMPTY: &str = "backup_empty";
 
 /// The settings of one backup.
 #[derive(Clone, Debug)]
@@ -59,6 +65,27 @@ pub struct BackupOptions {
     pub max_bytes: Option<u64>,
     /// The time after which the command is terminated.
     pub timeout: Option<Duration>,
+}
+
+/// The result of a command that has ended by itself.
+#[derive(Clone, Debug)]
+pub struct BackupOutcome {
+    /// Its exit status, or 128 plus the number of the signal that ended it.
+    pub exit_code: u8,
+    /// The directories and volumes whose content it has not looked at. Empty if it has failed.
+    pub omitted: Vec<PathBuf>,
+    /// True if those are all of them.
+    pub is_everything_omitted: bool,
+}
+
+/// A directory or volume of the view.
+struct ServedDirectory {
+    tree: Arc<FrozenTree>,
+    usage: Arc<DirectoryUsage>,
+    /// Its entry in `UNDERSTUDY_BACKUP_PATHS`.
+    path: PathBuf,
+    /// The device node, if it is a volume.
+    node: Option<PathBuf>,
 }
 
 /// The reason why the command was terminated.
@@ -86,12 +113,11 @@ impl HelperLink {
 /// Runs the command against a frozen view of the local secondary. The command inherits the standard
 /// streams. This installs signal handlers, so call it only once in a process.
 ///
-/// Returns the command's exit status, or 128 plus the number of the signal that ended it.
-///
 /// # Errors
 /// Returns `Refused` if this node is not an in-sync secondary. Fails with the code [`VIEW_LOST`] if
-/// the view ends early, whatever the command's exit status.
-pub fn run_backup(options: &BackupOptions, _lock: &BackupLock) -> Result<u8, Failure> {
+/// the view ends early, whatever the command's exit status, and with [`EMPTY`] if the command
+/// succeeds without listing or reading anything in it.
+pub fn run_backup(options: &BackupOptions, _lock: &BackupLock) -> Result<BackupOutcome, Failure> {
     let operation = format!("cannot back up {}", options.name);
     let io_failure = |err: io::Error| Failure::from_io(&operation, &err, "");
     let signals = Signals::install().map_err(io_failure)?;
@@ -120,8 +146,10 @@ pub fn run_backup(options: &BackupOptions, _lock: &BackupLock) -> Result<u8, Fai
         abort: OnceLock::new(),
         exited: EventFlag::default(),
     });
-    let report = provide_view(options, &view, &link)
-        .and_then(|trees| wait_for_report(&link, &trees, &signals, options.timeout));
+    let result = provide_view(options, &view, &link).and_then(|served| {
+        let report = wait_for_report(&link, &served, &signals, options.timeout)?;
+        Ok((served, report))
+    });
     link.channel.stop_sending();
     let _ = helper.wait();
     link.exited.set();
@@ -129,12 +157,60 @@ pub fn run_backup(options: &BackupOptions, _lock: &BackupLock) -> Result<u8, Fai
     if let Some(abort) = link.abort.get() {
         return Err(describe_abort(&options.name, abort));
     }
-    match report.map_err(io_failure)? {
-        Report::Exited(exit_code) => Ok(exit_code),
+    let (served, report) = result.map_err(io_failure)?;
+    match report {
+        Report::Exited { code: 0, volumes } => assess_coverage(&options.name, &served, &volumes),
+        Report::Exited { code, .. } => Ok(BackupOutcome {
+            exit_code: code,
+            omitted: Vec::new(),
+            is_everything_omitted: false,
+        }),
         Report::Failed { reason, hint } => {
             Err(Failure::new(FailureKind::Failed, operation, reason, hint))
         }
     }
+}
+
+/// Returns the outcome of a command that has exited with 0.
+fn assess_coverage(
+    name: &str,
+    served: &[ServedDirectory],
+    volumes: &BTreeMap<PathBuf, Coverage>,
+) -> Result<BackupOutcome, Failure> {
+    let mut best = Coverage::Untouched;
+    let mut omitted = Vec::new();
+    for directory in served {
+        // A volume can also be saved as the image in its directory.
+        let as_volume = directory.node.as_ref().and_then(|node| volumes.get(node));
+        let as_directory = directory.usage.coverage();
+        let coverage = as_volume.map_or(as_directory, |other| as_directory.max(*other));
+
+        best = best.max(coverage);
+        if coverage != Coverage::Examined {
+            omitted.push(directory.path.clone());
+        }
+    }
+
+    if best == Coverage::Untouched {
+        let failure = Failure::new(
+            FailureKind::Failed,
+            format!("the backup of {name} has no data"),
+            "the command has listed or read nothing in the view",
+            "give the program each path in $UNDERSTUDY_BACKUP_PATHS, because `--one-file-system` \
+             skips them otherwise; it must read them itself, and not through a service",
+        );
+        return Err(failure.with_code(EMPTY));
+    }
+    Ok(BackupOutcome {
+        exit_code: 0,
+        omitted,
+        is_everything_omitted: best != Coverage::Examined,
+    })
+}
+
+/// Returns the path at which the command finds the data of `directory`.
+fn locate_data(directory: &DirectoryOptions) -> &Path {
+    directory.volume_mount_point().unwrap_or(&directory.path)
 }
 
 fn describe_abort(name: &str, abort: &Abort) -> Failure {
@@ -189,12 +265,7 @@ fn spawn_helper(
     let paths: Vec<_> = view
         .directories
         .iter()
-        .map(|directory| {
-            directory
-                .volume_mount_point()
-                .unwrap_or(&directory.path)
-                .as_os_str()
-        })
+        .map(|directory| locate_data(directory).as_os_str())
         .collect();
     let mut command = Command::new("/proc/self/exe");
     command
@@ -213,7 +284,7 @@ fn provide_view(
     options: &BackupOptions,
     view: &FreezeResponse,
     link: &Arc<HelperLink>,
-) -> io::Result<Vec<Arc<FrozenTree>>> {
+) -> io::Result<Vec<ServedDirectory>> {
     // The command may open as many files as its own limit allows, and each needs a descriptor here.
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile);
     let raised = rustix::process::Rlimit {
@@ -233,17 +304,24 @@ fn provide_view(
         let root = backing.open_root()?;
         let label = Label::read(&root);
         let tree = Arc::new(FrozenTree::open(root, view.id)?);
-        let serve = |scratch| {
+        let serve = |scratch, usage| {
             let exclude = Exclude::new(&directory.exclude).map_err(io::Error::other)?;
-            ViewFilesystem::new(tree.clone(), exclude, scratch, on_error.clone())
+            ViewFilesystem::new(tree.clone(), exclude, scratch, on_error.clone(), usage)
                 .serve(label.as_ref())
         };
+
+        let usage = Arc::new(DirectoryUsage::default());
+        let mount = serve(None, usage.clone())?;
         let path = directory.path.clone();
         link.channel
-            .send(&Instruction::Directory { path }, Some(serve(None)?.as_fd()))?;
+            .send(&Instruction::Directory { path }, Some(mount.as_fd()))?;
+
+        let mut volume_node = None;
         if let Some(volume) = &directory.volume {
-            let mount = serve(Some(Scratch::create(&options.dirs.state)?))?;
+            // The loop device uses this mount whatever the command does.
+            let mount = serve(Some(Scratch::create(&options.dirs.state)?), Arc::default())?;
             let node = device_path(&options.name, &directory.name);
+            volume_node = Some(node.clone());
             link.channel.send(
                 &Instruction::Volume {
                     node,
@@ -252,17 +330,22 @@ fn provide_view(
                 Some(mount.as_fd()),
             )?;
         }
-        Ok(tree)
+        Ok(ServedDirectory {
+            tree,
+            usage,
+            path: locate_data(directory).to_owned(),
+            node: volume_node,
+        })
     };
     let provided = (view
         .directories
         .iter()
         .map(provide)
         .collect::<io::Result<Vec<_>>>())
-    .and_then(|trees| {
+    .and_then(|served| {
         link.channel
             .send(&Instruction::Run, Some(io::stdin().as_fd()))
-            .map(|()| trees)
+            .map(|()| served)
     });
     match provided {
         // The helper has failed, and its report says why.
@@ -281,7 +364,7 @@ fn provide_view(
 /// Waits for the helper's report, and terminates the command when it must not continue.
 fn wait_for_report(
     link: &HelperLink,
-    trees: &[Arc<FrozenTree>],
+    served: &[ServedDirectory],
     signals: &Signals,
     timeout: Option<Duration>,
 ) -> io::Result<Report> {
@@ -294,7 +377,7 @@ fn wait_for_report(
         if signals.is_interrupted.load(SeqCst) {
             interrupted_at.get_or_insert_with(Instant::now);
         }
-        if let Err(err) = trees.iter().try_for_each(|tree| tree.ensure_valid()) {
+        if let Err(err) = served.iter().try_for_each(|one| one.tree.ensure_valid()) {
             link.terminate_command(Abort::View(err));
         } else if signals.is_terminated.load(SeqCst)
             || interrupted_at.is_some_and(|at| at.elapsed() > BACKUP_STOP_TIMEOUT)

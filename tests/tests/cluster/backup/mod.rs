@@ -1,5 +1,6 @@
 //! The procedures of `docs/backup.md`.
 
+mod coverage;
 mod disaster;
 mod offline_edits;
 mod postgresql;

@@ -68,7 +68,8 @@ fn deleted_tree_is_restored_after_a_failover_and_the_restore_is_undone() {
         run(
             a,
             "[ -z \"$(ls -A $DATA | grep understudy)\" ]; understudy status | grep -- --discard
-            understudy backup ledger -- test ! -e $DATA/.understudy-restore; \
+            understudy backup ledger -- \
+                sh -c \"du $DATA; test ! -e $DATA/.understudy-restore\"; \
                 understudy verify ledger",
         );
 

@@ -23,7 +23,7 @@ fn missed_backup_is_reported_and_made_up_for() {
             printf '#!/bin/sh\necho $UNDERSTUDY_EVENT $UNDERSTUDY_CODE >> %s/events\n' $LAB \
                 > $LAB/notify
             chmod 755 $LAB/notify
-            printf '[backup]\nschedule = "0 3 * * *"\ncommand = ["/bin/true"]\n' \
+            printf '[backup]\nschedule = "0 3 * * *"\ncommand = ["/bin/du", "%s"]\n' $DATA \
                 >> modules/ledger/module.toml
             printf '[notify]\ncommand = ["%s/notify"]\n' $LAB >> cluster.toml
             understudy config apply"#,
@@ -72,6 +72,7 @@ fn arguments_are_passed_only_to_the_command() {
 printf '[%s]' "$@"
 ps -ww -o args= -p $PPID,$(ps -o ppid= -p $PPID | xargs)
 env
+du -s $UNDERSTUDY_BACKUP_PATHS
 END
             chmod 755 backup
             printf '[backup]\nschedule = "@yearly"\ncommand = ["backup", "zqsecret", "a b"]\n' \
@@ -97,6 +98,7 @@ fn schedule_follows_the_secondary_and_reports_failures() {
             a,
             r#"cd $CONFIG
             printf '#!/bin/sh\necho $UNDERSTUDY_NODE >> %s/runs
+                du -s $UNDERSTUDY_BACKUP_PATHS
                 while [ -e %s/hold ]; do sleep 0.1; done\n[ ! -e %s/broken ]\n' \
                 $LAB $LAB $LAB > modules/ledger/backup
             printf '#!/bin/sh\necho $UNDERSTUDY_EVENT $UNDERSTUDY_CODE >> %s/events\n' $LAB \

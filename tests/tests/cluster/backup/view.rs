@@ -65,7 +65,7 @@ fn view_is_frozen_while_the_pair_stays_in_sync() {
             fails 4 'did not finish' \
                 understudy backup ledger --timeout 200ms -- unshare -m sleep infinity
             orphan=$(understudy backup ledger -- \
-                sh -c 'unshare -m sh -c "sleep infinity > /dev/null 2>&1 & echo \$!"')
+                sh -c 'du $DATA >&2; unshare -m sh -c "sleep infinity > /dev/null 2>&1 & echo \$!"')
             [ ! -e /proc/$orphan/cwd ]
             identify() { understudy backup ledger -- find $DATA/tree -printf '%p %i %C@\n'; }
             [ "$(identify)" = "$(identify)" ]"#,
@@ -185,7 +185,7 @@ fn directories_on_one_file_system_share_half_of_its_free_space() {
         for (bytes, expectation) in [(below, ""), (above, "fails 1 'size limit'")] {
             let backup = spawn(
                 b,
-                &format!("{expectation} understudy backup ledger -- sh -c '{PAUSE}'"),
+                &format!("{expectation} understudy backup ledger -- sh -c \"du $DATA; {PAUSE}\""),
             );
             wait_until(b, "rm opened");
             overwrite(bytes);

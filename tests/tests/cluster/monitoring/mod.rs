@@ -161,7 +161,7 @@ fn prometheus_scrapes_a_pair_and_evaluates_the_rules_and_the_dashboard() {
         run(
             a,
             r#"cd $CONFIG
-            printf '#!/bin/sh\n[ ! -e %s/broken ]\n' $LAB > modules/ledger/backup
+            printf '#!/bin/sh\ndu -s %s\n[ ! -e %s/broken ]\n' $DATA $LAB > modules/ledger/backup
             chmod 755 modules/ledger/backup
             printf '[backup]\nschedule = "*/5 * * * * *"\ncommand = ["backup"]\n' \
                 >> modules/ledger/module.toml

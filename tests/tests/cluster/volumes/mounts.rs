@@ -321,7 +321,8 @@ fn volume_is_backed_up_and_restored() {
             understudy backup ledger -- blkid -p /dev/understudy/ledger/data | grep ext4
             echo new > $DATA/note; understudy restore ledger --from backup --yes; \
                 grep old $DATA/note
-            [ -z \"$(understudy backup ledger -- ls $DATA/.understudy-restore)\" ]",
+            understudy backup ledger -- find $DATA -path '*/.understudy-restore/*' > preserved
+            [ ! -s preserved ]",
         );
         crate::backup::run(
             &site.nodes[1],

@@ -96,6 +96,7 @@ impl AttemptRecord {
             started: format_rfc3339(now),
             finished: None,
             error: None,
+            omitted: Vec::new(),
             sequence: merged
                 .into_iter()
                 .chain(files.read_attempt())
@@ -106,14 +107,15 @@ impl AttemptRecord {
         Ok(AttemptRecord { files, attempt })
     }
 
-    /// Records the result.
-    pub fn finish(self, error: Option<String>) -> io::Result<()> {
+    /// Records the result, and the paths that the command has left out.
+    pub fn finish(self, error: Option<String>, omitted: Vec<String>) -> io::Result<()> {
         let finished = Some(format_rfc3339(SystemTime::now()));
         self.files.write(
             ATTEMPT_FILE,
             &BackupAttempt {
                 finished,
                 error,
+                omitted,
                 ..self.attempt
             },
         )
@@ -137,13 +139,14 @@ mod tests {
             started: format_rfc3339(later),
             finished: Some(format_rfc3339(later)),
             error: None,
+            omitted: Vec::new(),
             sequence: later.duration_since(UNIX_EPOCH).unwrap().as_millis() as u64,
         });
         files.write_history(&history).unwrap();
         let mut peer = history.clone();
 
         let record = AttemptRecord::begin(state.path(), "db", "b").unwrap();
-        record.finish(Some("failed".into())).unwrap();
+        record.finish(Some("failed".into()), Vec::new()).unwrap();
         history.add_attempt(files.read_attempt().unwrap());
         history.merge(&peer);
         peer.merge(&history);
