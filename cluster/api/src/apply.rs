@@ -199,6 +199,19 @@ pub struct NodePreview {
     pub changed_scripts: Vec<String>,
     /// The directories above the mount points of the node's volumes. `None` for a missing one.
     pub mount_parents: BTreeMap<PathBuf, Option<DirectoryAccess>>,
+    /// The directories of applications that become mount points on the node.
+    pub new_mount_points: Vec<PathBuf>,
+}
+
+/// Returns the sentence, without its full stop, with which a plan warns that backups may skip
+/// `paths`.
+pub fn describe_new_mount_points<'a>(paths: impl IntoIterator<Item = &'a PathBuf>) -> String {
+    let names = Vec::from_iter(paths.into_iter().map(|path| path.display().to_string()));
+    let subject = match &names[..] {
+        [name] => format!("{name} will be a mount point"),
+        _ => format!("{} will be mount points", names.join(", ")),
+    };
+    format!("{subject}, which a backup of the host with `--one-file-system` silently skips")
 }
 
 /// A directory or volume that a configuration adds to a module that has data on the node.

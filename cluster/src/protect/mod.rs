@@ -3,6 +3,7 @@
 //! [`inspect`] records [`facts`], and judges none of them. [`plan`] turns them into a plan without
 //! I/O, and holds all rules for paths. `cluster_ops` performs the plan, like any other operation.
 
+pub mod backup_jobs;
 pub mod discovery;
 pub mod facts;
 pub mod inspect;

@@ -7,6 +7,7 @@ mod storage;
 
 use cluster_api::apply::{
     Consent, Interruption, InterruptionKind, NodePreview, PreviewedChange, Purpose, WHOLE_MODULE,
+    describe_new_mount_points,
 };
 use cluster_api::step::{ModuleReport, NodeReport};
 use cluster_config::ModuleKind;
@@ -309,6 +310,14 @@ fn summarize(survey: &Survey, purpose: &Purpose) -> Plan {
         absent: survey.absent.clone(),
         ..Plan::default()
     };
+
+    let previews = survey.previews.iter();
+    let mount_points =
+        BTreeSet::from_iter(previews.flat_map(|(_, preview)| &preview.new_mount_points));
+    if !mount_points.is_empty() {
+        plan.warnings.push(describe_new_mount_points(mount_points));
+    }
+
     for (node, preview) in &survey.previews {
         plan.revision.clone_from(&preview.revision);
         plan.nodes.push(node.clone());

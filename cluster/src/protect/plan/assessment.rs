@@ -8,6 +8,7 @@ use crate::module::initial_source::{
     lacks_space_for_copy,
 };
 use crate::protect::facts::Facts;
+use cluster_api::apply::describe_new_mount_points;
 use cluster_api::codes::SourceProblem;
 use cluster_api::protect::{Answer, PlanProblem, ProtectionPlan, Question, TrialReport};
 use cluster_config::check::Severity;
@@ -166,6 +167,10 @@ pub(super) fn assess_data(
         "{peer} now has {} there. Those that differ are preserved as a conflict copy.",
         describe(other)
     ));
+    let mount_points = plan.task.list_paths();
+    plan.notes
+        .push(describe_new_mount_points(&mount_points) + ".");
+
     if lacks_space_for_copy(&local.data, &other.data) {
         let text = describe_source_problem(SourceProblem::NoSpace, &node, &peer) + ".";
         add_problem(plan, text);

@@ -640,6 +640,16 @@ fn directory_may_be_named_after_the_program() {
 }
 
 #[test]
+fn plan_says_that_backups_of_the_host_may_skip_the_data() {
+    let facts = make_facts("", &["/srv/orders"]);
+    let plan = build_plan(&facts, &Default::default(), &make_options()).unwrap();
+    let is_statement = |note: &String| {
+        note.starts_with("/srv/orders will be a mount point") && note.contains("--one-file-system")
+    };
+    assert!(plan.notes.iter().any(is_statement), "{plan:?}");
+}
+
+#[test]
 fn all_kinds_of_questions_appear_together() {
     let mut facts = make_facts("", &["/srv/orders", "/tmp/orders"]);
     add_packaged(&mut facts, "/etc/shop", libc::S_IFDIR);

@@ -2,6 +2,7 @@
 
 mod coverage;
 mod disaster;
+mod host_jobs;
 mod offline_edits;
 mod postgresql;
 mod restore;

@@ -8,6 +8,7 @@ use crate::daemon::config::pending_changes::{
 };
 use crate::daemon::node::Node;
 use crate::daemon::peers::quorum_poller::probe_quorum;
+use crate::protect::backup_jobs::describe_jobs_on_one_file_system;
 use crate::protect::parents::find_access;
 use cluster_api::apply::{NodePreview, PreviewedChange};
 use cluster_config::check::{self, ConfigFinding, Severity};
@@ -82,10 +83,12 @@ pub fn preview_config(
         added_storage: Vec::new(),
         changed_scripts: list_changed_scripts(&applied, files),
         mount_parents: BTreeMap::new(),
+        new_mount_points: Vec::new(),
     };
     for mut module in staged_modules {
         if module.nodes.contains(&node.config.local_id) {
             add_mount_parents(&mut preview, &module);
+            add_new_mount_points(&mut preview, node, &module);
         }
         module.resolve_volume_directories(&node.config.paths.state);
         let removed = storage_changes::list_removed(node, &module);
@@ -98,6 +101,10 @@ pub fn preview_config(
             .added_storage
             .extend(storage_changes::describe_added(node, &module, checks_node));
     }
+    if checks_node && !preview.new_mount_points.is_empty() {
+        preview.warnings.extend(describe_jobs_on_one_file_system());
+    }
+
     let files = Files::with_keys(node, cluster, modules.map_err(invalid)?).ok_or_else(|| {
         let hint = "run `understudy config check` there";
         build_unusable_config_failure(node, "a key file is missing or invalid", hint)
@@ -116,6 +123,15 @@ pub fn preview_config(
         .unconfirmed_engines
         .retain(|name| query_engine(node, name).is_none());
     Ok(preview)
+}
+
+fn add_new_mount_points(preview: &mut NodePreview, node: &Node, module: &Module) {
+    let loaded = node.modules.get(&module.name);
+    let existing = loaded.map_or_else(Vec::new, |handle| handle.module.application_directories());
+
+    let mut paths = module.application_directories();
+    paths.retain(|path| !existing.contains(path));
+    preview.new_mount_points.extend(paths);
 }
 
 fn add_mount_parents(preview: &mut NodePreview, module: &Module) {

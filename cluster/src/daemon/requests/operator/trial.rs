@@ -8,6 +8,7 @@ use crate::module::audit::DriftValues;
 use crate::module::systemd::Systemd;
 use crate::module::units::query_units_and_members;
 use crate::module::{installation, shipped_scripts};
+use crate::protect::backup_jobs::describe_jobs_on_one_file_system;
 use crate::protect::inspect::find_unit_of_process;
 use crate::protect::parents::read_access;
 use cluster_api::protect::{TrialReport, TrialRequest};
@@ -109,6 +110,9 @@ pub(super) fn try_module(
             format!("its settings cannot be read: {err}"),
             "",
         );
+    }
+    if let Some(text) = describe_jobs_on_one_file_system() {
+        add(Severity::Warning, text, "");
     }
     module
         .replicate
