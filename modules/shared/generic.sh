@@ -53,6 +53,7 @@ stop_application() {
     if ! is_forced_stop; then
         stop_launched application TERM processes processes
     else
+        cancel_restart application
         kill_and_wait 10 processes || fail "processes did not exit after SIGKILL: $(processes | tr '\n' ' ')"
     fi
     print_line "the application has stopped"

@@ -583,6 +583,7 @@ launch() {
             --slice=understudy-applications.slice --property=Before=understudy.service \
             --property="StandardOutput=append:$APP_LOG" --property="StandardError=append:$APP_LOG" "$@" ||
             fail "systemd-run failed to start $1"
+        record_start
     else
         # Each step uses exec, so the server keeps the subshell's PID.
         (
@@ -612,6 +613,13 @@ pid_of_launched() {
 # has_launched_stopped NAME PROCESSES: succeeds if the command prints no PIDs, and systemd is not about to start
 # the server of `launch NAME` again.
 has_launched_stopped() { ! unit_has_job "$(launched_unit "$1")" && [ -z "$(pid_of_launched "$1")" ] && none_running "$2"; }
+
+# cancel_restart NAME: keeps systemd from starting the server of `launch NAME` again, after a stop
+# that does not use `stop_launched`.
+cancel_restart() {
+    unit_has_job "$(launched_unit "$1")" || return 0
+    systemctl stop --no-block "$(launched_unit "$1")" || fail "cannot cancel the restart of $(launched_unit "$1"): stop it with systemctl"
+}
 
 # stop_launched NAME SIGNAL TARGETS PROCESSES: sends the signal to the PIDs that the command TARGETS
 # prints, and waits until PROCESSES prints none. If systemd was restarting the server, the new one is

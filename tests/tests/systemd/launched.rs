@@ -49,7 +49,7 @@ pub fn restart_from_outside(lab: &Arc<Lab>, image: &Path) {
         };
 
         // The new process is the module's server.
-        run("./start; systemctl restart $unit; wait_until $check");
+        run("./start; systemctl restart $unit; wait_until \"RESTART_SECONDS=0 $check\"");
         run("./start | grep 'already running'; ./probe | grep ^running");
 
         // A restart in progress is no failure, unless it takes too long.
@@ -62,7 +62,23 @@ pub fn restart_from_outside(lab: &Arc<Lab>, image: &Path) {
             wait_until 'grep -q . /run/stop.log'; rm /run/hold; wait $stop
             wait_until \"systemctl is-active $unit | grep -x inactive\"");
         run("! $check");
+
+        // So does a forced stop.
+        run(
+            "./start; begin_restart; UNDERSTUDY_FORCE=1 ./stop; rm /run/hold
+            wait_until \"systemctl is-active $unit | grep -xE 'inactive|failed'\"",
+        );
     }
+
+    // systemd completes the restart before the server responds. A suspended server stands for a
+    // slow one, which is excused only after a restart from outside.
+    machine.run_shell_command(&format!(
+        "{PRELUDE}\ncd /postgresql; unit=understudy-app-db-postgresql
+        ./start; systemctl kill --signal STOP $unit
+        if ./check-sql; then exit 1; fi
+        systemctl kill --signal CONT $unit; systemctl restart $unit
+        systemctl kill --signal STOP $unit; ./check-sql"
+    ));
 }
 
 /// Copies the files of `template` and the shared ones into a directory of that name.
