@@ -315,6 +315,7 @@ stop_server() {
     if [ -n "$UNIT_USED" ]; then
         stop_unit "$UNIT_USED"
     elif is_forced_stop; then
+        cancel_restart server
         # shellcheck disable=SC2046
         signal KILL $(processes)
     else
@@ -377,11 +378,53 @@ check_sql() {
     esac
 }
 
+# MySQL creates its master keys in this file, so encrypted tables are unreadable without it. The
+# variables belong to the keyring plugins, and the table to the components that have replaced them.
+check_keyring() {
+    for my_name in keyring_file_data keyring_encrypted_file_data; do
+        check_directory "the keyring" "$(variable "$my_name")"
+    done
+
+    if ! my_keyring=$(run_query "SELECT status_value FROM performance_schema.keyring_component_status WHERE status_key = 'Data_file'" 2>&1); then
+        # The table is missing before MySQL 8.0.24.
+        print_line "$my_keyring" | grep -q '^ERROR 1146 ' ||
+            report_unexamined "cannot query the location of the keyring. Grant SELECT on performance_schema.keyring_component_status to the user in MYSQL_LOGIN"
+        return 0
+    fi
+    my_keyring=$(print_line "$my_keyring" | grep '^/') || return 0
+    check_replicated "the keyring" "$my_keyring"
+}
+
+# Like the binary log, a replica's relay log needs the same name on both nodes.
+check_relay_log() {
+    my_log=$(variable relay_log_basename)
+    my_host=$(variable hostname)
+    case ${my_log##*/} in "$my_host-relay-bin" | "${my_host%%.*}-relay-bin") ;; *) return 0 ;; esac
+    # The index also remains on a former replica.
+    [ -e "$my_log.index" ] || return 0
+    # MySQL shows its default as a value, and MariaDB does not.
+    if [ -n "$(variable relay_log)" ]; then
+        [ "$PRODUCT" = MySQL ] || return 0
+        my_source=$(run_query "SELECT variable_source FROM performance_schema.variables_info WHERE variable_name = 'relay_log'") || my_source=COMPILED
+        [ "$my_source" = COMPILED ] || return 0
+    fi
+
+    if ! my_replica=$(run_query "SHOW REPLICA STATUS"); then
+        report_unexamined "cannot query whether $PRODUCT is a replica. Allow the user in MYSQL_LOGIN to run SHOW REPLICA STATUS"
+    elif [ -n "$my_replica" ]; then
+        report_problem "the relay log is named after this host: under another host name the server does not find it," \
+            "and stops replicating. Set relay_log = ${my_log##*/} under [mysqld] on both nodes"
+    fi
+}
+
 # Called by `audit` while the application is running on this node.
 audit_application() {
     find_server
     check_data_locations
     check_settings
+    # These two never prevent a start.
+    [ -z "$(variable keyring_operations)" ] || check_keyring
+    check_relay_log
     audit_check check_sql
 }
 
