@@ -5,6 +5,10 @@
 # shellcheck shell=sh
 SMB_CONFIG=${SMB_CONFIG:-/etc/samba/smb.conf}
 CHECK_SECONDS=${CHECK_SECONDS:-4}
+# The distributions' units of the same server.
+SMB_UNITS="smbd.service smb.service"
+# A file in the state directory that lists the name and UID of each user.
+ACCOUNTS_FILE=understudy-accounts
 
 processes() {
     session_pids smbd smbd
@@ -44,7 +48,108 @@ check_settings() {
         report_dangerous_setting "strict sync" no "a client's flush is acknowledged before the data is on disk" "set strict sync = yes in $SMB_CONFIG"
 }
 
+# A start of the distribution's unit would take the module's server for its own, and terminate it.
+mask_units() {
+    systemd_is_running || return 0
+    for smb_unit in $SMB_UNITS; do
+        [ "$(systemctl is-enabled "$smb_unit" 2> /dev/null)" = disabled ] || continue
+        systemctl mask --quiet --runtime "$smb_unit" || warn "could not mask $smb_unit: do not start it while the module runs"
+    done
+}
+
+unmask_units() {
+    systemd_is_running || return 0
+    for smb_unit in $SMB_UNITS; do
+        [ "$(systemctl is-enabled "$smb_unit" 2> /dev/null)" = masked-runtime ] || continue
+        systemctl unmask --quiet --runtime "$smb_unit" || warn "could not unmask $smb_unit: run: systemctl unmask --runtime $smb_unit"
+    done
+}
+
+# Samba stores a SID for each server name, and tools that read only SMB_CONFIG use that of the host.
+# Their changes, such as a group mapping, reach the server only if both SIDs are equal. A name that
+# has no SID therefore gets that of the other, which also keeps the ACLs of an existing server valid.
+align_server_identity() {
+    if ! smb_host=$(setting "netbios name") || ! smb_keys=$(list_secret_keys); then
+        warn "cannot list the server's SIDs: run net and pdbedit with -s $APP_RUN/smb.conf"
+    elif ! has_sid "$smb_host"; then
+        copy_sid "$APP_RUN/smb.conf" "$SMB_CONFIG"
+    elif ! has_sid "$SMB_NAME"; then
+        copy_sid "$SMB_CONFIG" "$APP_RUN/smb.conf"
+    fi
+}
+
+list_secret_keys() {
+    smb_private=$(setting "private dir") || return 1
+    [ -e "$smb_private/secrets.tdb" ] || return 0
+    run_with_timeout "$CHECK_SECONDS" root dbwrap_tool --configfile="$SMB_CONFIG" --persistent "$smb_private/secrets.tdb" listkeys
+}
+
+# has_sid NAME: also accepts the name at the length of a NetBIOS name, so that no SID is replaced.
+has_sid() { print_line "$smb_keys" | grep -qixF -e "SECRETS/SID/$1" -e "$(printf SECRETS/SID/%.15s "$1")"; }
+
+# copy_sid SOURCE TARGET: both are configuration files. `getlocalsid` creates a missing SID.
+copy_sid() {
+    smb_sid=$(run_with_timeout "$CHECK_SECONDS" root net -s "$1" getlocalsid) &&
+        run_with_timeout "$CHECK_SECONDS" root net -s "$2" setlocalsid "${smb_sid##* }" && return
+    warn "cannot copy the server's SID: run net and pdbedit with -s $APP_RUN/smb.conf"
+}
+
+# Prints the path and the name of each share that is not a printer, separated by a tab. [homes] has no
+# path by default. It counts only if it is writable, because Debian installs a read-only one.
+list_shares() {
+    smb_shares=$(run_with_timeout "$CHECK_SECONDS" root testparm -s "$SMB_CONFIG" 2> /dev/null) || return 1
+    if [ "$(setting "usershare max shares")" != 0 ] && [ -d "$(setting "usershare path")" ]; then
+        smb_shares=$smb_shares$NEWLINE$(run_with_timeout "$CHECK_SECONDS" root net -s "$SMB_CONFIG" usershare info --long) || return 1
+    fi
+    print_line "$smb_shares" | awk '
+        function finish() {
+            if (name == "homes" && path == "" && is_writable) path = "/home"
+            if (path != "" && !is_printer && name != "global") print path "\t" name
+        }
+        /^\[.*\]$/ { finish(); name = substr($0, 2, length($0) - 2); path = ""; is_printer = is_writable = 0 }
+        /^\tprintable = Yes$/ { is_printer = 1 }
+        /^\tread only = No$/ { is_writable = 1 }
+        sub(/^\t?path ?= ?/, "") { path = $0 }
+        END { finish() }'
+}
+
+check_shares() {
+    smb_shares=$(list_shares) || report_unlocated_files "cannot list the shares in $SMB_CONFIG: run testparm and 'net usershare info --long' for details"
+    print_line "$smb_shares" | while IFS='	' read -r smb_path smb_share; do
+        [ -z "$smb_path" ] || check_replicated "the share '$smb_share'" "$smb_path"
+    done
+}
+
+# Samba's users are replicated, but their Unix accounts are not. The list lets the secondary check
+# its own accounts without opening Samba's databases.
+record_accounts() {
+    smb_state=$(setting "state directory")
+    is_replicated "$smb_state" && is_root_controlled "$smb_state" || return 0
+    smb_accounts=$(run_with_timeout "$CHECK_SECONDS" root pdbedit -s "$SMB_CONFIG" --list 2> /dev/null) || {
+        report_unexamined "cannot list Samba's users, so their accounts are not compared: run 'pdbedit --list' for details"
+        return 0
+    }
+
+    # pdbedit prints this UID for a user whose account has been deleted.
+    smb_accounts=$(print_line "$smb_accounts" | cut -s -d : -f 1,2 | grep -v ':4294967295$' | LC_ALL=C sort)
+    [ "$smb_accounts" != "$(cat "$smb_state/$ACCOUNTS_FILE" 2> /dev/null)" ] || return 0
+    (umask 077 && edit_file root "$smb_state/$ACCOUNTS_FILE" printf '%s\n' "$smb_accounts") ||
+        report_unexamined "cannot write $smb_state/$ACCOUNTS_FILE, so the accounts of Samba's users are not compared: check its file system"
+}
+
+# Names the first user in the list of `record_accounts` whose account differs on this node.
+report_missing_accounts() {
+    smb_list="$(setting "state directory")/$ACCOUNTS_FILE"
+    is_root_controlled "$smb_list" || return 0
+    # One query for all users. It fails if one of them is unknown.
+    smb_missing=$(cut -s -d : -f 1 "$smb_list" | xargs -rd '\n' getent passwd -- | cut -d : -f 1,3 |
+        grep -vixFf - "$smb_list" | grep -m 1 :) || return 0
+    report_obstacle "Samba's user ${smb_missing%:*} (UID ${smb_missing#*:}) has no account with that UID: create it with useradd --uid"
+}
+
 # Called by `audit` while the application is running on this node.
 audit_application() {
     check_settings
+    check_shares
+    record_accounts
 }
