@@ -40,6 +40,8 @@ mod pulled_cable;
 mod rolling_upgrade;
 #[path = "systemd/routine.rs"]
 mod routine;
+#[path = "systemd/routine_web.rs"]
+mod routine_web;
 #[path = "systemd/sandbox.rs"]
 mod sandbox;
 #[path = "systemd/stale_redis.rs"]
@@ -133,9 +135,27 @@ fn console_converts_a_detected_service_to_a_module() {
 
 #[test]
 fn postgresql_keeps_the_effects_of_routine_administration() {
-    if SLOW.should_run() {
-        run_with_image("systemd-routine-pg", "base", routine::administer_postgresql);
-    }
+    routine::administer(&routine::postgresql::POSTGRESQL);
+}
+
+#[test]
+fn mariadb_keeps_the_effects_of_routine_administration() {
+    routine::administer(&routine::mysql::MARIADB);
+}
+
+#[test]
+fn mysql_keeps_the_effects_of_routine_administration() {
+    routine::administer(&routine::mysql::MYSQL);
+}
+
+#[test]
+fn firebird_keeps_the_effects_of_routine_administration() {
+    routine::administer(&routine::firebird::FIREBIRD);
+}
+
+#[test]
+fn samba_keeps_the_effects_of_routine_administration() {
+    routine::administer(&routine::samba::SAMBA);
 }
 
 #[test]

@@ -3,7 +3,16 @@
 //! own client must see what it sees on the restarted control, unless the status has named the
 //! difference beforehand.
 
-use super::{Machine, Pair, REACTION_TIMEOUT};
+#[path = "routine/firebird.rs"]
+pub mod firebird;
+#[path = "routine/mysql.rs"]
+pub mod mysql;
+#[path = "routine/postgresql.rs"]
+pub mod postgresql;
+#[path = "routine/samba.rs"]
+pub mod samba;
+
+use super::{Machine, Pair, REACTION_TIMEOUT, SCENARIO_TIMEOUT, SLOW, run_with_timeout};
 use std::path::Path;
 use std::sync::Arc;
 use tests::engine::poll_until_some;
@@ -12,202 +21,211 @@ use tests::lab::Lab;
 const VIRTUAL_IP: &str = "10.0.0.100";
 const CONTROL_ADDRESS: &str = "10.0.0.3";
 
-/// The shell commands of one application. In all of them, `$SERVER` is the address of the server.
-struct Application {
-    module: &'static str,
+/// The shell commands of one application. In all of them, `$SERVER` is the address of the server,
+/// and `$UNIT` is `unit`.
+pub struct Application {
+    /// The variant of `systemd/image`.
+    image: &'static str,
+    unit: &'static str,
+    /// Further arguments of `protect`.
+    settings: &'static str,
     /// Precedes each command.
     prelude: &'static str,
-    /// Admits the client to the control.
-    prepare_control: &'static str,
-    restart_control: &'static str,
-    actions: &'static [Action],
+    /// Runs on each machine, which then reboots.
+    install: &'static str,
+    /// Runs on the control and the future primary.
+    initialise: &'static str,
+    /// Each round ends with a restart. An action that locks the audit out needs the last round for
+    /// itself, because it hides the warnings about other actions.
+    rounds: &'static [&'static [Action]],
 }
 
 struct Action {
     name: &'static str,
     /// Runs on the server.
     perform: &'static str,
-    /// Runs on the client, and prints the effect.
+    /// Runs on the control, as a client, and prints the effect.
     observe: &'static str,
     outcome: Outcome,
 }
 
+/// The effect of an action on the module. `warnings` are texts that the status must contain.
 enum Outcome {
     /// The effect moves with the module.
     Replicated,
-    /// The status contains these texts, and the administrator repeats the action on the secondary.
-    Repeated { warnings: &'static [&'static str] },
-    /// The status contains these texts, and the administrator reverts the action.
+    /// The effect moves with the module, although the warnings remain.
+    Tolerated { warnings: &'static [&'static str] },
+    /// The administrator repeats a part of the action on the secondary.
+    Repeated {
+        warnings: &'static [&'static str],
+        command: &'static str,
+    },
+    /// The administrator reverts the action.
     Reverted {
         warnings: &'static [&'static str],
         revert: &'static str,
     },
 }
 
-/// The actions are from the part "Server Administration" of PostgreSQL's manual.
-const POSTGRESQL: Application = Application {
-    module: "pg",
-    prelude: r#"export PGHOST=$SERVER PGUSER=postgres PGCONNECT_TIMEOUT=5
-        sql() { for statement; do psql -XAtqw -v ON_ERROR_STOP=1 -c "$statement"; done; }"#,
-    prepare_control: "echo 'host all all 10.0.0.0/24 trust' >> /etc/postgresql/15/main/pg_hba.conf
-        pg_conftool 15 main set listen_addresses '*'",
-    restart_control: "systemctl restart postgresql@15-main",
-    actions: &[
-        Action {
-            name: "create a role and its database",
-            perform: "createuser --createdb anna; createdb --owner anna shop",
-            observe: r#"sql "SELECT datdba::regrole FROM pg_database WHERE datname = 'shop'""#,
-            outcome: Outcome::Replicated,
-        },
-        Action {
-            name: "preload an extension with ALTER SYSTEM",
-            perform: "sql 'ALTER SYSTEM SET shared_preload_libraries = pg_stat_statements' \
-                'CREATE EXTENSION pg_stat_statements'",
-            observe: "sql 'SELECT count(*) >= 0 FROM pg_stat_statements'",
-            outcome: Outcome::Replicated,
-        },
-        Action {
-            name: "rewrite a table and its index",
-            perform: "sql 'CREATE TABLE items AS SELECT generate_series(1, 5000) AS n' \
-                'CREATE INDEX ON items (n)' 'DELETE FROM items WHERE n % 2 = 0' \
-                'VACUUM FULL items' 'REINDEX TABLE CONCURRENTLY items'",
-            observe: "sql 'SELECT sum(n) FROM items' 'SELECT n FROM items WHERE n = 77'",
-            outcome: Outcome::Replicated,
-        },
-        Action {
-            name: "restore a dump",
-            perform: "createdb copy; pg_dump --format custom --table items | pg_restore -d copy",
-            observe: "PGDATABASE=copy sql 'SELECT sum(n) FROM items'",
-            outcome: Outcome::Replicated,
-        },
-        Action {
-            name: "take a base backup with a replication slot",
-            perform: "runuser -u postgres -- pg_basebackup -h /run/postgresql --checkpoint fast \
-                --create-slot --slot standby -D /var/lib/postgresql/standby",
-            observe: "sql 'SELECT slot_name, restart_lsn IS NULL FROM pg_replication_slots'",
-            outcome: Outcome::Replicated,
-        },
-        Action {
-            name: "leave a transaction prepared across a restart by systemd",
-            perform: r#"sql 'ALTER SYSTEM SET max_prepared_transactions = 5'
-                systemctl restart postgresql@15-main
-                sql "BEGIN; CREATE TABLE pending (); PREPARE TRANSACTION 'order'""#,
-            observe: "sql 'SELECT gid FROM pg_prepared_xacts'",
-            outcome: Outcome::Replicated,
-        },
-        Action {
-            name: "edit postgresql.conf",
-            perform: "pg_conftool 15 main set work_mem 12MB",
-            observe: "sql 'SHOW work_mem'",
-            outcome: Outcome::Repeated {
-                warnings: &["/etc/postgresql/15/main/postgresql.conf"],
-            },
-        },
-        Action {
-            name: "create a tablespace",
-            perform: r#"install -d -o postgres /srv/space
-                sql "CREATE TABLESPACE space LOCATION '/srv/space'""#,
-            observe: "sql 'SELECT spcname FROM pg_tablespace ORDER BY 1'",
-            outcome: Outcome::Reverted {
-                warnings: &["/srv/space"],
-                revert: "sql 'DROP TABLESPACE space'",
-            },
-        },
-        Action {
-            name: "trade durability for speed",
-            perform: "sql 'ALTER SYSTEM SET full_page_writes = off'",
-            observe: "sql 'SHOW full_page_writes'",
-            outcome: Outcome::Reverted {
-                warnings: &["full_page_writes = off"],
-                revert: "sql 'ALTER SYSTEM RESET full_page_writes' 'SELECT pg_reload_conf()'",
-            },
-        },
-        Action {
-            name: "require a password for local logins",
-            perform: "sed -i '/^local/s/peer$/scram-sha-256/' /etc/postgresql/15/main/pg_hba.conf",
-            observe: r#"sql "SELECT auth_method FROM pg_hba_file_rules WHERE type = 'local'""#,
-            outcome: Outcome::Repeated {
-                warnings: &["/etc/postgresql/15/main/pg_hba.conf", "refused the login"],
-            },
-        },
-    ],
-};
-
-pub fn administer_postgresql(lab: &Arc<Lab>, image: &Path) {
-    let mut pair = Pair::set_up(lab, image, |_| true);
-    administer(lab, &mut pair, &POSTGRESQL);
+impl Outcome {
+    fn warnings(&self) -> &[&str] {
+        match self {
+            Outcome::Replicated => &[],
+            Outcome::Tolerated { warnings }
+            | Outcome::Repeated { warnings, .. }
+            | Outcome::Reverted { warnings, .. } => warnings,
+        }
+    }
 }
 
-fn administer(lab: &Arc<Lab>, pair: &mut Pair, application: &Application) {
-    let module = application.module;
-    let [one, two] = &pair.nodes;
-    pair.wait_in_sync(0);
-
-    let control = pair.boot_machine(lab, 2);
-    application.run(&control, CONTROL_ADDRESS, application.prepare_control);
-    application.run(&control, CONTROL_ADDRESS, application.restart_control);
-
-    for action in application.actions {
-        application.run(&control, CONTROL_ADDRESS, action.perform);
-        application.run(one, VIRTUAL_IP, action.perform);
+/// Runs the table of `application`, in the full tier.
+pub fn administer(application: &'static Application) {
+    if !SLOW.should_run() {
+        return;
     }
-    application.run(&control, CONTROL_ADDRESS, application.restart_control);
-    one.run_shell_command(&format!("understudy restart {module}"));
-    application.compare_with_control(pair, "a restart");
 
-    for action in application.actions {
-        match action.outcome {
-            Outcome::Replicated => {}
-            Outcome::Repeated { warnings } => {
-                wait_for_warnings(one, warnings);
-                application.run(two, VIRTUAL_IP, action.perform);
-            }
-            Outcome::Reverted { warnings, revert } => {
-                wait_for_warnings(one, warnings);
-                application.run(&control, CONTROL_ADDRESS, revert);
-                application.run(one, VIRTUAL_IP, revert);
-            }
+    let name = format!(
+        "systemd-routine-{}",
+        application.unit.replace(['@', '.'], "-")
+    );
+    let scenario = move |lab: &Arc<Lab>, image: &Path| {
+        let mut servers = Servers::set_up(lab, image, application);
+        for round in application.rounds {
+            servers.perform_round(round);
+        }
+        servers.switch_over_and_fail_over();
+    };
+    run_with_timeout(&name, application.image, 2 * SCENARIO_TIMEOUT, scenario);
+}
+
+/// A pair on which the application is the module `app`, and the control.
+struct Servers {
+    application: &'static Application,
+    pair: Pair,
+    control: Machine,
+}
+
+impl Servers {
+    fn set_up(lab: &Arc<Lab>, image: &Path, application: &'static Application) -> Servers {
+        let pair = Pair::set_up_without_module(lab, image);
+        let control = pair.boot_machine(lab, 2);
+        let [primary, secondary] = &pair.nodes;
+
+        // The primary comes last, so that `protect` finds the newest files there.
+        for machine in [&control, secondary, primary] {
+            application.run(machine, "localhost", application.install);
+            machine.reboot();
+        }
+        for machine in [&control, primary] {
+            application.run(machine, "localhost", application.initialise);
+        }
+
+        primary.run_shell_command(&format!(
+            "understudy protect {} --name app --address {VIRTUAL_IP} --no-test --yes {}",
+            application.unit, application.settings
+        ));
+        pair.wait_in_sync(0);
+
+        Servers {
+            application,
+            pair,
+            control,
         }
     }
 
-    pair.wait_in_sync(0);
-    one.run_shell_command(&format!("understudy swap {module}"));
-    pair.wait_in_sync(1);
-    application.compare_with_control(pair, "a switchover");
+    fn perform_round(&self, actions: &[Action]) {
+        let application = self.application;
+        let [primary, secondary] = &self.pair.nodes;
 
-    pair.nodes[1].cut_power();
-    application.compare_with_control(pair, "a failover");
-}
+        let mut earlier_views = Vec::new();
+        for action in actions {
+            eprintln!("action: {}", action.name);
+            earlier_views.push(self.try_observe(action, CONTROL_ADDRESS));
+            self.run_on_control_and_primary(action.perform);
+        }
 
-fn wait_for_warnings(primary: &Machine, warnings: &[&str]) {
-    for warning in warnings {
-        primary.wait_for_shell_command(&format!("understudy status --json | grep -F '{warning}'"));
+        application.run(&self.control, CONTROL_ADDRESS, "systemctl restart $UNIT");
+        primary.run_shell_command("understudy restart app");
+        for (action, earlier) in actions.iter().zip(earlier_views) {
+            let view = self.compare_with_control(action, "a restart");
+            assert_ne!(Some(view), earlier, "{} has no effect", action.name);
+        }
+
+        for warning in actions.iter().flat_map(|action| action.outcome.warnings()) {
+            let search = format!("understudy status --json | grep -F \"{warning}\"");
+            primary.wait_for_shell_command(&search);
+        }
+        for action in actions {
+            match action.outcome {
+                Outcome::Replicated | Outcome::Tolerated { .. } => {}
+                Outcome::Repeated { command, .. } => {
+                    application.run(secondary, VIRTUAL_IP, command)
+                }
+                Outcome::Reverted { revert, .. } => self.run_on_control_and_primary(revert),
+            }
+        }
+        self.pair.wait_in_sync(0);
+    }
+
+    fn switch_over_and_fail_over(&mut self) {
+        let actions = self.application.rounds.iter().copied().flatten();
+
+        self.pair.nodes[0].run_shell_command("understudy swap app");
+        self.pair.wait_in_sync(1);
+        for action in actions.clone() {
+            self.compare_with_control(action, "a switchover");
+        }
+
+        self.pair.nodes[1].cut_power();
+        for action in actions {
+            self.compare_with_control(action, "a failover");
+        }
+    }
+
+    fn run_on_control_and_primary(&self, command: &str) {
+        let application = self.application;
+        application.run(&self.control, CONTROL_ADDRESS, command);
+        application.run(&self.pair.nodes[0], VIRTUAL_IP, command);
+    }
+
+    /// Asserts that the client sees the same on both servers, and returns that.
+    fn compare_with_control(&self, action: &Action, event: &str) -> String {
+        let expected = self.observe(action, CONTROL_ADDRESS);
+        assert_ne!(expected, "", "{}: the control shows nothing", action.name);
+
+        let found = self.observe(action, VIRTUAL_IP);
+        assert_eq!(found, expected, "{}, after {event}", action.name);
+        found
+    }
+
+    /// Returns the first response of the server, which may still be starting.
+    fn observe(&self, action: &Action, server: &str) -> String {
+        let view = poll_until_some(REACTION_TIMEOUT, || self.try_observe(action, server));
+        view.unwrap_or_else(|| {
+            let status = self.pair.nodes[0].run_shell_command("understudy log app");
+            eprintln!("{status}");
+            let script = self.application.build_script(server, action.observe);
+            self.control.run_shell_command(&script)
+        })
+    }
+
+    fn try_observe(&self, action: &Action, server: &str) -> Option<String> {
+        let script = self.application.build_script(server, action.observe);
+        let output = self.control.try_run_shell_command(&script)?;
+        if !output.status.success() {
+            return None;
+        }
+        Some(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 }
 
 impl Application {
     fn build_script(&self, server: &str, command: &str) -> String {
-        format!("set -e; SERVER={server}\n{}\n{command}", self.prelude)
+        let Application { unit, prelude, .. } = self;
+        format!("set -e; SERVER={server} UNIT={unit}\n{prelude}\n{command}")
     }
 
     fn run(&self, machine: &Machine, server: &str, command: &str) {
         machine.run_shell_command(&self.build_script(server, command));
-    }
-
-    fn compare_with_control(&self, pair: &Pair, event: &str) {
-        for action in self.actions {
-            let script = self.build_script(CONTROL_ADDRESS, action.observe);
-            let expected = pair.hub.run(["sh", "-c", &script]);
-            assert_ne!(expected, "", "{}: the control shows nothing", action.name);
-
-            // The server may still be starting, but its first answer counts.
-            let script = self.build_script(VIRTUAL_IP, action.observe);
-            let found = poll_until_some(REACTION_TIMEOUT, || {
-                let output = pair.hub.try_run(["sh", "-c", &script]);
-                let text = String::from_utf8_lossy(&output.stdout).into_owned();
-                output.status.success().then_some(text)
-            });
-            assert_eq!(found, Some(expected), "{}, after {event}", action.name);
-        }
     }
 }
