@@ -159,7 +159,7 @@ pub fn run_backup(options: &BackupOptions, _lock: &BackupLock) -> Result<BackupO
     }
     let (served, report) = result.map_err(io_failure)?;
     match report {
-        Report::Exited { code: 0, volumes } => assess_coverage(&options.name, &served, &volumes),
+        Report::Exited { code: 0, volumes } => assess_coverage(options, &served, &volumes),
         Report::Exited { code, .. } => Ok(BackupOutcome {
             exit_code: code,
             omitted: Vec::new(),
@@ -173,7 +173,7 @@ pub fn run_backup(options: &BackupOptions, _lock: &BackupLock) -> Result<BackupO
 
 /// Returns the outcome of a command that has exited with 0.
 fn assess_coverage(
-    name: &str,
+    options: &BackupOptions,
     served: &[ServedDirectory],
     volumes: &BTreeMap<PathBuf, Coverage>,
 ) -> Result<BackupOutcome, Failure> {
@@ -191,10 +191,13 @@ fn assess_coverage(
         }
     }
 
-    if best == Coverage::Untouched {
+    // tar lists a mount point before it skips it, which otherwise looks like `ls`.
+    let mut words = options.command.iter().map(|word| word.to_string_lossy());
+    let skips_mount_points = words.any(|word| word.contains("--one-file-system"));
+    if best == Coverage::Untouched || best == Coverage::Listed && skips_mount_points {
         let failure = Failure::new(
             FailureKind::Failed,
-            format!("the backup of {name} has no data"),
+            format!("the backup of {} has no data", options.name),
             "the command has listed or read nothing in the view",
             "give the program each path in $UNDERSTUDY_BACKUP_PATHS, because `--one-file-system` \
              skips them otherwise; it must read them itself, and not through a service",

@@ -30,8 +30,9 @@ fn backup_without_data_fails_and_a_scheduled_one_names_what_it_left_out() {
             fails 1 backup_empty understudy --json backup ledger -- stat $DATA $DATA/file
             fails 1 'listed or read nothing' understudy backup ledger -- \
                 rsync -ax --exclude '/[ab]' --exclude /copy $LAB/ copy
-            fails 0 "left out $DATA" understudy backup ledger -- \
+            fails 1 'listed or read nothing' understudy backup ledger -- \
                 tar --one-file-system -cf /dev/null --exclude './[ab]' .
+            fails 0 "left out $DATA" understudy backup ledger -- ls $DATA
             complete cat $SECOND/file
             # The second run reads no file.
             complete rsync -a $DATA copy; complete rsync -a $DATA copy"#;
@@ -87,8 +88,9 @@ fn use_of_a_volume_is_detected_through_its_mount_and_its_device() {
         let commands = r#"
             fails 1 'listed or read nothing' understudy backup ledger -- true
             fails 1 'listed or read nothing' understudy backup ledger -- rsync -ax top copy
-            fails 0 "left out $LAB/top/mnt" understudy backup ledger -- \
+            fails 1 'listed or read nothing' understudy backup ledger -- \
                 tar --one-file-system -cf top.tar top
+            fails 0 "left out $LAB/top/mnt" understudy backup ledger -- ls top/mnt
             complete unshare -m cat top/mnt/a/b/file
             complete rsync -a top copy; complete rsync -a top copy
             complete head -c 1 /dev/understudy/ledger/data"#;
