@@ -67,8 +67,9 @@ case $* in
 esac
 "#;
 
-/// A stub of `k3s-killall.sh`. It finds only the shims in its data directory, unmounts by force,
-/// and ends with the status of a host without IPv6.
+/// A stub of `k3s-killall.sh`. It finds only the shims in its data directory, and ends with the
+/// status of a host without IPv6. It unmounts by force and deletes the mount points, also in the
+/// data directory, as versions before mid-2024 do.
 const KILLALL: &str = r#"
 for process in /proc/[0-9]*; do
     case $(readlink "$process/exe") in
@@ -76,7 +77,10 @@ for process in /proc/[0-9]*; do
             kill -9 "${process#/proc/}" ;;
     esac
 done
-grep -o ' /var/lib/kubelet/pods[^ ]*' /proc/self/mounts | xargs -r -n 1 umount -f
+for prefix in "${K3S_DATA_DIR:-/var/lib/rancher/k3s}" /var/lib/kubelet/pods; do
+    cut -d ' ' -f 2 /proc/self/mounts | grep "^$prefix" | sort -r |
+        xargs -r -n 1 sh -c 'umount -f "$0" && rm -rf "$0"'
+done
 exit 1
 "#;
 
@@ -173,16 +177,12 @@ fn k3s_lifecycle() {
 fn drain_deletes_only_what_is_recreated() {
     run_with_stubs("module-k3s-drain", "k3s", |mut rig| {
         set_up(&mut rig);
-        let irreplaceable = "shop,manual,Running,,\njobs,report,Succeeded,Job,\n";
-        let with_empty_dir = "shop,cache,Running,ReplicaSet,{}\n";
+        let irreplaceable =
+            "shop,manual,Running,,\njobs,report,Succeeded,Job,\nshop,cache,Running,ReplicaSet,{}\n";
         let replaceable = "shop,web,Running,ReplicaSet,\nkube-system,proxy,Running,ReplicaSet,{}\n";
 
-        for (action, expected) in [
-            ("restart", format!("{irreplaceable}{with_empty_dir}")),
-            ("swap", irreplaceable.to_owned()),
-        ] {
-            let pods = format!("{irreplaceable}{with_empty_dir}{replaceable}");
-            set_stub_state(&rig, "pods", &pods);
+        for action in ["restart", "swap"] {
+            set_stub_state(&rig, "pods", &format!("{irreplaceable}{replaceable}"));
             rig.set_variable("UNDERSTUDY_ACTION", action);
 
             rig.run_script("start").assert_success();
@@ -190,7 +190,7 @@ fn drain_deletes_only_what_is_recreated() {
                 .assert_success()
                 .assert_does_not_contain("WARNING");
             let remaining = fs::read_to_string(rig.stub_state_dir().join("pods")).unwrap();
-            assert_eq!(remaining, expected, "{action}");
+            assert_eq!(remaining, irreplaceable, "{action}");
         }
     });
 }
@@ -215,6 +215,24 @@ fn containers_in_another_data_directory_are_stopped() {
         rig.install_stub("k3s-killall.sh", KILLALL);
         rig.run_script("stop").assert_success();
         rig.assert_not_running(SHIM);
+    });
+}
+
+/// Regression test: `k3s-killall.sh` unmounted the replicated directory and deleted the replica.
+#[test]
+fn stop_unmounts_pods_but_keeps_the_data_directory() {
+    run_with_stubs("module-k3s-mounts", "k3s", |mut rig| {
+        let server = set_up(&mut rig).join("server");
+        let secret = "/var/lib/kubelet/pods/1/volumes/secret";
+        let mount = "set -e; mkdir -p $1; for path in $0 $0 $1; do mount -t tmpfs none $path; done";
+        rig.host
+            .run(["sh", "-c", mount, path_as_str(&server), secret]);
+
+        rig.run_script("stop").assert_success();
+        let mounts = rig.host.run(["cat", "/proc/self/mounts"]);
+        assert_eq!(mounts.matches(path_as_str(&server)).count(), 2, "{mounts}");
+        assert!(!mounts.contains(secret), "{mounts}");
+        assert!(server.join("db").exists());
     });
 }
 
