@@ -58,7 +58,8 @@ case $text in
     *'ALTER DATABASE OPEN'*)
         [ ! -e broken ] || refuse 'ORA-01157: cannot identify/lock data file 4'
         [ ! -e backup ] || refuse 'ORA-10873: file 1 needs to be taken out of backup mode'
-        echo OPEN > status ;;
+        echo OPEN > status
+        [ ! -e crowded ] || echo 'ORA-00020: maximum number of processes' > login-error ;;
     *'v$pdbs'*) cat closed ;;
     *'"SALES" OPEN'*) echo STOCK > closed ;;
     *'"STOCK" OPEN'*) refuse 'ORA-01157: cannot identify/lock data file 9' ;;
@@ -265,6 +266,20 @@ fn instance_that_refuses_is_alive() {
         // The killed instance has left its shared memory.
         clear_stub_state(&rig, "login-error");
         rig.run_script("start").assert_success();
+    });
+}
+
+/// Regression test: clients that took all sessions right after the opening failed the start.
+#[test]
+fn refusal_after_the_opening_is_a_warning() {
+    run_with_stubs("module-oracle-crowded", "oracle", |mut rig| {
+        set_up(&mut rig);
+        set_stub_state(&rig, "crowded", "");
+
+        rig.run_script("start")
+            .assert_success()
+            .assert_contains("no pluggable database was opened");
+        rig.run_script("check-pdbs").assert_failure();
     });
 }
 
