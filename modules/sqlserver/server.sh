@@ -98,9 +98,10 @@ check_files() {
         return 0
     }
 
-    # The server hides the rows from a login that lacks the permission, and reports no error.
+    # The server hides the rows from a login that lacks the permission, and reports no error. Release
+    # 0.1.0 did not ask for that permission, so its lack must not block a switchover.
     if [ -z "$mssql_files" ]; then
-        report_unlocated_files "cannot query the locations of the database files, because the login in $MSSQL_LOGIN lacks a permission: in the database master, run GRANT VIEW ANY DEFINITION TO [$(print_login)]"
+        report_refusal "cannot query the locations of the database files, because the login in $MSSQL_LOGIN lacks a permission: in the database master, run GRANT VIEW ANY DEFINITION TO [$(print_login)]"
         return 0
     fi
 

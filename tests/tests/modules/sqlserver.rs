@@ -128,7 +128,7 @@ fn sqlserver_lifecycle() {
 
 /// Regression test: an empty result was taken for proof that all files are replicated.
 #[test]
-fn login_that_sees_no_files_fails_the_audit() {
+fn login_that_sees_no_files_is_a_warning() {
     run_with_stubs("module-sqlserver-files", "sqlserver", |mut rig| {
         set_up(&mut rig);
         clear_stub_state(&rig, "view-any-definition");
@@ -139,12 +139,14 @@ fn login_that_sees_no_files_fails_the_audit() {
             .assert_contains(remedy);
         rig.run_script("check-sql").assert_success();
         rig.run_serving_audit()
-            .assert_failure()
+            .assert_success()
+            .assert_contains("condition status_unknown cannot query the locations")
             .assert_contains(remedy);
 
         set_stub_state(&rig, "view-any-definition", "");
         rig.run_serving_audit()
             .assert_success()
+            .assert_does_not_contain("status_unknown")
             .assert_does_not_contain("unreplicated_data");
         rig.set_replicated_directories(&[Path::new("/var/opt/mssql/data")]);
         rig.run_serving_audit()
