@@ -3,7 +3,7 @@
 PRODUCT=Apache
 PROGRAM=apache2
 PROCESS_NAMES="apache2 httpd"
-UNITS="apache2.service httpd.service apache-htcacheclean.service"
+UNITS="apache2.service httpd.service"
 # Graceful shutdown: each worker exits after its current request.
 GRACEFUL_SIGNAL=WINCH
 

@@ -36,8 +36,8 @@ processes() {
 
 master() { if [ -n "$UNIT_USED" ]; then unit_pid "$UNIT_USED"; else pid_of_launched web; fi; }
 
-# request_url URL: succeeds on any HTTP response other than 5xx, and if the server responds but TLS
-# rejects either side. `web_refusal` is then the cause.
+# request_url URL: succeeds on any HTTP response other than 5xx. It also succeeds if TLS rejects
+# either side, or if the server closes the connection instead. `web_refusal` is then the cause.
 request_url() {
     web_refusal=
     if has_command curl; then
@@ -53,18 +53,26 @@ request_url() {
 
 request_with_curl() {
     web_code=
-    web_output=$(curl --silent --show-error --output /dev/null --max-time "$CHECK_SECONDS" --write-out '%{http_code}' "$1" 2>&1)
+    web_output=$(LC_ALL=C curl --silent --show-error --output /dev/null --max-time "$CHECK_SECONDS" --write-out '%{http_code}' "$1" 2>&1)
     case $?:$web_output in
         0:*) web_code=${web_output##*"$NEWLINE"} ;;
-        # The server's certificate is not trusted, or the server has sent a TLS alert.
-        51:* | 60:* | *" alert "*) web_refusal=$(print_line "$web_output" | grep -o 'curl: .*' | head -n 1) ;;
+        # The server's certificate is not trusted, or the server has sent a TLS alert. Or it has closed
+        # the connection, as nginx's `return 444` does for unknown host names.
+        51:* | 60:* | *" alert "* | 52:* | 56:*"reset by peer"*) web_refusal=$(print_line "$web_output" | grep -o 'curl: .*' | head -n 1) ;;
     esac
 }
 
 request_with_wget() {
-    web_output=$(wget --quiet --server-response --tries=1 --timeout="$CHECK_SECONDS" -O /dev/null "$1" 2>&1)
-    [ $? != 5 ] || web_refusal="the server's certificate is not trusted"
+    web_output=$(LC_ALL=C wget --server-response --tries=1 --timeout="$CHECK_SECONDS" -O /dev/null "$1" 2>&1)
+    case $?:$web_output in
+        5:*) web_refusal="the server's certificate is not trusted" ;;
+        4:*"No data received"* | 4:*"reset by peer"*) web_refusal="the server has closed the connection" ;;
+    esac
     web_code=$(print_line "$web_output" | sed -n 's/^ *HTTP[^ ]* \([0-9]*\).*/\1/p' | tail -n 1)
+}
+
+warn_of_refusal() {
+    [ -z "$web_refusal" ] || report_refusal "$PRODUCT responds, but refuses the request for $CHECK_URL ($web_refusal). Admit that request, or change CHECK_URL"
 }
 
 is_responding() { [ -n "$(master)" ] && request_url "$CHECK_URL"; }
@@ -92,6 +100,7 @@ start_server() {
         if [ -n "$UNIT_USED" ]; then start_unit "$UNIT_USED"; else launch_server; fi
     fi
     wait_ready "$PRODUCT" is_responding running progress
+    warn_of_refusal
 }
 
 stop_server() {
@@ -117,5 +126,5 @@ stop_server() {
 
 check_http() {
     request_url "$CHECK_URL" || fail "$PRODUCT: the request for $CHECK_URL failed (HTTP status: ${web_code:-none}, timeout: $CHECK_SECONDS s)"
-    [ -z "$web_refusal" ] || report_refusal "$PRODUCT responds, but $CHECK_URL cannot be requested ($web_refusal). Correct the certificate, or change CHECK_URL"
+    warn_of_refusal
 }

@@ -2,6 +2,7 @@
 
 use crate::LIMIT;
 use crate::attacker::Attacker;
+use crate::generic::install_fake_systemd;
 use crate::rig::{Rig, path_as_str};
 use std::fs;
 use tests::engine::poll_until_some;
@@ -167,5 +168,57 @@ fn untrusted_certificate_is_a_warning() {
 
         rig.run_script("stop").assert_success();
         rig.run_script("check-http").assert_failure();
+    });
+}
+
+/// Regression test: nginx's recipe against unknown host names restarted every server of the farm.
+#[test]
+fn closed_connection_is_a_warning() {
+    run_scenario("module-nginx-444", LIMIT, |lab| {
+        let host = lab.start_host("a");
+        let file = host.dir.join("server.conf");
+        let configuration = render_nginx_config(&host).replace("200 'hello'", "444");
+        fs::write(&file, configuration).unwrap();
+
+        let mut rig = Rig::new(&host, "nginx");
+        rig.set_variable("WEB_CONFIG", path_as_str(&file));
+        rig.set_variable("CHECK_URL", "http://127.0.0.1:8080/");
+        for script in ["start", "check-http"] {
+            rig.run_script(script)
+                .assert_success()
+                .assert_contains("WARNING: nginx responds, but refuses");
+        }
+
+        // The check uses wget on a node without curl.
+        host.run(["mount", "--bind", "/dev/null", "/usr/bin/curl"]);
+        rig.run_script("check-http")
+            .assert_success()
+            .assert_contains("has closed the connection");
+
+        rig.run_script("stop").assert_success();
+        rig.run_script("check-http").assert_failure();
+    });
+}
+
+/// Regression test: `start` disabled the cleaner of Apache's disk cache, and nothing started it.
+#[test]
+fn apache_leaves_the_cache_cleaner_enabled() {
+    run_scenario("module-apache-cleaner", LIMIT, |lab| {
+        let host = lab.start_host("a");
+        let file = host.dir.join("server.conf");
+        fs::write(&file, render_apache_config(&host)).unwrap();
+
+        let mut rig = Rig::new(&host, "apache");
+        let server = format!("exec apache2 -f {} -DFOREGROUND", file.display());
+        let cleaner = "apache-htcacheclean.service";
+        install_fake_systemd(&rig, &[("apache2.service", &server), (cleaner, "")]);
+        rig.set_variable("WEB_CONFIG", path_as_str(&file));
+        rig.set_variable("WEB_UNIT", "apache2.service");
+        rig.set_variable("CHECK_URL", "http://127.0.0.1:8080/");
+
+        rig.run_script("start")
+            .assert_success()
+            .assert_contains("disabled apache2.service");
+        assert!(rig.stub_state_dir().join("enabled").join(cleaner).exists());
     });
 }
