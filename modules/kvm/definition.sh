@@ -31,6 +31,8 @@ SCRATCH=$APP_RUN/definition
 LOCK_SECONDS=30
 # The bytes "QFI\xfb" as a big-endian number.
 QCOW2_MAGIC=1363560955
+# libvirt's limit for a backing chain.
+MAX_CHAIN_DEPTH=200
 
 # ---- files ---------------------------------------------------------------------------------------
 
@@ -70,16 +72,8 @@ store_line() {
     store_copy "$SCRATCH/line" "$1"
 }
 
-# import_tree PATH COPY: copies a file or directory with its owners. COPY appears only when complete.
-import_tree() {
-    rm -rf -- "$2.new" &&
-        cp -RP --preserve=mode,ownership,timestamps -- "$1" "$2.new" &&
-        find "$2.new" \( -type f -o -type d \) -exec sync -- {} + &&
-        mv -T -- "$2.new" "$2" &&
-        sync -- "$STATE"
-}
-
-has_files() { [ -d "$1" ] && [ -n "$(find "$1" -type f -print -quit)" ]; }
+# has_files PATH: succeeds if PATH is a regular file, or a directory that contains one.
+has_files() { [ -e "$1" ] && [ -n "$(find "$1" -type f -print -quit)" ]; }
 
 timestamp() { date -u +%Y%m%dT%H%M%SZ; }
 
@@ -163,13 +157,16 @@ save_definition() {
     prepare_state_directory
 
     # The guest may have been started by an operator, or by a version that saved nothing.
-    if ! is_definition_attached && read_local_definition && ! is_same "$SCRATCH/local.xml" "$LEFT_XML"; then
+    if read_local_definition && ! is_definition_attached && ! is_same "$SCRATCH/local.xml" "$LEFT_XML"; then
         if [ ! -e "$AGREED_FILE_XML" ] && is_newer "/run/libvirt/qemu/$KVM_GUEST.pid" "$KVM_XML"; then
             store_copy "$KVM_XML" "$AGREED_FILE_XML"
         fi
+        # This comes first, because LAST_NODE tells the other node that there is nothing to wait for.
+        save_local_state
         adopt_local_definition
     fi
     save_latest_definition
+    ! read_local_definition || save_local_state
 }
 
 # is_newer FILE OTHER: compares the times of modification.
@@ -234,6 +231,67 @@ release_definition() {
     fi
 }
 
+# ---- local state ---------------------------------------------------------------------------------
+#
+# libvirt can be redirected to STATE only while the guest is off. Until then, the running guest uses
+# an ORIGINAL on its node, of which STATE has a COPY. The file COPY.origin names that node, and no
+# other node replaces the copy. The next start makes the copy final by removing that file.
+
+# is_local_state PATH: succeeds unless PATH is redirected, replicated, or meant to be local.
+is_local_state() {
+    [ -n "$1" ] && [ ! -L "$1" ] && ! mountpoint -q -- "$1" && ! is_replicated "$1" && ! is_declared_local "$1"
+}
+
+# may_replace_copy COPY: succeeds if this node has the original, or if no node has provided one.
+may_replace_copy() {
+    if [ -e "$1.origin" ]; then
+        grep -qxF -- "${UNDERSTUDY_NODE:-}" "$1.origin"
+    else
+        ! has_files "$1"
+    fi
+}
+
+# is_original_elsewhere COPY: succeeds if another node has the original, and has not copied it.
+is_original_elsewhere() { ! may_replace_copy "$1" && ! has_files "$1"; }
+
+# is_same_tree PATH OTHER: compares two files or directories.
+is_same_tree() { diff -rq --no-dereference -- "$1" "$2" > /dev/null 2>&1; }
+
+# copy_original ORIGINAL COPY: updates the copy, if this node may. It is never incomplete.
+copy_original() {
+    has_files "$1" && may_replace_copy "$2" || return 0
+    store_line "$2.origin" "${UNDERSTUDY_NODE:-}"
+    ! is_same_tree "$1" "$2" || return 0
+
+    {
+        rm -rf -- "$2.new" "$2.old" &&
+            cp -RP --preserve=mode,ownership,timestamps -- "$1" "$2.new" &&
+            is_same_tree "$1" "$2.new" &&
+            find "$2.new" \( -type f -o -type d \) -exec sync -- {} + &&
+            { [ ! -d "$2" ] || mv -T -- "$2" "$2.old"; } &&
+            mv -T -- "$2.new" "$2" &&
+            sync -- "$STATE" &&
+            rm -rf -- "$2.old"
+    } || fail "cannot copy $1 to $2, or it has changed meanwhile: check the free space and the disk"
+}
+
+# finalize_copy ORIGINAL COPY: updates the copy for the last time, before the guest uses it.
+finalize_copy() {
+    copy_original "$1" "$2"
+    [ -e "$2.origin" ] || return 0
+    { rm -- "$2.origin" && sync -- "$STATE"; } || fail "cannot remove $2.origin: check its disk"
+}
+
+# Copies the state of the running guest that is not redirected yet.
+save_local_state() {
+    for_each_local_firmware "$SCRATCH/local.xml" copy_original
+    for kind in snapshot checkpoint; do
+        if is_local_state "$(locate_metadata "$kind")"; then
+            copy_original "$(locate_metadata "$kind")" "$STATE/${kind}s"
+        fi
+    done
+}
+
 # ---- NVRAM and TPM -------------------------------------------------------------------------------
 
 # locate_nvram DEFINITION: prints the file of the firmware variables, if the guest has one.
@@ -263,25 +321,6 @@ replace_nvram() {
         { print }'
 }
 
-# Moves unreplicated firmware variables into STATE, and updates local.xml. The old file is kept.
-replicate_nvram() {
-    old_nvram=$(locate_nvram "$SCRATCH/local.xml")
-    if [ -z "$old_nvram" ] || [ -L "$old_nvram" ] || is_replicated "$old_nvram" || is_declared_local "$old_nvram"; then
-        return 0
-    fi
-
-    new_nvram=$STATE/${old_nvram##*/}
-    if [ -e "$old_nvram" ] && [ ! -e "$new_nvram" ]; then
-        import_tree "$old_nvram" "$new_nvram" || fail "cannot copy $old_nvram to $new_nvram: check the free space and the disk"
-    fi
-    replace_nvram "$new_nvram" < "$SCRATCH/local.xml" > "$SCRATCH/moved.xml"
-    run_virsh define "$SCRATCH/moved.xml" ||
-        fail "libvirt does not accept $new_nvram as the NVRAM file (see above): set <nvram> in $KVM_XML to a replicated file"
-    read_local_definition || fail "$LIBVIRT_XML has disappeared: start the module again"
-    adopt_local_definition
-    print_line "the NVRAM file of $KVM_GUEST is now $new_nvram instead of $old_nvram, so that it is replicated"
-}
-
 # locate_tpm_state DEFINITION: prints libvirt's default directory for the state of an emulated TPM.
 locate_tpm_state() { print_line "$LIBVIRT_DATA/swtpm/$(sed -n 's|^  <uuid>\(.*\)</uuid>$|\1|p' "$1")"; }
 
@@ -290,36 +329,94 @@ uses_default_tpm_state() {
     grep -q "<backend type='emulator'" "$1" && ! sed -n '/<tpm/,/<\/tpm>/p' "$1" | grep -q '<source '
 }
 
-# Mounts the replicated TPM state on libvirt's directory. Before libvirt 10.10 its path is fixed,
-# and AppArmor would not let swtpm follow a symlink. The first node to get here provides the state.
-replicate_tpm_state() {
-    uses_default_tpm_state "$SCRATCH/local.xml" || return 0
+# for_each_local_firmware DEFINITION COMMAND: runs `COMMAND ORIGINAL COPY` for the NVRAM file and the
+# TPM state, unless they are replicated.
+for_each_local_firmware() {
+    local_nvram=$(locate_nvram "$1")
+    if is_local_state "$local_nvram"; then
+        "$2" "$local_nvram" "$STATE/${local_nvram##*/}"
+    fi
+
+    local_tpm=$(locate_tpm_state "$1")
+    if uses_default_tpm_state "$1" && is_local_state "$local_tpm"; then
+        "$2" "$local_tpm" "$STATE/tpm"
+    fi
+}
+
+# Succeeds if the other node ran the guest last, with a version that has saved nothing.
+is_unprepared_takeover() {
+    [ ! -e "$LAST_NODE" ] || return 1
+    case ${UNDERSTUDY_ACTION:-} in
+        failover | swap) return 0 ;;
+        *) [ -n "${UNDERSTUDY_BECAME_SECONDARY_AT:-}" ] ;;
+    esac
+}
+
+# reserve_for_peer ORIGINAL COPY: keeps this node's outdated or new state from becoming the copy.
+reserve_for_peer() { has_files "$2" || [ -e "$2.origin" ] || store_line "$2.origin" "${UNDERSTUDY_PEER:-}"; }
+
+# describe_missing_original ORIGINAL COPY
+describe_missing_original() {
+    print_line "$KVM_GUEST uses this node's $1, because it last used that of $(cat -- "$2.origin"), which was never replicated. Upgrade that node and run 'understudy swap $MODULE'. To continue with this node's state instead, delete $2.origin"
+}
+
+# redirect_firmware ORIGINAL COPY: makes the stopped guest use the copy. The original is kept.
+redirect_firmware() {
+    if is_original_elsewhere "$2"; then
+        warn "$(describe_missing_original "$1" "$2")"
+        return
+    fi
+
+    finalize_copy "$1" "$2"
+    if has_files "$1" && ! is_same_tree "$1" "$2"; then
+        warn "$KVM_GUEST uses the replicated $2. This node's $1 differs from it, and is kept"
+    fi
+    if [ "$2" = "$STATE/tpm" ]; then mount_tpm_state "$1"; else change_nvram_path "$2"; fi
+    print_line "$KVM_GUEST uses $2 instead of $1"
+}
+
+# change_nvram_path PATH: changes libvirt's definition and local.xml.
+change_nvram_path() {
+    replace_nvram "$1" < "$SCRATCH/local.xml" > "$SCRATCH/moved.xml"
+    run_virsh define "$SCRATCH/moved.xml" ||
+        fail "libvirt does not accept $1 as the NVRAM file (see above): set <nvram> in $KVM_XML to a replicated file"
+    read_local_definition || fail "$LIBVIRT_XML has disappeared: start the module again"
+    adopt_local_definition
+}
+
+# mount_tpm_state DIRECTORY: before libvirt 10.10 that path is fixed, and AppArmor would not let
+# swtpm follow a symlink.
+mount_tpm_state() {
+    ! has_files "$1" || set_aside "$1" "the replicated TPM state takes its place"
+    mkdir -p -- "$STATE/tpm" "$1" || fail "cannot create $STATE/tpm and $1: check their disks"
+    mount --bind -- "$STATE/tpm" "$1" ||
+        fail "cannot mount $STATE/tpm on $1 (see above). The guest was not started, because its TPM would be empty"
+}
+
+replicate_firmware() {
+    # Any other link than that of `detach_guest` is the administrator's own arrangement.
     tpm_directory=$(locate_tpm_state "$SCRATCH/local.xml")
-    if [ "$(readlink -- "$tpm_directory")" = "$STATE/tpm" ]; then
+    if uses_default_tpm_state "$SCRATCH/local.xml" && [ "$(readlink -- "$tpm_directory")" = "$STATE/tpm" ]; then
         rm -f -- "$tpm_directory"
     fi
-    # Another link or a mount is the administrator's own arrangement.
-    if [ -L "$tpm_directory" ] || mountpoint -q -- "$tpm_directory" || is_replicated "$tpm_directory" || is_declared_local "$tpm_directory"; then
-        return 0
-    fi
+    for_each_local_firmware "$SCRATCH/local.xml" redirect_firmware
+}
 
-    if has_files "$tpm_directory"; then
-        old_tpm=$tpm_directory.$(timestamp)
-        if has_files "$STATE/tpm"; then
-            warn "$KVM_GUEST uses the replicated TPM state in $STATE/tpm. This node had its own, which is kept as $old_tpm"
-        else
-            import_tree "$tpm_directory" "$STATE/tpm" || fail "cannot copy $tpm_directory to $STATE/tpm: check the free space and the disk"
-            print_line "the TPM state of $KVM_GUEST is now in $STATE/tpm, so that it is replicated; the original is kept as $old_tpm"
-        fi
-        mv -T -- "$tpm_directory" "$old_tpm" || fail "cannot rename $tpm_directory: check its disk"
+# report_local_firmware ORIGINAL COPY
+report_local_firmware() {
+    if is_original_elsewhere "$2"; then
+        report_unreplicated "$1" "$(describe_missing_original "$1" "$2")"
+    elif may_replace_copy "$2"; then
+        report_unreplicated "$1" "$KVM_GUEST uses $1, which is only copied periodically. Run 'understudy restart $MODULE' on this node, which replicates it"
+    else
+        report_unreplicated "$1" "$KVM_GUEST uses this node's $1, but its next start will use the replicated $2. To continue with this node's state instead, move the replicated one away"
     fi
-
-    mkdir -p -- "$STATE/tpm" "$tpm_directory" || fail "cannot create $STATE/tpm and $tpm_directory: check their disks"
-    mount --bind -- "$STATE/tpm" "$tpm_directory" ||
-        fail "cannot mount $STATE/tpm on $tpm_directory (see above). The guest was not started, because its TPM would be empty"
 }
 
 # ---- snapshots and checkpoints -------------------------------------------------------------------
+
+# locate_metadata snapshot|checkpoint
+locate_metadata() { print_line "$LIBVIRT_DATA/qemu/$1/$KVM_GUEST"; }
 
 # list_parents_first DIRECTORY: prints the metadata files, each after that of its parent.
 list_parents_first() {
@@ -337,24 +434,69 @@ list_parents_first() {
         }' {} + | sort -n | cut -d ' ' -f 2-
 }
 
-# replicate_metadata snapshot|checkpoint: links libvirt's directory of that metadata to STATE.
-# libvirt reads the directory only when its daemon starts, so each item is also defined again.
-replicate_metadata() {
+# is_deleted_snapshot ITEM: succeeds if the images of an internal snapshot prove that it is gone.
+is_deleted_snapshot() {
+    grep -q "^    <disk .* snapshot='internal'" "$1" || return 1
+    snapshot_name=$(sed -n 's|^  <name>\(.*\)</name>$|\1|p' "$1" | unescape_xml)
+    list_source_files < "$1" > "$SCRATCH/images"
+
+    has_qcow2=no
+    while IFS= read -r image; do
+        [ -f "$image" ] || return 1
+        is_qcow2 "$image" || continue
+        has_qcow2=yes
+        image_snapshots=$(run_with_timeout 20 "$(stat -Lc %U -- "$image")" qemu-img snapshot -l "$image") || return 1
+        case $image_snapshots in *" $snapshot_name "*) return 1 ;; esac
+    done < "$SCRATCH/images"
+    [ "$has_qcow2" = yes ]
+}
+
+# repair_metadata DIRECTORY: repeats the steps that libvirt does not flush, which a failover can lose.
+repair_metadata() {
+    for item in "$1"/*.xml.new; do
+        if [ -f "$item" ] && tail -n 1 -- "$item" | grep -qE '^</domain(snapshot|checkpoint)>$'; then
+            mv -- "$item" "${item%.new}" || fail "cannot rename $item: check its disk"
+        fi
+    done
+
+    for item in "$1"/*.xml; do
+        if [ -f "$item" ] && is_deleted_snapshot "$item"; then
+            deleted=$STATE/deleted-$(timestamp)-${item##*/}
+            mv -- "$item" "$deleted" || fail "cannot rename $item: check its disk"
+            print_line "moved $item to $deleted, because no image contains that snapshot"
+        fi
+    done
+}
+
+# import_metadata ORIGINAL COPY: adds the items that only this node has, and keeps its directory.
+import_metadata() {
+    finalize_copy "$1" "$2"
+    [ -d "$2" ] || mkdir -m 700 -- "$2" || fail "cannot create $2: check the free space and the disk"
+
+    has_files "$1" || return 0
+    for item in "$1"/*.xml; do
+        if [ -f "$item" ] && [ ! -L "$item" ] && [ ! -e "$2/${item##*/}" ]; then
+            store_copy "$item" "$2/${item##*/}"
+        fi
+    done
+    set_aside "$1" "the replicated metadata takes its place"
+}
+
+# link_metadata snapshot|checkpoint: links libvirt's directory of that metadata to STATE, and makes
+# libvirt forget its items.
+link_metadata() {
     kind=$1
-    local_metadata=$LIBVIRT_DATA/qemu/$kind/$KVM_GUEST
+    local_metadata=$(locate_metadata "$kind")
     metadata=$STATE/${kind}s
-    [ -d "$metadata" ] || mkdir -m 700 -- "$metadata" || fail "cannot create $metadata: check the free space and the disk"
 
     # Without the link, libvirt can forget its outdated items without deleting the replicated ones.
     if [ -L "$local_metadata" ]; then
         [ "$(readlink -- "$local_metadata")" = "$metadata" ] || return 0
-        rm -f -- "$local_metadata"
+        rm -- "$local_metadata" || fail "cannot remove the link $local_metadata: check its disk"
     fi
-    for item in "$local_metadata"/*.xml; do
-        if [ -f "$item" ] && [ ! -L "$item" ] && [ ! -e "$metadata/${item##*/}" ]; then
-            store_copy "$item" "$metadata/${item##*/}"
-        fi
-    done
+    import_metadata "$local_metadata" "$metadata"
+    repair_metadata "$metadata"
+
     run_virsh "$kind-list" "$KVM_GUEST" --name > "$SCRATCH/items" || fail "libvirt cannot list the ${kind}s of $KVM_GUEST (see above)"
     while IFS= read -r item; do
         [ -n "$item" ] || continue
@@ -362,12 +504,18 @@ replicate_metadata() {
             fail "libvirt cannot forget the $kind '$item' of $KVM_GUEST (see above)"
     done < "$SCRATCH/items"
 
-    if [ -d "$local_metadata" ]; then
-        rmdir -- "$local_metadata" 2> /dev/null || mv -T -- "$local_metadata" "$local_metadata.$(timestamp)"
-    fi
+    [ ! -d "$local_metadata" ] || rmdir -- "$local_metadata"
     ln -sT -- "$metadata" "$local_metadata" || fail "cannot link $local_metadata to $metadata (see above)"
+}
 
-    list_parents_first "$metadata" | while IFS= read -r item; do
+is_metadata_linked() { [ "$(readlink -- "$(locate_metadata "$1")")" = "$STATE/${1}s" ]; }
+
+# define_metadata snapshot|checkpoint: libvirt reads its directory only when its daemon starts.
+define_metadata() {
+    kind=$1
+    is_metadata_linked "$kind" || return 0
+
+    list_parents_first "$STATE/${kind}s" | while IFS= read -r item; do
         set -- --redefine
         ! grep -q '^  <active>1</active>' "$item" || set -- "$@" --current
         run_virsh "$kind-create" "$KVM_GUEST" "$item" "$@" > /dev/null ||
@@ -375,7 +523,31 @@ replicate_metadata() {
     done
 }
 
+replicate_metadata() {
+    # The guest boots without its metadata, so a failure is left to `audit_metadata`.
+    (link_metadata snapshot) || :
+    (link_metadata checkpoint) || :
+
+    # libvirt 9.0 accepts no snapshot for a stopped guest that has checkpoints.
+    define_metadata snapshot
+    define_metadata checkpoint
+}
+
+# audit_metadata snapshot|checkpoint
+audit_metadata() {
+    if is_metadata_linked "$1"; then
+        known_items=$(run_virsh "$1-list" "$KVM_GUEST" --name) || fail "libvirt cannot list the ${1}s of $KVM_GUEST"
+        if [ "$(print_line "$known_items" | grep -c .)" -lt "$(list_parents_first "$STATE/${1}s" | wc -l)" ]; then
+            report_problem "virsh does not list every $1 in $STATE/${1}s. 'understudy log $MODULE' has the cause: correct it and restart the module, or delete that file"
+        fi
+    elif [ ! -L "$(locate_metadata "$1")" ]; then
+        report_unreplicated "$(locate_metadata "$1")" "the $1 metadata of $KVM_GUEST is not replicated. 'understudy log $MODULE' has the cause: correct it and restart the module"
+    fi
+}
+
 # ---- overlays ------------------------------------------------------------------------------------
+
+is_qcow2() { [ "$(od -An -N 4 -t u4 --endian=big -- "$1" | tr -d ' ')" = "$QCOW2_MAGIC" ]; }
 
 # read_backing_file IMAGE: prints the path of the backing file of a qcow2 image, if it has one.
 read_backing_file() {
@@ -392,6 +564,19 @@ read_backing_file() {
     esac
 }
 
+# is_based_on IMAGE BASE: succeeds if BASE is in the backing chain of IMAGE.
+is_based_on() {
+    layer=$1
+    depth=0
+    while [ -f "$layer" ] && [ "$depth" -lt "$MAX_CHAIN_DEPTH" ]; do
+        layer=$(read_backing_file "$layer")
+        # shellcheck disable=SC3013 # every Linux sh supports -ef
+        [ ! "$layer" -ef "$2" ] || return 0
+        depth=$((depth + 1))
+    done
+    return 1
+}
+
 # list_newer_images IMAGE: prints the files that may have superseded IMAGE: those that the guest
 # used last, and those written after both IMAGE and libvirt's latest change. The latter excludes an
 # overlay that libvirt has merged and left behind.
@@ -399,7 +584,11 @@ list_newer_images() {
     [ ! -e "$AGREED_LIBVIRT_XML" ] || list_source_files < "$AGREED_LIBVIRT_XML"
 
     set -- -newer "$1"
-    [ ! -e "$LATEST_XML" ] || set -- "$@" -newer "$LATEST_XML"
+    if read_definition "$LATEST_XML" "$SCRATCH/latest.xml"; then
+        set -- "$@" -newer "$LATEST_XML"
+    elif [ -e "$AGREED_LIBVIRT_XML" ]; then
+        set -- "$@" -newer "$AGREED_LIBVIRT_XML"
+    fi
     directories | while IFS= read -r directory; do
         [ -z "$directory" ] || find -H "$directory" -name "*$NEWLINE*" -prune -o -type f "$@" -print
     done
@@ -431,8 +620,7 @@ refuse_superseded_disks() {
             if [ ! -f "$overlay" ] || is_listed "$overlay" "$SCRATCH/sources"; then
                 continue
             fi
-            # shellcheck disable=SC3013 # every Linux sh supports -ef
-            if [ "$(read_backing_file "$overlay")" -ef "$disk" ]; then
+            if is_based_on "$overlay" "$disk"; then
                 fail "guest $KVM_GUEST was not started: its disk $disk is the base of the newer image $overlay, whose data it would lose. Name the newest image of that chain in $KVM_XML, with type='qcow2'. To discard that data instead, move $overlay out of the replicated directories"
             fi
         done < "$SCRATCH/images"
@@ -444,6 +632,10 @@ refuse_superseded_disks() {
 # Saves what libvirt has changed since KVM_XML was last written. A change of the stopped guest counts
 # only on the node that ran it last, and only if it is based on the latest definition.
 save_changes_before_start() {
+    if [ -e "$LATEST_XML" ] && ! read_definition "$LATEST_XML" "$SCRATCH/latest.xml"; then
+        warn "a crash interrupted libvirt while it changed $KVM_GUEST. The guest starts from $KVM_XML, which lacks the changes since the last health check"
+    fi
+
     if read_local_definition && ! is_same "$SCRATCH/local.xml" "$LEFT_XML"; then
         if read_definition "$LATEST_XML" "$SCRATCH/latest.xml" && is_same "$SCRATCH/latest.xml" "$LEFT_XML" &&
             grep -qsxF -- "${UNDERSTUDY_NODE:-}" "$LAST_NODE"; then
@@ -491,6 +683,9 @@ define_guest() {
         refuse_superseded_disks
         return
     fi
+    if is_unprepared_takeover; then
+        for_each_local_firmware "$SCRATCH/local.xml" reserve_for_peer
+    fi
     keep_replaced_definition
     record_local_definition
     refuse_superseded_disks
@@ -499,10 +694,8 @@ define_guest() {
     adopt_local_definition
     store_copy "$SCRATCH/local.xml" "$AGREED_LIBVIRT_XML"
 
-    replicate_nvram
-    replicate_tpm_state
-    replicate_metadata snapshot
-    replicate_metadata checkpoint
+    replicate_firmware
+    replicate_metadata
     save_latest_definition
 
     # Only libvirt writes the leading comment, by which `attach_definition` recognises its write.
@@ -521,14 +714,18 @@ audit_definition() {
         report_unreplicated "$KVM_XML" "$KVM_XML is not replicated, so changes that are made with virsh are not saved. Move it into a replicated directory, and correct KVM_XML"
     elif ! is_definition_attached; then
         report_problem "a failover can lose the latest changes that were made to $KVM_GUEST with virsh, because they are only saved periodically. Run 'understudy restart $MODULE' on this node; if the warning remains, the log has the cause"
+    else
+        audit_metadata snapshot
+        audit_metadata checkpoint
     fi
 
     for conflict in "$CONFLICT_PREFIX"*.xml; do
         [ ! -e "$conflict" ] || report_problem "$(describe_conflict "$conflict")"
     done
 
-    tpm_directory=$(locate_tpm_state "$1")
-    if uses_default_tpm_state "$1" && ! mountpoint -q -- "$tpm_directory" && ! is_replicated "$tpm_directory"; then
-        report_unreplicated "$tpm_directory" "the TPM state of $KVM_GUEST is in $tpm_directory, which is not replicated. Run 'understudy restart $MODULE' on this node, which moves it next to $KVM_XML"
+    if is_definition_replicated; then
+        for_each_local_firmware "$1" report_local_firmware
+    elif uses_default_tpm_state "$1"; then
+        check_replicated "the TPM state" "$(locate_tpm_state "$1")"
     fi
 }

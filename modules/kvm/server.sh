@@ -1,6 +1,6 @@
 # Functions for a virtual machine on replicated disk images: either a libvirt guest (KVM_XML) or a
 # plain QEMU process (KVM_ARGUMENTS).
-# Reads KVM_GUEST, KVM_XML, KVM_ARGUMENTS, KVM_QEMU, KVM_AGENT.
+# Reads KVM_GUEST, KVM_XML, KVM_ARGUMENTS, KVM_QEMU, KVM_AGENT, KVM_PAUSE_SECONDS.
 # shellcheck shell=sh
 KVM_GUEST=${KVM_GUEST:-$MODULE}
 KVM_XML=${KVM_XML:-}
@@ -10,6 +10,9 @@ KVM_AGENT=${KVM_AGENT:-no}
 CHECK_SECONDS=${CHECK_SECONDS:-4}
 MONITOR=$APP_RUN/monitor
 AGENT=$APP_RUN/agent
+PAUSED_SINCE=$APP_RUN/paused-since
+# The time for which libvirt may pause the guest to copy its memory.
+KVM_PAUSE_SECONDS=${KVM_PAUSE_SECONDS:-1800}
 
 if [ -n "$KVM_XML" ]; then BACKEND=libvirt; else BACKEND=qemu; fi
 
@@ -109,6 +112,15 @@ is_paused_by_job() {
     esac
 }
 
+# Prints the seconds since a check first found the guest paused by a job.
+measure_pause() {
+    prepare_run_directory
+    [ -s "$PAUSED_SINCE" ] || now > "$PAUSED_SINCE"
+    print_line $(($(now) - $(cat "$PAUSED_SINCE")))
+}
+
+forget_pause() { rm -f -- "$PAUSED_SINCE"; }
+
 unsafe() { report_dangerous_setting "$1" unsafe "the guest's flushes are ignored, so a crash or a failover can destroy its file systems" "set cache='none' or cache='writeback'"; }
 
 check_arguments() {
@@ -145,7 +157,10 @@ check_domain() {
     done < "$APP_RUN/disks.$$"
     run_virsh dumpxml "$KVM_GUEST" > "$APP_RUN/domain.$$"
     domain_nvram=$(locate_nvram "$APP_RUN/domain.$$")
-    [ -z "$domain_nvram" ] || check_replicated "the NVRAM file" "$(dirname "$domain_nvram")"
+    # `audit_definition` has better advice for a file that is on its way into STATE.
+    if [ -n "$domain_nvram" ] && [ ! -e "$STATE/${domain_nvram##*/}.origin" ]; then
+        check_replicated "the NVRAM file" "$(dirname "$domain_nvram")"
+    fi
     ! grep -q "cache=['\"]unsafe" "$APP_RUN/domain.$$" || unsafe "cache of a disk of $KVM_GUEST"
     [ "$AUDITING" = no ] || audit_definition "$APP_RUN/domain.$$"
     rm -f "$APP_RUN/disks.$$" "$APP_RUN/domain.$$"

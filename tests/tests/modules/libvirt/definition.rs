@@ -1,7 +1,6 @@
 //! Tests how the scripts reconcile libvirt's definition with `domain.xml`.
 
-use super::{Guest, LIBVIRT, create_rig};
-use crate::LIMIT;
+use super::{Guest, LIBVIRT, LIMIT, create_rig};
 use crate::rig::Rig;
 use tests::lab::run_scenario;
 
@@ -93,10 +92,32 @@ fn guest_does_not_start_on_the_base_of_a_newer_image() {
         stop(rig);
         boot(rig, guest, 3);
         stop(rig);
-        guest.run("qemu-img create -f qcow2 -F qcow2 -b disk.qcow2 unknown.qcow2");
+        guest.run("qemu-img create -f qcow2 -F qcow2 -b disk.update unknown.qcow2");
         rig.run_script("start")
             .assert_failure()
             .assert_contains("unknown.qcow2");
+    });
+}
+
+#[test]
+fn interrupted_change_does_not_hide_an_earlier_snapshot() {
+    run_with_guest("libvirt-torn", |rig, guest| {
+        boot(rig, guest, 1);
+        guest.run(SNAPSHOT);
+        rig.force_stop().assert_success();
+
+        // The node crashed just after libvirt had truncated the file for another change. The other
+        // node also lacks the rename of the snapshot's metadata.
+        guest
+            .run("cd domain.xml.state; : > latest.xml; cd snapshots; mv update.xml update.xml.new");
+        rig.run_script("start")
+            .assert_failure()
+            .assert_contains("a crash interrupted libvirt")
+            .assert_contains("is the base of the newer image");
+
+        guest.run("sed -i s/disk.qcow2/disk.update/ domain.xml");
+        boot(rig, guest, 2);
+        assert_eq!(guest.run("virsh snapshot-current tiny --name"), "update");
     });
 }
 
@@ -145,6 +166,24 @@ fn change_survives_a_forced_stop_and_a_restart_of_libvirt() {
         guest.run("truncate -s 400 domain.xml.state/latest.xml");
         boot(rig, guest, 3);
         assert_eq!(guest.read_memory(), 24);
+    });
+}
+
+#[test]
+fn snapshots_are_defined_despite_a_checkpoint_and_a_damaged_one_is_reported() {
+    run_with_guest("libvirt-metadata", |rig, guest| {
+        boot(rig, guest, 1);
+        guest.run("virsh snapshot-create-as tiny kept; virsh checkpoint-create-as tiny monday");
+        stop(rig);
+        boot(rig, guest, 2);
+        assert_eq!(guest.run("virsh snapshot-list tiny --name"), "kept");
+        assert_audit_is_clean(rig);
+
+        stop(rig);
+        guest.run("truncate -s 400 domain.xml.state/snapshots/kept.xml");
+        boot(rig, guest, 3);
+        rig.run_script("audit")
+            .assert_contains("virsh does not list every snapshot");
     });
 }
 

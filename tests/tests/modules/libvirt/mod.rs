@@ -13,6 +13,7 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 use testbed::SlowSuite;
 use tests::cluster::{Setup, Site};
 use tests::engine::poll_until_some;
@@ -31,6 +32,9 @@ const LIBVIRT: SlowSuite = SlowSuite {
         "target/tools/qemu",
     ],
 };
+
+/// Allows for many starts of libvirt and of an emulated guest.
+const LIMIT: Duration = Duration::from_secs(900);
 
 const START_LIBVIRT: &str = include_str!("../../cluster/guests/start-libvirt");
 

@@ -1,19 +1,16 @@
 //! Performs routine actions from the manual of virsh, and compares what virsh and the guest's disk
 //! show afterwards with a single server that runs no understudy.
 
-use super::{Guest, LIBVIRT, boot_with_libvirt, create_module, create_rig, create_site};
+use super::{Guest, LIBVIRT, LIMIT, boot_with_libvirt, create_module, create_rig, create_site};
 use crate::WAIT_TIMEOUT;
 use crate::rig::path_as_str;
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 use tests::cluster::MODULE;
 use tests::engine::poll_until_some;
 use tests::hosts::Host;
 use tests::lab::{Lab, run_scenario};
-
-const LIMIT: Duration = Duration::from_secs(900);
 
 /// The name and commands of each action. They work both alone and in this order.
 const ACTIONS: &[(&str, &str)] = &[
@@ -159,7 +156,12 @@ fn each_action_survives_an_immediate_failover_and_a_switchover() {
             result.unwrap_or_else(|difference| panic!("{step}: {difference}"));
         };
 
+        // The guest is installed as on a single server, which is then rebooted.
         Guest::new(&site.nodes[0].host, &data).install();
+        Guest::new(&site.nodes[0].host, &data).run("virsh define domain.xml");
+        site.power_off(0);
+        site.boot(0);
+        Guest::new(&site.nodes[0].host, &data).run("virsh dumpxml tiny > domain.xml");
         create_module(&mut site, &data);
         Guest::new(&site.nodes[0].host, &data).wait_for_boot_count(1);
 
@@ -176,5 +178,9 @@ fn each_action_survives_an_immediate_failover_and_a_switchover() {
             site.wait_in_sync_with_primary(0);
             assert_same(&site.nodes[0].host, &format!("{name}, then a switchover"));
         }
+
+        site.nodes[0].run_cli(["restart", MODULE]);
+        site.wait_in_sync_with_primary(0);
+        assert_same(&site.nodes[0].host, "all actions, then a restart");
     });
 }
