@@ -7,6 +7,10 @@
 COMPOSE_LABEL=com.docker.compose
 # The IDs of the containers whose services were disabled or undefined at the last start.
 COMPOSE_UNUSED=$APP_RUN/unused-containers-1
+# A service that exits with 0 after this time may be a server that somebody has stopped.
+JOB_SECONDS=${JOB_SECONDS:-300}
+# The time for saving a container's files after a move, which delays a failover.
+SAVE_SECONDS=${SAVE_SECONDS:-30}
 
 compose() {
     set -- --project-name "$CONTAINER" --file "$COMPOSE_FILE_OF_MODULE" "$@"
@@ -92,6 +96,58 @@ check_compose() {
     [ -z "$compose_problem" ] || fail "$compose_problem"
 }
 
+# ---- audit ---------------------------------------------------------------------------------------
+
+# Prints the settings that both nodes must share, in the format of `audit`.
+print_project_settings() {
+    if is_replicated "$COMPOSE_FILE_OF_MODULE"; then
+        # The secondary cannot read a file in a volume.
+        [ -z "${UNDERSTUDY_VOLUMES:-}" ] || return 0
+    fi
+    if ! project_config=$({ check_project_files && compose config; } 2> /dev/null); then
+        print_line "$COMPOSE_FILE_OF_MODULE = not usable"
+        return
+    fi
+
+    for project_file in "$COMPOSE_FILE_OF_MODULE" "$(dirname "$COMPOSE_FILE_OF_MODULE")/.env"; do
+        if [ -f "$project_file" ] && ! is_replicated "$project_file"; then
+            printf '%s = %.12s\n' "$project_file" "$(sha256sum < "$project_file")"
+        fi
+    done
+    for project_image in $(print_line "$project_config" | sed -n 's/^    image: //p' | tr -d "\"'" | sort -u); do
+        print_line "image $project_image = $(id_of_image "$project_image" || echo none)"
+    done
+}
+
+# run_seconds_of CONTAINER: prints the duration of its last run.
+run_seconds_of() {
+    run_times=$(property_of "$1" '{{.State.StartedAt}} {{.State.FinishedAt}}') || return
+    run_start=$(date -d "${run_times% *}" +%s) || return
+    run_end=$(date -d "${run_times#* }" +%s) || return
+    print_line $((run_end - run_start))
+}
+
+# audit_project ID...: reports what the health check cannot judge, and what the next start would undo.
+audit_project() {
+    extra_replica=
+    for project_id; do
+        if has_completed "$project_id"; then
+            run_seconds=$(run_seconds_of "$project_id") || fail_engine_unresponsive
+            [ "$run_seconds" -lt "$JOB_SECONDS" ] ||
+                report_unexamined "container $(name_of "$project_id") has exited with 0 after $run_seconds s, and is not restarted. If it is a server, start it. If it is a job, raise JOB_SECONDS in [variables]"
+        fi
+
+        replica_number=$(label_of "$project_id" "$COMPOSE_LABEL.container-number") || fail_engine_unresponsive
+        [ "${replica_number:-1}" = 1 ] || extra_replica=$project_id
+    done
+    [ -n "$extra_replica" ] || return 0
+
+    check_project_files
+    project_config=$(compose config) || fail "docker compose does not accept $COMPOSE_FILE_OF_MODULE: correct the file"
+    print_line "$project_config" | grep -qE '^ *(replicas|scale):' ||
+        report_condition drift "container $(name_of "$extra_replica") was added with --scale, which the next start undoes. Set the number of replicas in $COMPOSE_FILE_OF_MODULE"
+}
+
 # ---- replacing containers ------------------------------------------------------------------------
 
 # Sets `used_ids` to the containers of the services in $service_hashes, and records the others.
@@ -133,22 +189,34 @@ END
 to_image_name() { printf %s "$1" | tr '[:upper:]' '[:lower:]' | tr -cs 'a-z0-9' - | sed 's/^-//; s/-$//'; }
 print_saved_prefix() { print_line "understudy-old/$(to_image_name "$CONTAINER")"; }
 
-# Saves the container as an image, unless it is known to have no data of its own.
-save_own_data() {
-    saved_data=$(find_own_data "$1") && [ -z "$saved_data" ] && return
+# save_container ID [SECONDS]: saves the container as an image, unless it has written nothing.
+save_container() {
+    [ -n "$(list_written_files "$1" | head -n 1)" ] || return 0
     saved_name=$(name_of "$1")
-    saved_image=$(print_saved_prefix)/$(to_image_name "$saved_name"):$1
+    saved_name=${saved_name:-$1}
+    if saved_data=$(find_own_data "$1") && [ -z "$saved_data" ]; then has_data=no; else has_data=yes; fi
+
     # With the project's label, a container from that image would count as part of the project.
-    docker commit --change "LABEL $COMPOSE_LABEL.project=\"\"" "$1" "$saved_image" > /dev/null ||
-        fail "docker failed to save the files of container $saved_name before replacing it (see above): free some space, or remove the container if you do not need its files"
+    timeout -k 1 "${2:-0}" docker commit --change "LABEL $COMPOSE_LABEL.project=\"\" $LABEL.data=$has_data" \
+        "$1" "$(print_saved_prefix)/$(to_image_name "$saved_name"):$1" > /dev/null
 }
 
-# Removes the images of containers that were not replaced after all. Of the others, it keeps the last
-# one of each name, and the first one, whose container may be older than the module.
+# save_containers [SECONDS]: saves all used containers. SECONDS limits the time for each.
+save_containers() {
+    for used_id in $used_ids; do
+        save_container "$used_id" "$@" || return
+    done
+}
+
+# list_saved_images [OPTION...]: prints the project's saved images, the newest first.
+list_saved_images() { timeout -k 1 "$QUERY_SECONDS" docker images --format '{{.Repository}}:{{.Tag}}' "$@" "$(print_saved_prefix)/*"; }
+
+# Removes the images of containers that were not replaced after all. Of the others, it keeps for each
+# name the last one, the last one with data, and the first one, whose container may be older than the
+# module.
 remove_saved_images() {
     remaining_ids=$(list_project) || return
-    # The newest image comes first.
-    saved_images=$(timeout -k 1 "$QUERY_SECONDS" docker images --format '{{.Repository}}:{{.Tag}}' "$(print_saved_prefix)/*") || return
+    saved_images=$(list_saved_images) || return
 
     replaced_images=
     for saved_image in $saved_images; do
@@ -158,11 +226,18 @@ remove_saved_images() {
             replaced_images=$replaced_images$saved_image$NEWLINE
         fi
     done
+    [ -n "$replaced_images" ] || return 0
 
+    data_images=$(list_saved_images --filter "label=$LABEL.data=yes") || return
     for saved_repository in $(printf %s "$replaced_images" | cut -d : -f 1 | sort -u); do
         saved_versions=$(printf %s "$replaced_images" | grep "^$saved_repository:")
+        last_with_data=$(print_line "$data_images" | grep -m 1 "^$saved_repository:")
         print_line "the files of a replaced container are kept in the image $(print_line "$saved_versions" | head -n 1)"
-        print_line "$saved_versions" | sed '1d;$d' | xargs -r docker rmi > /dev/null || return
+
+        for saved_image in $(print_line "$saved_versions" | sed '1d;$d' | grep -vxF -- "$last_with_data"); do
+            print_line "removing the old image $saved_image"
+            docker rmi "$saved_image" > /dev/null || return
+        done
     done
 }
 
@@ -188,20 +263,25 @@ update_containers() {
     service_hashes=$(compose config --hash '*') || fail "docker compose does not accept $COMPOSE_FILE_OF_MODULE (see above): correct the file"
     classify_containers
 
-    recreation=--no-recreate
+    has_moved=no
+    has_changed=no
     for used_id in $used_ids; do
-        if predates_move "$used_id"; then
-            recreation=--force-recreate
-            break
-        fi
-        is_up_to_date "$used_id" || recreation=
+        ! predates_move "$used_id" || has_moved=yes
+        is_up_to_date "$used_id" || has_changed=yes
     done
 
-    # Compose may also replace the containers that depend on an outdated one.
-    if [ "$recreation" != --no-recreate ]; then
-        for used_id in $used_ids; do
-            save_own_data "$used_id"
-        done
+    # All containers are saved, because Compose also replaces those that depend on an outdated one.
+    recreation=--no-recreate
+    if [ "$has_changed" = yes ]; then
+        save_containers || fail "docker failed to save the files of container $saved_name before replacing it (see above): free some space, or remove the container if you do not need its files"
+        if [ "$has_moved" = yes ]; then recreation=--force-recreate; else recreation=; fi
+    elif [ "$has_moved" = yes ]; then
+        # A large log file must not prevent a failover.
+        if save_containers "$SAVE_SECONDS"; then
+            recreation=--force-recreate
+        else
+            warn "docker failed to save the files of container $saved_name within $SAVE_SECONDS s, so the existing containers are reused. To replace them, run 'docker compose up -d --force-recreate', which deletes their own files"
+        fi
     fi
     create_project ${recreation:+"$recreation"} > /dev/null || fail "docker compose failed to create the containers (see above): check that every image is on this node"
     classify_containers
@@ -223,6 +303,11 @@ start_compose() {
     print_line "starting project $CONTAINER"
     compose start > /dev/null || fail "docker compose could not start the project (see above)"
     wait_ready "project $CONTAINER" compose_is_ready compose_running find_project_problem
+
+    # The audit repeats this if it fails.
+    for used_id in $used_ids; do
+        record_settings "$used_id"
+    done
     remove_saved_images || warn "failed to remove the older images $(print_saved_prefix)/*: remove those that you do not need with 'docker rmi'"
 }
 

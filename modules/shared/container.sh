@@ -17,6 +17,8 @@ LABEL=understudy.v1
 # The time limit for a query outside a health check, and for examining one container's files.
 QUERY_SECONDS=20
 SCAN_SECONDS=5
+# A regular expression for what follows the name of a replaced container.
+REPLACED_SUFFIX='-(old|kept)-[0-9a-f]{12}'
 
 # property_of CONTAINER TEMPLATE [SECONDS]: prints the result of a Go template.
 property_of() { timeout -k 1 "${3:-$QUERY_SECONDS}" "$ENGINE" inspect --type container --format "$2" "$1"; }
@@ -87,28 +89,40 @@ check_mounts() {
 
 # ---- a container's own files ---------------------------------------------------------------------
 
-# list_written_files CONTAINER: prints the files that it has written outside its mounts.
-list_written_files() {
+# list_layer_changes CONTAINER: prints the paths that differ from its image.
+list_layer_changes() {
     layer=$(property_of "$1" '{{index .GraphDriver.Data "UpperDir"}}' 2> /dev/null)
     if [ -d "$layer" ]; then
-        # The engine creates empty files as mount points.
-        timeout -k 1 "$SCAN_SECONDS" find "$layer" -ignore_readdir_race \( -type f -size +0 -o -type l \) -printf '/%P\n'
+        # overlayfs records a deletion as a character device.
+        timeout -k 1 "$SCAN_SECONDS" find "$layer" -ignore_readdir_race -type f,l,c -printf '/%P\n'
         return
     fi
 
     # Other storage drivers offer only `diff`, which is slower and also lists directories. Those
-    # that are mount points or precede their own entries are omitted.
-    layer_mounts=$(property_of "$1" '{{range .Mounts}}{{println .Destination}}{{end}}') || return
+    # that precede their own entries are omitted.
     layer_changes=$(timeout -k 1 "$SCAN_SECONDS" "$ENGINE" diff "$1") || return
-    print_line "$layer_changes" | sed -n '/^C \/[^/]*$/d; s,^[AC] \(.*\),\1/,p' | LC_ALL=C sort |
+    print_line "$layer_changes" | sed -n '/^C \/[^/]*$/d; s,^[ACD] \(.*\),\1/,p' | LC_ALL=C sort |
         awk 'NR > 1 && index($0, last) != 1 { print last } { last = $0 } END { if (NR) print last }' |
-        sed 's,/$,,' | grep -vxF -- "$layer_mounts" || :
+        sed 's,/$,,'
+}
+
+# list_written_files CONTAINER: prints the files that it has written or deleted outside its mounts.
+# An incomplete list ends with the line `failed`.
+list_written_files() {
+    if ! layer_mounts=$(property_of "$1" '{{range .Mounts}}{{println .Destination}}{{end}}'); then
+        print_line failed
+        return
+    fi
+
+    # The engine itself creates the mount points and these files. A timeout may cut a line short.
+    { list_layer_changes "$1" || print_line "${NEWLINE}failed"; } | grep -avxF -e "$layer_mounts" -e '' |
+        grep -avxE '/etc/(hostname|hosts|mtab|resolv\.conf)|(/usr)?/sbin/docker-init'
 }
 
 # find_own_data CONTAINER: prints up to three of its written files, except logs, locks, temporary
 # files and those in `local_paths`. Fails if the files cannot be listed.
 find_own_data() {
-    { list_written_files "$1" || print_line failed; } | awk '
+    list_written_files "$1" | awk '
         function is_local(path,    count, paths, i) {
             count = split(ENVIRON["UNDERSTUDY_LOCAL_PATHS"], paths, ":")
             for (i = 1; i <= count; i++) {
@@ -122,8 +136,7 @@ find_own_data() {
             return path ~ /^\/(run|tmp|var\/(cache|lock|log|run|tmp))\// ||
                 path ~ /\/(\.cache|__pycache__)\// ||
                 path ~ /\.(lock|log|log\.[0-9].*|pid|sock|tmp)$/ ||
-                path ~ /\/\.[a-z]*_history$/ ||
-                path == "/etc/mtab"
+                path ~ /\/\.[a-z]*_history$/
         }
         $0 == "failed" { exit 1 }
         is_local($0) || is_transient($0) { next }
@@ -137,7 +150,30 @@ report_own_data() {
     if ! own_data=$(find_own_data "$1"); then
         report_unexamined "cannot list the files that container $(name_of "$1") has written within $SCAN_SECONDS s: check them with '$ENGINE diff'"
     elif [ -n "$own_data" ]; then
-        report_condition stray_writes "container $(name_of "$1") has written files outside its mounts, which the other node lacks. Mount a replicated directory there, or list their paths in local_paths. Examples: $own_data"
+        report_condition stray_writes "container $(name_of "$1") has changed files outside its mounts, which are not replicated. Mount a replicated directory there, or list their paths in local_paths. Examples: $own_data"
+    fi
+}
+
+# ---- changed settings ----------------------------------------------------------------------------
+
+# settings_of CONTAINER: prints what `update` and `network connect` can change without a new container.
+settings_of() {
+    # shellcheck disable=SC2016 # the variables belong to the Go template
+    property_of "$1" '{{with .HostConfig}}{{.Memory}} {{.MemoryReservation}} {{.MemorySwap}} {{.NanoCpus}} {{.CpuShares}} {{.CpuQuota}} {{.CpusetCpus}} {{.PidsLimit}}{{end}}{{range $name, $_ := .NetworkSettings.Networks}} {{$name}}{{end}}'
+}
+
+# record_settings ID: records the settings in `settings_file`, unless the container has a record.
+record_settings() {
+    settings_file=$APP_RUN/settings-1-$1
+    [ ! -s "$settings_file" ] || return 0
+    recorded_settings=$(settings_of "$1") && print_line "$recorded_settings" > "$settings_file"
+}
+
+report_changed_settings() {
+    if ! record_settings "$1" || ! current_settings=$(settings_of "$1"); then
+        report_unexamined "cannot read the settings of container $1: check them with '$ENGINE inspect'"
+    elif [ "$current_settings" != "$(cat "$settings_file")" ]; then
+        report_condition drift "the resource limits or networks of container $(name_of "$1") were changed with $ENGINE, so a new container would lack the change. Make it in ${COMPOSE_FILE_OF_MODULE:-CONTAINER_OPTIONS}, and restart the module"
     fi
 }
 
@@ -192,6 +228,9 @@ replace_container() {
         "$ENGINE" rename "$1" "$CONTAINER" || warn "the previous container keeps the name $old_name"
         fail "$ENGINE failed to create container $CONTAINER (see above)"
     fi
+
+    # Docker applies this policy at boot unless the container was running when it was stopped.
+    [ "$(restart_policy_of "$1")" != unless-stopped ] || set_restart_policy "$1" no
     print_line "created a new container; the previous one is kept as $old_name"
 }
 
@@ -199,7 +238,12 @@ replace_container() {
 remove_old_containers() {
     old_ids=$(list_containers --all --filter "$(name_filter '-old-[0-9a-f]{12}')") || return
     [ "$(print_line "$old_ids" | wc -l)" -gt 1 ] || return 0
-    old_ids=$(for old_id in $old_ids; do print_line "$(creation_time_of "$old_id") $old_id"; done | sort -rn | cut -d ' ' -f 2)
+
+    dated_ids=
+    for old_id in $old_ids; do
+        dated_ids="$dated_ids$(creation_time_of "$old_id") $old_id$NEWLINE" || return
+    done
+    old_ids=$(printf %s "$dated_ids" | sort -rn | cut -d ' ' -f 2)
 
     keeps_one=no
     keeps_data=no
@@ -219,17 +263,31 @@ remove_old_containers() {
 # creation_time_of CONTAINER: prints the time in milliseconds since the epoch.
 creation_time_of() { created_at=$(property_of "$1" '{{json .Created}}') && date -d "$(print_line "$created_at" | tr -d '"')" +%s%3N; }
 
+# Succeeds if Podman has missed the container's exit, because its monitor was killed too.
+has_unnoticed_exit() {
+    [ "$ENGINE" = podman ] || return 1
+    # shellcheck disable=SC2046 # one argument per field
+    set -- $(property_of "$CONTAINER" '{{.State.Status}} {{.State.Pid}} {{.State.ConmonPid}}' "$CHECK_SECONDS" 2> /dev/null)
+    case ${1:-} in running | stopping) ;; *) return 1 ;; esac
+    ! is_alive "$2" && ! is_alive "$3"
+}
+
+# Writes the exit status for the killed monitor. No command of Podman 4.3 makes such a container usable.
+record_exit() {
+    exited_id=$(property_of "$CONTAINER" '{{.Id}}') || fail_engine_unresponsive
+    printf 137 > "/run/libpod/exits/$exited_id" || warn "cannot tell podman that container $CONTAINER has exited"
+}
+
 start_container() {
     find_engine
     prepare_run_directory
-    case $(state_of "$CONTAINER") in
-        running)
-            print_line "container $CONTAINER is already running"
-            return
-            ;;
-        # Podman misses the exit of a container whose monitor was killed, until it asks the runtime.
-        stopping) list_containers --all --sync > /dev/null || fail_engine_unresponsive ;;
-    esac
+    if has_unnoticed_exit; then
+        record_exit
+    fi
+    if [ "$(state_of "$CONTAINER")" = running ]; then
+        print_line "container $CONTAINER is already running"
+        return
+    fi
 
     existing_id=$(list_containers --all --filter "$(name_filter '')") || fail_engine_unresponsive
     image_id=$(id_of_image "$IMAGE") ||
@@ -248,6 +306,9 @@ start_container() {
     # Redirected, so that no background process keeps this script's output open.
     "$ENGINE" start "$CONTAINER" < /dev/null > /dev/null 2> "$APP_RUN/started" || fail "$ENGINE start $CONTAINER: $(cat "$APP_RUN/started")"
     wait_ready "container $CONTAINER" is_responding running progress
+
+    # The audit repeats this if it fails.
+    started_id=$(list_containers --all --filter "$(name_filter '')") && record_settings "$started_id"
     remove_old_containers || warn "failed to remove the older containers $CONTAINER-old-*: remove those that you do not need with '$ENGINE rm'"
 }
 
@@ -267,19 +328,22 @@ run_check_command() {
 
 # ---- stop ----------------------------------------------------------------------------------------
 
-# Keeps the engine from starting a stopped container at boot, when this node may be the secondary.
-disable_start_at_boot() {
-    case $(restart_policy_of "$1") in
-        always) safe_policy=unless-stopped ;;
-        # Docker applies this policy at boot if the last exit status was not 0.
-        on-failure) safe_policy=no ;;
-        *) return 0 ;;
-    esac
-    if "$ENGINE" update --restart "$safe_policy" "$1" > /dev/null 2>&1; then
-        print_line "changed the restart policy of container $(name_of "$1") to '$safe_policy', so that it does not start at boot"
+# set_restart_policy ID POLICY
+set_restart_policy() {
+    if timeout -k 1 "$QUERY_SECONDS" "$ENGINE" update --restart "$2" "$1" > /dev/null 2>&1; then
+        print_line "changed the restart policy of container $(name_of "$1") to '$2', so that it does not start at boot"
     else
         warn "$ENGINE cannot change the restart policy of container $(name_of "$1"), so it may start at boot: copy the files that you need, and remove it"
     fi
+}
+
+# Keeps the engine from starting a stopped container at boot, when this node may be the secondary.
+disable_start_at_boot() {
+    case $(restart_policy_of "$1") in
+        always) set_restart_policy "$1" unless-stopped ;;
+        # Docker applies this policy at boot if the last exit status was not 0.
+        on-failure) set_restart_policy "$1" no ;;
+    esac
 }
 
 # list_unstopped ID...: prints the containers that still have processes.
@@ -328,13 +392,16 @@ stop_containers() {
 stop_container() {
     find_engine
     stop_found=$(list_containers --all --filter "$(name_filter '')") || fail_engine_unresponsive
-    if [ -z "$stop_found" ]; then
+    # A replaced container that somebody has started uses the same data.
+    stop_replaced=$(list_containers --filter "$(name_filter "$REPLACED_SUFFIX")") || fail_engine_unresponsive
+    if [ -z "$stop_found$stop_replaced" ]; then
         print_line "there is no container $CONTAINER"
         return
     fi
 
     if is_forced_stop; then print_line "forcing container $CONTAINER to stop"; else print_line "stopping container $CONTAINER"; fi
-    stop_containers "$stop_found"
+    # shellcheck disable=SC2086 # one argument per container ID
+    stop_containers $stop_found $stop_replaced
     print_line "container $CONTAINER has stopped"
 }
 
@@ -348,12 +415,15 @@ probe_containers() {
     report_running "${probe_found:+container $CONTAINER}"
 }
 
+probe_container() { probe_containers "$(name_filter "($REPLACED_SUFFIX)?")"; }
+
 check_container() {
     find_engine
     check_state=$(state_of "$CONTAINER")
     case $? in 124 | 137) fail "$ENGINE did not respond within $CHECK_SECONDS s" ;; esac
     [ -n "$check_state" ] || timeout -k 1 "$CHECK_SECONDS" "$ENGINE" ps > /dev/null || fail_engine_unresponsive
     [ "$check_state" = running ] || fail "container $CONTAINER is ${check_state:-missing}"
+    ! has_unnoticed_exit || fail "container $CONTAINER has exited, although podman lists it as running"
     check_health=$(health_of "$CONTAINER")
     case $check_health in unhealthy) fail "container $CONTAINER is unhealthy according to its health check" ;; esac
     if [ -n "$CHECK_COMMAND" ]; then
@@ -361,16 +431,34 @@ check_container() {
     fi
 }
 
+# Reports the replaced containers that use the data, or that would at the next boot.
+report_replaced_containers() {
+    replaced_ids=$(list_containers --all --filter "$(name_filter "$REPLACED_SUFFIX")") || fail_engine_unresponsive
+    for replaced_id in $replaced_ids; do
+        replaced_facts=$(property_of "$replaced_id" '{{.State.Status}} {{.HostConfig.RestartPolicy.Name}}') || fail_engine_unresponsive
+        case $replaced_facts in
+            running\ *) report_problem "the replaced container $(name_of "$replaced_id") is running, and may write the same data: stop it with '$ENGINE stop'" ;;
+            *\ always) report_problem "the replaced container $(name_of "$replaced_id") has the restart policy 'always', so it may start at boot: copy the files that you need, and remove it" ;;
+        esac
+    done
+}
+
 # Called by `audit` while the application is running on this node.
 audit_application() {
     prepare_run_directory
-    audit_found=$CONTAINER
     if [ -n "${COMPOSE_FILE_OF_MODULE:-}" ]; then
         audit_found=$(list_monitored) || fail_engine_unresponsive
+        # shellcheck disable=SC2086 # one argument per container ID
+        audit_project $audit_found
+    else
+        audit_found=$(list_containers --all --filter "$(name_filter '')") || fail_engine_unresponsive
+        [ -n "$audit_found" ] || fail "cannot examine container $CONTAINER: it is missing"
+        report_replaced_containers
     fi
 
     for audit_id in $audit_found; do
-        check_mounts "$audit_id"
+        check_mounts "$(name_of "$audit_id")"
         report_own_data "$audit_id"
+        report_changed_settings "$audit_id"
     done
 }

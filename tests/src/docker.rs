@@ -10,9 +10,8 @@ use std::time::Duration;
 pub const DOCKER_HOST: &str = "unix:///run/docker.sock";
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A script that mounts Debian's Docker (`$1`) over any other installation. It uses crun, because
-/// runc requires cgroups.
-const INSTALL_DOCKER: &str = r#"set -e
+/// A script that gives a host private directories for Docker and Podman, and read-only cgroups.
+const ISOLATE_ENGINES: &str = r#"set -e
 for own in /run /dev/shm /etc/docker /opt/containerd /var/lib/containers; do
     mkdir -p $own
     mount -t tmpfs -o mode=755 tmpfs $own
@@ -20,6 +19,11 @@ done
 umount -l /sys/fs/cgroup || :
 mount -t cgroup2 none /sys/fs/cgroup
 mount -o remount,bind,ro /sys/fs/cgroup
+"#;
+
+/// A script that mounts Debian's Docker (`$1`) over any other installation. It uses crun, because
+/// runc requires cgroups.
+const INSTALL_DOCKER: &str = r#"set -e
 mount --bind "$1" /usr/local/bin
 echo '{"default-runtime": "crun", "runtimes": {
     "crun": {"path": "/usr/bin/crun", "runtimeArgs": ["--cgroup-manager=disabled"]}
@@ -36,8 +40,14 @@ fn run_script(host: &Host, script: &str, path: &Path) {
     ]);
 }
 
+/// Keeps a container engine from changing the test machine, and provides an empty `/run`.
+pub fn isolate_engines(host: &Host) {
+    host.run(["sh", "-c", ISOLATE_ENGINES]);
+}
+
 /// Provides Docker's programs and an empty `/run`.
 pub fn install_docker(host: &Host) {
+    isolate_engines(host);
     run_script(host, INSTALL_DOCKER, &tool_path("docker"));
 }
 

@@ -7,10 +7,15 @@ use crate::rig::{Rig, create_owned_dir, path_as_str};
 use serde_json::{Value, json};
 use std::fs;
 use std::time::Duration;
-use tests::docker::{DOCKER_HOST, install_docker, start_docker};
+use testbed::SlowSuite;
+use tests::docker::{DOCKER_HOST, install_docker, isolate_engines, start_docker};
 use tests::engine::poll_until_some;
 use tests::lab::run_scenario;
 
+const SLOW: SlowSuite = SlowSuite {
+    name: "replaced containers",
+    files: &[],
+};
 /// Each call to Compose takes several seconds on a busy machine.
 const LIMIT: Duration = Duration::from_secs(600);
 const IMAGE: &str = "understudy-test:1";
@@ -66,6 +71,15 @@ impl Fixture<'_> {
         ))
     }
 
+    /// Returns the content of `file` in each image that was saved, in alphabetical order.
+    fn read_saved_files(&self, file: &str) -> String {
+        self.run(&format!(
+            "for image in $(docker images --quiet 'understudy-old/tried/*'); do
+                 docker run --rm --network=none $image /bin/cat {file} || echo none
+             done | sort | xargs"
+        ))
+    }
+
     fn write_project(&mut self, mut services: Value) {
         let dir = &self.rig.host.dir;
         for service in services.as_object_mut().unwrap().values_mut() {
@@ -88,10 +102,11 @@ fn with_engine(name: &str, engine: &'static str, test: fn(Fixture<'_>)) {
         let mut rig = Rig::new(&host, engine);
 
         let mut options = format!("--network=none --volume {}:/data", data.display());
-        install_docker(&host);
         if engine == "docker" {
+            install_docker(&host);
             start_docker(&host);
         } else {
+            isolate_engines(&host);
             options = format!("{PODMAN_LIMITS} {options}");
         }
 
@@ -136,6 +151,11 @@ fn check_own_files(mut fixture: Fixture<'_>) {
     fixture.rig.set_variable("UNDERSTUDY_LOCAL_PATHS", "/etc");
     let audit = fixture.rig.run_script("audit").assert_success();
     audit.assert_does_not_contain("condition");
+
+    // Regression test: an empty file was taken for a mount point.
+    fixture.run("engine exec tried sh -c ': > /installed'");
+    let audit = fixture.rig.run_script("audit").assert_success();
+    audit.assert_contains("Examples: /installed\n");
 }
 
 #[test]
@@ -210,6 +230,50 @@ fn stopped_podman_container_does_not_start_at_boot() {
     });
 }
 
+/// Regression test: nothing noticed or stopped it, although it had the module's data.
+#[test]
+fn replaced_podman_container_that_starts_at_boot_is_reported_and_stopped() {
+    if !SLOW.should_run() {
+        return;
+    }
+    with_engine("podman-kept", "podman", |fixture| {
+        fixture.run(&format!(
+            "podman create --name tried --restart always $OPTIONS {IMAGE} {SERVER}"
+        ));
+        fixture.rig.run_script("start").assert_success();
+        let audit = fixture.rig.run_script("audit").assert_success();
+        let can_change_policy = fixture.run("podman update --help").contains("--restart");
+        if !can_change_policy {
+            audit.assert_contains("may start at boot");
+        }
+
+        fixture.run("podman start $(podman ps --all --quiet --filter name=tried-kept)");
+        let audit = fixture.rig.run_script("audit").assert_success();
+        audit.assert_contains("is running, and may write the same data");
+
+        fixture.run("podman stop tried");
+        fixture.rig.assert_probe_reports_running(true);
+        fixture.rig.force_stop().assert_success();
+        assert_eq!(fixture.run("podman ps --quiet"), "");
+    });
+}
+
+#[test]
+fn replaced_docker_container_does_not_start_at_boot() {
+    if !SLOW.should_run() {
+        return;
+    }
+    with_engine("docker-kept", "docker", |fixture| {
+        fixture.run(&format!(
+            "docker run --detach --name tried --restart always $OPTIONS {IMAGE} {SERVER}"
+        ));
+        fixture.restart();
+        let policy = "docker inspect --format '{{.HostConfig.RestartPolicy.Name}}' \
+                      $(docker ps --all --quiet --filter name=tried-kept)";
+        assert_eq!(fixture.run(policy), "no");
+    });
+}
+
 /// This happens when systemd empties the module's scope.
 #[test]
 fn podman_container_is_reused_after_its_monitor_was_killed() {
@@ -219,6 +283,11 @@ fn podman_container_is_reused_after_its_monitor_was_killed() {
             "podman exec tried sh -c 'echo one > /etc/note'
              kill -KILL $(podman inspect --format '{{.State.ConmonPid}} {{.State.Pid}}' tried)",
         );
+        fixture.rig.assert_not_running("conmon");
+        fixture.rig.assert_not_running("sleep");
+
+        // Regression test: the check passed, and the restart replaced the container.
+        fixture.rig.run_script("check-container").assert_failure();
 
         // The daemon forces a stop that has failed.
         if !fixture.rig.run_script("stop").success {
@@ -273,6 +342,15 @@ fn compose_project_works_with_a_migration_and_a_finished_run() {
         fixture.rig.run_script("start").assert_success();
         assert_eq!(fixture.read_notes("job"), "job");
 
+        // Regression test: the status was OK after a server without ports had been stopped.
+        fixture.run("docker stop tried_worker_1");
+        let audit = fixture.rig.run_script("audit").assert_success();
+        audit.assert_does_not_contain("has exited with 0");
+        fixture.rig.set_variable("JOB_SECONDS", "0");
+        let audit = fixture.rig.run_script("audit").assert_success();
+        audit.assert_contains("condition status_unknown container tried_worker_1 has exited");
+        fixture.run("docker start tried_worker_1");
+
         // A server has failed whatever its exit status, and a worker if that is not 0.
         for command in [
             "docker stop tried_web_1",
@@ -297,9 +375,6 @@ fn compose_project_keeps_the_files_of_its_containers() {
                 "docker exec tried_web_1 sh -c 'echo {note} > /etc/note'"
             ));
         };
-        let read_saved_notes = "for image in $(docker images --quiet 'understudy-old/tried/*'); do
-                 docker run --rm --network=none $image /bin/cat /etc/note
-             done | sort | xargs";
         let server = json!({ "command": SERVER });
         fixture.write_project(json!({ "web": server, "other": server }));
         fixture.rig.run_script("start").assert_success();
@@ -314,22 +389,81 @@ fn compose_project_keeps_the_files_of_its_containers() {
         fixture.restart();
         fixture.rig.run_script("check-container").assert_success();
         assert_eq!(fixture.read_notes("web"), "one");
-        assert_eq!(fixture.run(read_saved_notes), "");
+        assert_eq!(fixture.read_saved_files("/etc/note"), "");
 
         fixture.write_project(json!({ "web": { "command": SERVER, "environment": ["A=1"] } }));
         fixture.restart();
         assert_eq!(fixture.read_notes("web"), "none");
-        assert_eq!(fixture.run(read_saved_notes), "one");
+        assert_eq!(fixture.read_saved_files("/etc/note"), "one");
 
         for note in ["two", "three"] {
             write_note(&fixture, note);
             fixture.simulate_run_on_other_node();
             assert_eq!(fixture.read_notes("web"), "none");
         }
-        assert_eq!(fixture.run(read_saved_notes), "one three");
+        assert_eq!(fixture.read_saved_files("/etc/note"), "one three");
+
+        // Regression test: a container that had only logs was deleted. It displaces none with data.
+        for log in ["first", "second"] {
+            fixture.run(&format!(
+                "docker exec tried_web_1 sh -c 'echo {log} > /a.log'"
+            ));
+            fixture.simulate_run_on_other_node();
+        }
+        assert_eq!(fixture.read_saved_files("/etc/note"), "none one three");
+        assert_eq!(fixture.read_saved_files("/a.log"), "none none second");
 
         write_note(&fixture, "four");
         fixture.restart();
         assert_eq!(fixture.read_notes("web"), "four");
+    });
+}
+
+/// Regression test: a full disk prevented a failover.
+#[test]
+fn compose_container_that_cannot_be_saved_is_not_replaced() {
+    if !SLOW.should_run() {
+        return;
+    }
+    with_engine("compose-full", "docker", |mut fixture| {
+        fixture.write_project(json!({ "web": { "command": SERVER } }));
+        fixture.rig.run_script("start").assert_success();
+        fixture.run("docker exec tried_web_1 sh -c 'echo one > /etc/note'");
+
+        let refuse_commit = r#"[ "$1" != commit ] && exec /usr/local/bin/docker "$@""#;
+        fixture.rig.install_stub("docker", refuse_commit);
+        fixture.simulate_run_on_other_node();
+        assert_eq!(fixture.read_notes("web"), "one");
+
+        fixture.write_project(json!({ "web": { "command": SERVER, "environment": ["A=1"] } }));
+        fixture.rig.run_script("stop").assert_success();
+        let start = fixture.rig.run_script("start").assert_failure();
+        start.assert_contains("failed to save the files of container tried_web_1");
+        assert_eq!(fixture.read_notes("web"), "one");
+    });
+}
+
+/// Regression test: the status was OK after an upgrade of only the primary's images or Compose file.
+#[test]
+fn compose_file_and_images_are_compared_between_the_nodes() {
+    with_engine("compose-drift", "docker", |mut fixture| {
+        fixture.write_project(json!({ "web": { "command": SERVER } }));
+        let settings = fixture.run(
+            "COMPOSE_FILE_OF_MODULE=$PWD/compose.yaml
+             for file in lib.sh server.sh container.sh compose.sh; do . module/$file; done
+             print_project_settings",
+        );
+
+        let image_id = fixture.run("docker images --no-trunc --quiet");
+        let digest = fixture.run("sha256sum compose.yaml | cut -c 1-12");
+        for line in [
+            format!("image {IMAGE} = {image_id}"),
+            format!("/compose.yaml = {digest}"),
+        ] {
+            assert!(
+                settings.contains(&line),
+                "{line} is missing from {settings}"
+            );
+        }
     });
 }
