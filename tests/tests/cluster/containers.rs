@@ -41,6 +41,23 @@ strip -o "$root/bin/hand" "$hand"
 tar -C "$root" -cf "$archive" .
 "#;
 
+/// A script that loads the archive `$2` with the engine `$1`, as the image `$3`. Each import would
+/// have a new ID, which the audit reports as drift.
+const LOAD_SCRIPT: &str = r#"set -e
+unset DOCKER_HOST
+if [ ! -e "$2.saved" ]; then
+    $1 import "$2" $3
+    $1 save --output "$2.saved" $3
+    $1 rmi $3
+fi
+$1 load --input "$2.saved"
+"#;
+
+fn load_image(host: &Host, engine: &str, archive: &Path) {
+    let archive = archive.display().to_string();
+    host.run(["sh", "-c", LOAD_SCRIPT, "-", engine, &archive, IMAGE]);
+}
+
 /// Builds the image archive from this machine's programs, so that no registry is needed. Both hosts
 /// import the same archive.
 fn build_image(dir: &Path) -> PathBuf {
@@ -79,13 +96,7 @@ fn set_up_podman_host(host: &Host, archive: &Path) {
         storage.as_os_str(),
     ]);
     if fresh {
-        host.run([
-            "podman".as_ref(),
-            "import".as_ref(),
-            "-q".as_ref(),
-            archive.as_os_str(),
-            IMAGE.as_ref(),
-        ]);
+        load_image(host, "podman", archive);
     }
 }
 
@@ -151,7 +162,7 @@ fn set_up_docker_host(host: &Host, archive: &Path) {
     install_docker(host);
     start_docker(host);
     if fresh {
-        run_shell_script(host, &format!("docker import \"$1\" {IMAGE}"), archive);
+        load_image(host, "docker", archive);
     }
 }
 

@@ -1,297 +1,389 @@
-//! Performs routine actions from the guides of Docker, Podman and Compose on the primary.
-//!
-//! The result of each must survive a restart by the engine, which is the control, and a restart of
-//! the module. After all actions, the module is switched over and fails back. The engine's client
-//! must then see the same results, unless the status has warned of the difference.
+//! Performs routine actions from the guides of Docker, Podman and Compose on the primary, and on a
+//! single server as the control. After a restart, a switchover and a failover, the engine's client
+//! must see what it sees on the restarted control, unless the status has named the difference.
 
 use super::{IMAGE, PODMAN_LIMITS, build_image, set_up_docker_host, set_up_podman_host};
 use crate::WORK_TIMEOUT;
-use crate::backup::{build_script, run, wait_until};
+use crate::backup::{build_script, run};
 use serde_json::json;
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
 use tests::cluster::{Node, Setup, Site};
 use tests::docker::DOCKER_HOST;
+use tests::engine::poll_until_some;
 use tests::hosts::Host;
 use tests::lab::run_scenario;
 
-const LIMIT: Duration = Duration::from_secs(900);
+const LIMIT: Duration = Duration::from_secs(880);
+/// The audit runs once a minute.
+const WARNING_TIMEOUT: Duration = Duration::from_secs(180);
 const SERVER: &str = "/bin/hand till 0.0.0.0:80 /data";
 
-/// Where the result of an action is expected after the module has moved.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Scope {
-    /// On the new primary.
-    Module,
-    /// Nowhere, because it is in the container, of which the status must have warned.
-    Container,
-    /// On the first node, as an image or a log is.
-    Node,
+struct Action {
+    name: &'static str,
+    perform: &'static str,
+    /// Prints the effect.
+    observe: &'static str,
+    outcome: Outcome,
 }
 
-/// An action, a command that succeeds if its result is present, and the scope of that result.
-type Routine = (&'static str, &'static str, Scope);
+enum Outcome {
+    /// The effect moves with the module.
+    Replicated,
+    /// The effect is a log or an unused image, which survives a restart but stays on its node.
+    Local,
+    /// The effect survives a restart but no move, and the status contains this text.
+    Reported(&'static str),
+    /// A restart undoes the effect, and the status contains this text.
+    Undone(&'static str),
+}
 
-const CONTAINER_ROUTINES: [Routine; 10] = [
-    (
-        "inside 'echo 1 > /data/exec'",
-        "inside 'cat /data/exec'",
-        Scope::Module,
-    ),
-    (
-        "echo 1 > copied; engine cp copied till:/etc/copied",
-        "inside 'cat /etc/copied'",
-        Scope::Container,
-    ),
-    (
-        "inside 'echo edited > /etc/changed.txt'",
-        "inside 'cat /etc/changed.txt' | grep edited",
-        Scope::Container,
-    ),
-    (
-        "inside 'echo logged > /proc/1/fd/1'",
-        "for id in $(engine ps -aq); do engine logs $id; done | grep logged",
-        Scope::Node,
-    ),
-    (
-        "engine stop -t 0 till; engine start till; inside 'echo 1 > /data/started'",
-        "inside 'cat /data/started'",
-        Scope::Module,
-    ),
-    (
-        "inside 'echo 1 > /data/killed'; engine kill till; engine wait till; engine start till",
-        "inside 'cat /data/killed'",
-        Scope::Module,
-    ),
-    (
-        "engine commit --pause=false till snapshot:1",
-        "engine image inspect snapshot:1",
-        Scope::Node,
-    ),
-    (
-        "engine export till | engine import - exported:1",
-        "engine image inspect exported:1",
-        Scope::Node,
-    ),
-    (
-        "engine container prune --force",
-        "inside 'cat /data/exec'",
-        Scope::Module,
-    ),
-    (
-        "engine run --name backup --volumes-from till $LIMITS $IMAGE /bin/sh -c \
-         'cat /data/exec > /data/backup'",
-        "inside 'cat /data/backup'",
-        Scope::Module,
-    ),
+const CONTAINER_ACTIONS: &[Action] = &[
+    Action {
+        name: "upgrade the image",
+        perform: "engine import --change 'ENV RELEASE=2' $LAB/image.tar $IMAGE; recreate",
+        observe: "inside 'echo $RELEASE'",
+        outcome: Outcome::Reported("image understudy-ledger:1"),
+    },
+    Action {
+        name: "write to a mount",
+        perform: "inside 'echo written > /data/exec'",
+        observe: "inside 'cat /data/exec'",
+        outcome: Outcome::Replicated,
+    },
+    Action {
+        name: "copy a file into the container",
+        perform: "echo copied > copied; engine cp copied till:/etc/copied",
+        observe: "inside 'cat /etc/copied'",
+        outcome: Outcome::Reported("/etc/copied"),
+    },
+    Action {
+        name: "delete a file of the image",
+        perform: "inside 'rm /etc/removed.txt'",
+        observe: "inside 'echo /etc/*.txt'",
+        outcome: Outcome::Reported("/etc/removed.txt"),
+    },
+    Action {
+        name: "read the log",
+        perform: "inside 'echo logged > /proc/1/fd/1'",
+        observe: "engine logs till | grep logged",
+        outcome: Outcome::Local,
+    },
+    Action {
+        name: "stop and start the container",
+        perform: "engine stop -t 0 till; engine start till; inside 'echo 1 > /data/started'",
+        observe: "inside 'cat /data/started'",
+        outcome: Outcome::Replicated,
+    },
+    Action {
+        name: "commit the container",
+        perform: "engine commit --pause=false till snapshot:1",
+        observe: "engine run --rm $LIMITS snapshot:1 /bin/cat /etc/copied",
+        outcome: Outcome::Local,
+    },
+    Action {
+        name: "back up the mounts with a second container",
+        perform: "engine run --volumes-from till $LIMITS $IMAGE \
+                  /bin/sh -c 'cat /data/exec > /data/backup'",
+        observe: "inside 'cat /data/backup'",
+        outcome: Outcome::Replicated,
+    },
+    Action {
+        name: "prune the stopped containers",
+        perform: "engine container prune --force",
+        observe: "engine inspect --format '{{.State.Status}}' till",
+        outcome: Outcome::Replicated,
+    },
 ];
 
-const COMPOSE_ROUTINES: [Routine; 10] = [
-    (
-        "inside 'echo 1 > /data/exec'",
-        "inside 'cat /data/exec'",
-        Scope::Module,
-    ),
-    (
-        "compose run -T --rm till /bin/sh -c 'echo 1 > /data/removed'",
-        "inside 'cat /data/removed'",
-        Scope::Module,
-    ),
-    (
-        "sed -i s/LEVEL=1/LEVEL=2/ $DATA/compose.yaml; compose up -d -t 0",
-        "inside 'echo $LEVEL' | grep 2",
-        Scope::Module,
-    ),
-    (
-        "echo TAG=2 > $DATA/.env; compose up -d -t 0",
-        "inside 'echo $TAG' | grep 2",
-        Scope::Module,
-    ),
-    (
-        "compose down -t 0; compose up -d",
-        "inside 'cat /data/exec'",
-        Scope::Module,
-    ),
-    (
-        "inside 'echo 1 > /etc/written'",
-        "inside 'cat /etc/written'",
-        Scope::Container,
-    ),
-    (
-        "compose stop -t 0; compose start; inside 'echo 1 > /data/started'",
-        "inside 'cat /data/started'",
-        Scope::Module,
-    ),
-    (
-        "engine system prune --force",
-        "inside 'cat /data/exec'",
-        Scope::Module,
-    ),
-    (
-        "compose run -T --name job till /bin/sh -c 'echo finished'",
-        "engine logs job | grep finished",
-        Scope::Node,
-    ),
-    (
-        "cp $DATA/with-migration.yaml $DATA/compose.yaml; compose up -d",
-        "inside 'cat /data/migrated'",
-        Scope::Module,
-    ),
+const DOCKER_ACTION: Action = Action {
+    name: "connect a second network",
+    perform: "engine network create backend; engine network connect backend till",
+    observe: "engine inspect --format '{{len .NetworkSettings.Networks}}' till",
+    outcome: Outcome::Reported("limits or networks of container till"),
+};
+
+const PODMAN_ACTION: Action = Action {
+    name: "edit a file through a mount on the host",
+    perform: "echo edited > $(engine mount till)/etc/changed.txt",
+    observe: "inside 'cat /etc/changed.txt'",
+    outcome: Outcome::Reported("/etc/changed.txt"),
+};
+
+const COMPOSE_ACTIONS: &[Action] = &[
+    Action {
+        name: "write to a mount",
+        perform: "inside 'echo written > /data/exec'",
+        observe: "inside 'cat /data/exec'",
+        outcome: Outcome::Replicated,
+    },
+    Action {
+        name: "edit the Compose file",
+        perform: "sed -i s/LEVEL=1/LEVEL=2/ $DATA/compose.yaml; compose up -d -t 0",
+        observe: "inside 'echo $LEVEL'",
+        outcome: Outcome::Replicated,
+    },
+    Action {
+        name: "set a variable in .env",
+        perform: "echo TAG=2 > $DATA/.env; compose up -d -t 0",
+        observe: "inside 'echo $TAG'",
+        outcome: Outcome::Replicated,
+    },
+    Action {
+        name: "remove and recreate the project",
+        perform: "compose down -t 0; compose up -d; inside 'echo 1 > /data/recreated'",
+        observe: "inside 'cat /data/recreated'",
+        outcome: Outcome::Replicated,
+    },
+    Action {
+        name: "prune unused objects",
+        perform: "engine system prune --force",
+        observe: "engine inspect --format '{{.State.Status}}' till_till_1",
+        outcome: Outcome::Replicated,
+    },
+    Action {
+        name: "run a command with --rm",
+        perform: "compose run -T --rm till /bin/sh -c 'echo 1 > /data/removed'",
+        observe: "inside 'cat /data/removed'",
+        outcome: Outcome::Replicated,
+    },
+    Action {
+        name: "run a command without --rm",
+        perform: "compose run -T till /bin/sh -c 'echo 1 > /data/kept'",
+        observe: "inside 'cat /data/kept'",
+        outcome: Outcome::Replicated,
+    },
+    Action {
+        name: "add a migration service",
+        perform: "cp $DATA/with-migration.yaml $DATA/compose.yaml; compose up -d",
+        observe: "inside 'cat /data/migrated'",
+        outcome: Outcome::Replicated,
+    },
+    Action {
+        name: "write a file in the container",
+        perform: "inside 'echo written > /etc/written'",
+        observe: "inside 'cat /etc/written'",
+        outcome: Outcome::Reported("/etc/written"),
+    },
+    Action {
+        name: "scale a service",
+        perform: "compose up -d --scale till=2",
+        observe: "engine inspect --format '{{.State.Status}}' till_till_2",
+        outcome: Outcome::Undone("was added with --scale"),
+    },
 ];
 
-/// Defines the commands of the routines for a single container.
+/// The commands for a single container. The control uses `launch` and `restart`.
 const CONTAINER_COMMANDS: &str = r#"
     inside() { engine exec till /bin/sh -c "$1"; }
+    launch() { engine run --detach --name till $OPTIONS --volume $DATA:/data $IMAGE $SERVER; }
     restart() { engine restart -t 0 till; }"#;
 
 const COMPOSE_COMMANDS: &str = r#"
-    compose() { docker-compose --project-name till --file $DATA/compose.yaml "$@"; }
+    compose() { (cd $DATA && docker-compose --project-name till "$@"); }
     inside() { engine exec till_till_1 /bin/sh -c "$1"; }
+    launch() { compose up -d; }
     restart() { compose restart -t 0; }"#;
 
-/// Runs an administrator's commands.
-struct Shell {
-    preamble: String,
+/// Two nodes and the control, each with the engine and the image.
+struct Servers {
+    site: Site,
+    control: Host,
+    /// Precedes each command.
+    prelude: String,
 }
 
-impl Shell {
-    fn new(engine: &str, limits: &str, commands: &str) -> Shell {
-        let preamble = format!(
-            "export DOCKER_HOST={DOCKER_HOST}; IMAGE={IMAGE} LIMITS='{limits} --network=none'
-             engine() {{ {engine} \"$@\"; }}{commands}\n"
+impl Servers {
+    fn run_on_control(&self, command: &str) -> String {
+        let script = format!(
+            "cd {}/..; LAB=$PWD DATA={0}/data; {}
+             recreate() {{ engine stop -t 0 till; engine rm till; launch; }}
+             {command}",
+            self.control.dir.display(),
+            self.prelude
         );
-        Shell { preamble }
+        self.control
+            .run(["bash", "-euo", "pipefail", "-c", &script])
     }
 
-    fn succeeds(&self, node: &Node, script: &str) -> bool {
-        let script = build_script(node, &format!("{}{script}", self.preamble));
-        let output = node.host.try_run(script);
-        eprint!("{}", String::from_utf8_lossy(&output.stderr));
-        output.status.success()
+    fn build_node_script(&self, command: &str) -> String {
+        let recreate = "recreate() { understudy restart ledger; }";
+        format!("{}\n{recreate}\n{command}", self.prelude)
     }
-}
 
-fn check_routines(mut site: Site, shell: &Shell, routines: &[Routine]) {
-    let mut failures = Vec::new();
-    let first = &site.nodes[0];
-    for (action, result, _) in routines {
-        let control = format!("{action}\nrestart\n{result}");
-        assert!(shell.succeeds(first, &control), "control: {action}");
+    /// Returns a description of each action whose effect on `node` differs from the control.
+    fn list_differences(&self, node: &Node, actions: &[&Action]) -> Vec<String> {
+        let mut differences = Vec::new();
+        for action in actions {
+            let expected = self.run_on_control(action.observe);
+            assert_ne!(expected.trim(), "", "{}: no effect", action.name);
 
-        if !shell.succeeds(first, &format!("understudy restart ledger\n{result}")) {
-            eprintln!("lost in a restart: {action}");
-            failures.push(("restart", action));
+            let script = build_script(node, &self.build_node_script(action.observe));
+            let found = node.host.try_run(script);
+            if !found.status.success() || found.stdout != expected.as_bytes() {
+                differences.push(format!("{}: {found:?}, not {expected:?}", action.name));
+            }
         }
+        differences
     }
-    assert_eq!(failures, []);
 
-    // The warning does not block the switchover.
-    wait_until(first, "(understudy status || :) | grep stray_writes");
-    site.wait_in_sync_with_primary(0);
-    run(first, "understudy swap ledger");
-    site.wait_in_sync_with_primary(1);
-    for (action, result, scope) in routines {
-        if *scope == Scope::Module && !shell.succeeds(&site.nodes[1], result) {
-            failures.push(("switchover", action));
+    #[track_caller]
+    fn assert_same_as_control(&self, primary: usize, actions: &[&Action]) {
+        let differences = self.list_differences(&self.site.nodes[primary], actions);
+        assert!(differences.is_empty(), "{differences:#?}");
+    }
+
+    fn administer(mut self, mut actions: Vec<&Action>) {
+        let first = &self.site.nodes[0];
+        self.run_on_control("launch");
+        for action in &actions {
+            self.run_on_control(action.perform);
+            run(first, &self.build_node_script(action.perform));
         }
-    }
+        for action in &actions {
+            if let Outcome::Reported(warning) | Outcome::Undone(warning) = action.outcome {
+                wait_for_warning(first, warning);
+            }
+        }
 
-    site.power_off(1);
-    let first = &site.nodes[0];
-    first.wait_phase("Alone", WORK_TIMEOUT);
-    for (action, result, scope) in routines {
+        self.run_on_control("restart");
+        run(first, "understudy restart ledger");
+        actions.retain(|action| !matches!(action.outcome, Outcome::Undone(_)));
+        self.assert_same_as_control(0, &actions);
+
+        // The warnings do not block the switchover.
+        self.site.wait_in_sync_with_primary(0);
+        run(first, "understudy swap ledger");
+        self.site.wait_in_sync_with_primary(1);
+        actions.retain(|action| matches!(action.outcome, Outcome::Replicated));
+        self.assert_same_as_control(1, &actions);
+
+        self.site.power_off(1);
+        self.site.nodes[0].wait_phase("Alone", WORK_TIMEOUT);
+        self.assert_same_as_control(0, &actions);
+
         // The run on the other node has led to a new container.
-        if shell.succeeds(first, result) == (*scope == Scope::Container) {
-            failures.push(("failover", action));
-        }
+        let find_old = "engine ps --all | grep till-old- || engine images | grep understudy-old/";
+        run(&self.site.nodes[0], &self.build_node_script(find_old));
     }
-    assert_eq!(failures, []);
-
-    let old = "engine ps -a | grep till-old- || engine images | grep understudy-old/till/";
-    wait_until(first, &format!("{}{old}", shell.preamble));
 }
 
-/// Runs `test` on two nodes without a module, which have the image.
-fn run_on_pair(name: &str, set_up: fn(&Host, &Path), test: fn(Site, &Path)) {
+fn wait_for_warning(node: &Node, warning: &str) {
+    let read_status = || node.try_run_cli(["status", "--json"]).1;
+    let found = poll_until_some(WARNING_TIMEOUT, || {
+        // Each request starts a process, which would slow the audit down.
+        std::thread::sleep(Duration::from_millis(500));
+        read_status().contains(warning).then_some(())
+    });
+    assert!(found.is_some(), "no `{warning}` in {}", read_status());
+}
+
+/// Runs `test` on servers that have rebooted after the installation, and have no module yet.
+fn run_on_servers(name: &str, set_up: fn(&Host, &Path), test: fn(Servers)) {
     run_scenario(name, LIMIT, move |lab| {
-        let data = lab.dir.join("data");
         let archive = build_image(&lab.dir);
+        let mut control = lab.start_host("control");
+        set_up(&control, &archive);
+        control.power_off();
+        let control = lab.start_host("control");
+        set_up(&control, &archive);
+        fs::create_dir(control.dir.join("data")).expect("create the control's directory");
+
         let setup = Setup {
             witness: true,
             ..Setup::default()
         };
         let on_boot = Box::new(move |host: &Host| set_up(host, &archive));
-        test(
-            Site::create_without_module(lab, setup, vec![data.clone()], on_boot),
-            &data,
-        );
+        let mut site = Site::create_without_module(lab, setup, vec![lab.dir.join("data")], on_boot);
+        for node_index in 0..site.nodes.len() {
+            site.power_off(node_index);
+            site.boot(node_index);
+        }
+
+        let prelude = format!("export DOCKER_HOST={DOCKER_HOST}; IMAGE={IMAGE} SERVER='{SERVER}'");
+        test(Servers {
+            site,
+            control,
+            prelude,
+        });
     });
 }
 
-fn check_single_container(mut site: Site, data: &Path, engine: &str, limits: &str) {
-    let data = data.display();
+fn administer_container(mut servers: Servers, engine: &str, limits: &str, own_action: &Action) {
+    let data = servers.site.nodes[0].data[0].display().to_string();
+    let options = format!("{limits} --env UNDERSTUDY_NODE=any");
     let settings = [
         format!("directory={data}"),
         "container=till".to_owned(),
         format!("image={IMAGE}"),
-        format!("options={limits} --network=none --env UNDERSTUDY_NODE --volume {data}:/data"),
+        format!("options={options} --volume {data}:/data"),
         format!("command={SERVER}"),
         "stop_seconds=1".to_owned(),
     ];
-    site.create_module_from_template(engine, &settings);
+    servers.site.create_module_from_template(engine, &settings);
 
-    let shell = Shell::new(engine, limits, CONTAINER_COMMANDS);
-    check_routines(site, &shell, &CONTAINER_ROUTINES);
+    servers.prelude += &format!(
+        "; LIMITS='{limits}' OPTIONS='{options}'
+         engine() {{ {engine} \"$@\"; }}{CONTAINER_COMMANDS}"
+    );
+    servers.administer(CONTAINER_ACTIONS.iter().chain([own_action]).collect());
+}
+
+/// Writes the project, and the version of its file that has a migration.
+fn write_project(dir: &Path) {
+    let mut project = json!({ "services": { "till": {
+        "image": IMAGE,
+        "command": SERVER,
+        "environment": ["UNDERSTUDY_NODE=any", "LEVEL=1", "TAG=${TAG:-1}"],
+        "volumes": ["./files:/data"],
+    } } });
+    fs::create_dir(dir.join("files")).expect("create the mounted directory");
+    fs::write(dir.join("compose.yaml"), project.to_string()).expect("write the project");
+
+    project["services"]["till"]["environment"][1] = json!("LEVEL=2");
+    project["services"]["migrate"] = json!({
+        "image": IMAGE,
+        "command": "/bin/sh -c 'echo 1 > /data/migrated'",
+        "volumes": ["./files:/data"],
+    });
+    fs::write(dir.join("with-migration.yaml"), project.to_string()).expect("write the project");
 }
 
 #[test]
 fn podman() {
-    run_on_pair("c-routine-podman", set_up_podman_host, |site, data| {
-        check_single_container(site, data, "podman", PODMAN_LIMITS);
+    run_on_servers("c-routine-podman", set_up_podman_host, |servers| {
+        let limits = format!("{PODMAN_LIMITS} --network=none");
+        administer_container(servers, "podman", &limits, &PODMAN_ACTION);
     });
 }
 
 #[test]
 fn docker() {
-    run_on_pair("c-routine-docker", set_up_docker_host, |site, data| {
-        check_single_container(site, data, "docker", "");
+    run_on_servers("c-routine-docker", set_up_docker_host, |servers| {
+        administer_container(servers, "docker", "--network=bridge", &DOCKER_ACTION);
     });
 }
 
 #[test]
 fn compose() {
-    run_on_pair("c-routine-compose", set_up_docker_host, |mut site, data| {
-        let dir = site.nodes[0].mounted_dir();
-        let volumes = [format!("{}/files:/data", data.display())];
-        let mut project = json!({ "services": { "till": {
-            "image": IMAGE,
-            "command": SERVER,
-            "environment": ["UNDERSTUDY_NODE=any", "LEVEL=1", "TAG=${TAG:-1}"],
-            "volumes": volumes,
-        } } });
-        fs::create_dir(dir.join("files")).unwrap();
-        fs::write(dir.join("compose.yaml"), project.to_string()).unwrap();
-
-        project["services"]["till"]["environment"][1] = json!("LEVEL=2");
-        project["services"]["migrate"] = json!({
-            "image": IMAGE,
-            "command": "/bin/sh -c 'echo 1 > /data/migrated'",
-            "volumes": volumes,
-        });
-        fs::write(dir.join("with-migration.yaml"), project.to_string()).unwrap();
+    run_on_servers("c-routine-compose", set_up_docker_host, |mut servers| {
+        let first = &servers.site.nodes[0];
+        let data = first.data[0].display().to_string();
+        write_project(&first.mounted_dir());
+        write_project(&servers.control.dir.join("data"));
 
         let settings = [
-            format!("directory={}", data.display()),
-            format!("compose_file={}/compose.yaml", data.display()),
+            format!("directory={data}"),
+            format!("compose_file={data}/compose.yaml"),
             "container=till".to_owned(),
             "stop_seconds=1".to_owned(),
         ];
-        site.create_module_from_template("docker", &settings);
-        check_routines(
-            site,
-            &Shell::new("docker", "", COMPOSE_COMMANDS),
-            &COMPOSE_ROUTINES,
-        );
+        servers
+            .site
+            .create_module_from_template("docker", &settings);
+
+        servers.prelude += &format!("\nengine() {{ docker \"$@\"; }}{COMPOSE_COMMANDS}");
+        servers.administer(COMPOSE_ACTIONS.iter().collect());
     });
 }
