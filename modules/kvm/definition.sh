@@ -357,7 +357,7 @@ reserve_for_peer() { has_files "$2" || [ -e "$2.origin" ] || store_line "$2.orig
 
 # describe_missing_original ORIGINAL COPY
 describe_missing_original() {
-    print_line "$KVM_GUEST uses this node's $1, because it last used that of $(cat -- "$2.origin"), which was never replicated. Upgrade that node and run 'understudy swap $MODULE'. To continue with this node's state instead, delete $2.origin"
+    print_line "$KVM_GUEST uses this node's $1, because it last used that of $(cat -- "$2.origin"), which was never replicated. Upgrade that node and run 'understudy swap $MODULE --yes'. To continue with this node's state instead, delete $2.origin"
 }
 
 # redirect_firmware ORIGINAL COPY: makes the stopped guest use the copy. The original is kept.
@@ -407,7 +407,7 @@ report_local_firmware() {
     if is_original_elsewhere "$2"; then
         report_unreplicated "$1" "$(describe_missing_original "$1" "$2")"
     elif may_replace_copy "$2"; then
-        report_unreplicated "$1" "$KVM_GUEST uses $1, which is only copied periodically. Run 'understudy restart $MODULE' on this node, which replicates it"
+        report_problem "$KVM_GUEST uses $1, which is only copied periodically until the next restart or switchover"
     else
         report_unreplicated "$1" "$KVM_GUEST uses this node's $1, but its next start will use the replicated $2. To continue with this node's state instead, move the replicated one away"
     fi
@@ -713,7 +713,7 @@ audit_definition() {
     if ! is_definition_replicated; then
         report_unreplicated "$KVM_XML" "$KVM_XML is not replicated, so changes that are made with virsh are not saved. Move it into a replicated directory, and correct KVM_XML"
     elif ! is_definition_attached; then
-        report_problem "a failover can lose the latest changes that were made to $KVM_GUEST with virsh, because they are only saved periodically. Run 'understudy restart $MODULE' on this node; if the warning remains, the log has the cause"
+        report_problem "a failover can lose the latest changes that were made to $KVM_GUEST with virsh, because they are only saved periodically. Restart the module or switch it over; if the warning remains, the log has the cause"
     else
         audit_metadata snapshot
         audit_metadata checkpoint

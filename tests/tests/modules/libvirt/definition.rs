@@ -188,6 +188,22 @@ fn snapshots_are_defined_despite_a_checkpoint_and_a_damaged_one_is_reported() {
 }
 
 #[test]
+fn health_check_saves_changes_if_libvirt_cannot_be_redirected() {
+    run_with_guest("libvirt-unmounted", |rig, guest| {
+        rig.install_stub("mount", "exit 1");
+        assert!(boot(rig, guest, 1).contains("only the health check saves"));
+        rig.run_script("audit")
+            .assert_contains("only saved periodically");
+
+        guest.run(SNAPSHOT);
+        rig.run_script("check-guest").assert_success();
+        guest.run("grep disk.update domain.xml");
+        rig.force_stop().assert_success();
+        boot(rig, guest, 2);
+    });
+}
+
+#[test]
 fn saved_password_is_private() {
     run_with_guest("libvirt-password", |rig, guest| {
         boot(rig, guest, 1);

@@ -5,10 +5,11 @@ use crate::WAIT_TIMEOUT;
 use crate::rig::Rig;
 use tests::lab::run_scenario;
 
-const ADD_UEFI_AND_TPM: &str = r#"
-sed -i -e "s|<os>|<os firmware='efi'>|; s|>16<|>128<|" \
-    -e "s|</devices>|<tpm model='tpm-tis'><backend type='emulator' version='2.0'/></tpm>&|" \
-    domain.xml
+const ADD_UEFI: &str = r#"sed -i "s|<os>|<os firmware='efi'>|; s|>16<|>128<|" domain.xml"#;
+
+pub(super) const ADD_TPM: &str = r#"
+tpm="<tpm model='tpm-tis'><backend type='emulator' version='2.0'/></tpm>"
+sed -i "s|</devices>|$tpm&|" domain.xml
 "#;
 
 /// Lets libvirt create the state, and writes `$marker` to the last byte of the NVRAM, which the
@@ -57,6 +58,13 @@ fn read_identity(guest: &Guest<'_>) -> String {
     guest.run(&format!("{LOCATE_STATE_IN_USE}{PRINT_IDENTITY}"))
 }
 
+/// Like `read_identity`, for a guest without NVRAM.
+pub(super) fn read_tpm_identity(guest: &Guest<'_>) -> String {
+    guest.run(&format!(
+        "{LOCATE_STATE_IN_USE}nvram=/dev/null{PRINT_IDENTITY}"
+    ))
+}
+
 /// A node on which release 0.1.0 has run the guest.
 struct UpgradedNode<'a> {
     rig: Rig<'a>,
@@ -94,7 +102,8 @@ fn run_with_upgraded_nodes(name: &str, body: fn(&UpgradedNode<'_>, &UpgradedNode
             rig.set_variable("STRICT", "yes");
             if index == 0 {
                 guest.install();
-                guest.run(ADD_UEFI_AND_TPM);
+                guest.run(ADD_UEFI);
+                guest.run(ADD_TPM);
             }
 
             let identity = create_state(&guest);
@@ -177,7 +186,8 @@ fn nvram_and_tpm_state_survive_a_failover() {
         let mut site = create_site(lab, &data);
         let guest = Guest::new(&site.nodes[0].host, &data);
         guest.install();
-        guest.run(ADD_UEFI_AND_TPM);
+        guest.run(ADD_UEFI);
+        guest.run(ADD_TPM);
         let identity = create_state(&guest);
 
         create_module(&mut site, &data);

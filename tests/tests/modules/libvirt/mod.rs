@@ -5,6 +5,7 @@
 mod definition;
 mod firmware;
 mod routine;
+mod upgrade;
 
 use crate::WAIT_TIMEOUT;
 use crate::machines::create_disk;
