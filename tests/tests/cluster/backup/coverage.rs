@@ -27,7 +27,6 @@ fn backup_without_data_fails_and_a_scheduled_one_names_what_it_left_out() {
         let commands = r#"
             echo one > $DATA/file; echo two > $SECOND/file; understudy sync ledger
             fails 1 'listed or read nothing' understudy backup ledger -- true
-            fails 1 backup_empty understudy --json backup ledger -- stat $DATA $DATA/file
             fails 1 'listed or read nothing' understudy backup ledger -- \
                 rsync -ax --exclude '/[ab]' --exclude /copy $LAB/ copy
             fails 1 'listed or read nothing' understudy backup ledger -- \
@@ -37,6 +36,11 @@ fn backup_without_data_fails_and_a_scheduled_one_names_what_it_left_out() {
             # The second run reads no file.
             complete rsync -a $DATA copy; complete rsync -a $DATA copy"#;
         run(a, &format!("{COMPLETE}{commands}"));
+        // A forwarded command passes on the secondary's error as text.
+        run(
+            b,
+            "fails 1 backup_empty understudy --json backup ledger -- stat $DATA $DATA/file",
+        );
 
         run(
             a,
