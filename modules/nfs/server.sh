@@ -9,6 +9,9 @@ NFS_PIPES=${NFS_PIPES:-/run/rpc_pipefs}
 # This file exists while the kernel's NFS server belongs to this module.
 # shellcheck disable=SC2034 # used by start and stop
 NFS_OURS=$APP_RUN/nfsd
+NFS_EXPORTS=${NFS_EXPORTS:-/etc/exports}
+# The export table as `start` has left it.
+NFS_STARTED_TABLE=$APP_RUN/exports
 
 # ensure_mounted TYPE DIRECTORY: mounts one of the kernel's NFS control file systems.
 ensure_mounted() {
@@ -35,6 +38,20 @@ for_each_export() {
     done
     set +f
     return $nfs_status
+}
+
+# print_export_line CLIENT:DIRECTORY: prints the export as a line of NFS_EXPORTS. The comparison of the
+# nodes ignores lines with that comment.
+print_export_line() {
+    printf '"%s" %s(%s) # understudy\n' "$NFS_DIRECTORY" "${1%":$NFS_DIRECTORY"}" "$NFS_OPTIONS,fsid=$NFS_FSID"
+}
+
+# set_export_lines LINES: replaces the module's lines in NFS_EXPORTS. They come first, because exportfs
+# ignores later lines for the same client.
+set_export_lines() {
+    [ "$1" != "$(grep -s '# understudy$' "$NFS_EXPORTS")" ] || return 0
+    # shellcheck disable=SC2016 # the inner shell expands the parameter
+    edit_file root "$NFS_EXPORTS" sh -c '[ -z "$1" ] || printf "%s\n" "$1"; sed "/# understudy\$/d"' set_export_lines "$1"
 }
 
 # Prints the PID of nfsdcld until it has loaded its client records and is watching for the kernel's
@@ -87,7 +104,23 @@ check_settings() {
     esac
 }
 
+# Reports exports that `start` has not made, and will therefore not make again.
+check_exports() {
+    # Earlier versions did not record the table.
+    [ -e "$NFS_STARTED_TABLE" ] || return 0
+    nfs_table=$(exportfs -s) || fail "cannot list the exports: check 'exportfs -s'"
+
+    nfs_changed=$(print_line "$nfs_table" | grep -vxFf "$NFS_STARTED_TABLE" | sed 's/(.*//' | tr -s ' \t' ' ' | paste -sd ,)
+    [ -z "$nfs_changed" ] ||
+        report_problem "these exports were added or changed outside the module, and a restart or failover reverts them: $nfs_changed. Set NFS_CLIENTS and NFS_OPTIONS instead"
+}
+
 # Called by `audit` while the application is running on this node.
 audit_application() {
     check_settings
+    check_exports
+
+    if systemd_is_running && [ -n "$(filter_busy_unit nfs-server.service)" ]; then
+        report_problem "nfs-server.service is active, and a restart of it makes clients lose their locks. Switch over, and then run on this node: systemctl mask --now nfs-server nfsdcld"
+    fi
 }

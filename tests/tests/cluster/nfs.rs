@@ -3,7 +3,9 @@
 //! A kernel client keeps one file open and locked, and writes records with fsync. Meanwhile, the
 //! primary's host fails and returns, the roles are switched over and back, and a host fails in the
 //! middle of a request. No call may fail, no record may be missing, and another client must never
-//! get the lock. Pauses are printed but not checked.
+//! get the lock. Pauses are printed but not checked. The same guest then runs [`routine`].
+
+mod routine;
 
 use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::io::Errno;
@@ -29,12 +31,18 @@ const PACE: Duration = Duration::from_millis(50);
 const RECORDS_PER_STEP: usize = 10;
 
 /// A boot script that puts the share's parent path on a different file system on each node, as on
-/// real servers.
+/// real servers. It also gives the node its own configuration files for NFS.
 const BOOT: &str = r#"set -e
 for place in /run /srv; do mount -t tmpfs -o mode=755 tmpfs $place; done
 mkdir -p /srv/share "$1/nfs/nfsdcld"
 mount --bind "$1/nfs" /var/lib/nfs
 touch /var/lib/nfs/etab
+if [ ! -d "$1/etc" ]; then
+    mkdir "$1/etc"; cd "$1/etc"
+    ln -s /outside/etc/* .; rm -f exports exports.d nfs.conf nfs.conf.d
+    cp /etc/nfs.conf .; touch exports
+fi
+mount --bind "$1/etc" /etc
 "#;
 
 /// Polls `condition` infrequently, because every check runs under emulation.
@@ -60,9 +68,12 @@ fn build_record(number: usize) -> Vec<u8> {
     format!("{number:15}\n").repeat(256).into_bytes()
 }
 
-/// Connects a host to the network with `number` as the host part of its address, mounts the share
-/// with default options, and returns the path of the record file.
-fn connect_and_mount_share(lab: &Lab, site: &Site, (host, number): &(Host, u8)) -> PathBuf {
+fn boot(host: &Host) {
+    host.run(["sh", "-c", BOOT, "-", &host.dir.display().to_string()]);
+}
+
+/// Connects a host to the network with `number` as the host part of its address.
+fn connect(lab: &Lab, site: &Site, host: &Host, number: u8) {
     let [port, client_port] = lab.create_veth_pair(&site.hub, host);
     site.hub.run([
         "ip",
@@ -77,11 +88,16 @@ fn connect_and_mount_share(lab: &Lab, site: &Site, (host, number): &(Host, u8)) 
         "ip",
         "address",
         "add",
-        &format!("{}/24", site.host_address(*number)),
+        &format!("{}/24", site.host_address(number)),
         "dev",
         &interface_name(client_port),
     ]);
     host.run(["ip", "link", "set", &interface_name(client_port), "up"]);
+}
+
+/// Connects a host, mounts the share with default options, and returns the path of the record file.
+fn connect_and_mount_share(lab: &Lab, site: &Site, (host, number): &(Host, u8)) -> PathBuf {
+    connect(lab, site, host, *number);
     host.run([
         "mount",
         "-t",
@@ -219,8 +235,6 @@ fn power_off_during_request(node: &mut Node, client: &Host, writer: &Writer) {
 #[test]
 fn nfs_client_keeps_writing_and_keeps_lock_across_failover() {
     run_scenario_in_guest("c-nfs", LIMIT, |lab| {
-        let boot =
-            |host: &Host| drop(host.run(["sh", "-c", BOOT, "-", &host.dir.display().to_string()]));
         let setup = Setup {
             witness: true,
             ..Setup::default()
@@ -281,5 +295,9 @@ fn nfs_client_keeps_writing_and_keeps_lock_across_failover() {
             host.run(["umount", "/mnt"]);
         }
         eprintln!("{count} records");
+
+        site.power_on(1);
+        wait_until_in_sync_with_primary(&site, 0);
+        routine::administer(lab, &mut site, &hosts[0].0);
     });
 }

@@ -222,6 +222,25 @@ const NFSDCLD: &str =
     r#"sleep 0.5; grep -qs '[1-9]' "$STAND_IN/threads" || exec tail -n 0 -f "$0""#;
 
 #[test]
+fn nfs_audit_reports_the_unit_of_the_distribution() {
+    run_with_stubs("module-nfs-unit", "nfs", |mut rig| {
+        let share = create_owned_dir(rig.host, "share", "root");
+        rig.set_variable("NFS_DIRECTORY", path_as_str(&share));
+        rig.set_variable("NFS_STATE", path_as_str(&share));
+        rig.set_variable("NFS_OPTIONS", "rw,sync");
+        rig.set_replicated_directories(&[&share]);
+        install_fake_systemd(&rig, &[]);
+        rig.run_serving_audit()
+            .assert_success()
+            .assert_does_not_contain("condition");
+
+        rig.install_stub("systemctl", "echo active");
+        rig.run_serving_audit()
+            .assert_contains("condition unsafe_setting nfs-server.service is active");
+    });
+}
+
+#[test]
 fn nfs_lifecycle() {
     run_with_stubs("module-nfs", "nfs", |mut rig| {
         rig.install_stub("rpc.nfsd", NFSD);
@@ -255,6 +274,9 @@ fn nfs_lifecycle() {
             .for_each(|(name, value)| rig.set_variable(&format!("NFS_{name}"), value));
         let state = rig.stub_state_dir();
         rig.set_variable("NFS_CONTROL", path_as_str(&state));
+        let exports = rig.host.dir.join("exports");
+        fs::write(&exports, "/other *(ro)\n").unwrap();
+        rig.set_variable("NFS_EXPORTS", path_as_str(&exports));
         rig.set_replicated_directories(&[&share]);
         rig.run_script("check-server")
             .assert_failure()
@@ -273,7 +295,16 @@ fn nfs_lifecycle() {
             "both nodes must present the same server name"
         );
         rig.run_script("check-server").assert_success();
-        fs::write(state.join("etab"), "").unwrap();
+        // Regression test: `exportfs -r` removed the export.
+        let expected = format!(
+            "\"{0}\" 10.0.0.0/24(rw,sync,fsid=7) # understudy\n\
+             \"{0}\" *.example.org(rw,sync,fsid=7) # understudy\n/other *(ro)\n",
+            share.display()
+        );
+        assert_eq!(fs::read_to_string(&exports).unwrap(), expected);
+        fs::write(state.join("etab"), "/other *(ro)\n").unwrap();
+        rig.run_serving_audit()
+            .assert_contains("a restart or failover reverts them: /other *.");
         rig.run_script("check-server")
             .assert_failure()
             .assert_contains("not exported any more");
@@ -287,6 +318,7 @@ fn nfs_lifecycle() {
         rig.assert_probe_reports_running(false);
         rig.assert_not_running("sleep");
         rig.assert_not_running("tail");
+        assert_eq!(fs::read_to_string(&exports).unwrap(), "/other *(ro)\n");
         rig.run_script("stop")
             .assert_success()
             .assert_contains("is not running");
@@ -382,6 +414,10 @@ fn libvirt_guest_lifecycle() {
             .assert_contains("its agent did not respond");
         fs::write(rig.stub_state_dir().join("guest"), "paused (saving)\n").unwrap();
         rig.run_script("check-guest").assert_success();
+        rig.set_variable("KVM_PAUSE_SECONDS", "0");
+        rig.run_script("check-guest")
+            .assert_failure()
+            .assert_contains("raise KVM_PAUSE_SECONDS");
         fs::write(rig.stub_state_dir().join("guest"), "paused (I/O error)\n").unwrap();
         rig.run_script("check-guest")
             .assert_failure()
