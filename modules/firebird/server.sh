@@ -97,34 +97,83 @@ forced_writes_query='SELECT MON$FORCED_WRITES FROM MON$DATABASE'
 # shellcheck disable=SC2016 # the names of system tables contain $
 secondary_files_query='SELECT TRIM(RDB$FILE_NAME) FROM RDB$FILES WHERE RDB$FILE_NAME IS NOT NULL'
 
-# Checks the databases in FB_DATABASES and in the aliases file. Aliases that start with a macro such
-# as $(dir_secDb) are Firebird's own and are skipped.
+# Prints the aliases file without comments.
+read_aliases() { [ ! -r "$FB_ALIASES" ] || read_file_for "$FB_USER" "$FB_ALIASES" | sed -E 's/[[:space:]]*(#.*)?$//'; }
+
+# Prints the paths in the output of `read_aliases`. Those that start with a macro such as $(dir_secDb)
+# are Firebird's own and are skipped.
+extract_paths() { sed -En 's/^[^=]+=[[:space:]]*"?(\/[^"]*)"?$/\1/p'; }
+
+# Checks the databases in FB_DATABASES and in the aliases file.
 check_data_locations() {
     for fb_database in $FB_DATABASES; do
         require_replicated FB_DATABASES "$(dirname "$fb_database")"
         [ -f "$fb_database" ] || fail "there is no database $fb_database: create it, or correct FB_DATABASES"
     done
-    [ -r "$FB_ALIASES" ] || return 0
-    read_file_for "$FB_USER" "$FB_ALIASES" | sed -n 's/^[[:space:]]*[A-Za-z0-9_.]*[[:space:]]*=[[:space:]]*\(\/.*\)$/\1/p' > "$APP_RUN/aliases.$$"
+    read_aliases | extract_paths > "$APP_RUN/aliases.$$"
     while IFS= read -r fb_database; do
         check_replicated "database $fb_database" "$(dirname "$fb_database")"
     done < "$APP_RUN/aliases.$$"
     rm -f "$APP_RUN/aliases.$$"
 }
 
-check_settings() {
-    for fb_database in $FB_DATABASES; do
-        if ! fb_output=$(run_query "$fb_database" "$forced_writes_query"); then
-            report_unexamined "$(describe_refusal "$fb_database" "$fb_output" || print_line "cannot query the settings of $fb_database: $fb_output")"
-            continue
-        fi
-        case $(print_line "$fb_output" | tr -d ' \n') in
-            0) report_dangerous_setting "forced writes of $fb_database" off "commits are acknowledged before they reach a disk, so a crash can destroy the database" "run gfix -write sync $fb_database" ;;
-        esac
-        fb_more=$(run_query "$fb_database" "$secondary_files_query" | grep '/' || :)
-        for fb_file in $fb_more; do
-            check_replicated "file $fb_file of $fb_database" "$(dirname "$fb_file")"
-        done
+report_buffered_writes() {
+    report_dangerous_setting "forced writes of $1" off "commits are acknowledged before they reach a disk, so a crash can destroy the database" "run gfix -write sync $1"
+}
+
+check_database() {
+    if ! fb_output=$(run_query "$1" "$forced_writes_query"); then
+        report_unexamined "$(describe_refusal "$1" "$fb_output" || print_line "cannot query the settings of $1: $fb_output")"
+        return 0
+    fi
+    [ "$(print_line "$fb_output" | tr -d ' \n')" != 0 ] || report_buffered_writes "$1"
+
+    fb_more=$(run_query "$1" "$secondary_files_query" | grep '/' || :)
+    for fb_file in $fb_more; do
+        check_replicated "file $fb_file of $1" "$(dirname "$fb_file")"
+    done
+}
+
+check_settings() { for fb_database in $FB_DATABASES; do check_database "$fb_database"; done; }
+
+# check_header DATABASE: like check_database, but without a login. The header does not show shadows.
+check_header() {
+    fb_gstat=$(command -v fbstat || print_line /opt/firebird/bin/gstat)
+    if ! fb_header=$(run_with_timeout "$CHECK_SECONDS" "$FB_USER" "$fb_gstat" -header "$1" 2>&1 < /dev/null); then
+        report_unexamined "cannot read the header of $1 with $fb_gstat: $fb_header"
+        return 0
+    fi
+
+    # A secondary file has no attributes of its own.
+    print_line "$fb_header" | grep -qx '	Sequence number	*0' || return 0
+    print_line "$fb_header" | grep -qE '^	Attributes.*(force write|read only|active shadow)' || report_buffered_writes "$1"
+    if print_line "$fb_header" | grep -q '^	Continuation file'; then
+        report_unexamined "$1 has secondary files, which may not be replicated. To have them checked, add it to FB_DATABASES"
+    fi
+}
+
+# filter_databases EXCLUDED: prints the real paths of the replicated files among its input, except for
+# the lines of EXCLUDED.
+filter_databases() {
+    while IFS= read -r fb_database; do
+        if [ -f "$fb_database" ] && is_replicated "$fb_database"; then real_path "$fb_database"; fi
+    done | sort -u | grep -vxF -e "$1"
+}
+
+# A login is tried only for an alias without a block of settings, which may name other users or forbid
+# TCP. A file without an alias may be a backup, which a login would change.
+check_unlisted_databases() {
+    fb_listed=$(for fb_database in $FB_DATABASES; do real_path "$fb_database"; done)
+    fb_aliased=$(read_aliases | sed -z 's/[^\n]*[[:space:]]*{[^}]*}//g' | extract_paths | filter_databases "$fb_listed")
+    print_line "$fb_aliased" | while IFS= read -r fb_database; do
+        [ -z "$fb_database" ] || check_database "$fb_database"
+    done
+
+    {
+        read_aliases | extract_paths
+        directories | while IFS= read -r fb_directory; do find_as "$FB_USER" "$(real_path "$fb_directory")" -iname '*.fdb'; done
+    } | filter_databases "$fb_listed$NEWLINE$fb_aliased" | while IFS= read -r fb_database; do
+        check_header "$fb_database"
     done
 }
 
@@ -134,6 +183,7 @@ audit_application() {
     prepare_run_directory
     check_data_locations
     check_settings
+    check_unlisted_databases
     audit_check check_sql
 }
 

@@ -196,6 +196,41 @@ fn reports_dangerous_settings_and_unreplicated_paths() {
     });
 }
 
+/// Regression test: the audit examined only `FB_DATABASES`, and skipped aliases with a hyphen.
+#[test]
+fn audit_covers_unlisted_databases() {
+    const CREATE_DATABASES: &str = r#"set -e; cd /var/lib/firebird/3.0/data
+        export ISC_USER=sysdba ISC_PASSWORD=secret
+        create() { echo "CREATE DATABASE 'localhost:$PWD/$1'; $2 COMMIT;" | isql-fb -q -bail; }
+        create stock.fdb; gfix -write async localhost:$PWD/stock.fdb
+        create sales.db; gfix -write async localhost:$PWD/sales.db
+        create shadowed.db "CREATE SHADOW 1 '/tmp/firebird/shadowed.shd';"
+        create split.fdb "ALTER DATABASE ADD FILE '$PWD/part.fdb' STARTING 900;"
+        printf '%s\n' "old-sales = $PWD/sales.db # comment" { 'RemoteAccess = false' } \
+            "shadowed = $PWD/shadowed.db" 'web-shop = "/srv/web/shop.fdb"' \
+            '#retired = /srv/retired/shop.fdb' >> /etc/firebird/3.0/databases.conf"#;
+
+    with_firebird_host("module-firebird-unlisted", |rig| {
+        rig.run_script("start").assert_success();
+        rig.run_serving_audit()
+            .assert_success()
+            .assert_does_not_contain("condition");
+
+        rig.host.run(["sh", "-c", CREATE_DATABASES]);
+        rig.run_serving_audit()
+            .assert_success()
+            .assert_contains("stock.fdb = off")
+            .assert_contains("sales.db = off")
+            .assert_contains("shadowed.db is in /tmp/firebird, which is not replicated")
+            .assert_contains("split.fdb has secondary files")
+            .assert_contains("is in /srv/web, which is not replicated")
+            .assert_does_not_contain("retired")
+            .assert_does_not_contain("part.fdb")
+            .assert_does_not_contain("refused");
+        rig.force_stop().assert_success();
+    });
+}
+
 /// Regression test: any user's process named `firebird`, or a directory planted in /tmp, prevented
 /// the module from starting.
 #[test]
