@@ -124,7 +124,7 @@ check_shares() {
 # its own accounts without opening Samba's databases.
 record_accounts() {
     smb_state=$(setting "state directory")
-    is_replicated "$smb_state" && is_root_controlled "$smb_state" || return 0
+    is_replicated "$smb_state" || return 0
     smb_accounts=$(run_with_timeout "$CHECK_SECONDS" root pdbedit -s "$SMB_CONFIG" --list 2> /dev/null) || {
         report_unexamined "cannot list Samba's users, so their accounts are not compared: run 'pdbedit --list' for details"
         return 0
@@ -132,9 +132,24 @@ record_accounts() {
 
     # pdbedit prints this UID for a user whose account has been deleted.
     smb_accounts=$(print_line "$smb_accounts" | cut -s -d : -f 1,2 | grep -v ':4294967295$' | LC_ALL=C sort)
+    if is_in_volume "$smb_state" || ! is_root_controlled "$smb_state"; then
+        report_uncompared_accounts "$smb_accounts"
+        return 0
+    fi
+
     [ "$smb_accounts" != "$(cat "$smb_state/$ACCOUNTS_FILE" 2> /dev/null)" ] || return 0
     (umask 077 && edit_file root "$smb_state/$ACCOUNTS_FILE" printf '%s\n' "$smb_accounts") ||
         report_unexamined "cannot write $smb_state/$ACCOUNTS_FILE, so the accounts of Samba's users are not compared: check its file system"
+}
+
+# is_in_volume PATH: PATH must be replicated.
+is_in_volume() { [ -n "${UNDERSTUDY_VOLUMES:-}" ] && ! stat -f -c %T -- "$1" | grep -q '^fuse'; }
+
+# report_uncompared_accounts ACCOUNTS: names the first user that the module does not list. It replaces
+# the list of `record_accounts` where the secondary cannot read or trust that.
+report_uncompared_accounts() {
+    smb_user=$(print_line "$1" | cut -s -d : -f 1 | grep -m 1 -vxF -e "$(print_line "${DRIFT_USERS:-}" | tr ' ' '\n')") || return 0
+    report_unexamined "the secondary cannot check the account of Samba's user $smb_user, because $smb_state is in a volume or writable by users other than root. Add the user to both owners and DRIFT_USERS in module.toml"
 }
 
 # Names the first user in the list of `record_accounts` whose account differs on this node.

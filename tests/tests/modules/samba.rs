@@ -44,6 +44,7 @@ fn samba_start_check_and_stop() {
         let put = format!("put {} copied", config.display());
         host.run(["smbclient", "-N", "//127.0.0.1/share", "-c", &put]);
         assert_eq!(fs::read_to_string(share.join("copied")).unwrap(), settings);
+        check_accounts_in_a_volume(&mut rig, path_as_str(&config));
         rig.run_script("stop")
             .assert_success()
             .assert_contains("has stopped");
@@ -69,6 +70,25 @@ fn samba_start_check_and_stop() {
             .assert_failure()
             .assert_contains("does not accept");
     });
+}
+
+/// Regression test: with the state in a volume, no account was compared, and the status was OK.
+fn check_accounts_in_a_volume(rig: &mut Rig<'_>, config: &str) {
+    let add_user = format!("printf 'secret\\nsecret\\n' | smbpasswd -c {config} -s -a daemon");
+    rig.host.run(["sh", "-c", &add_user]);
+    rig.run_serving_audit()
+        .assert_success()
+        .assert_does_not_contain("condition");
+
+    rig.set_variable("UNDERSTUDY_VOLUMES", "/dev/volume");
+    rig.run_serving_audit()
+        .assert_success()
+        .assert_contains("cannot check the account of Samba's user daemon");
+
+    rig.set_variable("DRIFT_USERS", "root daemon");
+    rig.run_serving_audit()
+        .assert_success()
+        .assert_does_not_contain("condition");
 }
 
 #[test]
