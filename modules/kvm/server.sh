@@ -16,8 +16,16 @@ KVM_PAUSE_SECONDS=${KVM_PAUSE_SECONDS:-1800}
 
 if [ -n "$KVM_XML" ]; then BACKEND=libvirt; else BACKEND=qemu; fi
 
+# shellcheck source=modules/kvm/state.sh
+. "${UNDERSTUDY_TEMPLATE_DIR:-$(dirname "$0")}/state.sh"
 # shellcheck source=modules/kvm/definition.sh
 . "${UNDERSTUDY_TEMPLATE_DIR:-$(dirname "$0")}/definition.sh"
+# shellcheck source=modules/kvm/firmware.sh
+. "${UNDERSTUDY_TEMPLATE_DIR:-$(dirname "$0")}/firmware.sh"
+# shellcheck source=modules/kvm/snapshots.sh
+. "${UNDERSTUDY_TEMPLATE_DIR:-$(dirname "$0")}/snapshots.sh"
+# shellcheck source=modules/kvm/overlays.sh
+. "${UNDERSTUDY_TEMPLATE_DIR:-$(dirname "$0")}/overlays.sh"
 
 find_guest() {
     if [ "$BACKEND" = libvirt ]; then

@@ -497,7 +497,9 @@ const SOURCES: &[TemplateSource] = &[
             + "lib.sh" "container.sh" "audit"
     ),
     template_source!(
-        "kvm": "start" "stop" "probe" "check-guest" "server.sh" "definition.sh" + "lib.sh" "audit"
+        "kvm": "start" "stop" "probe" "check-guest" "server.sh"
+            "state.sh" "definition.sh" "firmware.sh" "snapshots.sh" "overlays.sh"
+            + "lib.sh" "audit"
     ),
     template_source!("nfs": "start" "stop" "probe" "check-server" "server.sh" + "lib.sh" "audit"),
     template_source!("samba": "start" "stop" "probe" "check-server" "server.sh" + "lib.sh" "audit"),
