@@ -112,6 +112,7 @@ stop_server() {
     fi
     if is_forced_stop; then
         print_line "forcing $PRODUCT to stop"
+        cancel_restart web
         [ -z "$UNIT_USED" ] || stop_unit "$UNIT_USED"
         kill_and_wait 10 processes || fail "processes did not exit after SIGKILL: $(processes | tr '\n' ' ')"
     else
@@ -128,3 +129,6 @@ check_http() {
     request_url "$CHECK_URL" || fail "$PRODUCT: the request for $CHECK_URL failed (HTTP status: ${web_code:-none}, timeout: $CHECK_SECONDS s)"
     warn_of_refusal
 }
+
+# Called by `audit` while the server is running on this node.
+audit_application() { audit_check check_http; }

@@ -65,7 +65,7 @@ const NGINX: WebServer = WebServer {
         },
         Action {
             name: "require basic authentication",
-            perform: "publish shop/staff; htpasswd -bc users anna secret
+            perform: "publish shop/staff; htpasswd -bcs users anna secret
                 echo 'location /staff { auth_basic staff; auth_basic_user_file users; }' \
                     > shop.d/staff
                 nginx -s reload",
@@ -154,7 +154,7 @@ const APACHE: WebServer = WebServer {
         },
         Action {
             name: "require basic authentication, also of the health check",
-            perform: r"htpasswd -bc users anna secret
+            perform: r"htpasswd -bcs users anna secret
                 printf '%s\n' '<Directory /var/www/html>' 'AuthType Basic' 'AuthName staff' \
                     'AuthUserFile users' 'Require valid-user' '</Directory>' \
                     > conf-available/staff.conf
@@ -269,6 +269,13 @@ fn administer(lab: &Arc<Lab>, image: &Path, server: &WebServer) {
     }
     wait_until_ok(one);
     assert_eq!([one, two].map(count_starts), starts, "understudy restarted");
+
+    // Regression test: a change on only one node left the status at OK.
+    let file = format!("/etc/{}/forgotten.conf", server.unit);
+    two.run_shell_command(&format!("touch {file}; understudy reset web"));
+    one.wait_for_shell_command(&format!("understudy status --json | grep -F {file}"));
+    two.run_shell_command(&format!("rm {file}; understudy reset web"));
+    wait_until_ok(one);
 
     control.run_shell_command(&format!("systemctl restart {}", server.unit));
     for (node, starts) in [one, two].into_iter().zip(starts) {

@@ -247,9 +247,11 @@ fn list_farm_settings_problems(module: &ModuleStatus) -> Vec<Condition> {
 
 fn find_drift(module: &ModuleStatus) -> Option<Condition> {
     let reachable = module.nodes.iter().filter(|node| node.reachable);
-    let sides = Vec::from_iter(reachable.map(|node| (node.node.as_str(), &node.drift_digests)));
-    let [one, other] = sides[..] else { return None };
-    describe_drift(&module.name, one, other)
+    let mut sides = reachable
+        .map(|node| (node.node.as_str(), &node.drift_digests))
+        .filter(|(_, digests)| !digests.is_empty());
+    let first = sides.next()?;
+    sides.find_map(|other| describe_drift(&module.name, first, other))
 }
 
 /// Describes the unreplicated settings of `module` that differ between two nodes, each given by its

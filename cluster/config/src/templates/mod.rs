@@ -486,8 +486,8 @@ const SOURCES: &[TemplateSource] = &[
     template_source!(
         "sqlserver": "start" "stop" "probe" "check-sql" "server.sh" + "lib.sh" "audit"
     ),
-    template_source!("nginx": "start" "stop" "check-http" "server.sh" + "lib.sh" "web.sh"),
-    template_source!("apache": "start" "stop" "check-http" "server.sh" + "lib.sh" "web.sh"),
+    template_source!("nginx": "start" "stop" "check-http" "server.sh" + "lib.sh" "web.sh" "audit"),
+    template_source!("apache": "start" "stop" "check-http" "server.sh" + "lib.sh" "web.sh" "audit"),
     template_source!(
         "docker": "start" "stop" "probe" "check-container" "server.sh" "compose.sh"
             + "lib.sh" "container.sh" "audit"

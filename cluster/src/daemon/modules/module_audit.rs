@@ -1,6 +1,6 @@
-//! Audits a mirror periodically: runs its `audit` script.
+//! Audits a module periodically: runs its `audit` script.
 //!
-//! The application itself is examined only on the serving node. From the start of the application
+//! The application itself is examined only on a serving node. From the start of the application
 //! until the first such run, the result counts as unknown.
 
 use super::parts::build_script_environment;
@@ -173,14 +173,12 @@ pub(crate) fn run_and_publish(node: &Node, module: &Module, occasion: Occasion) 
             .status_store
             .local_module_status(name)
             .unwrap_or_default();
-        let service = status
-            .here
-            .service
-            .as_ref()
-            .filter(|_| status.runs_managed_application());
+        // Only a mirror records when its service began.
+        let service = status.here.service.as_ref();
+        let since = service.map(|service| service.since.clone());
         (
             status.state.to_string(),
-            service.map(|service| service.since.clone()),
+            status.runs_managed_application().then_some(since),
         )
     };
     let (state, service) = read_service();

@@ -11,6 +11,7 @@ mod network;
 mod start_backoff;
 
 use super::maintenance::Maintenance;
+use super::module_audit::ModuleAudit;
 use super::next_attempt::NextAttempt;
 use super::parts;
 use crate::daemon::mailbox::{ModuleMessage, ModuleSnapshot, Refusal, collect_check_statuses};
@@ -18,6 +19,7 @@ use crate::daemon::node::{LocalFarm, Node, build_state_event};
 use crate::daemon::status_store::StatusStore;
 use crate::module::CallContext;
 use crate::module::application::{AppEvent, ApplicationRunner};
+use crate::module::audit::DriftValues;
 use crate::module::checks::{CheckEvent, Checks};
 use cluster_api::status;
 use cluster_config::{FailurePolicy, Module, ModuleKind};
@@ -53,6 +55,8 @@ pub struct Standalone {
     app: ApplicationRunner,
     checks: Checks,
     checks_on: bool,
+    audit: Option<ModuleAudit>,
+    drift_values: DriftValues,
     maintenance: Maintenance,
     is_node_in_maintenance: bool,
     missing_dependency: Option<String>,
@@ -101,6 +105,8 @@ impl Standalone {
             app,
             checks,
             checks_on: true,
+            audit: ModuleAudit::start(node, module, inputs.clone())?,
+            drift_values: DriftValues::new(),
             maintenance: Maintenance::new(node, module, inputs),
             is_node_in_maintenance: false,
             missing_dependency: None,
@@ -181,8 +187,12 @@ impl Standalone {
                 self.handle_service_event(ServiceEvent::AppStopped);
             }
             ModuleMessage::Check(event) => self.handle_check_event(event),
+            ModuleMessage::Drift(values) => self.drift_values = values,
             ModuleMessage::Command(command, reply) => {
                 let done = self.run_command(command);
+                if let (Command::Reset, Some(audit)) = (command, &self.audit) {
+                    audit.repeat();
+                }
                 if done.is_ok() {
                     self.status_store
                         .save_desired_state_for_command(&self.module.name, command);
@@ -441,8 +451,15 @@ impl Standalone {
             snapshot.has_no_share = snapshot.serves && !has_share;
             self.farm_evidence.add_to_snapshot(farm, &mut snapshot);
         }
-        self.node
-            .publish_module_status(&self.module.name, snapshot, None);
+        snapshot.drift_values.clone_from(&self.drift_values);
+
+        let node = &self.node;
+        let name = &self.module.name;
+        let publish = |snapshot| node.publish_module_status(name, snapshot, None);
+        match &mut self.audit {
+            Some(audit) => audit.follow_service(node, name, snapshot, publish),
+            None => publish(snapshot),
+        }
     }
 }
 
