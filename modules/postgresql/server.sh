@@ -121,13 +121,15 @@ run_query() {
         -c "SET statement_timeout = '${CHECK_SECONDS}s'" -c "$1"
 }
 
-# is_refused_login ERROR: succeeds if a connection has failed although the server works. The server
-# may have translated the error, and psql does not show its code, so pg_isready decides.
+# is_refused_login ERROR: succeeds if a connection has failed although the server works. psql does not
+# show the error's code, and pg_isready also accepts a server on which every login fails. The server
+# may have translated the error, but a refusal names the user, the database or pg_hba.conf.
 is_refused_login() {
-    case $1 in
-        *"timeout expired"*) return 1 ;;
-        # pg_isready would also accept a server that cannot read these files.
-        *global/* | *base/[0-9]* | *pg_tblspc/* | *pg_xact/*) return 1 ;;
+    case ${1#*failed: } in
+        *"timeout expired"* | *global/* | *base/[0-9]* | *pg_tblspc/* | *pg_xact/*) return 1 ;;
+        *"no password supplied"* | *"too many clients"* | *"remaining connection slots"*) ;;
+        *"$PG_USER"* | *"${PG_DATABASE:-postgres}"* | *pg_hba.conf*) ;;
+        *) return 1 ;;
     esac
     run_client pg_isready --quiet --timeout="$CHECK_SECONDS"
 }

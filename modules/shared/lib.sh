@@ -439,13 +439,23 @@ servers_in_directory() {
 # launched_unit NAME: prints the name of the transient unit that `launch NAME` uses under systemd.
 launched_unit() { print_line "understudy-app-$MODULE-$1.service"; }
 
+# query_main_pid UNIT: prints its main PID, or 0. systemd drops queries while it executes itself again,
+# as it does in a package upgrade.
+query_main_pid() {
+    for _ in 1 2 3 4 5 6 7 8 9 10; do
+        systemctl show --property=MainPID --value "$1" 2> /dev/null && return
+        sleep 0.3
+    done
+    systemctl show --property=MainPID --value "$1"
+}
+
 # read_launched NAME: sets launched_pid and launched_start_time for the server of `launch NAME`. That
 # is the main process of its unit, which anyone may have restarted, or else the recorded process,
 # which may have exited. Fails if there is neither.
 read_launched() {
     launched_pid=0
     if systemd_is_running; then
-        launched_pid=$(systemctl show --property=MainPID --value "$(launched_unit "$1")") ||
+        launched_pid=$(query_main_pid "$(launched_unit "$1")") ||
             abort_script "cannot ask systemd about $(launched_unit "$1"): check 'systemctl status'"
     fi
     if [ "${launched_pid:-0}" != 0 ]; then
@@ -534,16 +544,15 @@ check_program_of() {
     case $2 in */*) [ "$(id -u "$1")" != 0 ] || require_root_controlled "$2" ;; esac
 }
 
-# escape_for_unit WORD: sets `escaped_word` to the argument of a service that its program receives
-# as WORD. systemd replaces `$NAME` and `${NAME}`, unless each dollar sign is doubled.
-escape_for_unit() {
-    escaped_word=
-    escape_rest=$1
-    while [ "${escape_rest#*\$}" != "$escape_rest" ]; do
-        escaped_word=$escaped_word${escape_rest%%\$*}\$\$
-        escape_rest=${escape_rest#*\$}
+# print_exec_script WORD...: prints a shell script that executes the command.
+print_exec_script() {
+    printf exec
+    for exec_word; do
+        printf " '"
+        printf %s "$exec_word" | sed "s/'/'\\\\''/g"
+        printf "'"
     done
-    escaped_word=$escaped_word$escape_rest
+    printf '\n'
 }
 
 # launch NAME USER COMMAND...: starts a server in the background in a new session. Under systemd it
@@ -568,14 +577,14 @@ launch() {
         # The unit outlives its main process while systemd kills the others.
         wait_for_exit 10 filter_busy_unit "$launch_unit" || fail "$launch_unit has not stopped: see 'systemctl status $launch_unit'"
         systemctl reset-failed "$launch_unit" 2> /dev/null || :
-        launch_program=$1
-        shift
-        for launch_word; do
-            escape_for_unit "$launch_word"
-            shift
-            set -- "$@" "$escaped_word"
-        done
-        set -- "$launch_program" "$@"
+        # systemd expands variables in a command, and alters other characters when it is reloaded.
+        case $* in
+            *[!A-Za-z0-9\ ,./:=@_+-]*)
+                launch_script=$APP_RUN/$launch_name.command
+                { print_exec_script "$@" > "$launch_script" && chmod 644 "$launch_script"; } || fail "cannot write $launch_script: check the free space"
+                set -- /bin/sh "$launch_script"
+                ;;
+        esac
         # At shutdown, systemd stops this unit after understudy, which has already stopped the
         # server cleanly.
         systemd-run --quiet --collect --unit="$launch_unit" --uid="$launch_user" --property=KillMode=mixed \

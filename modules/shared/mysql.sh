@@ -370,8 +370,8 @@ check_sql() {
         1045 | 1698 | 1129 | 1130 | 1251 | 1524 | 1820 | 1862 | 3118 | 3955 | 4150 | 4151 | 3032)
             report_refusal "$PRODUCT refused the login of the check ($my_error). Set MYSQL_LOGIN to an option file with a valid user and password"
             ;;
-        # No privilege for a database, table, column, operation or routine.
-        1044 | 1142 | 1143 | 1227 | 1370)
+        # No privilege for a database, table, column, operation or routine, or for `init_connect`.
+        1044 | 1142 | 1143 | 1184 | 1227 | 1370)
             report_refusal "$PRODUCT refused the query of the check ($my_error). Grant the privilege, or change CHECK_QUERY"
             ;;
         *) fail "$PRODUCT: $my_output" ;;

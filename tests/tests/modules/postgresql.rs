@@ -386,6 +386,25 @@ fn edits_of_the_first_start_survive_a_power_cut() {
     });
 }
 
+/// Regression test: the check passed although every login failed, and a restart would have helped.
+#[test]
+fn server_without_its_shared_memory_fails_the_check() {
+    with_database("module-postgresql-shared-memory", |database| {
+        database.append_to_config("dynamic_shared_memory_type = mmap\n");
+        database.rig.run_script("start").assert_success();
+        for entry in fs::read_dir(database.data.join("pg_dynshmem")).unwrap() {
+            fs::remove_file(entry.unwrap().path()).unwrap();
+        }
+
+        database
+            .rig
+            .run_script("check-sql")
+            .assert_failure()
+            .assert_contains("shared memory");
+        database.rig.run_script("stop").assert_success();
+    });
+}
+
 /// Regression test: once local logins needed a password, the server was restarted until it failed.
 #[test]
 fn refused_login_or_privilege_is_a_warning() {

@@ -37,4 +37,19 @@ pub fn run_scenario(lab: &Arc<Lab>, image: &Path) {
         let line = node.wait_for_shell_command(&format!("grep . /run/{module}.arguments"));
         assert_eq!(line.trim(), "${NAME} $$ %h root /root", "{module}");
     }
+
+    // Regression test: after a reload, as by needrestart, a restart altered the command.
+    node.run_shell_command(
+        "rm /run/unit.arguments; systemctl daemon-reload
+        systemctl restart understudy-app-unit-application",
+    );
+    let line = node.wait_for_shell_command("grep . /run/unit.arguments");
+    assert_eq!(line.trim(), "${NAME} $$ %h root /root");
+
+    // Regression test: the scripts failed while systemd executed itself again.
+    let log = node.run_shell_command(
+        "(for _ in 1 2 3 4 5; do systemctl daemon-reexec; done) > /dev/null 2>&1 &
+        understudy restart unit && wait && understudy log unit",
+    );
+    assert!(!log.contains("cannot ask systemd"), "{log}");
 }
