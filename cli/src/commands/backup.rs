@@ -108,7 +108,7 @@ fn run_locally(args: &BackupArgs, global: &Global, node: &str) -> Result<ExitCod
     };
     let omitted = match &result {
         // A command that was given by hand may be meant to save only a part.
-        Ok(outcome) if args.record || outcome.is_everything_omitted => &outcome.omitted[..],
+        Ok(outcome) if args.record || outcome.is_omission_suspect => &outcome.omitted[..],
         _ => &[],
     };
     let omitted = Vec::from_iter(omitted.iter().map(|path| path.display().to_string()));

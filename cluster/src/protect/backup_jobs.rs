@@ -142,8 +142,15 @@ fn stays_on_one_file_system(line: &str) -> bool {
 fn has_option(command: &str) -> bool {
     // It is unknown if, for example, the options are assigned to a variable.
     let mut program = "";
+    let mut previous_name = "";
     for word in split_words(command) {
         let name = word.rsplit('/').next().unwrap_or(word);
+        let follows_ssh = std::mem::replace(&mut previous_name, name) == "ssh";
+
+        // rsync's options continue after its remote shell, which has an `-x` of its own.
+        if program == "rsync" && (name == "ssh" || follows_ssh && word == "-x") {
+            continue;
+        }
         if PROGRAMS_WITH_SHORT_OPTION.contains(&name) || OTHER_PROGRAMS.contains(&name) {
             program = name;
         }
@@ -177,6 +184,8 @@ mod tests {
             ),
             ("ExecStart=/usr/bin/restic backup -x /", true),
             ("nice rsync -aHx / backup:/", true),
+            ("rsync -e ssh -a --one-file-system / backup:/", true),
+            ("rsync -e \"ssh -p 22\" -aHx / backup:/", true),
             ("OPTIONS=\"--stats --one-file-system\"", true),
             ("    one_file_system: true", true),
             ("one_fs\t1", true),

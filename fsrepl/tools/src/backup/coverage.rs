@@ -26,6 +26,11 @@ pub(super) enum Coverage {
     Untouched,
     /// It has listed the top directory, and ignored its entries.
     Listed,
+    /// It has listed the top directory of a volume that has only files, and has opened none. An
+    /// incremental backup does that too.
+    ListedFiles,
+    /// It has listed the top directory, which is empty.
+    ListedEmpty,
     Examined,
 }
 
@@ -33,12 +38,14 @@ pub(super) enum Coverage {
 #[derive(Debug, Default)]
 pub(super) struct DirectoryUsage {
     is_root_listed: AtomicBool,
+    is_root_empty: AtomicBool,
     is_entry_found: AtomicBool,
     is_content_used: AtomicBool,
 }
 
 impl DirectoryUsage {
-    pub fn record_root_listing(&self) {
+    pub fn record_root_listing(&self, is_empty: bool) {
+        self.is_root_empty.store(is_empty, Relaxed);
         self.is_root_listed.store(true, Relaxed);
     }
 
@@ -47,7 +54,7 @@ impl DirectoryUsage {
         self.is_entry_found.store(true, Relaxed);
     }
 
-    /// Records that a file was opened, or that a subdirectory or an empty root was listed.
+    /// Records that a file was opened, or that a subdirectory was listed.
     pub fn record_content_use(&self) {
         self.is_content_used.store(true, Relaxed);
     }
@@ -59,6 +66,8 @@ impl DirectoryUsage {
             Coverage::Untouched
         } else if self.is_entry_found.load(Relaxed) {
             Coverage::Examined
+        } else if self.is_root_empty.load(Relaxed) {
+            Coverage::ListedEmpty
         } else {
             Coverage::Listed
         }
@@ -134,25 +143,27 @@ impl FilesystemWatch {
             }
         }
 
-        // `stat` causes no event, so only an unopened subdirectory proves an omission.
         if !is_root_listed {
-            Ok(Coverage::Untouched)
-        } else if has_user_subdirectory(&self.root)? {
-            Ok(Coverage::Listed)
-        } else {
-            Ok(Coverage::Examined)
+            return Ok(Coverage::Untouched);
         }
+        classify_listing(&self.root)
     }
 }
 
-fn has_user_subdirectory(root: &File) -> io::Result<bool> {
+/// Returns the coverage of a volume of which only `root` was listed. `stat` causes no event, so
+/// only an unopened subdirectory proves an omission.
+fn classify_listing(root: &File) -> io::Result<Coverage> {
+    let mut coverage = Coverage::ListedEmpty;
     for entry in fs::read_dir(fd_path(root))? {
         let entry = entry?;
         let name = entry.file_name();
-        let is_internal = name == RESTORE_DIR || name.as_bytes() == LOST_FOUND.to_bytes();
-        if !is_internal && entry.file_type()?.is_dir() {
-            return Ok(true);
+        if name == RESTORE_DIR || name.as_bytes() == LOST_FOUND.to_bytes() {
+            continue;
         }
+        if entry.file_type()?.is_dir() {
+            return Ok(Coverage::Listed);
+        }
+        coverage = Coverage::ListedFiles;
     }
-    Ok(false)
+    Ok(coverage)
 }

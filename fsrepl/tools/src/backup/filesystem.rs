@@ -423,8 +423,8 @@ impl Filesystem for ViewFilesystem {
         let Some(OpenObject::Directory(entries)) = open.as_deref() else {
             return reply.error(Errno::EBADF);
         };
-        if ino == INodeNo::ROOT && entries.len() > DOT_ENTRIES {
-            self.usage.record_root_listing();
+        if ino == INodeNo::ROOT {
+            self.usage.record_root_listing(entries.len() <= DOT_ENTRIES);
         } else {
             self.usage.record_content_use();
         }

@@ -74,8 +74,8 @@ pub struct BackupOutcome {
     pub exit_code: u8,
     /// The directories and volumes whose content it has not looked at. Empty if it has failed.
     pub omitted: Vec<PathBuf>,
-    /// True if those are all of them.
-    pub is_everything_omitted: bool,
+    /// True if those are all that have content, or if the command stays on one file system.
+    pub is_omission_suspect: bool,
 }
 
 /// A directory or volume of the view.
@@ -163,7 +163,7 @@ pub fn run_backup(options: &BackupOptions, _lock: &BackupLock) -> Result<BackupO
         Report::Exited { code, .. } => Ok(BackupOutcome {
             exit_code: code,
             omitted: Vec::new(),
-            is_everything_omitted: false,
+            is_omission_suspect: false,
         }),
         Report::Failed { reason, hint } => {
             Err(Failure::new(FailureKind::Failed, operation, reason, hint))
@@ -177,7 +177,16 @@ fn assess_coverage(
     served: &[ServedDirectory],
     volumes: &BTreeMap<PathBuf, Coverage>,
 ) -> Result<BackupOutcome, Failure> {
+    // The command may be a shell's, so it is searched as text.
+    let command = options.command.join(" ".as_ref());
+    let command = command.to_string_lossy();
+    let stays_on_one_file_system = command.contains("--one-file-system");
+    // tar lists a mount point before it skips it, which otherwise looks like `ls`.
+    let mut words = command.split(|c: char| !c.is_ascii_alphanumeric());
+    let skips_mount_points = stays_on_one_file_system && words.any(|word| word == "tar");
+
     let mut best = Coverage::Untouched;
+    let mut has_data = false;
     let mut omitted = Vec::new();
     for directory in served {
         // A volume can also be saved as the image in its directory.
@@ -186,15 +195,20 @@ fn assess_coverage(
         let coverage = as_volume.map_or(as_directory, |other| as_directory.max(*other));
 
         best = best.max(coverage);
-        if coverage != Coverage::Examined {
+        let is_omitted = match coverage {
+            Coverage::Untouched | Coverage::Listed => true,
+            Coverage::ListedFiles => skips_mount_points,
+            Coverage::ListedEmpty | Coverage::Examined => false,
+        };
+        if is_omitted {
             omitted.push(directory.path.clone());
+        } else if coverage != Coverage::ListedEmpty {
+            has_data = true;
         }
     }
 
-    // tar lists a mount point before it skips it, which otherwise looks like `ls`.
-    let mut words = options.command.iter().map(|word| word.to_string_lossy());
-    let skips_mount_points = words.any(|word| word.contains("--one-file-system"));
-    if best == Coverage::Untouched || best == Coverage::Listed && skips_mount_points {
+    let has_skipped_all = skips_mount_points && !has_data && !omitted.is_empty();
+    if best == Coverage::Untouched || has_skipped_all {
         let failure = Failure::new(
             FailureKind::Failed,
             format!("the backup of {} has no data", options.name),
@@ -207,7 +221,7 @@ fn assess_coverage(
     Ok(BackupOutcome {
         exit_code: 0,
         omitted,
-        is_everything_omitted: best != Coverage::Examined,
+        is_omission_suspect: !has_data || stays_on_one_file_system,
     })
 }
 

@@ -25,13 +25,21 @@ fn backup_without_data_fails_and_a_scheduled_one_names_what_it_left_out() {
         let site = Site::start_in_sync(lab, setup);
         let [a, b] = &site.nodes;
         let commands = r#"
-            echo one > $DATA/file; echo two > $SECOND/file; understudy sync ledger
+            echo one > $DATA/file; understudy sync ledger
+            # The empty directory must not count as data.
+            fails 1 'listed or read nothing' understudy backup ledger -- \
+                tar --one-file-system -cf /dev/null --exclude './[ab]' .
+            complete tar --one-file-system -cf /dev/stdout $DATA $SECOND
+
+            echo two > $SECOND/file; understudy sync ledger
             fails 1 'listed or read nothing' understudy backup ledger -- true
             fails 1 'listed or read nothing' understudy backup ledger -- \
                 rsync -ax --exclude '/[ab]' --exclude /copy $LAB/ copy
             fails 1 'listed or read nothing' understudy backup ledger -- \
                 tar --one-file-system -cf /dev/null --exclude './[ab]' .
             fails 0 "left out $DATA" understudy backup ledger -- ls $DATA
+            fails 0 "left out $DATA" understudy backup ledger -- \
+                tar --one-file-system -cf part.tar --exclude './[ab]' --exclude part.tar . $SECOND
             complete cat $SECOND/file
             # The second run reads no file.
             complete rsync -a $DATA copy; complete rsync -a $DATA copy"#;
@@ -85,7 +93,9 @@ fn use_of_a_volume_is_detected_through_its_mount_and_its_device() {
 
         run(a, "echo top > top/mnt/file");
         // An incremental backup of a flat volume opens nothing but its top directory.
-        let flat = "complete ls -l top/mnt";
+        let flat = r"complete ls -l top/mnt
+            fails 1 'listed or read nothing' understudy backup ledger -- \
+                tar --one-file-system -cf top.tar top";
         run(b, &format!("{COMPLETE}{flat}"));
 
         run(a, "mkdir -p top/mnt/a/b; echo deep > top/mnt/a/b/file");
