@@ -10,7 +10,9 @@ pub mod estimate;
 pub mod handoff;
 pub(super) mod responses;
 
-use crate::limits::{CONTROL_CLIENTS, CONTROL_IDLE_TIMEOUT, CONTROL_LOCK_TIMEOUT, MAX_CONTROL_LINE};
+use crate::limits::{
+    CONTROL_CLIENTS, CONTROL_IDLE_TIMEOUT, CONTROL_LOCK_TIMEOUT, MAX_CONTROL_LINE,
+};
 use api::SCHEMA;
 use fsrepl_types::report::{Cause, Failure, FailureKind};
 use parking_lot::Mutex;
