@@ -14,6 +14,8 @@ AGREED_LIBVIRT_XML=$STATE/agreed-libvirt.xml
 LAST_NODE=$STATE/node
 # An edit that conflicted with a change by libvirt has this prefix.
 CONFLICT_PREFIX=$STATE/conflict-
+# The definition that was used in place of a truncated LATEST_XML has this prefix.
+FALLBACK_PREFIX=$STATE/fallback-
 
 LIBVIRT_XML=/etc/libvirt/qemu/$KVM_GUEST.xml
 # This node's LIBVIRT_XML as these scripts left it. It is not replicated, so that a restore of the
@@ -163,13 +165,16 @@ release_definition() {
 
 # ---- starting ------------------------------------------------------------------------------------
 
+is_latest_truncated() { [ -e "$LATEST_XML" ] && ! read_definition "$LATEST_XML" "$SCRATCH/latest.xml"; }
+
+# describe_fallback FILE
+describe_fallback() {
+    print_line "a crash interrupted libvirt while it changed $KVM_GUEST, so the guest was defined from $KVM_XML, which can lack the last changes that were made with virsh. Repeat those that are missing, and delete $1"
+}
+
 # Saves what libvirt has changed since KVM_XML was last written. A change of the stopped guest counts
 # only on the node that ran it last, and only if it is based on the latest definition.
 save_changes_before_start() {
-    if [ -e "$LATEST_XML" ] && ! read_definition "$LATEST_XML" "$SCRATCH/latest.xml"; then
-        warn "a crash interrupted libvirt while it changed $KVM_GUEST. The guest starts from $KVM_XML, which lacks the changes since the last health check"
-    fi
-
     if read_local_definition && ! is_same "$SCRATCH/local.xml" "$LEFT_XML"; then
         if read_definition "$LATEST_XML" "$SCRATCH/latest.xml" && is_same "$SCRATCH/latest.xml" "$LEFT_XML" &&
             grep -qsxF -- "${UNDERSTUDY_NODE:-}" "$LAST_NODE"; then
@@ -224,6 +229,11 @@ define_guest() {
     record_local_definition
     refuse_superseded_disks
 
+    if is_latest_truncated; then
+        fallback=$FALLBACK_PREFIX$(timestamp).xml
+        store_copy "$SCRATCH/file.xml" "$fallback"
+        warn "$(describe_fallback "$fallback")"
+    fi
     store_copy "$SCRATCH/file.xml" "$AGREED_FILE_XML"
     adopt_local_definition
     store_copy "$SCRATCH/local.xml" "$AGREED_LIBVIRT_XML"
@@ -255,6 +265,9 @@ audit_definition() {
 
     for conflict in "$CONFLICT_PREFIX"*.xml; do
         [ ! -e "$conflict" ] || report_problem "$(describe_conflict "$conflict")"
+    done
+    for fallback in "$FALLBACK_PREFIX"*.xml; do
+        [ ! -e "$fallback" ] || report_problem "$(describe_fallback "$fallback")"
     done
 
     if is_definition_replicated; then

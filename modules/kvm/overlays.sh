@@ -1,4 +1,4 @@
-# Detects a disk that has become the base of a newer qcow2 image.
+# Detects a disk that a newer image has superseded: a qcow2 overlay, or a copy.
 # shellcheck shell=sh
 # The bytes "QFI\xfb" as a big-endian number.
 QCOW2_MAGIC=1363560955
@@ -35,12 +35,9 @@ is_based_on() {
     return 1
 }
 
-# list_newer_images IMAGE: prints the files that may have superseded IMAGE: those that the guest
-# used last, and those written after both IMAGE and libvirt's latest change. The latter excludes an
-# overlay that libvirt has merged and left behind.
+# list_newer_images IMAGE: prints the files that were written after both IMAGE and libvirt's latest
+# known change. That excludes an overlay that libvirt has merged and left behind.
 list_newer_images() {
-    [ ! -e "$AGREED_LIBVIRT_XML" ] || list_source_files < "$AGREED_LIBVIRT_XML"
-
     set -- -newer "$1"
     if read_definition "$LATEST_XML" "$SCRATCH/latest.xml"; then
         set -- "$@" -newer "$LATEST_XML"
@@ -61,18 +58,30 @@ is_listed() {
     return 1
 }
 
+# refuse_possible_copies DISK: fails if the guest may have moved from DISK to one of the files on
+# standard input, as after `virsh blockcopy --pivot`. Nothing in a copy refers to its original.
+refuse_possible_copies() {
+    while IFS= read -r copy; do
+        case $(real_path "$copy") in "$(real_path "$KVM_XML")" | "$(real_path "$STATE")"/*) continue ;; esac
+        is_listed "$copy" "$SCRATCH/sources" ||
+            fail "guest $KVM_GUEST was not started: a crash interrupted libvirt while it changed the guest, and $copy may have replaced its disk $1. If so, name it and its format in $KVM_XML. If the disks there are right, delete $LATEST_XML"
+    done
+}
+
 # Fails if a disk has become the base of a newer image. The guest would lose the writes in that
 # image, and its own writes would corrupt it.
 refuse_superseded_disks() {
     run_virsh dumpxml "$KVM_GUEST" > "$SCRATCH/defined.xml" || fail "libvirt cannot print the definition of $KVM_GUEST (see above)"
     list_source_files < "$SCRATCH/defined.xml" > "$SCRATCH/sources"
     list_disks > "$SCRATCH/disks"
+    { [ ! -e "$AGREED_LIBVIRT_XML" ] || list_source_files < "$AGREED_LIBVIRT_XML"; } > "$SCRATCH/last-sources"
 
     while read -r disk_kind disk_device _ disk; do
         if [ "$disk_kind $disk_device" != "file disk" ] || [ ! -f "$disk" ]; then
             continue
         fi
-        list_newer_images "$(real_path "$disk")" > "$SCRATCH/images"
+        list_newer_images "$(real_path "$disk")" > "$SCRATCH/newer"
+        cat -- "$SCRATCH/last-sources" "$SCRATCH/newer" > "$SCRATCH/images"
         while IFS= read -r overlay; do
             # The content of a guest's own disk proves nothing: the guest can write any header.
             if [ ! -f "$overlay" ] || is_listed "$overlay" "$SCRATCH/sources"; then
@@ -82,5 +91,7 @@ refuse_superseded_disks() {
                 fail "guest $KVM_GUEST was not started: its disk $disk is the base of the newer image $overlay, whose data it would lose. Name the newest image of that chain in $KVM_XML, with type='qcow2'. To discard that data instead, move $overlay out of the replicated directories"
             fi
         done < "$SCRATCH/images"
+
+        ! is_latest_truncated || refuse_possible_copies "$disk" < "$SCRATCH/newer"
     done < "$SCRATCH/disks"
 }

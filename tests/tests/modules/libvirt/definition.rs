@@ -112,12 +112,65 @@ fn interrupted_change_does_not_hide_an_earlier_snapshot() {
             .run("cd domain.xml.state; : > latest.xml; cd snapshots; mv update.xml update.xml.new");
         rig.run_script("start")
             .assert_failure()
-            .assert_contains("a crash interrupted libvirt")
             .assert_contains("is the base of the newer image");
 
         guest.run("sed -i s/disk.qcow2/disk.update/ domain.xml");
-        boot(rig, guest, 2);
+        assert!(boot(rig, guest, 2).contains("a crash interrupted libvirt"));
         assert_eq!(guest.run("virsh snapshot-current tiny --name"), "update");
+    });
+}
+
+/// Regression test: the guest returned to the old copy, and only the log had a warning.
+#[test]
+fn interrupted_change_does_not_return_the_guest_to_the_old_copy_of_its_disk() {
+    run_with_guest("libvirt-pivot", |rig, guest| {
+        boot(rig, guest, 1);
+        guest.run(
+            "virsh blockcopy tiny hda $PWD/copy.qcow2 --transient-job --pivot; virsh reset tiny",
+        );
+        guest.wait_for_boot_count(2);
+        rig.force_stop().assert_success();
+        guest.run(": > domain.xml.state/latest.xml");
+
+        // The daemon stops the module after a failed start, and tries again.
+        for _ in 0..2 {
+            rig.run_script("start")
+                .assert_failure()
+                .assert_contains("copy.qcow2 may have replaced its disk");
+            rig.assert_probe_reports_running(false);
+            stop(rig);
+        }
+        guest.run("sed -i s/disk.qcow2/copy.qcow2/ domain.xml");
+        boot(rig, guest, 3);
+
+        // The other way out is for a file that is no disk.
+        rig.force_stop().assert_success();
+        guest.run(": > domain.xml.state/latest.xml; touch -d '1 second' notes");
+        rig.run_script("start")
+            .assert_failure()
+            .assert_contains("notes may have replaced its disk");
+        guest.run("rm domain.xml.state/latest.xml");
+        boot(rig, guest, 4);
+    });
+}
+
+/// Regression test: the status was OK, although the change was lost.
+#[test]
+fn interrupted_change_is_reported_until_it_is_acknowledged() {
+    run_with_guest("libvirt-fallback", |rig, guest| {
+        boot(rig, guest, 1);
+        guest.run("virsh setmaxmem tiny 24M --config");
+        rig.force_stop().assert_success();
+        guest.run("truncate -s 400 domain.xml.state/latest.xml");
+
+        for count in [2, 3] {
+            stop(rig);
+            boot(rig, guest, count);
+            rig.run_script("audit")
+                .assert_contains("condition unsafe_setting a crash interrupted libvirt");
+        }
+        guest.run("rm domain.xml.state/fallback-*.xml");
+        assert_audit_is_clean(rig);
     });
 }
 

@@ -138,7 +138,7 @@ fn create_rig<'a>(host: &'a Host, data: &Path) -> (Rig<'a>, Guest<'a>) {
     let mut rig = Rig::new(host, "kvm");
     start_libvirt(host);
     // The rig installs all shared files, and `audit` would run those of other templates.
-    for file in ["container.sh", "mysql.sh"] {
+    for file in ["container.sh", "mysql.sh", "web.sh"] {
         fs::remove_file(host.dir.join("module").join(file)).unwrap();
     }
 
