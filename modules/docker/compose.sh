@@ -7,7 +7,9 @@
 COMPOSE_LABEL=com.docker.compose
 # The IDs of the containers whose services were disabled or undefined at the last start.
 COMPOSE_UNUSED=$APP_RUN/unused-containers-1
-# A service that exits with 0 after this time may be a server that somebody has stopped.
+# The services that were running at the last start or successful check.
+COMPOSE_RUNNING=$APP_RUN/running-services-1
+# A service that exits with 0 after this time may be a server.
 JOB_SECONDS=${JOB_SECONDS:-300}
 # The time for saving a container's files after a move, which delays a failover.
 SAVE_SECONDS=${SAVE_SECONDS:-30}
@@ -40,9 +42,9 @@ list_project() { list_containers --all --filter "label=$COMPOSE_LABEL.project=$C
 # The same, without the containers of `compose run`.
 list_service_containers() { list_project --filter "label=$COMPOSE_LABEL.oneoff=False" "$@"; }
 
-# Prints the containers that the module needs.
+# list_monitored [OPTION...]: prints the containers that the module needs.
 list_monitored() {
-    monitored_ids=$(list_service_containers) || return
+    monitored_ids=$(list_service_containers "$@") || return
     for monitored_id in $monitored_ids; do
         if ! grep -qsxF -- "$monitored_id" "$COMPOSE_UNUSED" || [ "$(state_of "$monitored_id")" = running ]; then
             print_line "$monitored_id"
@@ -50,13 +52,49 @@ list_monitored() {
     done
 }
 
-# Succeeds if the container has done its work, as a migration does. Servers also exit with 0 when
-# they are stopped, and are recognised by a published port or a restart policy.
+list_running_services() {
+    timeout -k 1 "$CHECK_SECONDS" docker ps --filter "label=$COMPOSE_LABEL.project=$CONTAINER" \
+        --filter "label=$COMPOSE_LABEL.oneoff=False" --format "{{.Label \"$COMPOSE_LABEL.service\"}}"
+}
+
+record_running_services() { print_line "$1" > "$COMPOSE_RUNNING" || warn "cannot write $COMPOSE_RUNNING: check the free space"; }
+
+# Succeeds if the Compose file is usable, and disables the service or does not define it.
+is_service_unused() {
+    if [ -z "${service_hashes:-}" ]; then
+        service_hashes=$(check_project_files && compose config --hash '*') || return 1
+    fi
+    ! print_line "$service_hashes" | cut -d ' ' -f 1 | grep -qxF -- "$1"
+}
+
+has_no_replicas() {
+    (check_project_files && compose config) | sed -n "/^  $1:/,/^ \{0,2\}[^ ]/p" | grep -qE '^ *(replicas|scale): 0$'
+}
+
+# Succeeds if `stop` or `kill` has ended the container. `inspect` omits this flag, and Docker keeps
+# only its last 256 events, so it is read from Docker's own record.
+was_stopped() {
+    hostname_file=$(property_of "$1" '{{.HostnamePath}}' "$CHECK_SECONDS")
+    grep -qsF '"HasBeenManuallyStopped":true' "${hostname_file%/*/*}/$1"*/config.v2.json
+}
+
+# Succeeds if the container has done its work, as a migration does. Servers can also exit with 0, and
+# are recognised by a published port, a restart policy, or having been stopped.
 has_completed() {
     case $(property_of "$1" '{{.State.Status}} {{.State.ExitCode}} {{if .HostConfig.PortBindings}}server {{end}}{{.HostConfig.RestartPolicy.Name}}' "$CHECK_SECONDS") in
-        "exited 0 " | "exited 0 no" | "exited 0 on-failure") return 0 ;;
+        "exited 0 " | "exited 0 no" | "exited 0 on-failure") ! was_stopped "$1" ;;
+        *) return 1 ;;
     esac
-    return 1
+}
+
+# Succeeds if Docker's recent events show that the service has exited by itself with 0. They are all
+# that remains of a job that finishes and is removed between two checks.
+has_service_completed() {
+    last_events=$(timeout -k 1 "$CHECK_SECONDS" docker events --since 1 --until "$(date +%s.%N)" \
+        --filter "label=$COMPOSE_LABEL.project=$CONTAINER" --filter "label=$COMPOSE_LABEL.oneoff=False" \
+        --filter "label=$COMPOSE_LABEL.service=$1" --filter event=start --filter event=kill --filter event=die \
+        --format '{{.Action}} {{index .Actor.Attributes "exitCode"}}' | tail -n 2 | xargs)
+    [ "${last_events#start }" = "die 0" ]
 }
 
 # find_project_problem HEALTH...: prints why the project is not working. A container may also be in
@@ -72,6 +110,7 @@ find_project_problem() {
         project_state=$(state_of "$project_id")
         if [ "$project_state" != running ]; then
             has_completed "$project_id" && continue
+            project_service=$(label_of "$project_id" "$COMPOSE_LABEL.service") && is_service_unused "$project_service" && continue
             project_problem="container $project_id of project $CONTAINER is ${project_state:-missing}"
             break
         fi
@@ -91,9 +130,25 @@ find_project_problem() {
 compose_is_ready() { [ -z "$(find_project_problem)" ]; }
 compose_running() { list_service_containers --filter status=running --filter status=restarting; }
 
+# check_ended_service SERVICE: fails if its containers were removed, although it should be running.
+check_ended_service() {
+    ended_ids=$(QUERY_SECONDS=$CHECK_SECONDS list_monitored --filter "label=$COMPOSE_LABEL.service=$1") || fail_engine_unresponsive
+    [ -n "$ended_ids" ] || has_service_completed "$1" || is_service_unused "$1" || has_no_replicas "$1" ||
+        fail "service $1 of project $CONTAINER has no container. If that is intended, remove it from $COMPOSE_FILE_OF_MODULE"
+}
+
 check_compose() {
+    prepare_run_directory
+    # This comes first, so that a service that stops during the check stays on record.
+    running_services=$(list_running_services) || fail_engine_unresponsive
     compose_problem=$(find_project_problem starting)
     [ -z "$compose_problem" ] || fail "$compose_problem"
+
+    ended_services=$(grep -svxF -e "$running_services" "$COMPOSE_RUNNING" | sort -u)
+    for ended_service in $ended_services; do
+        check_ended_service "$ended_service"
+    done
+    record_running_services "$running_services"
 }
 
 # ---- audit ---------------------------------------------------------------------------------------
@@ -157,10 +212,10 @@ classify_containers() {
     : > "$COMPOSE_UNUSED"
     for classified_id in $classified_ids; do
         classified_service=$(label_of "$classified_id" "$COMPOSE_LABEL.service") || fail_engine_unresponsive
-        if print_line "$service_hashes" | cut -d ' ' -f 1 | grep -qxF -- "$classified_service"; then
-            used_ids="$used_ids $classified_id"
-        else
+        if is_service_unused "$classified_service"; then
             print_line "$classified_id" >> "$COMPOSE_UNUSED"
+        else
+            used_ids="$used_ids $classified_id"
         fi
     done
 }
@@ -303,6 +358,7 @@ start_compose() {
     print_line "starting project $CONTAINER"
     compose start > /dev/null || fail "docker compose could not start the project (see above)"
     wait_ready "project $CONTAINER" compose_is_ready compose_running find_project_problem
+    record_running_services "$(list_running_services)"
 
     # The audit repeats this if it fails.
     for used_id in $used_ids; do

@@ -54,6 +54,22 @@ impl Fixture<'_> {
         self.rig.run_script("start").assert_success();
     }
 
+    #[track_caller]
+    fn assert_check_passes(&self) {
+        self.rig.run_script("check-container").assert_success();
+    }
+
+    /// Asserts that the check fails often enough for a restart, and that the restart helps.
+    #[track_caller]
+    fn assert_restart_repairs(&self, problem: &str) {
+        for _ in 0..2 {
+            let check = self.rig.run_script("check-container").assert_failure();
+            check.assert_contains(problem);
+        }
+        self.restart();
+        self.assert_check_passes();
+    }
+
     fn simulate_run_on_other_node(&mut self) {
         self.rig.run_script("stop").assert_success();
         let now = self.run("date -u +%FT%T.%3NZ");
@@ -100,6 +116,8 @@ fn with_engine(name: &str, engine: &'static str, test: fn(Fixture<'_>)) {
         let data = create_owned_dir(&host, "data", "root");
         fs::write(data.join("application"), APPLICATION).unwrap();
         let mut rig = Rig::new(&host, engine);
+        // The rig installs all shared files, and this one would replace the audit of containers.
+        fs::remove_file(host.dir.join("module/web.sh")).expect("remove web.sh");
 
         let mut options = format!("--network=none --volume {}:/data", data.display());
         if engine == "docker" {
@@ -342,8 +360,8 @@ fn compose_project_works_with_a_migration_and_a_finished_run() {
         fixture.rig.run_script("start").assert_success();
         assert_eq!(fixture.read_notes("job"), "job");
 
-        // Regression test: the status was OK after a server without ports had been stopped.
-        fixture.run("docker stop tried_worker_1");
+        // Regression test: the status was OK after a server without ports had exited with 0.
+        fixture.run("docker exec tried_worker_1 sh -c 'kill 1' || :; docker wait tried_worker_1");
         let audit = fixture.rig.run_script("audit").assert_success();
         audit.assert_does_not_contain("has exited with 0");
         fixture.rig.set_variable("JOB_SECONDS", "0");
@@ -363,6 +381,77 @@ fn compose_project_works_with_a_migration_and_a_finished_run() {
             };
             poll_until_some(WAIT_TIMEOUT, has_failed).expect(command);
         }
+    });
+}
+
+/// Regression test: the check passed as long as another service was running.
+#[test]
+fn compose_server_that_is_stopped_or_removed_is_restarted() {
+    if !SLOW.should_run() {
+        return;
+    }
+    with_engine("compose-removed", "docker", |mut fixture| {
+        let server = json!({ "command": SERVER });
+        fixture.write_project(json!({ "web": server, "worker": server }));
+        fixture.rig.run_script("start").assert_success();
+
+        let removed = "service worker of project tried has no container";
+        for (command, problem) in [
+            ("compose rm --stop --force worker", removed),
+            ("docker rm --force tried_worker_1", removed),
+            ("compose stop worker", "is exited"),
+        ] {
+            fixture.run(command);
+            fixture.assert_restart_repairs(problem);
+            assert_eq!(fixture.run("docker ps --quiet | wc -l"), "2", "{command}");
+        }
+
+        // This also holds for a service that was added after the start.
+        fixture.write_project(json!({ "web": server, "worker": server, "new": server }));
+        fixture.assert_check_passes();
+        fixture.run("compose up -d");
+        fixture.assert_check_passes();
+        fixture.run("docker rm --force tried_new_1");
+        fixture.assert_restart_repairs("service new of project tried has no container");
+    });
+}
+
+#[test]
+fn compose_check_accepts_replaced_retired_and_finished_services() {
+    if !SLOW.should_run() {
+        return;
+    }
+    with_engine("compose-retired", "docker", |mut fixture| {
+        let server = json!({ "command": SERVER });
+        let job = json!({ "command": "/bin/sh -c 'until [ -e /data/end ]; do sleep 0.1; done'" });
+        let mut services = json!({
+            "web": server, "stopped": server, "removed": server, "scaled": server,
+            "job": job, "pruned": job,
+        });
+        fixture.write_project(services.clone());
+        fixture.rig.run_script("start").assert_success();
+
+        // No check sees the second job between its exit and its removal.
+        fixture.run(
+            "touch data/end; docker wait tried_job_1 tried_pruned_1; docker rm tried_pruned_1",
+        );
+        fixture.assert_check_passes();
+        fixture.run("docker rm tried_job_1");
+        fixture.assert_check_passes();
+
+        let definitions = services.as_object_mut().unwrap();
+        definitions.retain(|name, _| name == "web" || name == "scaled");
+        services["web"]["environment"] = json!(["A=1"]);
+        services["scaled"]["scale"] = json!(0);
+        fixture.write_project(services);
+        for command in [
+            "docker stop tried_stopped_1",
+            "compose up -d --remove-orphans",
+        ] {
+            fixture.run(command);
+            fixture.assert_check_passes();
+        }
+        assert_eq!(fixture.run("docker ps --all --quiet | wc -l"), "1");
     });
 }
 
