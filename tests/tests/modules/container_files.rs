@@ -532,7 +532,7 @@ fn compose_container_that_cannot_be_saved_is_not_replaced() {
     });
 }
 
-/// Regression test: the status was OK after an upgrade of only the primary's images or Compose file.
+/// Regression test: the status was OK after an upgrade of only the primary's images or file.
 #[test]
 fn compose_file_and_images_are_compared_between_the_nodes() {
     with_engine("compose-drift", "docker", |mut fixture| {
