@@ -20,8 +20,6 @@ impl<'a> Database<'a> {
         let data = create_owned_dir(host, "data", "mysql");
         host.run(["chmod", "755", path_as_str(&host.dir)]);
         let mut rig = Rig::new(host, flavor.template_name());
-        // The template lacks this shared file, which `audit` would load.
-        fs::remove_file(host.dir.join("module/container.sh")).unwrap();
         flavor.prepare_host(host);
         flavor.copy_initialised_data_dir(host, &data);
         rig.set_variable("MYSQL_BIN", &flavor.server_dir());
@@ -52,8 +50,7 @@ impl<'a> Database<'a> {
     }
 
     fn audit(&mut self) {
-        self.rig.set_variable("UNDERSTUDY_SERVING", "1");
-        self.rig.run_script("audit").assert_success();
+        self.rig.run_serving_audit().assert_success();
     }
 
     /// Returns `ON` or `OFF`, or an empty string if the server does not have the variable.

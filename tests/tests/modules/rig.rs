@@ -126,7 +126,7 @@ impl<'a> Rig<'a> {
     pub fn run_serving_audit(&self) -> ScriptResult {
         // `audit` would also load the shared files of other templates.
         let manifest = fs::read_to_string(self.module_dir.join("template.toml")).unwrap();
-        for library in ["mysql.sh", "container.sh"] {
+        for library in ["mysql.sh", "container.sh", "web.sh"] {
             let path = self.module_dir.join(library);
             if path.exists() && !manifest.contains(library) {
                 fs::remove_file(path).unwrap();
