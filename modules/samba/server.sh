@@ -7,7 +7,7 @@ SMB_CONFIG=${SMB_CONFIG:-/etc/samba/smb.conf}
 CHECK_SECONDS=${CHECK_SECONDS:-4}
 # The distributions' units of the same server.
 SMB_UNITS="smbd.service smb.service"
-# A file in the state directory that lists the name and UID of each user.
+# Lists the name and UID of each user, in the replicated directory that contains the state directory.
 ACCOUNTS_FILE=understudy-accounts
 
 processes() {
@@ -48,20 +48,29 @@ check_settings() {
         report_dangerous_setting "strict sync" no "a client's flush is acknowledged before the data is on disk" "set strict sync = yes in $SMB_CONFIG"
 }
 
+# drop_in_of UNIT: prints the path of the file that blocks the unit.
+drop_in_of() { print_line "/run/systemd/system/$1.d/understudy-samba-$MODULE.conf"; }
+
 # A start of the distribution's unit would take the module's server for its own, and terminate it.
-mask_units() {
-    systemd_is_running || return 0
+# Unlike a mask, a drop-in leaves the unit loaded, which `unprotect` requires. It tests for its own
+# file, so its removal takes effect without a reload.
+block_units() {
     for smb_unit in $SMB_UNITS; do
-        [ "$(systemctl is-enabled "$smb_unit" 2> /dev/null)" = disabled ] || continue
-        systemctl mask --quiet --runtime "$smb_unit" || warn "could not mask $smb_unit: do not start it while the module runs"
+        unit_exists "$smb_unit" || continue
+        smb_drop_in=$(drop_in_of "$smb_unit")
+        {
+            mkdir -p -- "${smb_drop_in%/*}" &&
+                printf '[Unit]\nAssertPathExists=!%s\n' "$smb_drop_in" > "$smb_drop_in" &&
+                systemctl daemon-reload
+        } || warn "could not block $smb_unit: do not start it while the module runs"
+        # The other name is an alias.
+        break
     done
 }
 
-unmask_units() {
-    systemd_is_running || return 0
+unblock_units() {
     for smb_unit in $SMB_UNITS; do
-        [ "$(systemctl is-enabled "$smb_unit" 2> /dev/null)" = masked-runtime ] || continue
-        systemctl unmask --quiet --runtime "$smb_unit" || warn "could not unmask $smb_unit: run: systemctl unmask --runtime $smb_unit"
+        rm -f -- "$(drop_in_of "$smb_unit")" || warn "$smb_unit cannot start until you remove $(drop_in_of "$smb_unit")"
     done
 }
 
@@ -120,11 +129,20 @@ check_shares() {
     done
 }
 
+# find_replicated_directory PATH: prints the one that contains PATH, if any.
+find_replicated_directory() {
+    directories | while IFS= read -r smb_root; do
+        [ -n "$smb_root" ] || continue
+        case $(real_path "$1")/ in "$(real_path "$smb_root")"/*) print_line "$smb_root" ;; esac
+    done | head -n 1
+}
+
 # Samba's users are replicated, but their Unix accounts are not. The list lets the secondary check
 # its own accounts without opening Samba's databases.
 record_accounts() {
-    smb_state=$(setting "state directory")
-    is_replicated "$smb_state" || return 0
+    smb_state=$(find_replicated_directory "$(setting "state directory")")
+    # check_settings reports that case.
+    [ -n "$smb_state" ] || return 0
     smb_accounts=$(run_with_timeout "$CHECK_SECONDS" root pdbedit -s "$SMB_CONFIG" --list 2> /dev/null) || {
         report_unexamined "cannot list Samba's users, so their accounts are not compared: run 'pdbedit --list' for details"
         return 0
@@ -152,14 +170,17 @@ report_uncompared_accounts() {
     report_unexamined "the secondary cannot check the account of Samba's user $smb_user, because $smb_state is in a volume or writable by users other than root. Add the user to both owners and DRIFT_USERS in module.toml"
 }
 
-# Names the first user in the list of `record_accounts` whose account differs on this node.
+# Names the first user in the list of `record_accounts` whose account differs on this node. testparm
+# cannot locate the list, because it fails on the secondary if it has to open Samba's registry.
 report_missing_accounts() {
-    smb_list="$(setting "state directory")/$ACCOUNTS_FILE"
-    is_root_controlled "$smb_list" || return 0
-    # One query for all users. It fails if one of them is unknown.
-    smb_missing=$(cut -s -d : -f 1 "$smb_list" | xargs -rd '\n' getent passwd -- | cut -d : -f 1,3 |
-        grep -vixFf - "$smb_list" | grep -m 1 :) || return 0
-    report_obstacle "Samba's user ${smb_missing%:*} (UID ${smb_missing#*:}) has no account with that UID: create it with useradd --uid"
+    directories | while IFS= read -r smb_root; do
+        smb_list=$smb_root/$ACCOUNTS_FILE
+        is_root_controlled "$smb_list" || continue
+        # One query for all users. It fails if one of them is unknown.
+        smb_missing=$(cut -s -d : -f 1 "$smb_list" | xargs -rd '\n' getent passwd -- | cut -d : -f 1,3 |
+            grep -vixFf - "$smb_list" | grep -m 1 :) || continue
+        report_obstacle "Samba's user ${smb_missing%:*} (UID ${smb_missing#*:}) has no account with that UID: create it with useradd --uid"
+    done
 }
 
 # Called by `audit` while the application is running on this node.

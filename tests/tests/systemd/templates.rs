@@ -137,7 +137,10 @@ pub fn fail_over_mariadb(lab: &Arc<Lab>, image: &Path) {
 pub fn protect_mariadb_after_reboot(lab: &Arc<Lab>, image: &Path) {
     let pair = Pair::set_up_without_module(lab, image);
     for node in &pair.nodes {
-        node.run_shell_command(&format!("set -e; {}", MARIADB.install));
+        node.run_shell_command(
+            "printf '[mysqld]\\nbind-address = 0.0.0.0\\nskip-name-resolve\\n' \
+                > /etc/mysql/mariadb.conf.d/90-test.cnf && systemctl enable mariadb",
+        );
         node.reboot();
         node.run_shell_command("systemctl is-active mariadb.socket");
     }
@@ -159,6 +162,39 @@ pub fn fail_over_samba(lab: &Arc<Lab>, image: &Path) {
     create_module(&pair, &SAMBA);
     restart_from_outside(&pair.nodes[0], "understudy-app-app-smbd.service");
     fail_over(lab, &mut pair, &SAMBA);
+}
+
+/// The module blocks `smbd.service` while it runs. Each way to end it must undo that.
+/// Regression test: `unprotect` refused a module that had masked the unit.
+pub fn end_protection_of_samba(lab: &Arc<Lab>, image: &Path) {
+    const RELEASE: &str = "understudy release app --accept conflicts";
+
+    let pair = Pair::set_up_without_module(lab, image);
+    let [primary, secondary] = &pair.nodes;
+    for node in &pair.nodes {
+        node.run_shell_command("mkdir /srv/share");
+    }
+    primary.run_shell_command("systemctl enable --now smbd");
+
+    for ending in [
+        "understudy unprotect app --yes".to_owned(),
+        format!("understudy module remove app --yes && {RELEASE}"),
+        format!("understudy stop app && systemctl stop understudy && {RELEASE}"),
+    ] {
+        primary.run_shell_command(
+            "understudy protect smbd --name app --address 10.0.0.100 --no-test --yes \
+                --set directory=/srv/share",
+        );
+        pair.wait_in_sync(0);
+        primary.run_shell_command("! systemctl start smbd && smbcontrol smbd ping");
+
+        primary.run_shell_command(&ending);
+        primary.run_shell_command("systemctl enable --now smbd && smbcontrol smbd ping");
+        secondary.run_shell_command(&format!(
+            "systemctl stop understudy && {RELEASE} && systemctl start understudy &&
+            systemctl is-enabled smbd | grep -x disabled"
+        ));
+    }
 }
 
 /// Restarts `unit` as needrestart does, and holds it between its stop and its start until a check

@@ -90,7 +90,7 @@ const ACTIONS: &[Action] = &[
     },
     Action {
         name: "edit smb.conf, and restart with systemd",
-        // The module masks the distribution's unit, which must not disturb the running server.
+        // The module blocks the distribution's unit, which must not disturb the running server.
         perform: r"name_server; server=$(cat /run/samba/smbd.pid)
             systemctl restart smbd || systemctl restart $(ps -o unit= -p $server)",
         observe: "rpc srvinfo | grep -o Archive",
