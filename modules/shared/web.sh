@@ -72,7 +72,7 @@ request_with_wget() {
 }
 
 warn_of_refusal() {
-    [ -z "$web_refusal" ] || report_refusal "$PRODUCT responds, but refuses the request for $CHECK_URL ($web_refusal). Admit that request, or change CHECK_URL"
+    [ -z "$web_refusal" ] || report_refusal "$PRODUCT responds, but refuses the request of the check ($web_refusal). Admit that request, or change CHECK_URL"
 }
 
 is_responding() { [ -n "$(master)" ] && request_url "$CHECK_URL"; }

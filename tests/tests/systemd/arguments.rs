@@ -21,7 +21,7 @@ nodes = ["node1"]
 [application]
 run = ["/usr/local/bin/record", "scope", "${NAME} $$ %h"]
 END
-understudy module create unit --from service --set nodes=node1 \
+understudy module create unit --from service --set node=node1 \
     --set command="/usr/local/bin/record unit '\${NAME} \$\$ %h'"
 understudy config apply --yes
 understudy start scope

@@ -36,6 +36,8 @@ struct WebServer {
     template: &'static str,
     unit: &'static str,
     actions: &'static [Action],
+    /// Admits the health check again, if the actions make the server refuse it.
+    admit_check: Option<&'static str>,
 }
 
 struct Action {
@@ -53,6 +55,10 @@ struct Action {
 const NGINX: WebServer = WebServer {
     template: "nginx",
     unit: "nginx",
+    admit_check: Some(
+        "echo 'server { listen 80; server_name 127.0.0.1; return 204; }' > conf.d/check.conf
+        nginx -s reload",
+    ),
     actions: &[
         Action {
             name: "add a site",
@@ -141,6 +147,7 @@ const NGINX: WebServer = WebServer {
 const APACHE: WebServer = WebServer {
     template: "apache",
     unit: "apache2",
+    admit_check: None,
     actions: &[
         Action {
             name: "add a virtual host",
@@ -262,10 +269,14 @@ fn administer(lab: &Arc<Lab>, image: &Path, server: &WebServer) {
 
     let starts = [one, two].map(count_starts);
     for action in server.actions {
-        server.perform(&machines, action);
+        server.perform(&machines, action.perform);
     }
     for node in [one, two] {
         server.wait_for_health_checks(node);
+    }
+    if let Some(command) = server.admit_check {
+        one.wait_for_shell_command("understudy status --json | grep -F 'refuses the request'");
+        server.perform(&machines, command);
     }
     wait_until_ok(one);
     assert_eq!([one, two].map(count_starts), starts, "understudy restarted");
@@ -321,12 +332,9 @@ fn count_starts(node: &Machine) -> usize {
 }
 
 impl WebServer {
-    /// Performs `action` on all machines at once, as configuration management would.
-    fn perform(&self, machines: &[&Machine], action: &Action) {
-        let script = format!(
-            "set -e; UNIT={}\n{SERVER_PRELUDE}\n{}",
-            self.unit, action.perform
-        );
+    /// Runs `command` on all machines at once, as configuration management would.
+    fn perform(&self, machines: &[&Machine], command: &str) {
+        let script = format!("set -e; UNIT={}\n{SERVER_PRELUDE}\n{command}", self.unit);
         std::thread::scope(|scope| {
             for machine in machines {
                 let script = &script;
