@@ -451,6 +451,14 @@ fn samba_template_survives_swap_reboot_and_host_loss() {
 }
 
 #[test]
+fn samba_unit_is_usable_after_the_end_of_its_module() {
+    if SLOW.should_run() {
+        let scenario = templates::end_protection_of_samba;
+        run_with_image("systemd-samba-end", "templates", scenario);
+    }
+}
+
+#[test]
 fn docker_template_survives_swap_reboot_and_host_loss() {
     if SLOW.should_run() {
         run_with_image("systemd-docker", "templates", templates::fail_over_docker);
