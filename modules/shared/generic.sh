@@ -37,9 +37,22 @@ start_application() {
     done
     # The command is shell code, so only a literal program can be checked.
     app_program=${APP_COMMAND%%[[:space:]]*}
-    case $app_program in *[\$\`\"\'\\*?~\;\<\>]*) ;; *) check_program_of "$APP_USER" "$app_program" ;; esac
+    app_script="exec $APP_COMMAND"
+    case $app_program in
+        # The application must replace the shell, or it would not receive the signal to stop.
+        cd | export | set | ulimit | umask | .)
+            app_script=$APP_COMMAND
+            case $APP_COMMAND in
+                *[\;\&[:space:]]exec[[:space:]]*) ;;
+                *) fail "APP_COMMAND consists of several commands: put 'exec' before the application, as in: cd /srv/app && exec ./server" ;;
+            esac
+            ;;
+        [A-Za-z_]*=*) app_script="exec env $APP_COMMAND" ;;
+        *[\$\`\"\'\\*?~\;\<\>]*) ;;
+        *) check_program_of "$APP_USER" "$app_program" ;;
+    esac
     print_line "starting the application"
-    launch application "$APP_USER" sh -c "exec $APP_COMMAND"
+    launch application "$APP_USER" sh -c "$app_script"
     wait_ready "the application" is_ready processes progress
 }
 

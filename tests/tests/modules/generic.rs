@@ -135,6 +135,25 @@ fn missing_command_or_user_fails_start() {
 }
 
 /// Regression test: the stop script waited forever for a process that was stopped by SIGSTOP.
+/// Regression test: these commands failed with "exec: cd: not found".
+#[test]
+fn command_may_change_its_directory_and_set_variables() {
+    with_module_from_template("module-mirror-compound", "mirror", |mut rig| {
+        rig.set_variable("APP_COMMAND", "cd /tmp && sleep 600");
+        rig.run_script("start")
+            .assert_failure()
+            .assert_contains("put 'exec' before the application");
+
+        for command in ["cd /tmp && exec sleep 600", "GREETING='a b' sleep 600"] {
+            rig.set_variable("APP_COMMAND", command);
+            rig.run_script("start").assert_success();
+            rig.run_script("check-running").assert_success();
+            rig.run_script("stop").assert_success();
+            rig.assert_not_running("sleep");
+        }
+    });
+}
+
 #[test]
 fn stop_script_resumes_a_suspended_application() {
     with_module_from_template("module-mirror-resume", "mirror", |mut rig| {
