@@ -207,10 +207,19 @@ is_reusable() {
     [ "${reuse_facts#* }" = "$definition $image_id" ]
 }
 
-create_container() {
+create_container() (
+    # A pattern is meant for the container, and must not match files of this host.
+    set -f
     # shellcheck disable=SC2086 # the settings are space-separated lists
     "$ENGINE" create --label "$LABEL.owner=$MODULE $image_id" --label "$LABEL.definition=$definition" \
         --name "$CONTAINER" $CONTAINER_OPTIONS $ENGINE_OPTIONS "$IMAGE" $CONTAINER_COMMAND > /dev/null
+)
+
+# Quotes do not group words in these settings. Removing them would alter existing passwords.
+report_quotes() {
+    case "$CONTAINER_OPTIONS $CONTAINER_COMMAND" in
+        *[=\ ][\"\']*) report_condition drift "CONTAINER_OPTIONS or CONTAINER_COMMAND contains quotes, which reach the container as part of the value. Remove them, and put values with spaces into an --env-file" ;;
+    esac
 }
 
 # replace_container ID: renames the existing container, and creates a new one.
@@ -293,6 +302,8 @@ start_container() {
     image_id=$(id_of_image "$IMAGE") ||
         fail "image $IMAGE is not on this node: run '$ENGINE pull $IMAGE' or '$ENGINE load'. Images are not replicated, so both nodes need the same one"
     definition=$(print_definition_digest)
+    # It only warns, even with STRICT.
+    (report_quotes)
 
     if [ -z "$existing_id" ]; then
         create_container || fail "$ENGINE failed to create container $CONTAINER (see above)"
@@ -431,7 +442,7 @@ check_container() {
     fi
 }
 
-# Reports the replaced containers that use the data, or that would at the next boot.
+# Reports the replaced containers that use the data, that would at the next boot, or that have own files.
 report_replaced_containers() {
     replaced_ids=$(list_containers --all --filter "$(name_filter "$REPLACED_SUFFIX")") || fail_engine_unresponsive
     for replaced_id in $replaced_ids; do
@@ -440,6 +451,12 @@ report_replaced_containers() {
             running\ *) report_problem "the replaced container $(name_of "$replaced_id") is running, and may write the same data: stop it with '$ENGINE stop'" ;;
             *\ always) report_problem "the replaced container $(name_of "$replaced_id") has the restart policy 'always', so it may start at boot: copy the files that you need, and remove it" ;;
         esac
+
+        # A later replacement deletes these files.
+        replaced_name=$(name_of "$replaced_id")
+        if [ "$replaced_name" = "$CONTAINER-old-$replaced_id" ] && replaced_data=$(find_own_data "$replaced_id") && [ -n "$replaced_data" ]; then
+            report_condition stray_writes "the replaced container $replaced_name has files that the current one lacks. Copy those that you need with '$ENGINE cp', and remove it. Examples: $replaced_data"
+        fi
     done
 }
 
@@ -454,6 +471,7 @@ audit_application() {
         audit_found=$(list_containers --all --filter "$(name_filter '')") || fail_engine_unresponsive
         [ -n "$audit_found" ] || fail "cannot examine container $CONTAINER: it is missing"
         report_replaced_containers
+        report_quotes
     fi
 
     for audit_id in $audit_found; do

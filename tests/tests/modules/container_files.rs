@@ -116,8 +116,6 @@ fn with_engine(name: &str, engine: &'static str, test: fn(Fixture<'_>)) {
         let data = create_owned_dir(&host, "data", "root");
         fs::write(data.join("application"), APPLICATION).unwrap();
         let mut rig = Rig::new(&host, engine);
-        // The rig installs all shared files, and this one would replace the audit of containers.
-        fs::remove_file(host.dir.join("module/web.sh")).expect("remove web.sh");
 
         let mut options = format!("--network=none --volume {}:/data", data.display());
         if engine == "docker" {
@@ -174,6 +172,15 @@ fn check_own_files(mut fixture: Fixture<'_>) {
     fixture.run("engine exec tried sh -c ': > /installed'");
     let audit = fixture.rig.run_script("audit").assert_success();
     audit.assert_contains("Examples: /installed\n");
+
+    // Regression test: the warning ended with the replacement, although the files stayed behind.
+    let options = format!("{} --env PASSWORD=\"secret\"", fixture.options);
+    fixture.rig.set_variable("CONTAINER_OPTIONS", &options);
+    fixture.restart();
+    let audit = fixture.rig.run_script("audit").assert_success();
+    audit
+        .assert_contains("condition stray_writes the replaced container tried-old-")
+        .assert_contains("contains quotes");
 }
 
 #[test]
