@@ -66,21 +66,25 @@ impl ScriptResult {
 }
 
 impl<'a> Rig<'a> {
-    /// Installs the files of `template` and the shared files.
+    /// Installs the files of `template` and the shared files that it lists.
     pub fn new(host: &'a Host, template: &str) -> Rig<'a> {
         let modules = Path::new(env!("CARGO_MANIFEST_DIR")).join("../modules");
         let (module_dir, stub_dir) = (host.dir.join("module"), host.dir.join("bin"));
         let _ = fs::remove_dir_all(&module_dir);
         fs::create_dir_all(&module_dir).unwrap();
         fs::create_dir_all(&stub_dir).unwrap();
-        for from in [modules.join(template), modules.join("shared")] {
-            for entry in fs::read_dir(&from)
-                .unwrap_or_else(|e| panic!("{}: {e}", from.display()))
-                .flatten()
-            {
-                fs::copy(entry.path(), module_dir.join(entry.file_name())).unwrap();
-            }
+
+        for entry in fs::read_dir(modules.join(template)).unwrap() {
+            let entry = entry.unwrap();
+            fs::copy(entry.path(), module_dir.join(entry.file_name())).unwrap();
         }
+        let manifest = fs::read_to_string(module_dir.join("template.toml")).unwrap();
+        let manifest: toml::Table = manifest.parse().unwrap();
+        for name in manifest["shared"].as_array().unwrap() {
+            let name = name.as_str().unwrap();
+            fs::copy(modules.join("shared").join(name), module_dir.join(name)).unwrap();
+        }
+
         // Simulate a freshly booted machine, whose `/run` is empty.
         host.run(["mount", "-t", "tmpfs", "-o", "mode=755", "tmpfs", "/run"]);
         host.run(["install", "-d", "-m", "1777", "/run/lock"]);
@@ -124,15 +128,6 @@ impl<'a> Rig<'a> {
 
     /// Runs `audit` as on the serving node.
     pub fn run_serving_audit(&self) -> ScriptResult {
-        // `audit` would also load the shared files of other templates.
-        let manifest = fs::read_to_string(self.module_dir.join("template.toml")).unwrap();
-        for library in ["mysql.sh", "container.sh", "web.sh"] {
-            let path = self.module_dir.join(library);
-            if path.exists() && !manifest.contains(library) {
-                fs::remove_file(path).unwrap();
-            }
-        }
-
         self.run_script_with_env("audit", &["UNDERSTUDY_SERVING=1"])
     }
 

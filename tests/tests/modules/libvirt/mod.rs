@@ -137,10 +137,6 @@ fn create_rig<'a>(host: &'a Host, data: &Path) -> (Rig<'a>, Guest<'a>) {
     fs::create_dir_all(data).unwrap();
     let mut rig = Rig::new(host, "kvm");
     start_libvirt(host);
-    // The rig installs all shared files, and `audit` would run those of other templates.
-    for file in ["container.sh", "mysql.sh", "web.sh"] {
-        fs::remove_file(host.dir.join("module").join(file)).unwrap();
-    }
 
     rig.set_variable("UNDERSTUDY_NODE", &host.name);
     rig.set_variable("UNDERSTUDY_SERVING", "1");
