@@ -167,7 +167,7 @@ report_refused_login() {
             report_refusal "PostgreSQL has no free connections: raise max_connections or close some connections"
             ;;
         *)
-            report_refusal "PostgreSQL refused the login of the check (${1##*failed: }). Allow $PG_USER to log in to ${PG_DATABASE:-postgres} through the socket, or put its password in $(password_file) on both nodes"
+            report_refusal "PostgreSQL refused the login of the check (${1##*failed: }). Allow $PG_USER to log in to ${PG_DATABASE:-postgres} through the socket, or put its password in $(password_file) on both nodes (owner $PG_USER, mode 0600)"
             ;;
     esac
 }
