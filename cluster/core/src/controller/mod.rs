@@ -332,6 +332,9 @@ pub struct Controller {
     /// Set once a promotion has been permitted: the data generation to begin (`None` to create a
     /// new one) and the generations that it supersedes.
     granted: Option<(Option<Generation>, Vec<Generation>)>,
+    /// A request that was on the disk after a reboot. The disk may be an image, and the peer may
+    /// have superseded that generation since, so it must never begin.
+    inherited_intent: Option<Generation>,
     accepted: bool,
     fence_peer_first: bool,
     /// The last time at which the peer was known to be running; `None` until the controller has
@@ -381,6 +384,7 @@ impl Controller {
             engine_running: false,
             report: EngineReport::default(),
             granted: None,
+            inherited_intent: None,
             accepted: false,
             fence_peer_first: false,
             last_contact: None,
@@ -414,6 +418,10 @@ impl Controller {
             Input::Event(event) => self.preprocess_and_dispatch_event(event),
             Input::Stored(stored) => {
                 let previous = std::mem::replace(&mut self.stored, stored);
+                if previous.replica.current.is_none() && self.stored.replica.rebooted {
+                    self.inherited_intent = self.stored.replica.intent;
+                }
+
                 // The order of these events matters. While a directory is unavailable, the
                 // replica's state is incomplete and must not lead to a promotion. So report an
                 // unavailable directory before the new state, and its return only after the new
@@ -687,6 +695,11 @@ impl Controller {
             Action::Quiesce => return self.quiesce_engine(),
             Action::RequestPromotion => {
                 self.require_consent_to_take_role_back();
+                let intent = self.stored.replica.intent;
+                if intent.is_some() && intent == self.inherited_intent {
+                    self.effects
+                        .push(Effect::Record(IdentityChange::AbandonIntent));
+                }
 
                 // A peer that is alive must decide itself, even if it is lost afterwards.
                 let view = self.machine.decision_inputs();
