@@ -18,6 +18,8 @@ pub(super) struct Evidence {
     is_at_peer: bool,
     /// True only if the witness was reachable over a faultless network.
     is_at_witness: bool,
+    /// True if the peer could not use its disk, and so could not attempt a takeover.
+    has_peer_disk_failed: bool,
 }
 
 fn mentions(identity: &Identity, generation: Generation) -> bool {
@@ -57,6 +59,7 @@ impl World {
             collected_at: self.now,
             is_at_peer: is_at_peer && self.hosts[node].rolled_back,
             is_at_witness: is_at_witness && is_network_faultless && self.is_witness_reachable(node),
+            has_peer_disk_failed: self.has_failed_disk(1 - node),
         }
     }
 
@@ -65,8 +68,9 @@ impl World {
     pub(super) fn check_grant_against_evidence(&mut self, node: usize, by: Granter) {
         let host = &self.hosts[node];
         let (evidence, has_rebooted) = (host.evidence, host.disk.replica.rebooted);
-        let may_lack_unflushed_writes =
-            has_rebooted && by == Granter::Witness || self.has_attempted_takeover(1 - node);
+        let may_lack_unflushed_writes = has_rebooted && by == Granter::Witness
+            || self.has_attempted_takeover(1 - node)
+            || evidence.has_peer_disk_failed;
         if self.config.write_behind && may_lack_unflushed_writes {
             self.ledger
                 .allow_loss_of_unflushed_writes(host.disk.data.applied);
