@@ -6,7 +6,9 @@
 //! if it is frozen.
 
 use crate::host::Interface;
-use crate::host::owned_table::{Field, Hook, Match, OwnedTable, Table};
+use crate::host::owned_table::{
+    Action, Field, Hook, IP_PROTOCOL, Match, NFPROTO_INET, OwnedTable, Table, to_octets,
+};
 use rustix::io::Errno;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -18,15 +20,10 @@ const REQUEST_CHAIN: &str = "requests";
 const REFUSAL_CHAIN: &str = "refusals";
 
 // Constants from `linux/netfilter.h` and `linux/netfilter/nf_tables.h`.
-const NFPROTO_INET: u8 = 1;
-const NFPROTO_IPV4: u8 = 2;
-const NFPROTO_IPV6: u8 = 10;
 const NF_INET_PRE_ROUTING: u32 = 0;
 const NF_INET_POST_ROUTING: u32 = 4;
 const INPUT_INTERFACE: Field = Field::Meta(4);
 const OUTPUT_INTERFACE: Field = Field::Meta(5);
-const IP_VERSION: Field = Field::Meta(15);
-const IP_PROTOCOL: Field = Field::Meta(16);
 
 const LOOPBACK_INDEX: u32 = 1;
 const IPPROTO_TCP: u8 = 6;
@@ -99,14 +96,15 @@ impl ConnectionHold {
 
         table.add_chain(REFUSAL_CHAIN, &AFTER_NAT);
         for target in targets {
-            table.add_drop_rule(REFUSAL_CHAIN, &match_refusals(target.ip));
+            table.add_rule(REFUSAL_CHAIN, &match_refusals(target.ip), &Action::Drop);
         }
 
         if scope == HoldScope::AllPorts {
             table.add_chain(REQUEST_CHAIN, &BEFORE_NAT);
             for target in targets {
                 if let Some(interface) = target.interface.filter(|interface| !interface.loopback) {
-                    table.add_drop_rule(REQUEST_CHAIN, &match_requests(target.ip, interface));
+                    let requests = match_requests(target.ip, interface);
+                    table.add_rule(REQUEST_CHAIN, &requests, &Action::Drop);
                 }
             }
         }
@@ -121,14 +119,10 @@ impl ConnectionHold {
 
 /// Matches the SYNs that arrive for `ip` on `interface`.
 fn match_requests(ip: IpAddr, interface: &Interface) -> Vec<Match> {
-    let (version, destination) = match ip {
-        IpAddr::V4(ip) => (NFPROTO_IPV4, match_address(16, &ip.octets())),
-        IpAddr::V6(ip) => (NFPROTO_IPV6, match_address(24, &ip.octets())),
-    };
     vec![
         Match::Equal(INPUT_INTERFACE, interface.index.to_ne_bytes().to_vec()),
-        Match::Equal(IP_VERSION, vec![version]),
-        destination,
+        Match::version_of(ip),
+        Match::Equal(Field::destination_like(ip), to_octets(ip)),
         Match::InSet(IP_PROTOCOL, LIFETIME_SET),
         match_flags(SYN),
     ]
@@ -137,22 +131,14 @@ fn match_requests(ip: IpAddr, interface: &Interface) -> Vec<Match> {
 /// Matches the RSTs with which `ip` answers a SYN. They alone have both an ACK and the sequence
 /// number zero (RFC 9293, section 3.10.7.1).
 fn match_refusals(ip: IpAddr) -> Vec<Match> {
-    let (version, source) = match ip {
-        IpAddr::V4(ip) => (NFPROTO_IPV4, match_address(12, &ip.octets())),
-        IpAddr::V6(ip) => (NFPROTO_IPV6, match_address(8, &ip.octets())),
-    };
     vec![
         Match::NotEqual(OUTPUT_INTERFACE, LOOPBACK_INDEX.to_ne_bytes().to_vec()),
-        Match::Equal(IP_VERSION, vec![version]),
-        source,
+        Match::version_of(ip),
+        Match::Equal(Field::source_like(ip), to_octets(ip)),
         Match::InSet(IP_PROTOCOL, LIFETIME_SET),
         match_flags(RST | ACK),
         Match::Equal(TCP_SEQUENCE, vec![0; 4]),
     ]
-}
-
-fn match_address(offset: u32, octets: &[u8]) -> Match {
-    Match::Equal(Field::Network(offset), octets.to_vec())
 }
 
 /// Matches the segments that have exactly the flags `value` among SYN, RST and ACK.

@@ -5,6 +5,7 @@
 //!
 //! [`farm`] shares one address among several servers. [`probe`] measures whether an interface
 //! reaches its network. [`hold`] makes new connections wait while an application is down.
+//! [`udp_replies`] makes a UDP server answer from the address that was asked.
 
 pub mod announce;
 pub mod farm;
@@ -13,3 +14,4 @@ pub mod host;
 pub mod lease;
 pub mod manager;
 pub mod probe;
+pub mod udp_replies;

@@ -109,7 +109,8 @@ pub const FIRST_PROBE_GRACE: Duration = Duration::from_secs(1);
 pub const TAKEOVER_HEADROOM: u64 = 64;
 /// A primary observes the application's ports in this many first rounds, and then in every nth.
 pub const PORT_OBSERVATION_ROUNDS: (u64, u64) = (5, 16);
-/// The number of an application's observed ports that are probed on the secondary.
+/// The number of an application's ports that are observed for each protocol, and the number that
+/// are probed on the secondary.
 pub const MAX_PROBED_PORTS: usize = 16;
 /// The number of the files of a start that are probed on the secondary.
 pub const MAX_PROBED_FILES: usize = 512;

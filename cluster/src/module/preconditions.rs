@@ -157,7 +157,13 @@ pub fn list_application_ports(env: &Environment, record: &Path) -> io::Result<BT
         .map_err(|err| io::Error::other(format!("{}: {err}", record.display())))?
         .and_then(|record| record.leader);
     let ports = ports::list_exclusive_ports(&Membership::new(env, leader).list_processes())?;
-    Ok(ports.into_iter().take(limits::MAX_PROBED_PORTS).collect())
+
+    // The ports of one protocol must not crowd out those of the other.
+    let (tcp, udp): (Vec<Port>, Vec<Port>) = ports
+        .into_iter()
+        .partition(|(protocol, _)| *protocol == ports::Protocol::Tcp);
+    let limit = |ports: Vec<Port>| ports.into_iter().take(limits::MAX_PROBED_PORTS);
+    Ok(limit(tcp).chain(limit(udp)).collect())
 }
 
 /// Checks that this node has the `files` that the application's start has read on the primary.

@@ -98,6 +98,7 @@ mod syncfs;
 mod takeover_probes;
 mod tiebreaker;
 mod timeline;
+mod udp_replies;
 mod unmounted;
 mod volumes;
 mod web_process;

@@ -6,7 +6,7 @@
 //! tagged. It is an [`OwnedTable`], which `nft flush ruleset` skips.
 
 use super::rules::{self, LocalAddress};
-use crate::host::owned_table::{Field, Hook, Match, OwnedTable, Table};
+use crate::host::owned_table::{Action, Field, Hook, Match, OwnedTable, Table};
 use rustix::io::Errno;
 use std::net::IpAddr;
 
@@ -54,7 +54,7 @@ fn build_table(name: &str, locals: &[LocalAddress]) -> Table {
         };
         table.add_chain(&chain, &hook);
         for pattern in list_guarded_packets(local.ip) {
-            table.add_drop_rule(&chain, &match_untagged(pattern));
+            table.add_rule(&chain, &match_untagged(pattern), &Action::Drop);
         }
     }
     table

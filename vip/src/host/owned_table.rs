@@ -10,6 +10,7 @@ use super::nftables::{
     run_transaction,
 };
 use rustix::io::Errno;
+use std::net::IpAddr;
 use std::time::Duration;
 
 // Constants from `linux/netfilter.h` and `linux/netfilter/nf_tables.h`.
@@ -22,14 +23,29 @@ const NFT_MSG_NEWSET: u8 = 9;
 const NFT_MSG_NEWSETELEM: u8 = 12;
 const NFT_TABLE_F_OWNER: u32 = 2;
 const NFT_SET_TIMEOUT: u32 = 0x10;
+const NFT_SET_EVAL: u32 = 0x20;
 const NFT_REG_VERDICT: u32 = 0;
 const NFT_REG_1: u32 = 1;
+/// The first four bytes of [`NFT_REG_1`]. Each following number stands for the next four.
+const NFT_REG32_00: u32 = 8;
+const NFT_DYNSET_OP_UPDATE: u32 = 1;
+const NFT_DYNSET_OP_DELETE: u32 = 2;
+const NFT_PAYLOAD_CSUM_INET: u32 = 1;
+const NFT_PAYLOAD_L4CSUM_PSEUDOHDR: u32 = 1;
 const NFT_CMP_EQ: u32 = 0;
 const NFT_CMP_NEQ: u32 = 1;
 const NFT_PAYLOAD_NETWORK_HEADER: u32 = 1;
 const NFT_PAYLOAD_TRANSPORT_HEADER: u32 = 2;
 /// The number by which `nft` knows that the keys of a set are IP protocols.
 const TYPE_INET_PROTOCOL: u32 = 12;
+/// The offset of the checksum in an IPv4 header.
+const IPV4_CHECKSUM: u32 = 10;
+
+pub(crate) const NFPROTO_INET: u8 = 1;
+const NFPROTO_IPV4: u8 = 2;
+const NFPROTO_IPV6: u8 = 10;
+const IP_VERSION: Field = Field::Meta(15);
+pub(crate) const IP_PROTOCOL: Field = Field::Meta(16);
 
 /// One table. It exists until it is removed, this value is dropped or the process exits.
 #[derive(Debug, Default)]
@@ -93,6 +109,21 @@ pub(crate) enum Field {
     Transport(u32),
 }
 
+impl Field {
+    /// Returns the source address of a packet that has the IP version of `ip`.
+    pub(crate) fn source_like(ip: IpAddr) -> Field {
+        Field::Network(locate_source(ip))
+    }
+
+    /// Returns the destination address of a packet that has the IP version of `ip`.
+    pub(crate) fn destination_like(ip: IpAddr) -> Field {
+        Field::Network(if ip.is_ipv4() { 16 } else { 24 })
+    }
+}
+
+/// The fields that form an element of a set, each with its length in bytes.
+pub(crate) type Key = Vec<(Field, usize)>;
+
 /// A condition of a rule.
 #[derive(Clone)]
 pub(crate) enum Match {
@@ -106,6 +137,30 @@ pub(crate) enum Match {
     },
     /// One byte is in the set with this name.
     InSet(Field, &'static str),
+    /// The key is in the set with this name.
+    HasKey(Key, String),
+}
+
+impl Match {
+    /// Matches the packets that have the IP version of `ip`.
+    pub(crate) fn version_of(ip: IpAddr) -> Match {
+        let version = if ip.is_ipv4() {
+            NFPROTO_IPV4
+        } else {
+            NFPROTO_IPV6
+        };
+        Match::Equal(IP_VERSION, vec![version])
+    }
+}
+
+/// The effect of a rule.
+pub(crate) enum Action {
+    Drop,
+    /// Adds the key to the set with this name, or renews its lifetime.
+    AddKey(Key, String),
+    RemoveKey(Key, String),
+    /// Replaces the source address, and corrects the checksums.
+    SetSource(IpAddr),
 }
 
 /// The definition of a table.
@@ -139,15 +194,10 @@ impl Table {
         self.add(NFT_MSG_NEWCHAIN, &chain);
     }
 
-    /// Adds a rule that drops the packets to which all of `matches` apply.
-    pub(crate) fn add_drop_rule(&mut self, chain: &str, matches: &[Match]) {
-        let verdict = encode_nested(2, &[encode_number(1, NF_DROP)]);
-        let set_verdict = [
-            encode_number(1, NFT_REG_VERDICT),
-            encode_nested(2, &[verdict]),
-        ];
+    /// Adds a rule for the packets to which all of `matches` apply.
+    pub(crate) fn add_rule(&mut self, chain: &str, matches: &[Match], action: &Action) {
         let mut expressions = Vec::from_iter(matches.iter().flat_map(encode_match));
-        expressions.push(encode_expression("immediate", &set_verdict));
+        expressions.extend(encode_action(action));
 
         let rule = [encode_string(2, chain), encode_nested(4, &expressions)];
         self.add(NFT_MSG_NEWRULE, &rule);
@@ -173,6 +223,28 @@ impl Table {
         ];
         let elements = encode_nested(3, &[encode_nested(1, &element)]);
         self.add(NFT_MSG_NEWSETELEM, &[encode_string(2, name), elements]);
+    }
+
+    /// Adds a set that rules fill with at most `capacity` keys like `key`, each for `lifetime`.
+    /// `key_type` is the number by which `nft` knows how to print them.
+    pub(crate) fn add_dynamic_set(
+        &mut self,
+        name: &str,
+        (key, key_type): (&Key, u32),
+        capacity: u32,
+        lifetime: Duration,
+    ) {
+        let length: usize = key.iter().map(|field| field.1.next_multiple_of(4)).sum();
+        let set = [
+            encode_string(2, name),
+            encode_number(3, NFT_SET_TIMEOUT | NFT_SET_EVAL),
+            encode_number(4, key_type),
+            encode_number(5, length as u32),
+            encode_nested(9, &[encode_number(1, capacity)]),
+            encode_number(10, self.content.len() as u32),
+            encode_bytes(11, &(lifetime.as_millis() as u64).to_be_bytes()),
+        ];
+        self.add(NFT_MSG_NEWSET, &set);
     }
 
     fn add(&mut self, kind: u8, attributes: &[Attribute]) {
@@ -220,16 +292,93 @@ fn encode_match(condition: &Match) -> Vec<Attribute> {
                 encode_comparison(NFT_CMP_EQ, &[*value]),
             ]
         }
-        Match::InSet(field, set) => {
-            let lookup = [encode_string(1, set), encode_number(2, NFT_REG_1)];
-            vec![encode_load(*field, 1), encode_expression("lookup", &lookup)]
-        }
+        Match::InSet(field, set) => vec![encode_load(*field, 1), encode_lookup(set)],
+        Match::HasKey(key, set) => [encode_key(key), vec![encode_lookup(set)]].concat(),
     }
+}
+
+fn encode_action(action: &Action) -> Vec<Attribute> {
+    match action {
+        Action::Drop => {
+            let verdict = encode_nested(2, &[encode_number(1, NF_DROP)]);
+            let set_verdict = [
+                encode_number(1, NFT_REG_VERDICT),
+                encode_nested(2, &[verdict]),
+            ];
+            vec![encode_expression("immediate", &set_verdict)]
+        }
+        Action::AddKey(key, set) => encode_set_change(NFT_DYNSET_OP_UPDATE, key, set),
+        Action::RemoveKey(key, set) => encode_set_change(NFT_DYNSET_OP_DELETE, key, set),
+        Action::SetSource(ip) => encode_source_change(*ip),
+    }
+}
+
+fn encode_set_change(operation: u32, key: &Key, set: &str) -> Vec<Attribute> {
+    let change = [
+        encode_string(1, set),
+        encode_number(3, operation),
+        encode_number(4, NFT_REG_1),
+    ];
+    [encode_key(key), vec![encode_expression("dynset", &change)]].concat()
+}
+
+fn encode_source_change(ip: IpAddr) -> Vec<Attribute> {
+    let octets = to_octets(ip);
+    let load = [encode_number(1, NFT_REG_1), encode_data(2, &octets)];
+
+    let mut write = vec![
+        encode_number(2, NFT_PAYLOAD_NETWORK_HEADER),
+        encode_number(3, locate_source(ip)),
+        encode_number(4, octets.len() as u32),
+        encode_number(5, NFT_REG_1),
+        encode_number(8, NFT_PAYLOAD_L4CSUM_PSEUDOHDR),
+    ];
+    if ip.is_ipv4() {
+        write.push(encode_number(6, NFT_PAYLOAD_CSUM_INET));
+        write.push(encode_number(7, IPV4_CHECKSUM));
+    }
+    vec![
+        encode_expression("immediate", &load),
+        encode_expression("payload", &write),
+    ]
+}
+
+/// Returns the offset of the source address in the header of a packet like `ip`.
+fn locate_source(ip: IpAddr) -> u32 {
+    if ip.is_ipv4() { 12 } else { 8 }
+}
+
+/// Returns `ip` as it appears in a packet.
+pub(crate) fn to_octets(ip: IpAddr) -> Vec<u8> {
+    match ip {
+        IpAddr::V4(ip) => ip.octets().to_vec(),
+        IpAddr::V6(ip) => ip.octets().to_vec(),
+    }
+}
+
+fn encode_lookup(set: &str) -> Attribute {
+    let lookup = [encode_string(1, set), encode_number(2, NFT_REG_1)];
+    encode_expression("lookup", &lookup)
+}
+
+/// Encodes the expressions that load `key` from the first register on, each field with padding.
+fn encode_key(key: &Key) -> Vec<Attribute> {
+    let mut register = NFT_REG32_00;
+    let mut loads = Vec::new();
+    for &(field, length) in key {
+        loads.push(encode_load_into(register, field, length));
+        register += length.div_ceil(4) as u32;
+    }
+    loads
 }
 
 /// Encodes the expression that loads `length` bytes of `field` into the first register.
 fn encode_load(field: Field, length: usize) -> Attribute {
-    let register = encode_number(1, NFT_REG_1);
+    encode_load_into(NFT_REG_1, field, length)
+}
+
+fn encode_load_into(register: u32, field: Field, length: usize) -> Attribute {
+    let register = encode_number(1, register);
     let (base, offset) = match field {
         Field::Meta(key) => return encode_expression("meta", &[register, encode_number(2, key)]),
         Field::Network(offset) => (NFT_PAYLOAD_NETWORK_HEADER, offset),

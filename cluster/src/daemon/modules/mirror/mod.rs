@@ -35,6 +35,7 @@
 //! - `secondary_probe` delays a switchover until the disks of the secondary have been probed.
 //! - `silent_peer` finds a primary that sends heartbeats, but opens no connection.
 //! - `takeover` records the obstacles to running the application on either node.
+//! - `udp_replies` corrects the source address of the application's UDP replies.
 //! - `verification` compares the copies periodically, and remembers the results and disk errors.
 
 mod addresses;
@@ -71,6 +72,7 @@ mod stale;
 mod state_probe;
 mod status;
 mod takeover;
+mod udp_replies;
 mod verification;
 mod volumes;
 
@@ -111,6 +113,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use takeover::Takeover;
+use udp_replies::UdpReplies;
 use verification::Verification;
 
 /// The parts of a mirror module's thread.
@@ -128,6 +131,7 @@ pub struct Mirror {
     publisher: StatusPublisher,
     addresses: Addresses,
     connections: ConnectionHolder,
+    udp_replies: UdpReplies,
     maintenance: Maintenance,
     protection: WriteProtection,
     scratch: ScratchLayers,
@@ -172,6 +176,7 @@ impl Mirror {
             publisher: StatusPublisher::new(&ctx)?,
             addresses: Addresses::new(&ctx)?,
             connections: ConnectionHolder::new(&ctx),
+            udp_replies: UdpReplies::default(),
             maintenance: Maintenance::new(node, module, ctx.mailbox.clone()),
             scratch: ScratchLayers::new(&ctx),
             controller: Controller::new(
@@ -363,6 +368,7 @@ impl Mirror {
         self.addresses.remove_strays(ctx, controller);
         self.addresses.track_pauses(ctx, controller);
         self.connections.review(ctx, controller, &self.application);
+        self.udp_replies.follow_ports(ctx, self.takeover.record());
         self.update_persistent_guards();
         if self.controller.inputs().phase == Phase::Second {
             self.application.reconcile_secondary();
