@@ -619,6 +619,9 @@ fn check_virtual_ips(module: &Module, findings: &mut ConfigFindings<'_>) {
             check_executable(&script.file, findings);
             continue;
         }
+        if module.kind != crate::ModuleKind::Service {
+            check_address_is_no_gateway(ip.address, ip.interface.is_some(), findings);
+        }
         match &ip.interface {
             Some(name) if snapshot.interface_by_name(name).is_none() => {
                 findings.add_error(
@@ -661,6 +664,29 @@ fn check_virtual_ips(module: &Module, findings: &mut ConfigFindings<'_>) {
             }
             None => check_subnet_matches_one_interface(ip.address, ip.prefix, &snapshot, findings),
         }
+    }
+}
+
+/// An explicit interface permits the gateway, because a pair of routers shares that address.
+fn check_address_is_no_gateway(
+    address: IpAddr,
+    has_interface: bool,
+    findings: &mut ConfigFindings<'_>,
+) {
+    match system::is_default_gateway(address) {
+        Ok(false) => {}
+        Ok(true) => findings.add(
+            match has_interface {
+                true => Severity::Warning,
+                false => Severity::Error,
+            },
+            format!("the virtual IP {address} is this node's default gateway"),
+            "choose an unused address, or the network loses its router when the module starts",
+        ),
+        Err(err) => findings.add_error(
+            format!("failed to look up this node's default gateway: {err}"),
+            "check that `ip route` works for this user",
+        ),
     }
 }
 

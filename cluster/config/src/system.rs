@@ -9,6 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::process::{Command, Stdio};
+use vip::host::route::look_up_default_gateway;
 use vip::host::{AssignedAddress, Snapshot, is_in_network};
 
 /// Returns true if this host has the address.
@@ -37,6 +38,16 @@ pub fn is_own_address_in_network(address: IpAddr) -> bool {
             !found.is_empty() && found.iter().all(|own| own.ip == address)
         }
     }
+}
+
+/// Returns true if `address` is the next hop of this host's default route.
+pub(super) fn is_default_gateway(address: IpAddr) -> io::Result<bool> {
+    for own in list_addresses_in_network(address) {
+        if look_up_default_gateway(own.ip)? == Some(address) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Returns this host's addresses whose network contains `address`. The list is empty if they cannot

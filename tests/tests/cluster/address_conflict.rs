@@ -44,6 +44,29 @@ fn second_holder_of_virtual_ip_is_critical_until_it_is_removed() {
     });
 }
 
+/// Regression test: both were accepted, and the node took them.
+#[test]
+fn gateway_and_address_of_another_host_are_refused() {
+    run_scenario("c-addr-taken", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, Setup::default());
+        let primary = &site.nodes[0];
+        let (gateway, taken) = (site.host_address(201), site.host_address(202));
+        let route = format!("ip route replace default via {gateway}");
+        primary.host.run(route.split(' '));
+        let add = format!("ip address add {taken}/24 dev br0");
+        site.hub.run(add.split(' '));
+
+        for (ip, reason) in [(gateway, "default gateway"), (taken, "another host")] {
+            let table = format!("\n[[virtual_ip]]\nname = 'new'\naddress = '{ip}/24'\n");
+            primary.edit_module(|text| text + &table);
+            let (code, output) = primary.try_run_cli(["config", "apply", "--yes"]);
+            assert!(code != Some(0) && output.contains(reason), "{output}");
+            assert!(!has_address(primary.host.init_pid(), ip));
+            primary.edit_module(|text| text.replace(&table, ""));
+        }
+    });
+}
+
 /// Regression test: a client that had resolved the address to the previous primary, while the new
 /// one was cut off, received no announcement for up to a minute. The status was OK meanwhile.
 #[test]

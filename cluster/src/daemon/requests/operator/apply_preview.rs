@@ -1,6 +1,7 @@
 //! Validates a configuration on this node, and compares it with what the node runs.
 
 use super::config::collect_config_files;
+use super::new_address::require_unused_addresses;
 use super::{build_unusable_config_failure, storage_changes};
 use crate::arbiter::{QuorumClient, QuorumHandle};
 use crate::daemon::config::pending_changes::{
@@ -260,14 +261,22 @@ fn check_added_addresses(node: &Node, module: &Module) -> Result<(), Failure> {
                 .all(|old| old.address != ip.address)
     });
     let mut in_use = added.filter_map(|ip| node.addresses.find_local_address(ip.address));
-    in_use.next().map_or(Ok(()), |address| {
+    if let Some(address) = in_use.next() {
         let reason = format!(
             "the new virtual IP {} of {} is already in use on {}",
             address.ip, module.name, address.interface
         );
         let hint = "choose an unused address, or first remove this one from the node";
-        Err(build_unusable_config_failure(node, reason, hint))
-    })
+        return Err(build_unusable_config_failure(node, reason, hint));
+    }
+
+    // Any other node may have missed the change, and would find the address on its peer.
+    if super::find_primary(node, &module.name) != Some(node.config.local_id) {
+        return Ok(());
+    }
+    let known = &running.module.virtual_ips;
+    require_unused_addresses(module, |ip| known.iter().all(|old| old.address != ip))
+        .map_err(|err| build_unusable_config_failure(node, err.to_string(), err.hint()))
 }
 
 /// Rejects a new cluster key, with which this node could lose contact with the others.

@@ -15,6 +15,7 @@ mod install_notes;
 mod keys;
 pub mod locks;
 mod maintenance;
+mod new_address;
 mod offline_edits;
 pub mod protect;
 pub mod settings;

@@ -1,6 +1,7 @@
 //! Examines this node for a module that is not installed yet.
 
 use super::first_start::summarize_directories;
+use super::new_address::require_unused_addresses;
 use super::{build_refusal_failure, build_usage_failure};
 use crate::daemon::modules::module_audit;
 use crate::daemon::node::LocalConfig;
@@ -110,6 +111,12 @@ pub(super) fn try_module(
             format!("its settings cannot be read: {err}"),
             "",
         );
+    }
+    // The application's node may have the address already, so its peer must not probe.
+    if module.nodes.first() == Some(&config.local_id)
+        && let Err(err) = require_unused_addresses(&module, |_| true)
+    {
+        add(Severity::Error, err.to_string(), err.hint());
     }
     if let Some(text) = describe_jobs_on_one_file_system() {
         add(Severity::Warning, text, "");
