@@ -167,7 +167,13 @@ impl FileWatch {
             let is_certain = !self.module.units().is_empty() && locate(file).0 != Zone::Temporary;
             self.record(file, if is_certain { Duration::ZERO } else { self.age });
         }
-        let keep = |at: &Path| !self.is_ignored(at) && is_local(&mounts, at) && may_exist(at);
+        // The audit reports such a file if it differs, and a template may edit it on both nodes.
+        let status = self.node.status_store.local_module_status(name);
+        let compared = status.map(|status| status.drift_values).unwrap_or_default();
+        let is_compared = |at: &Path| at.to_str().is_some_and(|at| compared.contains_key(at));
+        let keep = |at: &Path| {
+            !self.is_ignored(at) && !is_compared(at) && is_local(&mounts, at) && may_exist(at)
+        };
         let mut files = self.ledger.lock().review(SystemTime::now(), keep);
         files.dedup_by(|left, right| left.parent() == right.parent());
         let paths = BTreeSet::from_iter(files.iter().map(|file| find_directory_to_name(file)));

@@ -1,5 +1,6 @@
 # shellcheck shell=sh disable=SC2034,SC2154 # catalogue.rs reads the variables, and sets $server
-arguments=postgresql
+# The template's own edit of pg_hba.conf must cause no warning.
+arguments='postgresql --set clients=10.0.0.0/24'
 needed_file=/etc/ssl/private/ssl-cert-snakeoil.key
 set_up() {
     pg_conftool 15 main set listen_addresses '*'
