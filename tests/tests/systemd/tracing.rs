@@ -53,12 +53,22 @@ pub fn report_written_files(lab: &Arc<Lab>, image: &Path) {
     run_job(
         one,
         "echo > /mnt/keys/new; perl -e \"rename q(/mnt/keys/new), q(/mnt/keys/key); sleep 2\"
-        for file in /srv/shop/a /tmp/a /var/cache/a /srv/logs/a.log /srv/logs/a.log.1 \
+        for file in /srv/shop/a /tmp/a /var/log/a.log /srv/logs/a.log /srv/logs/a.log.1 \
             /srv/other/a /srv/late/a; do echo text > $file; done; rm /srv/other/a",
     );
     wait_for_status(one, "files in /srv/keys, /srv/late, which only node1 has");
     one.run_shell_command("! chrt -f 1 true || ps -eLo class,comm | grep 'FF *tracer'");
     one.run_shell_command("umount /srv/late");
+    wait_for_status(one, "files in /srv/keys, which");
+
+    // Regression test: no file in these places was reported.
+    one.run_shell_command("mkdir /var/cache/shop /var/log/shop");
+    run_job(
+        one,
+        "echo 1 > /var/cache/shop/job; echo 1 > /var/log/shop/calls.csv",
+    );
+    wait_for_status(one, "/srv/keys, /var/cache/shop, /var/log/shop, which");
+    one.run_shell_command("rm -r /var/cache/shop /var/log/shop");
     wait_for_status(one, "files in /srv/keys, which");
 
     one.run_shell_command("understudy swap shop");

@@ -2,8 +2,8 @@
 
 use crate::protect::facts::{DirectoryScan, Facts, Inode, WrittenFile};
 use crate::protect::plan::paths::{
-    Zone, has_name, has_settings_name, holds_inactive_settings, is_printable_path, is_transient,
-    locate, may_be_log, may_be_replicated, may_hold_data,
+    Zone, has_log_name, has_name, has_settings_name, holds_inactive_settings, is_printable_path,
+    is_transient, locate, may_be_replicated, may_hold_data,
 };
 use crate::protect::plan::scope::{Identity, Tenancy};
 use cluster_config::accounts::{Account, AccountKind};
@@ -285,7 +285,8 @@ pub(super) fn examine_file(path: &Path) -> WrittenFile {
         is_regular,
         directory_mode: directory.map_or(0, |info| info.mode()),
         // Opening a file can break a lease of the application, so it is done only where needed.
-        begins_with_text: (is_regular && may_be_log(path)).then(|| read_text(path, 512).is_some()),
+        begins_with_text: (is_regular && has_log_name(path))
+            .then(|| read_text(path, 512).is_some()),
     }
 }
 
@@ -405,8 +406,9 @@ mod tests {
                 ..WrittenFile::default()
             })
         };
-        assert!(judge("/srv/shop/log/x", "a") && !judge("/srv/shop/log/x", "1.log"));
-        assert!(judge("/srv/shop/cache/x", "1.log") && !judge("/srv/cache/x", "a"));
+        assert!(judge("/srv/shop/log/error", "a") && !judge("/srv/shop/log/error", "1.log"));
+        assert!(!judge("/srv/shop/log/x", "a") && !judge("/srv/shop/cache/x", "1.log"));
+        assert!(judge("/srv/shop/tmp/x", "1.log") && !judge("/srv/tmp/x", "a"));
     }
 
     #[test]

@@ -204,7 +204,7 @@ pub fn list_open_files(pid: u32) -> BTreeSet<PathBuf> {
     }
 }
 
-/// Returns true for a regular file that is no log, cache or other transient file.
+/// Returns true for a regular file that is not evidently a log, a lock or a temporary file.
 pub fn is_data_file(path: &std::path::Path) -> bool {
     let file = examine_file(path);
     file.is_regular && !paths::is_transient(&file)

@@ -16,7 +16,7 @@ pub enum Zone {
     Shared,
     /// The programs of the distribution.
     Programs,
-    /// Logs and caches.
+    /// The usual places of logs and caches. Some applications keep data there.
     Cache,
     /// Files that the system deletes at a boot, or when they are old.
     Temporary,
@@ -70,7 +70,15 @@ const ZONES: [(Zone, &str, &str); 25] = [
     (Zone::Data, "~ ~/.config", "*"),
     (Zone::Data, "~/.local/share ~/.local/state", "*"),
 ];
-const CACHE_NAMES: &str = ".cache __pycache__ cache hsperfdata_* systemd-private-* temp tmp";
+const CACHE_NAMES: &str = ".cache cache";
+const TEMPORARY_NAMES: &str = "__pycache__ hsperfdata_* systemd-private-* temp tmp";
+/// The entries of `/var/cache` and `~/.cache` that their programs are known to rebuild.
+const KNOWN_CACHES: &str =
+    "apache2 apparmor apt containers debconf dnf fontconfig ldconfig libvirt man nginx samba yum";
+/// The entries of `/var/log` that describe the node, and need not be text.
+const NODE_LOGS: &str = "btmp* faillog journal lastlog understudy* wtmp*";
+/// The words that identify a log by its name, as does every word that ends in `log`.
+const LOG_WORDS: &str = "access debug err error errors logs messages out stderr stdout trace";
 const DATA_EXTENSIONS: &str = "csv dat db json mdb rdb sqlite*";
 const LABELLED_EXTENSIONS: &str = "bak bz2 err gz log pid sql tar tgz xz zip zst";
 /// The depth down to which the name of a file may show a dependence on the host name. Deeper files,
@@ -164,9 +172,15 @@ pub fn is_top_directory(path: &Path) -> bool {
         && matches!(locate(path).0, Zone::Data | Zone::Settings)
 }
 
-/// Returns false if the location of `file` shows that it holds no data.
+/// Returns false if `file` does not outlast a boot, or is known to be disposable.
 pub fn may_hold_data(file: &Path) -> bool {
-    file.is_absolute() && !matches!(locate(file).0, Zone::Cache | Zone::Runtime)
+    let is_disposable = |dir: &Path| {
+        let is_cache = has_parent(dir, "/var/cache") || dir.with_file_name("").ends_with(".cache");
+        is_cache && has_name(dir, KNOWN_CACHES)
+            || has_parent(dir, "/var/log") && has_name(dir, NODE_LOGS)
+            || has_parent(dir, "/var/crash")
+    };
+    file.is_absolute() && locate(file).0 != Zone::Runtime && !file.ancestors().any(is_disposable)
 }
 
 /// Returns true if `directory` or one of its parents has one of the `names`.
@@ -177,29 +191,45 @@ fn is_within(directory: &Path, names: &str) -> bool {
     components.any(|name| matches(Some(name), names))
 }
 
-/// Returns true if only the content of `file` can tell whether it is a log or data.
-pub fn may_be_log(file: &Path) -> bool {
-    may_hold_data(file) && (matches(file.extension(), "err log out") || is_within(file, "log logs"))
+/// Returns true if a file or directory is in a place for logs, or has their extension.
+pub fn may_be_log(path: &Path) -> bool {
+    let is_among_logs = path.starts_with("/var/log") || is_within(path, "log logs");
+    may_hold_data(path) && (matches(path.extension(), "err log out") || is_among_logs)
 }
 
-/// Returns true if the name of a file or directory suggests that a restart does not need it.
+/// Returns true if the name of `file` says that it is a log. Records such as `calls.csv` are kept
+/// among logs too.
+pub fn has_log_name(file: &Path) -> bool {
+    let name = file.file_name().unwrap_or_default().to_string_lossy();
+    let name = name.to_ascii_lowercase();
+    let mut words = name.split(|c: char| !c.is_ascii_alphabetic());
+    let is_log_word = |word: &str| word.ends_with("log") || matches_any_pattern(word, LOG_WORDS);
+    may_be_log(file) && !matches(file.extension(), DATA_EXTENSIONS) && words.any(is_log_word)
+}
+
+fn has_temporary_name(path: &Path) -> bool {
+    matches(path.extension(), "lock pid") || is_within(path, TEMPORARY_NAMES)
+}
+
+/// Returns true if the name of a file or directory suggests that a restart does not need it. That
+/// is no reason to overlook a write.
 pub fn has_transient_name(path: &Path) -> bool {
-    matches(path.extension(), "lock pid") || is_within(path, CACHE_NAMES)
+    has_temporary_name(path) || is_within(path, CACHE_NAMES)
 }
 
-/// Returns true if `file` looks like a log, a cache or another file that a restart does not need.
-/// Databases also call their journals logs, so a log must contain text.
+/// Returns true if `file` is evidently a log, a lock or a temporary file. Databases also call
+/// their journals logs, so a log must contain text.
 pub fn is_transient(file: &WrittenFile) -> bool {
     let is_rotated_log = matches(file.path.extension(), "1 2 3 4 5 6 7 8 9 20* gz xz zst")
-        && may_be_log(&file.path.with_extension(""))
+        && has_log_name(&file.path.with_extension(""))
         && (file.begins_with_text != Some(false) || matches(file.path.extension(), "gz xz zst"));
     let is_in_sticky_directory = file.directory_mode & 0o1002 == 0o1002;
     let has_data_name = matches(file.path.extension(), DATA_EXTENSIONS);
     !may_hold_data(&file.path)
         || is_in_sticky_directory && !has_data_name && locate(&file.path).0 != Zone::Shared
-        || has_transient_name(&file.path)
+        || has_temporary_name(&file.path)
         || is_rotated_log
-        || may_be_log(&file.path) && file.begins_with_text == Some(true)
+        || has_log_name(&file.path) && file.begins_with_text == Some(true)
 }
 
 pub fn has_settings_name(path: &Path) -> bool {

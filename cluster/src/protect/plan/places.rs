@@ -95,6 +95,12 @@ fn decide(
 
         // Some servers keep their state in a directory that is named like a cache.
         Zone::Cache if place.has(&[WorkingDirectory]) && is_declared => (Replicate, ""),
+        // The secondary could not rotate the logs in a replicated directory.
+        Zone::Cache if is_written && path.starts_with("/var/log") => {
+            (Ask, "Not all files are logs.")
+        }
+        Zone::Cache if is_written && is_declared && is_owned => (Replicate, ""),
+        Zone::Cache if is_written => (Ask, "Keep it on each node only if it is a mere cache."),
         Zone::Cache => (Reserve, "it is a place for logs or caches"),
         Zone::Temporary if is_used || place.has(&[Named]) => (Ask, "The system cleans it up."),
         Zone::Temporary => (Keep, "it is a place for temporary files"),

@@ -3,7 +3,7 @@
 use super::paths::{
     Zone, find_nameable_ancestor, find_own_directory, has_program_name, has_settings_name,
     has_transient_name, holds_inactive_settings, is_home, is_top_directory, is_transient, locate,
-    may_be_log, may_be_replicated,
+    may_be_log, may_be_replicated, may_hold_data,
 };
 use super::scope::{
     FIRST_LOGIN_ID, Identity, Purpose, Tenancy, list_generic_processes, list_stems, list_unit_paths,
@@ -402,8 +402,10 @@ impl<'a> Profile<'a> {
             let place = self.find_place(path, *kind);
             let is_own = match (locate(place).0, kind) {
                 (Zone::System, Settings) => !place.starts_with("/etc/systemd"),
-                (Zone::Runtime | Zone::System | Zone::Cache, _) => false,
+                (Zone::Runtime | Zone::System, _) => false,
                 (_, Foreign | SharedOwner | Writable | Login | Read) => false,
+                // A file would be read as settings.
+                (Zone::Cache, _) => may_hold_data(place) && !self.files.contains(place),
                 (Zone::Programs | Zone::Shared | Zone::Temporary, _) => {
                     matches!(kind, Home | Owned | WorkingDirectory | Settings)
                 }

@@ -52,6 +52,15 @@ fn add_write(facts: &mut Facts, directory: &str) {
     });
 }
 
+fn add_text_file(facts: &mut Facts, path: &str) {
+    facts.written_files.push(WrittenFile {
+        path: path.into(),
+        is_regular: true,
+        begins_with_text: Some(true),
+        ..WrittenFile::default()
+    });
+}
+
 fn add_inode(facts: &mut Facts, path: &str, user: u32, mode: u32) {
     facts.inodes.insert(
         path.into(),
@@ -135,7 +144,8 @@ fn make_port(unit: &str, number: u16, reach: Reach) -> Port {
 
 #[test]
 fn generic_module_is_short_and_has_no_command_line() {
-    let mut facts = make_facts("", &["/var/lib/shop/db", "/var/log/shop"]);
+    let mut facts = make_facts("", &["/var/lib/shop/db"]);
+    add_text_file(&mut facts, "/var/log/shop/error.log");
     add_owned(&mut facts, "/var/lib/shop");
     add_packaged(&mut facts, "/etc/shop/shop.conf", libc::S_IFREG);
     add_packaged(&mut facts, "/etc/default/shop", libc::S_IFREG);
@@ -327,8 +337,8 @@ fn replicated_program_may_be_reached_through_a_link() {
 }
 
 #[test]
-fn cache_is_replicated_only_as_a_declared_working_directory() {
-    let mut facts = make_facts("", &["/var/cache/a", "/var/lib/shop"]);
+fn idle_cache_is_replicated_only_as_a_declared_working_directory() {
+    let mut facts = make_facts("", &["/var/lib/shop"]);
     add_packaged(&mut facts, "/var/cache/a", libc::S_IFDIR);
     add_packaged(&mut facts, "/var/cache/b", libc::S_IFDIR);
     for path in ["/var/cache/b", "/var/cache/c"] {
@@ -342,6 +352,82 @@ fn cache_is_replicated_only_as_a_declared_working_directory() {
         list_directories(&facts, &make_options()),
         "/var/cache/b /var/lib/shop?"
     );
+}
+
+/// Regression test: records below `/var/log` and jobs below `/var/cache` stayed behind.
+#[test]
+fn no_location_makes_written_data_disposable() {
+    let places = [
+        "/var/log/shop",
+        "/var/log/private/shop",
+        "/var/cache/shop",
+        "/home/shop/.cache",
+        "/opt/shop/cache",
+        "/opt/shop/logs",
+    ];
+    let names = [
+        "calls.csv",
+        "detail-20270108",
+        "jobs/17",
+        "catalog.json",
+        "logins",
+    ];
+    for place in places {
+        for name in names {
+            let mut facts = make_facts("StateDirectory=shop", &["/var/lib/shop"]);
+            add_owned(&mut facts, "/var/lib/shop");
+            let file = format!("{place}/{name}");
+            add_text_file(&mut facts, &file);
+
+            let plan = propose_module(&facts, &make_options()).unwrap();
+            let answers = plan.questions.iter().map(|question| &question.answers[0]);
+            let is_covered = |answer: &Answer| match answer {
+                Answer::Directory(directory) => Path::new(&file).starts_with(directory),
+                _ => false,
+            };
+            assert!(answers.clone().any(is_covered), "{file}: {plan:#?}");
+        }
+    }
+}
+
+#[test]
+fn logs_locks_and_known_caches_need_no_decision() {
+    for file in [
+        "/var/log/shop.log",
+        "/var/log/shop/log",
+        "/var/log/shop/Error.LOG",
+        "/var/log/shop/access.log-20270108",
+        "/var/log/shop/access.log.2.gz",
+        "/var/log/exim4/mainlog",
+        "/var/log/samba/log.smbd",
+        "/var/log/rabbitmq/startup_err",
+        "/var/log/wtmp",
+        "/var/cache/shop/shop.lock",
+        "/var/cache/shop/tmp/upload",
+        "/var/cache/nginx/proxy/1",
+        "/root/.cache/fontconfig/1",
+    ] {
+        let mut facts = make_facts("StateDirectory=shop", &["/var/lib/shop"]);
+        add_owned(&mut facts, "/var/lib/shop");
+        add_text_file(&mut facts, file);
+        let directories = list_directories(&facts, &make_options());
+        assert_eq!(directories, "/var/lib/shop", "{file}");
+    }
+}
+
+#[test]
+fn written_cache_is_replicated_unasked_only_if_it_is_the_applications_own() {
+    let mut facts = make_facts("", &["/var/cache/shop/jobs"]);
+    add_packaged(&mut facts, "/var/cache/shop", libc::S_IFDIR);
+    let options = make_options();
+    assert_eq!(list_directories(&facts, &options), "/var/cache/shop?");
+
+    add_owned(&mut facts, "/var/cache/shop");
+    assert_eq!(list_directories(&facts, &options), "/var/cache/shop");
+
+    let user = facts.users.get_mut(&SHOP_ID).unwrap();
+    user.other_units.insert("other.service".into());
+    assert_eq!(list_directories(&facts, &options), "/var/cache/shop?");
 }
 
 #[test]
@@ -753,8 +839,9 @@ fn list_mistreated<'a>(plan: &ProtectionPlan, paths: &'a [PathBuf]) -> Vec<&'a P
 
 #[test]
 fn checker_of_plans_detects_missing_and_contradictory_entries() {
-    let facts = make_facts("", &["/srv/a", "/var/log/a"]);
-    let paths = ["/srv/a/b/file", "/var/log/a/file"].map(PathBuf::from);
+    let mut facts = make_facts("", &["/srv/a"]);
+    add_text_file(&mut facts, "/var/log/a/log");
+    let paths = ["/srv/a/b/file", "/var/log/a/log"].map(PathBuf::from);
     let mut plan = propose_module(&facts, &make_options()).unwrap();
     assert!(list_mistreated(&plan, &paths).is_empty());
     for path in ["/srv/a", "/srv/a/b"] {
