@@ -50,6 +50,8 @@ mod stale_redis;
 mod takeover_probes;
 #[path = "systemd/templates.rs"]
 mod templates;
+#[path = "systemd/test_clients.rs"]
+mod test_clients;
 #[path = "systemd/tracing.rs"]
 mod tracing;
 #[path = "systemd/units.rs"]
@@ -268,6 +270,13 @@ fn obstacles_to_the_start_of_a_unit_are_named() {
 fn failed_protection_leaves_the_application_running() {
     if SLOW.should_run() {
         run_with_image("systemd-protect", "base", protect::run_scenario);
+    }
+}
+
+#[test]
+fn clients_judge_the_test_of_protect() {
+    if SLOW.should_run() {
+        run_with_image("systemd-clients", "base", test_clients::run_scenario);
     }
 }
 

@@ -231,6 +231,14 @@ pub struct ProtectArgs {
     /// Do not test a switchover to the other node and back
     #[arg(long)]
     pub no_test: bool,
+    /// Page that must work while each node serves; it is requested from the virtual IP, whatever
+    /// its host name
+    #[arg(long, value_name = "URL")]
+    pub test_url: Option<String>,
+    /// Shell command that must succeed while each node serves; it runs here as root, with the
+    /// address in `$UNDERSTUDY_VIRTUAL_IP`
+    #[arg(long, value_name = "COMMAND")]
+    pub test_command: Option<String>,
     #[command(flatten)]
     pub options: ApplyOptions,
 }

@@ -11,12 +11,14 @@ use cluster_api::Request;
 use cluster_api::codes::FailureCode;
 use cluster_api::operation::{Intent, Task};
 use cluster_api::protect::{
-    Answer, ProposedDirectory, ProtectRequest, ProtectionPlan, Question, UnprotectTask,
+    Answer, ProposedDirectory, ProtectRequest, ProtectResult, ProtectTask, ProtectionPlan,
+    Question, UnprotectTask,
 };
 use cluster_config::templates::shell_quote;
 use cluster_config::{Problem, load_cluster, load_module};
 use fsrepl::engine::options::EngineResult;
 use fsrepl_types::report::{Failure, FailureKind};
+use serde::de::DeserializeOwned;
 use serde_json::json;
 use std::io::{IsTerminal, stdin};
 use std::os::unix::process::CommandExt;
@@ -48,6 +50,8 @@ pub fn run_protect(args: &ProtectArgs, global: &Global) -> EngineResult {
         values: collect_values(&args.set, &title)?,
         replace: args.replace.clone(),
         skips_test: args.no_test,
+        test_url: args.test_url.clone(),
+        test_command: args.test_command.clone(),
     };
     global.leave_working_directory();
     let may_ask =
@@ -80,22 +84,38 @@ pub fn run_protect(args: &ProtectArgs, global: &Global) -> EngineResult {
     }
     let effect = "it interrupts the application";
     confirm(&title, effect, args.options.yes, global)?;
-    let (module, node, peer) = (&plan.task.module, &plan.task.node, &plan.task.peer);
-    let text = match args.no_test {
-        true => format!(
-            "{module} is running on {node}, and {peer} is in sync; test it with \
-             `understudy swap {module}`"
-        ),
-        false => {
-            format!("{module} is protected: it is running on {node}, and has worked on {peer}")
-        }
-    };
     let task = Task::Protect(plan.task.clone());
-    perform(task, args.options.timeout, module, &text, global)?;
+    let describe = |result| describe_protection(&plan.task, result);
+    perform(
+        task,
+        args.options.timeout,
+        &plan.task.module,
+        describe,
+        global,
+    )?;
     for effect in plan.effects.iter().filter(|_| !global.json) {
         output::print_line(&render_item(effect, []));
     }
     Ok(())
+}
+
+fn describe_protection(task: &ProtectTask, result: ProtectResult) -> String {
+    let ProtectTask {
+        module, node, peer, ..
+    } = task;
+    if task.skips_test {
+        format!(
+            "{module} is running on {node}, and {peer} is in sync; test it with \
+             `understudy swap {module}`"
+        )
+    } else if result.has_worked_on_peer {
+        format!("{module} is protected: it is running on {node}, and has worked on {peer}")
+    } else {
+        format!(
+            "{module} is protected: it is running on {node}, and has started on {peer}; try it \
+             with a client after `understudy swap {module}`"
+        )
+    }
 }
 
 /// Adds the operator's answers to `request`, and returns true if there was one.
@@ -126,19 +146,19 @@ fn ask_questions(plan: &ProtectionPlan, request: &mut ProtectRequest) -> Result<
     Ok(*request != before)
 }
 
-/// Performs `task`, and prints `result` if it succeeds.
-fn perform(
+/// Performs `task`, and prints the description of its result if it succeeds.
+fn perform<T: DeserializeOwned>(
     task: Task,
     timeout: Duration,
     module: &str,
-    result: &str,
+    describe: impl FnOnce(T) -> String,
     global: &Global,
 ) -> EngineResult {
     if !global.json {
         output::print_line("Steps:");
     }
     let started_at = Instant::now();
-    operation::perform::<()>(Intent { task, timeout }, global, |event| {
+    let result = operation::perform(Intent { task, timeout }, global, |event| {
         operation::print_event(event, "  ", global)
     })?;
     let seconds = started_at.elapsed().as_secs_f64();
@@ -146,7 +166,7 @@ fn perform(
         true => output::print_json(
             &json!({ "event": "done", "module": module, "changed": true, "seconds": seconds }),
         ),
-        false => output::print_line(&format!("{result} ({seconds:.1} s)")),
+        false => output::print_line(&format!("{} ({seconds:.1} s)", describe(result))),
     }
     Ok(())
 }
@@ -249,7 +269,7 @@ pub fn run_unprotect(args: &UnprotectArgs, global: &Global) -> EngineResult {
          release {module}` there"
     );
     let timeout = args.options.timeout;
-    perform(Task::Unprotect(task), timeout, module, &text, global)
+    perform(Task::Unprotect(task), timeout, module, |()| text, global)
 }
 
 /// Replaces this process with the command, so that its exit code and its terminal are the caller's.

@@ -7,6 +7,7 @@ use cluster_config::templates::Values;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::PathBuf;
 
 /// An application on the responding node, and the operator's choices for its module.
@@ -33,6 +34,10 @@ pub struct ProtectRequest {
     pub replace: Option<String>,
     /// Omits the switchover to the other node and back.
     pub skips_test: bool,
+    /// A URL that must work at the virtual IP while each node serves.
+    pub test_url: Option<String>,
+    /// A shell command that must succeed while each node serves. This node runs it as root.
+    pub test_command: Option<String>,
 }
 
 /// The effects of protecting an application. All texts are sentences.
@@ -130,6 +135,47 @@ pub struct ProtectTask {
     #[serde(default)]
     pub missing: DirectoryAccessMap,
     pub skips_test: bool,
+    /// The clients that judge the application on each node.
+    #[serde(default)]
+    pub clients: Vec<TestClient>,
+}
+
+/// A client that uses the application through its virtual IP.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct TestClient {
+    /// The virtual IP.
+    pub address: IpAddr,
+    pub kind: ClientKind,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ClientKind {
+    /// A URL that the operator has chosen. Its host is not resolved.
+    Url(String),
+    /// A shell command that the operator has chosen.
+    Command(String),
+    /// The URL of a port that probably speaks HTTP. Its certificate is not verified.
+    FoundUrl(String),
+}
+
+/// The result of one run of a [`TestClient`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ClientOutcome {
+    /// The status of the last HTTP response.
+    Status(u16),
+    /// The command has succeeded.
+    Success,
+    /// The command has failed, or there was no response, for this reason.
+    Failure(String),
+}
+
+/// The result of `protect`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProtectResult {
+    /// True if a client has used the application on the peer.
+    pub has_worked_on_peer: bool,
 }
 
 impl ProtectTask {

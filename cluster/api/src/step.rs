@@ -5,7 +5,7 @@ use crate::backup::RestoreState;
 use crate::keys::{KeyKind, KeyRequest, KeyUpdate, SecretKey};
 use crate::maintenance::NodeMaintenanceRequest;
 use crate::operation::{OperationStatus, Scope};
-use crate::protect::{DirectoryAccessMap, UnitAction};
+use crate::protect::{DirectoryAccessMap, TestClient, UnitAction};
 use crate::status::{CanFailOver, CheckOutcome};
 use cluster_config::ModuleKind;
 use cluster_config::push::FileImage;
@@ -92,6 +92,10 @@ pub enum NodeStep {
     CreateDirectories { missing: DirectoryAccessMap },
     /// Controls a systemd unit that no module runs, and returns its [`crate::protect::UnitReport`].
     ControlUnit { unit: String, change: UnitAction },
+    /// Runs a client once, and returns its [`crate::protect::ClientOutcome`].
+    RunClient { client: TestClient },
+    /// Records that the last start on this node has failed, although its checks have passed.
+    RecordFailedStart { module: String, reason: String },
     /// Moves a mirror from this node to its peer.
     Swap {
         module: String,

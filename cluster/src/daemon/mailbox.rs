@@ -192,6 +192,8 @@ pub enum ModuleMessage {
     Drift(DriftValues),
     /// The accounts, units and programs of this node have been examined. `failed_start` is not set.
     Installed(Installation),
+    /// A client of `protect` could not use the application on this node, for the given reason.
+    ClientFailed(String),
     /// The stopped mirror gets a new thread with this configuration. Like `Shutdown`, but the
     /// directories that it no longer has become writable.
     Superseded(std::sync::Arc<cluster_config::Module>),

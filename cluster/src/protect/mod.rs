@@ -4,6 +4,7 @@
 //! I/O, and holds all rules for paths. `cluster_ops` performs the plan, like any other operation.
 
 pub mod backup_jobs;
+pub mod client;
 pub mod discovery;
 pub mod facts;
 pub mod inspect;

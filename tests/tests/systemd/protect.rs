@@ -28,7 +28,7 @@ until ($text =~ /"event":"finished"/) {
 }
 exit 1"#;
 
-fn expect_failure(node: &Machine, command: &str, text: &str) {
+pub fn expect_failure(node: &Machine, command: &str, text: &str) {
     let output = node.run_shell_command(&format!("! {command} 2>&1"));
     let words = Vec::from_iter(output.split_whitespace()).join(" ");
     assert!(words.contains(text), "{output}");

@@ -4,6 +4,7 @@
 //! Until then it has no copy and cannot become primary, so that the takeover can be
 //! undone without it.
 
+mod clients;
 mod units;
 
 use crate::apply::apply_edit;
@@ -11,11 +12,12 @@ use crate::goal::{CommandKind, Goal};
 use crate::operation::{Directories, Operation};
 use crate::steps::{Steps, Switchover, assess_goal, select};
 use crate::wait::{Progress, Wait};
+use clients::Reference;
 use cluster_api::Request;
 use cluster_api::health::acknowledgements::{AcknowledgeRequest, AcknowledgeResponse};
 use cluster_api::health::{ConditionCode, describe_failure};
 use cluster_api::operation::{OperationKind, Scope};
-use cluster_api::protect::{ProtectTask, UnprotectTask};
+use cluster_api::protect::{ProtectResult, ProtectTask, UnprotectTask};
 use cluster_api::status::CheckOutcome;
 use cluster_api::step::{ModuleReport, NodeReport, NodeStep};
 use cluster_config::lookup::may_exist;
@@ -59,7 +61,7 @@ pub(crate) fn protect(
     operation: &Operation<'_>,
     directories: &Directories,
     task: &ProtectTask,
-) -> Result<(), Failure> {
+) -> Result<ProtectResult, Failure> {
     let ProtectTask {
         module, node, peer, ..
     } = task;
@@ -87,12 +89,21 @@ pub(crate) fn protect(
         enabled: units::list_enabled_units()?,
     };
     operation.remember(UNIT_STATES, &states)?;
-    run.take_over(task)
-        .and_then(|()| units::record_disabled(&directories.state, module, &states.enabled))
-        .and_then(|()| operation.remember(COMMITTED, &true))
-        .map_err(|cause| run.undo_takeover(task, &states, &cause))?;
-    run.replicate_and_test(task)
-        .map_err(|cause| run.describe_remaining_module(&cause))
+
+    let take_over = || {
+        run.take_over(task)?;
+        let references = clients::take_references(&run.steps, &task.clients, node)?;
+        units::record_disabled(&directories.state, module, &states.enabled)?;
+        operation.remember(COMMITTED, &true)?;
+        Ok(references)
+    };
+    let references = take_over().map_err(|cause| run.undo_takeover(task, &states, &cause))?;
+
+    run.replicate_and_test(task, &references)
+        .map_err(|cause| run.describe_remaining_module(&cause))?;
+    Ok(ProtectResult {
+        has_worked_on_peer: !task.skips_test && clients::has_proof(&references),
+    })
 }
 
 /// The progress of `unprotect`, from which a later worker resumes.
@@ -242,7 +253,11 @@ impl<'a> Run<'a> {
         self.steps.wait_for_nodes(PROOF_TIME, assess).map(drop)
     }
 
-    fn replicate_and_test(&self, task: &ProtectTask) -> Result<(), Failure> {
+    fn replicate_and_test(
+        &self,
+        task: &ProtectTask,
+        references: &[Reference<'_>],
+    ) -> Result<(), Failure> {
         let (operation, module) = (self.operation, self.module.to_owned());
         operation.send_step(self.peer, NodeStep::Start { module })?;
         operation.narrow_scope(Scope::for_module(OperationKind::Protect, self.module))?;
@@ -259,11 +274,28 @@ impl<'a> Run<'a> {
             return Ok(());
         }
         self.switch_over(self.node, self.peer)?;
-        let result = self.wait_for_application(self.peer);
+        let result = self.test_peer(references);
         // Clients may be unable to use the application there, so it returns in any case.
         let way_back = self.switch_over(self.peer, self.node);
         result.and(way_back)?;
         self.wait_for_application(self.node)
+    }
+
+    /// Judges the application on the peer. A client's verdict stays in the status as an obstacle.
+    fn test_peer(&self, references: &[Reference<'_>]) -> Result<(), Failure> {
+        self.wait_for_application(self.peer)?;
+        let Some(reason) = clients::compare(&self.steps, references, self.peer)? else {
+            return Ok(());
+        };
+
+        let step = NodeStep::RecordFailedStart {
+            module: self.module.to_owned(),
+            reason: reason.clone(),
+        };
+        if let Err(failure) = self.operation.send_step(self.peer, step) {
+            self.operation.warn(failure.without_hint());
+        }
+        Err(self.operation.fail(FailureKind::Failed, reason, ""))
     }
 
     /// Waits for as long as the first copy makes progress.

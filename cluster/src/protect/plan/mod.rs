@@ -1,6 +1,7 @@
 //! Turns the facts about an application into a plan ([`build_plan`]). Nothing here performs I/O.
 
 mod assessment;
+mod clients;
 mod parents;
 pub(crate) mod paths;
 mod places;
@@ -42,6 +43,8 @@ pub struct Options {
     pub replaces_peer: bool,
     /// Omits the switchover to the other node and back.
     pub skips_test: bool,
+    pub test_url: Option<String>,
+    pub test_command: Option<String>,
 }
 
 /// The reason why no module can be proposed.
@@ -61,6 +64,12 @@ pub enum Refusal {
         "{0} listens only on the loopback address, so clients could not reach it at the virtual IP"
     )]
     Unreachable(String),
+    #[error("a client tests through the virtual IP, and there is none")]
+    ClientWithoutAddress,
+    #[error("--test-url is not a valid URL that begins with http:// or https://")]
+    InvalidTestUrl,
+    #[error("--test-command is empty")]
+    EmptyTestCommand,
     #[error(transparent)]
     Template(#[from] templates::Error),
 }
@@ -87,6 +96,9 @@ impl Refusal {
                     .into()
             }
             Refusal::NoTemplate => "omit it".into(),
+            Refusal::ClientWithoutAddress => "add --address".into(),
+            Refusal::InvalidTestUrl => "write it like http://shop.example.com/login".into(),
+            Refusal::EmptyTestCommand => "name a command that fails if the application does".into(),
             Refusal::Template(_) => String::new(),
         }
     }
@@ -100,6 +112,7 @@ pub fn build_plan(
 ) -> Result<ProtectionPlan, Refusal> {
     let mut plan = propose_module(facts, options)?;
     plan.interruption = assessment::describe_interruption(facts, options.skips_test);
+    clients::add_clients(&mut plan, facts, options)?;
     assessment::assess_application(&mut plan, facts);
     assessment::assess_nodes(&mut plan, trials, &Profile::new(facts));
     if !plan.task.directories.is_empty() {

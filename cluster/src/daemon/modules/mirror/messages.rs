@@ -160,6 +160,9 @@ impl Mirror {
             ModuleMessage::PeerReplaced(reply) => drop(reply.send(self.on_peer_replaced())),
             ModuleMessage::Drift(lines) => self.publisher.set_drift_values(lines),
             ModuleMessage::Installed(installation) => self.takeover.set_installation(installation),
+            ModuleMessage::ClientFailed(reason) => {
+                self.takeover.record_failed_start(&self.ctx, reason)
+            }
             ModuleMessage::Shutdown | ModuleMessage::Superseded(_) => {}
         }
     }

@@ -76,11 +76,15 @@ impl Takeover {
             _ => false,
         };
         if has_start_failed {
-            self.record.local.failed_start = Some(FailedStart {
-                reason: failure.reason.clone(),
-                config: ctx.module.digest.clone(),
-            });
+            self.record_failed_start(ctx, failure.reason.clone());
         }
+    }
+
+    pub fn record_failed_start(&mut self, ctx: &ModuleContext, reason: String) {
+        self.record.local.failed_start = Some(FailedStart {
+            reason,
+            config: ctx.module.digest.clone(),
+        });
     }
 
     /// Forgets a failed start and repeats the probes, because an operator has made a repair.

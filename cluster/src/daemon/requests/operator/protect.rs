@@ -17,6 +17,7 @@ use crate::protect::parents::create_directory;
 use crate::protect::plan::{
     NO_HOSTNAME, Options, Refusal, build_plan, find_matching_template, list_effects, propose_module,
 };
+use cluster_api::health::ConditionCode;
 use cluster_api::operation::{OperationKind, Scope};
 use cluster_api::protect::{
     DirectoryAccessMap, ProtectRequest, ProtectionPlan, TrialReport, TrialRequest, UnitAction,
@@ -159,6 +160,9 @@ fn require_completion(node: &Arc<Node>, name: &str, skips_test: bool, title: &st
     } else if !skips_test && nodes.iter().any(is_new) {
         let hint = format!("test it with `understudy swap {name}`, or add --no-test");
         ("has never run on its secondary", hint)
+    } else if !skips_test && has_obstacle(node, name) {
+        let hint = format!("see `understudy status {name}`, or add --no-test");
+        ("has an obstacle to a takeover", hint)
     } else {
         return Ok(());
     };
@@ -167,6 +171,12 @@ fn require_completion(node: &Arc<Node>, name: &str, skips_test: bool, title: &st
     locks::admit(node, uuid::Uuid::nil(), &scope, title)?;
     let reason = format!("module {name} exists, but {state}");
     Err(build_refusal_failure(title, reason, &hint))
+}
+
+fn has_obstacle(node: &Node, module: &str) -> bool {
+    let conditions = node.status_store.local_conditions();
+    let mut own = conditions.iter().filter(|found| found.module == module);
+    own.any(|found| found.code == ConditionCode::TakeoverObstacle)
 }
 
 /// Fails unless the existing module has everything that `request` asks for.
@@ -285,6 +295,8 @@ fn build_options(
         values: request.values.clone(),
         replaces_peer: request.replace.is_some(),
         skips_test: request.skips_test,
+        test_url: request.test_url.clone(),
+        test_command: request.test_command.clone(),
     })
 }
 

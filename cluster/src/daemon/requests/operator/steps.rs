@@ -10,6 +10,7 @@ use crate::daemon::mailbox::{ModuleMessage, PeerStatus};
 use crate::daemon::node::Node;
 use crate::daemon::requests::operator;
 use crate::net::heartbeats::HeartbeatService;
+use crate::protect::client::run_client;
 use cluster_api::apply::{NodeRevision, Source, Target};
 use cluster_api::step::{CheckReport, ModuleReport, NodeReport, NodeStep, StepRequest};
 use cluster_api::{ConfigFiles, ModuleCommand, Request};
@@ -133,6 +134,13 @@ pub fn perform_step(node: &Arc<Node>, request: &StepRequest) -> Result<Value, Fa
         NodeStep::CreateDirectories { missing } => protect::create_directories(node, missing)?,
         NodeStep::ControlUnit { unit, change } => {
             return Ok(json!(protect::control_unit(node, unit, *change)?));
+        }
+        NodeStep::RunClient { client } => return Ok(json!(run_client(client))),
+        NodeStep::RecordFailedStart { module, reason } => {
+            let handle = operator::find_module(node, module)?;
+            let _ = handle
+                .inputs
+                .send(ModuleMessage::ClientFailed(reason.clone()));
         }
         NodeStep::StartFirst { module, replace } => {
             let handle = operator::find_module(node, module)?;
