@@ -333,7 +333,8 @@ pub struct Controller {
     /// new one) and the generations that it supersedes.
     granted: Option<(Option<Generation>, Vec<Generation>)>,
     /// A request that was on the disk after a reboot. The disk may be an image, and the peer may
-    /// have superseded that generation since, so it must never begin.
+    /// have superseded that generation since, so its grant begins an unused one. The request itself
+    /// stays the same, because the witness recognises an image by it.
     inherited_intent: Option<Generation>,
     accepted: bool,
     fence_peer_first: bool,
@@ -447,7 +448,8 @@ impl Controller {
                 // Ignore the permission if this node has withdrawn its recorded intent to become
                 // primary in the meantime.
                 if let Some(next) = self.stored.replica.intent {
-                    self.granted = Some((Some(next), superseded));
+                    let is_inherited = self.inherited_intent == Some(next);
+                    self.granted = Some(((!is_inherited).then_some(next), superseded));
                     self.dispatch_to_state_machine(Event::Granted);
                 }
             }
@@ -695,11 +697,6 @@ impl Controller {
             Action::Quiesce => return self.quiesce_engine(),
             Action::RequestPromotion => {
                 self.require_consent_to_take_role_back();
-                let intent = self.stored.replica.intent;
-                if intent.is_some() && intent == self.inherited_intent {
-                    self.effects
-                        .push(Effect::Record(IdentityChange::AbandonIntent));
-                }
 
                 // A peer that is alive must decide itself, even if it is lost afterwards.
                 let view = self.machine.decision_inputs();
