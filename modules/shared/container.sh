@@ -132,9 +132,11 @@ find_own_data() {
             return 0
         }
         function is_transient(path) {
-            if (path ~ /\.(db|rdb|sqlite3?)$/ && path !~ /^\/var\/cache\//) return 0
-            return path ~ /^\/(run|tmp|var\/(cache|lock|log|run|tmp))\// ||
-                path ~ /\/(\.cache|__pycache__)\// ||
+            if (path ~ /(^\/var\/|\/\.)cache\/(apk|apt|debconf|dnf|fontconfig|ldconfig|man|nginx|yum)\//) return 1
+            if (path ~ /\.(db|rdb|sqlite3?)$/) return 0
+            return path ~ /^\/(run|tmp|var\/(lock|run|tmp))\// ||
+                path ~ /^\/var\/log\/(.*\/)?[^\/]*(log|err|out|messages|tmp)[^\/]*$/ ||
+                path ~ /\/__pycache__\// ||
                 path ~ /\.(lock|log|log\.[0-9].*|pid|sock|tmp)$/ ||
                 path ~ /\/\.[a-z]*_history$/
         }

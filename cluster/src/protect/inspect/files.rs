@@ -9,7 +9,7 @@ use crate::protect::plan::scope::{Identity, Tenancy};
 use cluster_config::accounts::{Account, AccountKind};
 use cluster_config::lookup::none_if_missing;
 use fsrepl::os::sys::is_media_error;
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::{Mode, OFlags, SeekFrom};
 use std::collections::{BTreeSet, VecDeque};
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read};
@@ -36,6 +36,8 @@ const MAX_LINKS: usize = 8;
 const MAX_COMPONENTS: usize = 128;
 /// The number of bytes of one file that are searched for paths.
 const MAX_SETTINGS_BYTES: u64 = 256 * 1024;
+/// The size of the blocks in which a file system allocates the data after a hole.
+const MAX_BLOCK_BYTES: u64 = 4096;
 /// The maximum number of users, and of groups, that are recorded as the owners of a directory.
 const MAX_OWNERS: usize = 100;
 
@@ -295,11 +297,19 @@ fn read_text(path: &Path, limit: u64) -> Option<String> {
     let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let file = File::from(rustix::fs::open(path, flags, Mode::empty()).ok()?);
     file.metadata().ok().filter(Metadata::is_file)?;
+
+    // A log that was truncated behind its writer begins with a hole, and the rest of that block.
+    let _ = rustix::fs::seek(&file, SeekFrom::Data(0));
     let mut head = Vec::new();
+    file.take(MAX_BLOCK_BYTES + limit)
+        .read_to_end(&mut head)
+        .ok()?;
+    let start = head.iter().position(|&byte| byte != 0).unwrap_or(0);
+    let head = &head[start..head.len().min(start + limit as usize)];
+
     let is_text =
         |byte: &u8| !byte.is_ascii_control() || byte.is_ascii_whitespace() || *byte == 0x1b;
-    file.take(limit).read_to_end(&mut head).ok()?;
-    let text = String::from_utf8_lossy(&head).into_owned();
+    let text = String::from_utf8_lossy(head).into_owned();
     head.iter().all(is_text).then_some(text)
 }
 
@@ -409,6 +419,14 @@ mod tests {
         assert!(judge("/srv/shop/log/error", "a") && !judge("/srv/shop/log/error", "1.log"));
         assert!(!judge("/srv/shop/log/x", "a") && !judge("/srv/shop/cache/x", "1.log"));
         assert!(judge("/srv/shop/tmp/x", "1.log") && !judge("/srv/tmp/x", "a"));
+    }
+
+    #[test]
+    fn log_that_was_truncated_behind_its_writer_is_text() {
+        use std::os::unix::fs::FileExt;
+        let log = tempfile::NamedTempFile::new().unwrap();
+        log.as_file().write_all_at(b"line\n", 1_000_000).unwrap();
+        assert_eq!(read_text(log.path(), 512).as_deref(), Some("line\n"));
     }
 
     #[test]

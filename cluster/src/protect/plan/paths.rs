@@ -73,10 +73,10 @@ const ZONES: [(Zone, &str, &str); 25] = [
 const CACHE_NAMES: &str = ".cache cache";
 const TEMPORARY_NAMES: &str = "__pycache__ hsperfdata_* systemd-private-* temp tmp";
 /// The entries of `/var/cache` and `~/.cache` that their programs are known to rebuild.
-const KNOWN_CACHES: &str =
-    "apache2 apparmor apt containers debconf dnf fontconfig ldconfig libvirt man nginx samba yum";
-/// The entries of `/var/log` that describe the node, and need not be text.
-const NODE_LOGS: &str = "btmp* faillog journal lastlog understudy* wtmp*";
+const KNOWN_CACHES: &str = "apache2 apparmor apt containers debconf dnf fontconfig httpd ldconfig libvirt man nginx samba \
+     yum";
+/// The entries of `/var/log` that are known to be logs, whatever their names and content.
+const KNOWN_LOGS: &str = "btmp* faillog journal lastlog postgresql samba understudy* wtmp*";
 /// The words that identify a log by its name, as does every word that ends in `log`.
 const LOG_WORDS: &str = "access debug err error errors logs messages out stderr stdout trace";
 const DATA_EXTENSIONS: &str = "csv dat db json mdb rdb sqlite*";
@@ -177,7 +177,7 @@ pub fn may_hold_data(file: &Path) -> bool {
     let is_disposable = |dir: &Path| {
         let is_cache = has_parent(dir, "/var/cache") || dir.with_file_name("").ends_with(".cache");
         is_cache && has_name(dir, KNOWN_CACHES)
-            || has_parent(dir, "/var/log") && has_name(dir, NODE_LOGS)
+            || has_parent(dir, "/var/log") && has_name(dir, KNOWN_LOGS)
             || has_parent(dir, "/var/crash")
     };
     file.is_absolute() && locate(file).0 != Zone::Runtime && !file.ancestors().any(is_disposable)
