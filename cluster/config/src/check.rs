@@ -681,7 +681,8 @@ fn check_address_is_no_gateway(
                 false => Severity::Error,
             },
             format!("the virtual IP {address} is this node's default gateway"),
-            "choose an unused address, or the network loses its router when the module starts",
+            "choose an unused address; only if the nodes are that router, set `interface` in \
+             [[virtual_ip]]",
         ),
         Err(err) => findings.add_error(
             format!("failed to look up this node's default gateway: {err}"),
