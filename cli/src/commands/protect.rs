@@ -18,6 +18,7 @@ use cluster_config::templates::shell_quote;
 use cluster_config::{Problem, load_cluster, load_module};
 use fsrepl::engine::options::EngineResult;
 use fsrepl_types::report::{Failure, FailureKind};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use std::io::{IsTerminal, stdin};
@@ -147,7 +148,7 @@ fn ask_questions(plan: &ProtectionPlan, request: &mut ProtectRequest) -> Result<
 }
 
 /// Performs `task`, and prints the description of its result if it succeeds.
-fn perform<T: DeserializeOwned>(
+fn perform<T: DeserializeOwned + Serialize>(
     task: Task,
     timeout: Duration,
     module: &str,
@@ -163,9 +164,13 @@ fn perform<T: DeserializeOwned>(
     })?;
     let seconds = started_at.elapsed().as_secs_f64();
     match global.json {
-        true => output::print_json(
-            &json!({ "event": "done", "module": module, "changed": true, "seconds": seconds }),
-        ),
+        true => output::print_json(&json!({
+            "event": "done",
+            "module": module,
+            "changed": true,
+            "seconds": seconds,
+            "result": result,
+        })),
         false => output::print_line(&format!("{} ({seconds:.1} s)", describe(result))),
     }
     Ok(())
@@ -202,7 +207,11 @@ fn render_plan(plan: &ProtectionPlan, shows_file: bool) -> String {
     let task = &plan.task;
     let module = &task.module;
     if !plan.changed {
-        return format!("module {module} already runs these units; nothing was changed");
+        let mut lines = vec![format!(
+            "module {module} already runs these units; nothing was changed"
+        )];
+        lines.extend(plan.notes.iter().map(|note| render_item(note, [])));
+        return lines.join("\n");
     }
     let items = |texts: &[String]| Vec::from_iter(texts.iter().map(|text| render_item(text, [])));
     let place = |path: &Path, why: &str| render_item(&format!("{}: {why}", path.display()), []);

@@ -45,7 +45,7 @@ pub struct ProtectRequest {
 #[serde(default)]
 pub struct ProtectionPlan {
     pub schema: u32,
-    /// False if `task.module` already protects the units. Only that name is set then.
+    /// False if `task.module` already protects the units. Only that name and `notes` are set then.
     pub changed: bool,
     pub task: ProtectTask,
     pub template: Option<String>,

@@ -42,7 +42,7 @@ pub fn run_scenario(lab: &Arc<Lab>, image: &Path) {
     // Regression test: the application had "worked" on a node where every page failed.
     two.run_shell_command("echo 500 > /run/status");
     expect_failure(one, PROTECT, "returned 500 instead of 200");
-    wait_for_status(one, "while node2 was serving, http://10.0.0.100:8080/");
+    wait_for_status(one, "node2 failed: http://10.0.0.100:8080/ did not work");
     one.run_shell_command("understudy wait shop --state PRIM");
     expect_failure(one, PROTECT, "has an obstacle to a takeover");
     unprotect(&pair);
@@ -56,9 +56,11 @@ pub fn run_scenario(lab: &Arc<Lab>, image: &Path) {
     assert!(!output.contains("zqsecret"), "{output}");
     let tested = one.run_shell_command("cat /run/tested");
     assert_eq!(tested, "10.0.0.100\n".repeat(2));
+    let output = one.run_shell_command(&format!("{PROTECT} --test-command false"));
+    assert!(output.contains("The client was not run"), "{output}");
     unprotect(&pair);
 
-    let output = one.run_shell_command("understudy protect shop --replace node2 --yes");
+    let output = one.run_shell_command(PROTECT);
     assert!(output.contains("has started on node2"), "{output}");
 }
 

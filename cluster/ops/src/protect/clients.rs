@@ -38,12 +38,20 @@ pub(super) fn take_references<'a>(
     Ok(references)
 }
 
-/// Runs the clients while `node` serves, and describes the first difference from their references.
+/// The verdict of a client that does not get its reference.
+pub(super) struct Rejection {
+    /// The name of the client.
+    pub client: String,
+    /// A clause that may quote the output of a command, and is therefore only for the operator.
+    pub details: String,
+}
+
+/// Runs the clients while `node` serves, and returns the first difference from their references.
 pub(super) fn compare(
     steps: &Steps<'_>,
     references: &[Reference<'_>],
     node: &str,
-) -> Result<Option<String>, Failure> {
+) -> Result<Option<Rejection>, Failure> {
     for (client, expected) in references {
         let outcome = repeat(steps, client, node, |found| found == expected)?;
         if outcome == *expected {
@@ -54,28 +62,28 @@ pub(super) fn compare(
         if let (ClientOutcome::Status(_), ClientOutcome::Status(status)) = (&outcome, expected) {
             text += &format!(" instead of {status}");
         }
-        return Ok(Some(text));
+        return Ok(Some(Rejection {
+            client: name(&client.kind),
+            details: text,
+        }));
     }
     Ok(None)
 }
 
-/// Returns true if one of the `references` shows that the application has served a client. An
-/// error page may come from a web server whose application is dead.
+/// Returns true if one of the `references` shows that the application has served a client. A port
+/// that the planner has found may answer with the default page of a web server.
 pub(super) fn has_proof(references: &[Reference<'_>]) -> bool {
-    references.iter().any(|(_, outcome)| is_success(outcome))
-}
-
-fn is_success(outcome: &ClientOutcome) -> bool {
-    matches!(
-        outcome,
-        ClientOutcome::Success | ClientOutcome::Status(200..400)
-    )
+    let mut kinds = references.iter().map(|(client, _)| &client.kind);
+    kinds.any(|kind| !matches!(kind, ClientKind::FoundUrl(_)))
 }
 
 /// Returns true if `outcome` can be a reference. An application need not have a page at `/`.
 fn is_working(kind: &ClientKind, outcome: &ClientOutcome) -> bool {
-    let is_refused = matches!(outcome, ClientOutcome::Status(400..500));
-    is_success(outcome) || is_refused && matches!(kind, ClientKind::FoundUrl(_))
+    match outcome {
+        ClientOutcome::Success | ClientOutcome::Status(200..400) => true,
+        ClientOutcome::Status(400..500) => matches!(kind, ClientKind::FoundUrl(_)),
+        ClientOutcome::Status(_) | ClientOutcome::Failure(_) => false,
+    }
 }
 
 /// Runs `client` until `is_good` accepts the outcome or the time is over, and returns the last one.
@@ -128,13 +136,13 @@ mod tests {
     use std::net::Ipv4Addr;
 
     #[test]
-    fn error_page_is_compared_but_proves_nothing() {
+    fn found_page_is_compared_but_proves_nothing() {
         let client = TestClient {
             address: Ipv4Addr::LOCALHOST.into(),
             kind: ClientKind::FoundUrl(String::new()),
         };
         let chosen = ClientKind::Url(String::new());
-        for (status, is_reference, is_proof) in [
+        for (status, is_reference, is_success) in [
             (200, true, true),
             (302, true, true),
             (404, true, false),
@@ -142,8 +150,8 @@ mod tests {
         ] {
             let outcome = ClientOutcome::Status(status);
             assert_eq!(is_working(&client.kind, &outcome), is_reference, "{status}");
-            assert_eq!(is_working(&chosen, &outcome), is_proof, "{status}");
-            assert_eq!(has_proof(&[(&client, outcome)]), is_proof, "{status}");
+            assert_eq!(is_working(&chosen, &outcome), is_success, "{status}");
+            assert!(!has_proof(&[(&client, outcome)]), "{status}");
         }
     }
 }

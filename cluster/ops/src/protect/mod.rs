@@ -284,18 +284,20 @@ impl<'a> Run<'a> {
     /// Judges the application on the peer. A client's verdict stays in the status as an obstacle.
     fn test_peer(&self, references: &[Reference<'_>]) -> Result<(), Failure> {
         self.wait_for_application(self.peer)?;
-        let Some(reason) = clients::compare(&self.steps, references, self.peer)? else {
+        let Some(rejection) = clients::compare(&self.steps, references, self.peer)? else {
             return Ok(());
         };
 
         let step = NodeStep::RecordFailedStart {
             module: self.module.to_owned(),
-            reason: reason.clone(),
+            reason: format!("{} did not work in the test of `protect`", rejection.client),
         };
         if let Err(failure) = self.operation.send_step(self.peer, step) {
             self.operation.warn(failure.without_hint());
         }
-        Err(self.operation.fail(FailureKind::Failed, reason, ""))
+        Err(self
+            .operation
+            .fail(FailureKind::Failed, rejection.details, ""))
     }
 
     /// Waits for as long as the first copy makes progress.

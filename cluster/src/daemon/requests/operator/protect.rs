@@ -56,6 +56,11 @@ pub fn plan_protection(
             schema: SCHEMA,
             ..ProtectionPlan::default()
         };
+        if request.test_url.is_some() || request.test_command.is_some() {
+            plan.notes.push(format!(
+                "The client was not run. Try it yourself after `understudy swap {module}`."
+            ));
+        }
         plan.task.module = module;
         return Ok(plan);
     }
