@@ -153,6 +153,18 @@ fn check_own_files(mut fixture: Fixture<'_>) {
     let audit = fixture.rig.run_script("audit").assert_success();
     audit.assert_does_not_contain("condition");
 
+    // Regression test: no file among the logs and caches was reported.
+    fixture.run(
+        "engine exec tried sh -c 'mkdir -p /var/log /var/cache; cd /var; \
+         echo x > log/error_log; echo x > log/calls.csv; echo x > cache/job'",
+    );
+    let audit = fixture.rig.run_script("audit").assert_success();
+    audit
+        .assert_does_not_contain("error_log")
+        .assert_contains("/var/log/calls.csv")
+        .assert_contains("/var/cache/job");
+    fixture.run("engine exec tried sh -c 'rm /var/log/calls.csv /var/cache/job'");
+
     fixture.run("engine exec tried sh -c 'echo one > /etc/note'");
     fixture.restart();
     fixture.rig.force_stop().assert_success();

@@ -9,7 +9,7 @@ use tests::lab::run_scenario;
 /// A script that builds an image from a shell and its libraries, in `$1` and with the engine `$2`.
 pub const BUILD_IMAGE: &str = r#"set -e
 root=$1
-for program in /bin/sh /bin/sleep /bin/cat; do
+for program in /bin/sh /bin/sleep /bin/cat /bin/mkdir /bin/rm; do
     for file in $program $(ldd "$program" | grep -o '/[^ ]*'); do
         mkdir -p "$root$(dirname "$file")"
         cp -L "$file" "$root$file"
