@@ -35,7 +35,7 @@ fn forced_promotion_of_an_image_starts_an_unused_generation() {
 }
 
 /// Regression test: the witness granted an image's pending request, which the peer had superseded.
-/// The image then looked older than the peer, and its writes were discarded without a conflict copy.
+/// The image then looked older than the peer, and its writes were lost without a conflict copy.
 #[test]
 fn image_does_not_begin_the_generation_of_its_pending_request() {
     let plan = Plan::with_restored_disks(20_264_175);

@@ -73,8 +73,8 @@ const ZONES: [(Zone, &str, &str); 25] = [
 const CACHE_NAMES: &str = ".cache cache";
 const TEMPORARY_NAMES: &str = "__pycache__ hsperfdata_* systemd-private-* temp tmp";
 /// The entries of `/var/cache` and `~/.cache` that their programs are known to rebuild.
-const KNOWN_CACHES: &str = "apache2 apparmor apt containers debconf dnf fontconfig httpd ldconfig libvirt man nginx samba \
-     yum";
+const KNOWN_CACHES: &str = "apache2 apparmor apt containers debconf dnf fontconfig httpd ldconfig \
+                            libvirt man nginx samba yum";
 /// The entries of `/var/log` that are known to be logs, whatever their names and content.
 const KNOWN_LOGS: &str = "btmp* faillog journal lastlog postgresql samba understudy* wtmp*";
 /// The words that identify a log by its name, as does every word that ends in `log`.
