@@ -428,6 +428,11 @@ fn address_in_use_is_refused_and_a_removal_needs_confirmation() {
         add_address(a, "192.0.2.1/24");
         add_address(b, "192.0.2.2/24");
         add_address(b, "192.0.2.3/24");
+
+        // The secondary must refuse its addresses even if the primary's probe does not find them.
+        let silence = "table arp silence { chain in { type filter hook input priority 0; \
+                       arp daddr ip 192.0.2.0/24 drop; }; }";
+        b.host.run(["nft", silence]);
         for (address, cause) in [("192.0.2.2/24", "own address"), ("192.0.2.3/24", "in use")] {
             let (code, output) = apply_with_address(address);
             assert!(code == Some(2) && output.contains(cause), "{output}");
