@@ -139,6 +139,9 @@ check_ended_service() {
 
 check_compose() {
     prepare_run_directory
+    paused_ids=$(QUERY_SECONDS=$CHECK_SECONDS list_service_containers --filter status=paused) || fail_engine_unresponsive
+    tolerate_pause "$paused_ids"
+
     # This comes first, so that a service that stops during the check stays on record.
     running_services=$(list_running_services) || fail_engine_unresponsive
     compose_problem=$(find_project_problem starting)
@@ -267,8 +270,7 @@ save_containers() {
 list_saved_images() { timeout -k 1 "$QUERY_SECONDS" docker images --format '{{.Repository}}:{{.Tag}}' "$@" "$(print_saved_prefix)/*"; }
 
 # Removes the images of containers that were not replaced after all. Of the others, it keeps for each
-# name the last one, the last one with data, and the first one, whose container may be older than the
-# module.
+# name the last one, those with data, and the first one, whose container may be older than the module.
 remove_saved_images() {
     remaining_ids=$(list_project) || return
     saved_images=$(list_saved_images) || return
@@ -286,10 +288,9 @@ remove_saved_images() {
     data_images=$(list_saved_images --filter "label=$LABEL.data=yes") || return
     for saved_repository in $(printf %s "$replaced_images" | cut -d : -f 1 | sort -u); do
         saved_versions=$(printf %s "$replaced_images" | grep "^$saved_repository:")
-        last_with_data=$(print_line "$data_images" | grep -m 1 "^$saved_repository:")
         print_line "the files of a replaced container are kept in the image $(print_line "$saved_versions" | head -n 1)"
 
-        for saved_image in $(print_line "$saved_versions" | sed '1d;$d' | grep -vxF -- "$last_with_data"); do
+        for saved_image in $(print_line "$saved_versions" | sed '1d;$d' | grep -vxF -- "$data_images"); do
             print_line "removing the old image $saved_image"
             docker rmi "$saved_image" > /dev/null || return
         done

@@ -10,7 +10,6 @@ KVM_AGENT=${KVM_AGENT:-no}
 CHECK_SECONDS=${CHECK_SECONDS:-4}
 MONITOR=$APP_RUN/monitor
 AGENT=$APP_RUN/agent
-PAUSED_SINCE=$APP_RUN/paused-since
 # The time for which libvirt may pause the guest to copy its memory.
 KVM_PAUSE_SECONDS=${KVM_PAUSE_SECONDS:-1800}
 
@@ -120,15 +119,6 @@ is_paused_by_job() {
     esac
 }
 
-# Prints the seconds since a check first found the guest paused by a job.
-measure_pause() {
-    prepare_run_directory
-    [ -s "$PAUSED_SINCE" ] || now > "$PAUSED_SINCE"
-    print_line $(($(now) - $(cat "$PAUSED_SINCE")))
-}
-
-forget_pause() { rm -f -- "$PAUSED_SINCE"; }
-
 unsafe() { report_dangerous_setting "$1" unsafe "the guest's flushes are ignored, so a crash or a failover can destroy its file systems" "set cache='none' or cache='writeback'"; }
 
 check_arguments() {
@@ -164,6 +154,13 @@ check_domain() {
         fi
     done < "$APP_RUN/disks.$$"
     run_virsh dumpxml "$KVM_GUEST" > "$APP_RUN/domain.$$"
+
+    # A block commit writes to a backing file. Only a running guest lists all of them.
+    sed -n '/<backingStore type=/,/<\/disk>/p' "$APP_RUN/domain.$$" | list_source_files > "$APP_RUN/disks.$$"
+    while IFS= read -r backing_file; do
+        check_replicated "the backing file $backing_file" "$(dirname "$backing_file")"
+    done < "$APP_RUN/disks.$$"
+
     domain_nvram=$(locate_nvram "$APP_RUN/domain.$$")
     # `audit_definition` has better advice for a file that is on its way into STATE.
     if [ -n "$domain_nvram" ] && [ ! -e "$STATE/${domain_nvram##*/}.origin" ]; then

@@ -129,7 +129,8 @@ is_refused_login() {
         *"timeout expired"* | *global/* | *base/[0-9]* | *pg_tblspc/* | *pg_xact/*) return 1 ;;
         *"no password supplied"* | *"too many clients"* | *"remaining connection slots"*) ;;
         *"$PG_USER"* | *"${PG_DATABASE:-postgres}"* | *pg_hba.conf*) ;;
-        *) return 1 ;;
+        # The message about max_connections names nothing, and may be translated too.
+        *) [ "$(processes | wc -l)" -gt "$(setting max_connections)" ] || return 1 ;;
     esac
     run_client pg_isready --quiet --timeout="$CHECK_SECONDS"
 }
@@ -210,7 +211,7 @@ check_settings_of_users() {
     pg_rows=$(run_query "SELECT coalesce(d.datname, '(every database)') || ', ' || coalesce(r.rolname, '(every user)') || ': ' || c
         FROM pg_db_role_setting s CROSS JOIN unnest(s.setconfig) c
         LEFT JOIN pg_database d ON d.oid = s.setdatabase LEFT JOIN pg_roles r ON r.oid = s.setrole
-        WHERE c ILIKE 'synchronous_commit=off'" 2> /dev/null) || {
+        WHERE lower(c) IN ('synchronous_commit=off', 'synchronous_commit=false', 'synchronous_commit=no', 'synchronous_commit=0')" 2> /dev/null) || {
         report_unexamined "cannot query the settings of the users and databases. Allow $PG_USER to log in through the socket"
         return 0
     }

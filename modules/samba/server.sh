@@ -185,6 +185,10 @@ report_missing_accounts() {
 
 # Called by `audit` while the application is running on this node.
 audit_application() {
+    if ! is_root_controlled "$SMB_CONFIG"; then
+        report_problem "users other than root can write $SMB_CONFIG, so the server is not checked, and cannot start again on this node. Run: chown root $SMB_CONFIG; chmod go-w $SMB_CONFIG"
+        return
+    fi
     check_settings
     check_shares
     record_accounts

@@ -11,6 +11,8 @@ CONTAINER_COMMAND=${CONTAINER_COMMAND:-}
 CHECK_COMMAND=${CHECK_COMMAND:-}
 CHECK_SECONDS=${CHECK_SECONDS:-4}
 STOP_SECONDS=${STOP_SECONDS:-30}
+# The time for which a container may be paused, as by `commit`.
+PAUSE_SECONDS=${PAUSE_SECONDS:-600}
 
 # The prefix of the labels, which includes the version of their format.
 LABEL=understudy.v1
@@ -245,7 +247,7 @@ replace_container() {
     print_line "created a new container; the previous one is kept as $old_name"
 }
 
-# Removes the module's replaced containers, except the last one and the last one that has data.
+# Removes the module's replaced containers, except the last one and those that have data.
 remove_old_containers() {
     old_ids=$(list_containers --all --filter "$(name_filter '-old-[0-9a-f]{12}')") || return
     [ "$(print_line "$old_ids" | wc -l)" -gt 1 ] || return 0
@@ -257,13 +259,10 @@ remove_old_containers() {
     old_ids=$(printf %s "$dated_ids" | sort -rn | cut -d ' ' -f 2)
 
     keeps_one=no
-    keeps_data=no
     for old_id in $old_ids; do
         is_own_container "$old_id" || continue
         old_data=$(find_own_data "$old_id") || return
-        if [ -n "$old_data" ] && [ "$keeps_data" = no ]; then
-            keeps_data=yes
-        elif [ "$keeps_one" = yes ]; then
+        if [ -z "$old_data" ] && [ "$keeps_one" = yes ]; then
             print_line "removing the old container $(name_of "$old_id")"
             "$ENGINE" rm "$old_id" > /dev/null || return
         fi
@@ -379,6 +378,7 @@ list_unstopped() {
 # stop_containers ID...: stops the containers, or kills them in a forced stop. None is removed.
 stop_containers() {
     stopping_ids=$*
+    forget_pause
     # shellcheck disable=SC2046 # one argument per container ID
     set -- $(list_unstopped "$@")
     if [ $# -gt 0 ]; then
@@ -402,19 +402,28 @@ stop_containers() {
     done
 }
 
+# Prints the running containers that this module has created, even if they have been renamed.
+list_own_running() {
+    labelled_ids=$(list_containers --filter "label=$LABEL.owner") || return
+    for labelled_id in $labelled_ids; do
+        ! is_own_container "$labelled_id" || print_line "$labelled_id"
+    done
+}
+
 stop_container() {
     find_engine
     stop_found=$(list_containers --all --filter "$(name_filter '')") || fail_engine_unresponsive
     # A replaced container that somebody has started uses the same data.
     stop_replaced=$(list_containers --filter "$(name_filter "$REPLACED_SUFFIX")") || fail_engine_unresponsive
-    if [ -z "$stop_found$stop_replaced" ]; then
+    stop_own=$(list_own_running) || fail_engine_unresponsive
+    if [ -z "$stop_found$stop_replaced$stop_own" ]; then
         print_line "there is no container $CONTAINER"
         return
     fi
 
     if is_forced_stop; then print_line "forcing container $CONTAINER to stop"; else print_line "stopping container $CONTAINER"; fi
-    # shellcheck disable=SC2086 # one argument per container ID
-    stop_containers $stop_found $stop_replaced
+    # shellcheck disable=SC2046,SC2086 # one argument per container ID
+    stop_containers $(printf '%s\n' $stop_found $stop_replaced $stop_own | sort -u)
     print_line "container $CONTAINER has stopped"
 }
 
@@ -428,13 +437,29 @@ probe_containers() {
     report_running "${probe_found:+container $CONTAINER}"
 }
 
-probe_container() { probe_containers "$(name_filter "($REPLACED_SUFFIX)?")"; }
+probe_container() {
+    probe_containers "$(name_filter "($REPLACED_SUFFIX)?")"
+    has_command "$ENGINE" && [ -z "$probe_found" ] || return 0
+    probe_own=$(list_own_running) || fail_engine_unresponsive
+    report_running "${probe_own:+a renamed container of $CONTAINER}"
+}
+
+# tolerate_pause IDS: ends a check with success while the containers IDS are paused for a limited time.
+tolerate_pause() {
+    if [ -z "$1" ]; then
+        forget_pause
+    elif [ "$(measure_pause)" -lt "$PAUSE_SECONDS" ]; then
+        warn "a container of $CONTAINER is paused"
+        exit 0
+    fi
+}
 
 check_container() {
     find_engine
     check_state=$(state_of "$CONTAINER")
     case $? in 124 | 137) fail "$ENGINE did not respond within $CHECK_SECONDS s" ;; esac
     [ -n "$check_state" ] || timeout -k 1 "$CHECK_SECONDS" "$ENGINE" ps > /dev/null || fail_engine_unresponsive
+    tolerate_pause "$([ "$check_state" != paused ] || print_line "$CONTAINER")"
     [ "$check_state" = running ] || fail "container $CONTAINER is ${check_state:-missing}"
     ! has_unnoticed_exit || fail "container $CONTAINER has exited, although podman lists it as running"
     check_health=$(health_of "$CONTAINER")
@@ -454,7 +479,6 @@ report_replaced_containers() {
             *\ always) report_problem "the replaced container $(name_of "$replaced_id") has the restart policy 'always', so it may start at boot: copy the files that you need, and remove it" ;;
         esac
 
-        # A later replacement deletes these files.
         replaced_name=$(name_of "$replaced_id")
         if [ "$replaced_name" = "$CONTAINER-old-$replaced_id" ] && replaced_data=$(find_own_data "$replaced_id") && [ -n "$replaced_data" ]; then
             report_condition stray_writes "the replaced container $replaced_name has files that the current one lacks. Copy those that you need with '$ENGINE cp', and remove it. Examples: $replaced_data"
@@ -478,6 +502,8 @@ audit_application() {
 
     for audit_id in $audit_found; do
         check_mounts "$(name_of "$audit_id")"
+        [ "$(state_of "$audit_id")" != paused ] ||
+            report_unexamined "container $(name_of "$audit_id") is paused, and is restarted after $PAUSE_SECONDS s: resume it with '$ENGINE unpause'"
         report_own_data "$audit_id"
         report_changed_settings "$audit_id"
     done

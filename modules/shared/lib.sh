@@ -790,6 +790,15 @@ run_check() {
     return "$check_status"
 }
 
+# Prints the seconds since a check first found the application paused by one of its own tools.
+measure_pause() {
+    prepare_run_directory
+    [ -s "$APP_RUN/paused-since" ] || now > "$APP_RUN/paused-since"
+    print_line $(($(now) - $(cat "$APP_RUN/paused-since")))
+}
+
+forget_pause() { rm -f -- "$APP_RUN/paused-since"; }
+
 # unit_pid UNIT: prints the unit's main PID, or nothing if it has none.
 unit_pid() {
     unit_main=$(systemctl show --property=MainPID --value "$1" 2> /dev/null || :)

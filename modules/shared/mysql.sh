@@ -79,7 +79,14 @@ find_server() {
 processes() { servers_in_directory "$my_real_data" "$MYSQL_USER" $PROCESS_NAMES "$(basename "$(real_path "$my_server")")" | sort -u; }
 
 # Must precede run_client. The clients run as root, and an option file can make them load a plugin.
-check_clients() { require_root_controlled "$my_client" "$my_admin" ${MYSQL_LOGIN:+"$MYSQL_LOGIN"}; }
+# An unusable one is ignored, because the server works without it.
+check_clients() {
+    require_root_controlled "$my_client" "$my_admin"
+    if [ -n "$MYSQL_LOGIN" ] && ! is_root_controlled "$MYSQL_LOGIN"; then
+        report_refusal "MYSQL_LOGIN is ignored, because $MYSQL_LOGIN is missing, or users other than root can write it. Create it on both nodes, for root only"
+        MYSQL_LOGIN=
+    fi
+}
 
 # run_client PROGRAM ARGUMENTS...: connects through the socket as root, or with the credentials in
 # the [client] section of the file MYSQL_LOGIN.
@@ -314,6 +321,9 @@ start_server() {
 stop_server() {
     if [ -n "$UNIT_USED" ]; then
         stop_unit "$UNIT_USED"
+        # mysqld_safe may have started the server outside its unit.
+        # shellcheck disable=SC2046
+        is_forced_stop || signal TERM $(processes)
     elif is_forced_stop; then
         cancel_restart server
         # shellcheck disable=SC2046
@@ -368,7 +378,7 @@ check_sql() {
         # Wrong credentials, a refused host or method of authentication, an expired password, a locked
         # account, and MySQL's offline mode.
         1045 | 1698 | 1129 | 1130 | 1251 | 1524 | 1820 | 1862 | 3118 | 3955 | 4150 | 4151 | 3032)
-            report_refusal "$PRODUCT refused the login of the check ($my_error). Set MYSQL_LOGIN to an option file with a valid user and password"
+            report_refusal "$PRODUCT refused the login of the check ($my_error). Set MYSQL_LOGIN to an option file that both nodes have, with a valid user and password"
             ;;
         # No privilege for a database, table, column, operation or routine, or for `init_connect`.
         1044 | 1142 | 1143 | 1184 | 1227 | 1370)
@@ -420,6 +430,7 @@ check_relay_log() {
 # Called by `audit` while the application is running on this node.
 audit_application() {
     find_server
+    check_clients
     check_data_locations
     check_settings
     # These two never prevent a start.

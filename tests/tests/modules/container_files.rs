@@ -231,7 +231,8 @@ fn check_replacements(mut fixture: Fixture<'_>) {
 
     fixture.run("engine exec tried sh -c 'echo two > /etc/note'");
     fixture.simulate_run_on_other_node();
-    assert_eq!(fixture.read_notes("tried-old"), "two");
+    // Regression test: an older container with data was deleted.
+    assert_eq!(fixture.read_notes("tried-old"), "one two");
 
     fixture.run("engine exec tried sh -c 'echo three > /etc/note'");
     fixture.run(&format!(
@@ -239,7 +240,7 @@ fn check_replacements(mut fixture: Fixture<'_>) {
     ));
     fixture.restart();
     assert_eq!(fixture.read_notes("tried$"), "image");
-    assert_eq!(fixture.read_notes("tried-old"), "three");
+    assert_eq!(fixture.read_notes("tried-old"), "one three two");
     assert_eq!(fixture.read_notes("tried-kept"), "foreign");
 }
 
@@ -251,6 +252,40 @@ fn podman_keeps_replaced_and_foreign_containers() {
 #[test]
 fn docker_keeps_replaced_and_foreign_containers() {
     with_engine("docker-replace", "docker", check_replacements);
+}
+
+/// Regression test: it kept running beside a new one, and after a switchover.
+#[test]
+fn renamed_container_is_found_and_stopped() {
+    with_engine("podman-renamed", "podman", |fixture| {
+        fixture.rig.run_script("start").assert_success();
+        fixture.run("engine rename tried production");
+        fixture.rig.assert_probe_reports_running(true);
+        fixture.rig.run_script("stop").assert_success();
+        assert_eq!(fixture.run("engine ps --quiet"), "");
+        fixture.rig.assert_probe_reports_running(false);
+    });
+}
+
+/// Regression test: it was restarted after two checks. The engine is a stub, because the test hosts
+/// have no control groups with which to pause a container.
+#[test]
+fn paused_container_passes_the_check_for_a_limited_time() {
+    run_scenario("docker-paused", LIMIT, |lab| {
+        let host = lab.start_host("a");
+        let mut rig = Rig::new(&host, "docker");
+        rig.install_stub("docker", "echo paused");
+        rig.set_variable("IMAGE", IMAGE);
+        for compose_file in ["", "/srv/compose.yaml"] {
+            rig.set_variable("COMPOSE_FILE_OF_MODULE", compose_file);
+            rig.set_variable("PAUSE_SECONDS", "600");
+            let check = rig.run_script("check-container").assert_success();
+            check.assert_contains("is paused");
+
+            rig.set_variable("PAUSE_SECONDS", "0");
+            rig.run_script("check-container").assert_failure();
+        }
+    });
 }
 
 #[test]
@@ -509,7 +544,7 @@ fn compose_project_keeps_the_files_of_its_containers() {
             fixture.simulate_run_on_other_node();
             assert_eq!(fixture.read_notes("web"), "none");
         }
-        assert_eq!(fixture.read_saved_files("/etc/note"), "one three");
+        assert_eq!(fixture.read_saved_files("/etc/note"), "one three two");
 
         // Regression test: a container that had only logs was deleted. It displaces none with data.
         for log in ["first", "second"] {
@@ -518,8 +553,8 @@ fn compose_project_keeps_the_files_of_its_containers() {
             ));
             fixture.simulate_run_on_other_node();
         }
-        assert_eq!(fixture.read_saved_files("/etc/note"), "none one three");
-        assert_eq!(fixture.read_saved_files("/a.log"), "none none second");
+        assert_eq!(fixture.read_saved_files("/etc/note"), "none one three two");
+        assert_eq!(fixture.read_saved_files("/a.log"), "none none none second");
 
         write_note(&fixture, "four");
         fixture.restart();

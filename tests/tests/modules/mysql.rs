@@ -267,6 +267,16 @@ fn restricted_account_is_a_warning(mut database: Database<'_>) {
             .rig
             .assert_refusal_is_a_warning("refused the login");
     }
+
+    // Regression test: the server was stopped, and could not start. The locked account is not used.
+    for change in ["chmod 666", "rm"] {
+        let script = format!("{change} {}", login.display());
+        database.rig.host.run(["sh", "-c", &script]);
+        database.start().assert_does_not_contain("locked");
+        let rig = &database.rig;
+        rig.assert_refusal_is_a_warning("MYSQL_LOGIN is ignored");
+        rig.run_serving_audit().assert_does_not_contain("refused");
+    }
 }
 
 /// Regression test: with default settings, the server blocked both nodes' addresses after 100 runs

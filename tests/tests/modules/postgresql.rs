@@ -405,6 +405,44 @@ fn server_without_its_shared_memory_fails_the_check() {
     });
 }
 
+/// Regression test: only the English message was known, so the server was restarted.
+#[test]
+fn full_server_with_translated_messages_passes_the_check() {
+    with_database("module-postgresql-full", |database| {
+        let rig = &database.rig;
+        let translate = "mount -t tmpfs none /usr/lib/locale && \
+                         localedef --no-archive -i de_DE -f UTF-8 de_DE.UTF-8";
+        rig.host.run(["sh", "-c", translate]);
+        database.append_to_config(
+            "lc_messages = 'de_DE.UTF-8'\nmax_connections = 1\nsuperuser_reserved_connections = 0\n",
+        );
+        rig.run_script("start").assert_success();
+
+        let mut client = rig.host.command(AS_POSTGRES[0]);
+        client.args(&AS_POSTGRES[1..]);
+        client.args([
+            "psql",
+            "-Xh",
+            "/var/run/postgresql",
+            "-c",
+            "SELECT pg_sleep(600)",
+        ]);
+        let mut client = client.spawn().unwrap();
+        let is_connected = || {
+            rig.host
+                .try_run(["pgrep", "-f", "local. SELECT"])
+                .status
+                .success()
+        };
+        poll_until_some(crate::WAIT_TIMEOUT, || is_connected().then_some(())).unwrap();
+
+        let check = rig.run_script("check-sql").assert_success();
+        check.assert_contains("Verbindungen");
+        rig.run_script("stop").assert_success();
+        client.wait().unwrap();
+    });
+}
+
 /// Regression test: once local logins needed a password, the server was restarted until it failed.
 #[test]
 fn refused_login_or_privilege_is_a_warning() {

@@ -44,6 +44,7 @@ fn samba_start_check_and_stop() {
         let put = format!("put {} copied", config.display());
         host.run(["smbclient", "-N", "//127.0.0.1/share", "-c", &put]);
         assert_eq!(fs::read_to_string(share.join("copied")).unwrap(), settings);
+        check_writable_settings(&rig, path_as_str(&config));
         check_accounts_in_a_volume(&mut rig, path_as_str(&config));
         rig.run_script("stop")
             .assert_success()
@@ -70,6 +71,16 @@ fn samba_start_check_and_stop() {
             .assert_failure()
             .assert_contains("does not accept");
     });
+}
+
+/// Regression test: the check failed, so the server was stopped, and could not start again.
+fn check_writable_settings(rig: &Rig<'_>, config: &str) {
+    rig.host.run(["chmod", "666", config]);
+    rig.run_script("check-server").assert_success();
+    rig.run_serving_audit()
+        .assert_contains("condition unsafe_setting users other than root");
+    rig.run_script("probe").assert_contains("obstacle");
+    rig.host.run(["chmod", "644", config]);
 }
 
 /// Regression test: with the state in a volume, no account was compared, and the status was OK.

@@ -153,6 +153,14 @@ pub fn protect_mariadb_after_reboot(lab: &Arc<Lab>, image: &Path) {
     restart_from_outside(primary, "mariadb.service");
     assert_eq!(pair.hub.run(["sh", "-c", MARIADB.read]), "7\n");
 
+    // Regression test: a server outside its unit was killed after `stop_timeout`.
+    primary.run_shell_command(
+        "set -e; understudy maintenance on app; systemctl stop mariadb
+         setsid -f mariadbd --user=mysql --log-error=/tmp/by-hand > /dev/null 2>&1
+         mariadb-admin --wait=30 ping; understudy maintenance off app; understudy restart app
+         grep 'Shutdown complete' /tmp/by-hand.err",
+    );
+
     primary.run_shell_command("understudy unprotect app --yes");
     primary.run_shell_command("systemctl is-enabled mariadb.socket && mariadb-admin ping");
 }

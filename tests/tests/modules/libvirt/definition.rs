@@ -69,6 +69,20 @@ fn edit_takes_effect_unless_libvirt_has_changed_the_guest_too() {
     });
 }
 
+/// Regression test: a block commit moved flushed data into that file while the status was OK.
+#[test]
+fn unreplicated_backing_file_is_reported() {
+    run_with_guest("libvirt-backing", |rig, guest| {
+        guest.run(
+            "mv disk.qcow2 ../base.qcow2
+             qemu-img create -f qcow2 -F qcow2 -b $(realpath ../base.qcow2) disk.qcow2",
+        );
+        boot(rig, guest, 1);
+        rig.run_script("audit")
+            .assert_contains("condition unreplicated_data the backing file");
+    });
+}
+
 #[test]
 fn guest_does_not_start_on_the_base_of_a_newer_image() {
     run_with_guest("libvirt-base", |rig, guest| {

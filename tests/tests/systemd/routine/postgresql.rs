@@ -82,6 +82,15 @@ const ACTIONS: &[Action] = &[
         },
     },
     Action {
+        name: "let one user commit without waiting",
+        perform: "sql 'ALTER ROLE anna SET synchronous_commit = false'",
+        observe: "PGUSER=anna PGDATABASE=shop sql 'SHOW synchronous_commit'",
+        outcome: Outcome::Reverted {
+            warnings: &["synchronous_commit=false"],
+            revert: "sql 'ALTER ROLE anna RESET synchronous_commit'",
+        },
+    },
+    Action {
         name: "trade durability for speed",
         perform: "sql 'ALTER SYSTEM SET full_page_writes = off'",
         observe: "sql 'SHOW full_page_writes'",
