@@ -1,16 +1,18 @@
 //! Determines how much of each directory and volume a backup command has looked at.
 //!
 //! Reads are no measure of that, because an incremental backup reads no unchanged file. A listing
-//! is none either, because `tar --one-file-system` lists a mount point before it skips it.
+//! is none either, because `tar --one-file-system` lists a mount point before it skips it. restic
+//! also looks up its entries.
 
 use fsrepl::objects::RESTORE_DIR;
 use fsrepl::os::resolved_dir::ResolvedDir;
 use fsrepl::os::sys::fd_path;
 use fsrepl::preserve::conflict_copy::LOST_FOUND;
+use fsrepl::preserve::snapshot::frozen::FrozenEntry;
 use nix::errno::Errno;
 use nix::sys::fanotify::{EventFFlags, Fanotify, InitFlags, MarkFlags, MaskFlags};
 use rustix::fd::OwnedFd;
-use rustix::fs::inotify;
+use rustix::fs::{FileType, inotify};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io;
@@ -26,8 +28,8 @@ pub(super) enum Coverage {
     Untouched,
     /// It has listed the top directory, and ignored its entries.
     Listed,
-    /// It has listed the top directory of a volume that has only files, and has opened none. An
-    /// incremental backup does that too.
+    /// It has listed a top directory that has only files, and has opened none. An incremental
+    /// backup does that too.
     ListedFiles,
     /// It has listed the top directory, which is empty.
     ListedEmpty,
@@ -39,13 +41,20 @@ pub(super) enum Coverage {
 pub(super) struct DirectoryUsage {
     is_root_listed: AtomicBool,
     is_root_empty: AtomicBool,
+    has_subdirectories: AtomicBool,
     is_entry_found: AtomicBool,
     is_content_used: AtomicBool,
 }
 
 impl DirectoryUsage {
-    pub fn record_root_listing(&self, is_empty: bool) {
-        self.is_root_empty.store(is_empty, Relaxed);
+    pub fn record_root_listing(&self, entries: &[FrozenEntry]) {
+        let mut own = entries
+            .iter()
+            .filter(|entry| is_application_entry(entry.name.to_bytes()));
+        self.is_root_empty
+            .store(own.clone().next().is_none(), Relaxed);
+        let has_subdirectories = own.any(|entry| entry.kind == FileType::Directory);
+        self.has_subdirectories.store(has_subdirectories, Relaxed);
         self.is_root_listed.store(true, Relaxed);
     }
 
@@ -64,10 +73,10 @@ impl DirectoryUsage {
             Coverage::Examined
         } else if !self.is_root_listed.load(Relaxed) {
             Coverage::Untouched
-        } else if self.is_entry_found.load(Relaxed) {
-            Coverage::Examined
         } else if self.is_root_empty.load(Relaxed) {
             Coverage::ListedEmpty
+        } else if self.is_entry_found.load(Relaxed) && !self.has_subdirectories.load(Relaxed) {
+            Coverage::ListedFiles
         } else {
             Coverage::Listed
         }
@@ -156,8 +165,7 @@ fn classify_listing(root: &File) -> io::Result<Coverage> {
     let mut coverage = Coverage::ListedEmpty;
     for entry in fs::read_dir(fd_path(root))? {
         let entry = entry?;
-        let name = entry.file_name();
-        if name == RESTORE_DIR || name.as_bytes() == LOST_FOUND.to_bytes() {
+        if !is_application_entry(entry.file_name().as_bytes()) {
             continue;
         }
         if entry.file_type()?.is_dir() {
@@ -166,4 +174,15 @@ fn classify_listing(root: &File) -> io::Result<Coverage> {
         coverage = Coverage::ListedFiles;
     }
     Ok(coverage)
+}
+
+/// Returns false for the entries of a top directory that a backup need not contain.
+fn is_application_entry(name: &[u8]) -> bool {
+    ![
+        b".",
+        &b".."[..],
+        RESTORE_DIR.as_bytes(),
+        LOST_FOUND.to_bytes(),
+    ]
+    .contains(&name)
 }

@@ -33,8 +33,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 const REQUEST_THREADS: usize = 4;
-/// The number of entries in the listing of an empty directory.
-const DOT_ENTRIES: usize = 2;
 const CAPABILITIES: [InitFlags; 5] = [
     InitFlags::FUSE_ASYNC_READ,
     InitFlags::FUSE_PARALLEL_DIROPS,
@@ -424,7 +422,10 @@ impl Filesystem for ViewFilesystem {
             return reply.error(Errno::EBADF);
         };
         if ino == INodeNo::ROOT {
-            self.usage.record_root_listing(entries.len() <= DOT_ENTRIES);
+            // The kernel asks for a long listing in many parts.
+            if offset == 0 {
+                self.usage.record_root_listing(entries);
+            }
         } else {
             self.usage.record_content_use();
         }

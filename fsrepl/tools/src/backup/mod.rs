@@ -180,10 +180,15 @@ fn assess_coverage(
     // The command may be a shell's, so it is searched as text.
     let command = options.command.join(" ".as_ref());
     let command = command.to_string_lossy();
-    let stays_on_one_file_system = command.contains("--one-file-system");
-    // tar lists a mount point before it skips it, which otherwise looks like `ls`.
-    let mut words = command.split(|c: char| !c.is_ascii_alphanumeric());
-    let skips_mount_points = stays_on_one_file_system && words.any(|word| word == "tar");
+    let words = Vec::from_iter(command.split(|c: char| !c.is_ascii_alphanumeric() && c != '-'));
+    let has_word = |word| words.contains(&word);
+    let stays_on_one_file_system =
+        has_word("--one-file-system") || has_word("restic") && has_word("-x");
+    // These list a mount point before they skip it, which otherwise looks like `ls`.
+    let skips_mount_points = stays_on_one_file_system && (has_word("tar") || has_word("restic"));
+    let is_named = |path: &Path| {
+        command.contains("UNDERSTUDY_BACKUP_PATHS") || command.contains(&*path.to_string_lossy())
+    };
 
     let mut best = Coverage::Untouched;
     let mut has_data = false;
@@ -197,7 +202,7 @@ fn assess_coverage(
         best = best.max(coverage);
         let is_omitted = match coverage {
             Coverage::Untouched | Coverage::Listed => true,
-            Coverage::ListedFiles => skips_mount_points,
+            Coverage::ListedFiles => skips_mount_points && !is_named(&directory.path),
             Coverage::ListedEmpty | Coverage::Examined => false,
         };
         if is_omitted {

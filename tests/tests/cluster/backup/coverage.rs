@@ -42,7 +42,16 @@ fn backup_without_data_fails_and_a_scheduled_one_names_what_it_left_out() {
                 tar --one-file-system -cf part.tar --exclude './[ab]' --exclude part.tar . $SECOND
             complete cat $SECOND/file
             # The second run reads no file.
-            complete rsync -a $DATA copy; complete rsync -a $DATA copy"#;
+            complete rsync -a $DATA copy; complete rsync -a $DATA copy
+
+            # restic also looks up the entries of a mount point that it skips.
+            export RESTIC_REPOSITORY=$LAB/repository RESTIC_PASSWORD=x; restic init > /dev/null
+            options="-q --no-cache -x -e a -e b -e $LAB/copy -e $LAB/repository"
+            fails 1 'listed or read nothing' understudy backup ledger -- restic backup $options $LAB
+            complete restic backup $options $DATA; complete restic backup $options $DATA
+            mkdir $DATA/directory; understudy sync ledger
+            echo "RESTIC_PASSWORD=x restic -r $LAB/repository backup $options $LAB" > job
+            fails 0 "left out $DATA" understudy backup ledger -- sh job"#;
         run(a, &format!("{COMPLETE}{commands}"));
         // A forwarded command passes on the secondary's error as text.
         run(
