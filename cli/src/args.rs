@@ -1,6 +1,7 @@
 //! The definition of the command line. Values are validated here, so that commands receive only
 //! valid ones.
 
+mod align;
 mod backup;
 mod cluster;
 mod directory;
@@ -10,6 +11,7 @@ mod setup;
 mod surface_tests;
 mod volume;
 
+pub use align::*;
 pub use backup::*;
 pub use cluster::*;
 pub use directory::*;
@@ -150,6 +152,8 @@ pub enum Command {
     Status(StatusArgs),
     /// Acknowledge a warning until it changes or ends
     Acknowledge(AcknowledgeArgs),
+    /// Compare the hosts, and make another one like this one
+    Align(AlignArgs),
     /// Show the history of the cluster, or the event log of a module
     Log(LogArgs),
     /// Wait until a module reaches a state

@@ -1,5 +1,6 @@
 //! Write-protects the directories and the mount points of the volumes at boot, long before the
-//! daemon starts. `understudy-guard.service` runs it after the local file systems are mounted.
+//! daemon starts. `understudy-guard.service` runs it after the local file systems are mounted. It
+//! also parks the cron jobs of the modules.
 //!
 //! A path whose file system is missing is protected when the mount table shows it. Other services
 //! run by then and may have been faster, so the next engine scans such a directory for changes.
@@ -65,6 +66,13 @@ pub fn run(state: &Path) -> io::Result<()> {
         expected_mounts: list_expected_mounts()?,
         protected: BTreeSet::new(),
     };
+
+    // Later, the daemon may already have activated them.
+    if guard.is_early
+        && let Err(err) = crate::module::jobs::park_recorded(state)
+    {
+        tracing::error!(%err, "a module's cron job may run until the daemon starts");
+    }
 
     let mut is_complete = guard.protect_available_paths()?;
     guard.is_early = false;

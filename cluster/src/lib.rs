@@ -10,6 +10,7 @@
 //! - [`engine`]: the data plane's processes;
 //! - [`module`]: a module's application, checks and log;
 //! - [`protect`]: inspects a running application, and plans its module;
+//! - [`hosts`]: compares the hosts of a module, and aligns them;
 //! - [`trace`]: the files that applications write and read;
 //! - [`boot_guard`]: write protection before the daemon starts;
 //! - [`io_queue`]: file I/O that must not block its caller;
@@ -22,6 +23,7 @@ pub mod boot_guard;
 pub mod daemon;
 pub mod engine;
 pub mod fencer;
+pub mod hosts;
 pub mod invite;
 pub mod io_queue;
 pub mod module;

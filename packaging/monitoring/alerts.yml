@@ -88,7 +88,7 @@ groups:
             max by (job, module) (
               understudy_module_health_level > 0
               unless on (job, instance, module)
-              understudy_module_health_info{code=~"failover_off|checks_off|maintenance|node_maintenance|backup_failed|space_low|drift"}
+              understudy_module_health_info{code=~"failover_off|checks_off|maintenance|node_maintenance|backup_failed|space_low|drift|hosts_differ"}
             )
             or max by (job, module) (understudy_module_role{role="primary"}) == 0
           )
@@ -150,7 +150,7 @@ groups:
       - alert: UnderstudyConfigurationDrift
         expr: |
           max by (job, module, code) (
-            understudy_condition{acknowledged!="true", code=~"config_differs|config_invalid|config_not_applied|drift"}
+            understudy_condition{acknowledged!="true", code=~"config_differs|config_invalid|config_not_applied|drift|hosts_differ"}
           )
         for: 15m
         labels: { severity: warning }

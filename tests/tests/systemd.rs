@@ -26,6 +26,8 @@ mod coming_from;
 mod confined;
 #[path = "systemd/console_unit.rs"]
 mod console_unit;
+#[path = "systemd/hosts.rs"]
+mod hosts;
 #[path = "systemd/instances.rs"]
 mod instances;
 #[path = "systemd/launched.rs"]
@@ -158,6 +160,33 @@ fn firebird_keeps_the_effects_of_routine_administration() {
 #[test]
 fn samba_keeps_the_effects_of_routine_administration() {
     routine::administer(&routine::samba::SAMBA);
+}
+
+#[test]
+fn hosts_are_compared_and_aligned() {
+    run_with_image("systemd-hosts", "base", hosts::run_scenario);
+}
+
+#[test]
+fn hosts_stay_equal_or_named_through_a_year_of_administration() {
+    if SLOW.should_run() {
+        let timeout = 3 * SCENARIO_TIMEOUT;
+        run_with_timeout("systemd-year", "base", timeout, hosts::year::run_scenario);
+    }
+}
+
+#[test]
+fn cron_runs_the_jobs_of_a_module_only_on_its_primary() {
+    if SLOW.should_run() {
+        run_with_image("systemd-cron", "jobs", hosts::jobs::run_cron);
+    }
+}
+
+#[test]
+fn certbot_renews_on_either_node() {
+    if SLOW.should_run() {
+        run_with_image("systemd-certbot", "jobs", hosts::jobs::renew_certificate);
+    }
 }
 
 #[test]

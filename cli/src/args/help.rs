@@ -31,6 +31,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         &[
             "status",
             "acknowledge",
+            "align",
             "log",
             "wait",
             "start",
@@ -91,6 +92,7 @@ const EVERYDAY_COMMANDS: &[&str] = &[
     "config",
     "console",
     "status",
+    "align",
     "log",
     "start",
     "stop",

@@ -1,6 +1,7 @@
 //! The implementations of the commands, grouped into files by topic.
 
 mod acknowledge;
+mod align;
 mod apply;
 mod backup;
 mod config;
@@ -66,6 +67,7 @@ pub fn dispatch_command(cli: &Cli) -> Result<ExitCode, Failure> {
         Command::Cancel(args) => operation::cancel_operation(args, global),
         Command::OperationWorker(args) => operation::run_worker(args, global),
         Command::Acknowledge(args) => acknowledge::acknowledge_warnings(args, global),
+        Command::Align(args) => align::run_align(args, global),
         Command::Reset(args) => switch::reset_failure_count(args, global),
         Command::Guard(args) => switch::set_write_protection(args, true, global),
         Command::Unguard(args) => switch::set_write_protection(args, false, global),

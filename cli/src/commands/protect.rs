@@ -196,7 +196,7 @@ fn render_question(question: &Question, answers: impl Iterator<Item = String>) -
 }
 
 /// Renders an item of a list. The `commands` below it are never wrapped, so they can be copied.
-fn render_item(text: &str, commands: impl IntoIterator<Item = String>) -> String {
+pub(super) fn render_item(text: &str, commands: impl IntoIterator<Item = String>) -> String {
     // The text contains names that the application has chosen.
     let lines = wrap(&output::to_single_line(text), WRAP_COLUMNS).join("\n  ");
     let commands = commands.into_iter().map(|line| format!("\n      {line}"));

@@ -8,6 +8,7 @@
 //!
 //! Changes must only add fields. A field that an older version omits takes its default value.
 
+pub mod align;
 pub mod apply;
 pub mod backup;
 pub mod codes;
@@ -15,6 +16,7 @@ pub mod condition;
 pub mod events;
 pub mod health;
 pub mod history;
+pub mod hosts;
 pub mod keys;
 pub mod maintenance;
 pub mod operation;
@@ -142,6 +144,13 @@ pub enum Request {
     /// Examines the receiving node for a proposed module. Returns [`protect::TrialReport`]. Sent
     /// between daemons.
     TryModule(protect::TrialRequest),
+    /// Plans or performs `understudy align`. Returns [`align::AlignPlan`].
+    Align(align::AlignRequest),
+    /// Returns [`hosts::HostReport`]. Sent between daemons.
+    DescribeHost(hosts::HostQuery),
+    /// Performs one step of `understudy align`. Returns [`align::HostChangeResponse`]. Sent
+    /// between daemons.
+    ChangeHost(align::HostChangeRequest),
     /// Compares the configuration files with other nodes. Returns [`ConfigDiffResponse`].
     ConfigDiff {
         #[serde(default)]
@@ -346,6 +355,9 @@ pub struct NodeOutcome {
     /// For the dry run of a switchover, the other processes that use the replicated directories.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub directory_users: Vec<String>,
+    /// For a switchover, the differences between the hosts that are not accepted.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub host_differences: Vec<String>,
 }
 
 /// A node on which a command failed.

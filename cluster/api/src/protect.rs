@@ -1,6 +1,7 @@
 //! The plan and the tasks of `understudy protect` and `understudy unprotect`.
 
 use crate::DataSummary;
+use crate::hosts::Inventory;
 use cluster_config::check::ConfigFinding;
 use cluster_config::compare::NodeFacts;
 use cluster_config::templates::Values;
@@ -197,6 +198,9 @@ pub struct UnprotectTask {
     /// The units that are enabled and started there.
     pub units: Vec<String>,
     pub directories: Vec<PathBuf>,
+    /// The cron jobs that are activated there.
+    #[serde(default)]
+    pub jobs: Vec<PathBuf>,
 }
 
 /// A module that is not installed yet.
@@ -216,6 +220,8 @@ pub struct TrialReport {
     pub facts: NodeFacts,
     /// The output of the module's audit.
     pub drift_values: BTreeMap<String, String>,
+    #[serde(default)]
+    pub inventory: Inventory,
     pub data: DataSummary,
     /// Those of the replicated directories and their parents that exist.
     pub access: DirectoryAccessMap,

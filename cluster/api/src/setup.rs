@@ -115,6 +115,10 @@ pub struct ModuleCheckResult {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(skip)]
     pub drift_values: BTreeMap<String, String>,
+    /// The inventory of that node. It is exchanged only between daemons.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(skip)]
+    pub inventory: Option<crate::hosts::Inventory>,
 }
 
 /// A systemd unit on a node.

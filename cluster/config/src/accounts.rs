@@ -1,5 +1,5 @@
 //! Users and groups that must have the same numeric IDs on both nodes, because ownership is
-//! replicated by ID. The product only prints the commands that align them.
+//! replicated by ID. The product only prints the commands that change an ID.
 
 use crate::system;
 use serde::{Deserialize, Serialize};
@@ -7,17 +7,21 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 /// The definition of `reown TEST OLD_ID NEW_OWNER`, which changes the owner of all local files
-/// except those of containers. `chown` clears the set-ID bits. They are restored only in /usr,
-/// because elsewhere a user could replace the file with a link before `chmod` runs.
+/// except those of containers and of read-only replicas. `chown` clears the set-ID bits. They are
+/// restored only in /usr, because elsewhere a user could replace the file with a link before
+/// `chmod` runs.
 const REOWN_FUNCTION: &str = concat!(
     "reown() { find /usr -xdev -type f -perm /6000 $1 $2 -exec ",
     r#"sh -c 'm=$(stat -c %a "$1"); chown "$0" "$1"; chmod $m "$1"' $3 {} \; ; "#,
     "find / $(findmnt -nlo TARGET -O rw -t ext4,xfs,btrfs,zfs,tmpfs) -xdev ",
     r"-regex '/var/lib/\(container[ds]\|docker\|lxc\|machines\)\(/.*\)?' -prune ",
+    r"-o -type d \! -writable -prune ",
     "-o $1 $2 -execdir chown -h $3 {} +; }"
 );
+/// The lowest ID that does not belong to a system account.
+pub const FIRST_ORDINARY_ID: u32 = 1000;
 /// The lowest ID of an ordinary user, and the lowest ID above those.
-const ID_LIMITS: [u32; 2] = [1000, 60_000];
+const ID_LIMITS: [u32; 2] = [FIRST_ORDINARY_ID, 60_000];
 /// The number of accounts that a message names.
 const MAX_NAMED_ACCOUNTS: usize = 4;
 
@@ -134,12 +138,20 @@ impl Misalignment {
     }
 }
 
+/// The treatment of the accounts that a node lacks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MissingAccounts {
+    Create,
+    OnlyFreeTheirIds,
+}
+
 /// Returns the commands with which the `accounts` get the same IDs on `other` as on `reference`, or
 /// `None` if they have them already. An account that occupies such an ID is moved to an unused one.
 pub fn plan_alignment<'a>(
     accounts: impl IntoIterator<Item = &'a Account>,
     reference: &AccountTables<'_>,
     other: &AccountTables<'_>,
+    missing: MissingAccounts,
 ) -> Option<Misalignment> {
     let (mut users, mut groups) = (other.users.clone(), other.groups.clone());
     let (mut differences, mut commands, mut moved) = (Vec::new(), Vec::new(), Vec::new());
@@ -161,7 +173,9 @@ pub fn plan_alignment<'a>(
         };
         let mut assign = |table: &mut BTreeMap<String, u32>, account: &Account, id| {
             let previous = table.insert(account.name.clone(), id);
-            commands.push(format_command(account, previous, id, has_group));
+            if previous.is_some() || missing == MissingAccounts::Create {
+                commands.push(format_command(account, previous, id, has_group));
+            }
             if previous.is_some() && !moved.contains(&account.name) {
                 moved.push(account.name.clone());
             }
@@ -234,7 +248,12 @@ mod tests {
             groups: table,
         };
         let accounts = Vec::from_iter(owner.split(' ').filter_map(Account::parse_owner).flatten());
-        let plan = plan_alignment(&accounts, &tables("a", &reference), &tables("b", &other));
+        let plan = plan_alignment(
+            &accounts,
+            &tables("a", &reference),
+            &tables("b", &other),
+            MissingAccounts::Create,
+        );
         let mut commands = plan.map_or_else(Vec::new, |plan| plan.commands);
         commands.retain(|command| command != REOWN_FUNCTION);
         commands

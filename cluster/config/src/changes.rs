@@ -193,6 +193,7 @@ pub fn list_module_changes(old: &Module, new: &Module) -> Vec<KeyChange> {
         space_warning,
         inode_warning,
         local_paths,
+        jobs,
         hostname,
         owners,
         snapshot_budget,
@@ -247,6 +248,7 @@ pub fn list_module_changes(old: &Module, new: &Module) -> Vec<KeyChange> {
         DaemonRestart,
     );
     found.compare("local_paths", local_paths, &new.local_paths, DaemonRestart);
+    found.compare("jobs", jobs, &new.jobs, DaemonRestart);
     found.compare("owners", owners, &new.owners, DaemonRestart);
     found.compare_optional("audit", audit, &new.audit, DaemonRestart);
     found.compare_optional("backup", backup, &new.backup, DaemonRestart);

@@ -2,7 +2,9 @@
 //!
 //! Each node gathers its own [`NodeFacts`]. The comparison is a pure function.
 
-use super::accounts::{Account, AccountKind, AccountTables, Misalignment, plan_alignment};
+use super::accounts::{
+    Account, AccountKind, AccountTables, Misalignment, MissingAccounts, plan_alignment,
+};
 use super::check::{ConfigFinding, ConfigFindings, Severity};
 use super::{Cluster, Module, limits, system};
 use serde::{Deserialize, Serialize};
@@ -56,7 +58,8 @@ impl NodeFacts {
         let accounts = &self.data_owners.get(module)?.accounts;
         let is_complete = other.users.len().max(other.groups.len()) < limits::MAX_ACCOUNTS;
         let is_comparable = is_complete && other.data_owners.contains_key(module);
-        plan_alignment(accounts, &self.tables(), &other.tables()).filter(|_| is_comparable)
+        let missing = MissingAccounts::Create;
+        plan_alignment(accounts, &self.tables(), &other.tables(), missing).filter(|_| is_comparable)
     }
 
     fn tables(&self) -> AccountTables<'_> {

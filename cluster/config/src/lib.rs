@@ -20,6 +20,7 @@ pub mod disks;
 pub mod edit;
 pub mod environment;
 pub mod import;
+pub mod jobs;
 pub mod limits;
 pub mod load;
 pub mod lookup;

@@ -49,8 +49,10 @@ pub struct Module {
     pub space_warning: Option<Threshold>,
     /// The free inodes below which the status warns. `None` selects the default.
     pub inode_warning: Option<Threshold>,
-    /// The paths with application data that are not replicated on purpose.
+    /// The paths that are neither replicated nor compared, on purpose.
     pub local_paths: Vec<PathBuf>,
+    /// The files of the cron jobs that run only on the primary (mirrors only).
+    pub jobs: Vec<PathBuf>,
     /// The host name that the application and the scripts see on both nodes (mirrors only).
     pub hostname: Option<String>,
     /// The users and groups that own the data, and must have the same IDs on both nodes.
@@ -130,6 +132,20 @@ impl Module {
     pub fn units(&self) -> &[String] {
         let application = self.application.as_ref();
         application.map_or(&[], |application| application.launch.units())
+    }
+
+    /// Returns the words of the `run` command, if the module has one.
+    pub fn run_command(&self) -> Option<&[String]> {
+        match &self.application.as_ref()?.launch {
+            Launch::Run(command) => Some(command),
+            Launch::Scripts { .. } | Launch::Units(_) => None,
+        }
+    }
+
+    /// Returns the items of a variable that is a space-separated list.
+    pub fn list_variable_words(&self, name: &str) -> std::str::SplitWhitespace<'_> {
+        let value = self.variables.get(name);
+        value.map_or("", String::as_str).split_whitespace()
     }
 
     /// Returns the device nodes of the volumes.

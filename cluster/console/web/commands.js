@@ -22,7 +22,8 @@ export const labelCommand = (verb, { on }) => translateCode("command.", on == nu
  * @param {string[]} codes
  */
 const conditionWarnings = (module, ...codes) =>
-  listConditions(module).map(({ code, text }) => codes.includes(code) && h("p", { class: "callout warning", lang: "en" }, prose(text)));
+  listConditions(module).map(({ code, text, paths }) => codes.includes(code) &&
+    h("p", { class: "callout warning", lang: "en" }, prose(text), paths?.map((path) => [" ", h("code", {}, h("bdi", {}, path))])));
 
 /**
  * Warns that an unreachable node may still be serving.
@@ -50,7 +51,7 @@ async function showPreview(module, verb, input) {
       : !steps && nodes.map(({ node, effect }) => describeNode(node, effect)),
     steps && h("ol", { class: "plan", lang: "en" }, steps.map((step) => h("li", {}, step))),
     failed && describeNode(failed.node, failed.error),
-    verb === "swap" && conditionWarnings(module, "drift"),
+    verb === "swap" && conditionWarnings(module, "drift", "hosts_differ", "hosts_changed"),
     last_outage && h("p", { class: "callout", lang: "en" }, last_outage),
   ], async () => {
     const result = await send({ confirmed: verb === "swap" && Boolean(loss) });
@@ -128,7 +129,7 @@ export const previewNodeMaintenance = (node, on) => attempt(async () => {
     h("h3", {}, t("preview")),
     h("ul", {}, modules.map(describe)),
     on && h("p", { class: "callout warning" }, t("maintenance_warning", { node })),
-    on && modules.map(({ module, impact }) => impact === "switchover" && conditionWarnings(module, "drift", "unreplicated_data")),
+    on && modules.map(({ module, impact }) => impact === "switchover" && conditionWarnings(module, "drift", "hosts_differ", "unreplicated_data")),
   ], async () => {
     if (on && listImpacts(await predict()) !== listImpacts(modules)) throw new Error(t("preview_outdated"));
     await request("POST /nodes/{node}/maintenance", { node }, { on, accept_outage: hasOutage });

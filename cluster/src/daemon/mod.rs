@@ -189,6 +189,7 @@ pub fn run(
         monitors::client_network::spawn_monitor(&node).map_err(build_startup_failure)?;
     requests::rpc::spawn_event_dispatcher(&node, heartbeat_events)
         .map_err(build_startup_failure)?;
+    monitors::hosts::install(&node, requests::operator::align::query_host);
     if let Err(err) = monitors::audit::spawn_monitor(&node) {
         tracing::warn!(%err, "failed to start the thread that checks the modes of scripts");
     }
@@ -389,6 +390,7 @@ fn build_node(
     let changes = ConfigChangeState::load(&options.config, &options.state, &cluster);
     let maintenance = node::MaintenanceState::load(&options.state, &options.run);
     let node = Node {
+        hosts: node::HostKnowledge::load(cluster.node_name(local_id), &options.state, &options.run),
         timeline: crate::timeline::TimelineStore::load(&options.state, cluster.node_name(local_id)),
         config: LocalConfig {
             cluster,

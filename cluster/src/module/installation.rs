@@ -1,11 +1,15 @@
 //! Examines whether this node has the accounts, units, programs and files that a module needs.
 
+use super::limits::SYSTEMD_TIMEOUT;
 use super::systemd::{Systemd, SystemdError};
+use super::unit_guard::list_guarded_units;
 use super::unit_properties::Unit;
 use super::units::UnitStates;
 use cluster_config::accounts::{Account, AccountKind};
 use cluster_config::check::find_launch_problem;
-use cluster_config::{Launch, Module};
+use cluster_config::templates::find_template;
+use cluster_config::{Module, ModuleKind};
+use fsrepl_types::report::Failure;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
@@ -24,16 +28,35 @@ pub fn list_ids(module: &Module) -> BTreeMap<String, Option<u32>> {
         .collect()
 }
 
+/// Returns the module's `units`, preceded by the service of its template unless they include that.
+pub fn list_services_of_module(module: &Module) -> Result<Vec<String>, Failure> {
+    let template = module.template.and_then(|name| find_template(name).ok());
+    let unlisted =
+        template.filter(|template| !module.units().iter().any(|unit| template.has_service(unit)));
+    let Some((template, systemd)) = unlisted.zip(Systemd::detect()) else {
+        return Ok(module.units().to_vec());
+    };
+    let service = if template.uses_service() && template.kind == ModuleKind::Mirror {
+        // Only the scripts know the instance, and the unit that they report is guarded.
+        let guarded = list_guarded_units(&module.name)
+            .map_err(|err| Failure::from_io("cannot list the drop-ins of systemd", &err, ""))?;
+        guarded.into_iter().find(|unit| template.has_service(unit))
+    } else {
+        template.services.iter().find_map(|service| {
+            let state = systemd.query_unit_state(service, SYSTEMD_TIMEOUT).ok()?;
+            (state.load == "loaded").then_some(state.name)
+        })
+    };
+    Ok([service.as_slice(), module.units()].concat())
+}
+
 /// Returns what `units` and the `run` command need but lack, such as `unit shop.service`.
 ///
 /// # Errors
 /// systemd does not respond.
 pub fn list_missing(module: &Module, units: &[String]) -> Result<Vec<String>, SystemdError> {
     let mut missing = BTreeSet::new();
-    if let Some(application) = &module.application
-        && let Launch::Run(command) = &application.launch
-        && let Some(program) = command.first()
-    {
+    if let Some([program, ..]) = module.run_command() {
         missing.extend(describe_unusable_program(module, Path::new(program)));
     }
     let Some(systemd) = Systemd::detect() else {

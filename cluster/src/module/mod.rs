@@ -17,6 +17,7 @@ pub mod events;
 pub mod hostname;
 pub mod initial_source;
 pub mod installation;
+pub mod jobs;
 pub mod launch_probe;
 pub mod limits;
 pub mod membership;

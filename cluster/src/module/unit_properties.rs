@@ -52,6 +52,19 @@ impl Unit {
         commands.filter_map(|command| Some(Path::new(command.split_once(" ; ")?.0)))
     }
 
+    /// Returns the program and the arguments of each command that starts the unit. systemd does
+    /// not quote them, so an argument with spaces becomes several.
+    pub fn list_commands(&self) -> Vec<Vec<String>> {
+        let parse = |command: &str| {
+            let (program, rest) = command.split_once(" ; argv[]=")?;
+            let arguments = rest.split_once(" ; ")?.0.split(' ').skip(1);
+            let words = std::iter::once(program).chain(arguments);
+            Some(words.map(str::to_owned).collect())
+        };
+        let commands = self.get_property("ExecStart").split("{ path=");
+        commands.filter_map(parse).collect()
+    }
+
     /// Returns the programs whose failure fails the start.
     pub fn list_required_programs(&self) -> impl Iterator<Item = &Path> {
         ["ExecStartPre", "ExecStart", "ExecStartPost"]

@@ -1,12 +1,11 @@
 //! Finds the applications on this machine that a module could protect. The result is only a
 //! proposal: the module is validated on all nodes before it is created.
 
-use crate::module::limits::SYSTEMD_TIMEOUT;
+use crate::module::installation::list_services_of_module;
 use crate::module::systemd::Systemd;
-use crate::module::unit_guard::list_guarded_units;
 use crate::module::unit_properties::is_system_unit;
 use cluster_config::create::list_application_directories;
-use cluster_config::templates::{Values, all_templates, find_template};
+use cluster_config::templates::{Values, all_templates};
 use cluster_config::{Module, ModuleKind};
 use fsrepl_types::report::Failure;
 use schemars::JsonSchema;
@@ -62,28 +61,6 @@ pub fn discover_applications(modules: &[Arc<Module>]) -> Result<Vec<Application>
         }
     }
     Ok(found)
-}
-
-/// Returns the module's `units`, preceded by the service of its template unless they include that.
-pub fn list_services_of_module(module: &Module) -> Result<Vec<String>, Failure> {
-    let template = module.template.and_then(|name| find_template(name).ok());
-    let unlisted =
-        template.filter(|template| !module.units().iter().any(|unit| template.has_service(unit)));
-    let Some((template, systemd)) = unlisted.zip(Systemd::detect()) else {
-        return Ok(module.units().to_vec());
-    };
-    let service = if template.uses_service() && template.kind == ModuleKind::Mirror {
-        // Only the scripts know the instance, and the unit that they report is guarded.
-        let guarded = list_guarded_units(&module.name)
-            .map_err(|err| Failure::from_io("cannot list the drop-ins of systemd", &err, ""))?;
-        guarded.into_iter().find(|unit| template.has_service(unit))
-    } else {
-        template.services.iter().find_map(|service| {
-            let state = systemd.query_unit_state(service, SYSTEMD_TIMEOUT).ok()?;
-            (state.load == "loaded").then_some(state.name)
-        })
-    };
-    Ok([service.as_slice(), module.units()].concat())
 }
 
 /// Returns the output of `systemctl list-units`, or `None` if systemd cannot be queried.

@@ -8,6 +8,7 @@ pub mod client;
 pub mod discovery;
 pub mod facts;
 pub mod inspect;
+pub mod other_services;
 pub mod parents;
 pub mod plan;
 #[cfg(test)]

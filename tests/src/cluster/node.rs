@@ -144,6 +144,7 @@ impl Node {
         );
         // All hosts share a file system, so each tracer would receive the events of all tests.
         command.env("UNDERSTUDY_TEST_TRACE", "off");
+        command.env("UNDERSTUDY_TEST_HOSTS", "declared");
         command.envs(self.daemon_env.iter().cloned());
         // Engines inherit these variables. They have no effect until a test creates the files.
         command

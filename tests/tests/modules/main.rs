@@ -5,7 +5,6 @@
 #![allow(clippy::unwrap_used)] // A panic is how a test fails.
 
 mod attacker;
-mod audit;
 mod container_files;
 mod containers;
 mod edits;

@@ -10,13 +10,16 @@ fn run_shell(host: &Host, script: &str) -> String {
 }
 
 #[test]
-fn drift_runs_only_programs_that_root_controls() {
+fn only_programs_that_root_controls_are_trusted() {
     run_scenario("module-trust-audit", LIMIT, |lab| {
         let host = lab.start_host("a");
-        let mut rig = Rig::new(&host, "mysql");
+        let rig = Rig::new(&host, "mysql");
         let program = host.dir.join("top/bin/mysqld");
-        rig.set_variable("DRIFT_PROGRAMS", path_as_str(&program));
-        for (change, is_run) in [
+        let query = format!(
+            "UNDERSTUDY_MODULE=tried sh -c '. module/lib.sh; is_root_controlled {}' && echo yes || :",
+            path_as_str(&program)
+        );
+        for (change, is_trusted) in [
             (":", true),
             ("chmod 1777 bin", true),
             ("chmod 775 bin/mysqld", true),
@@ -39,8 +42,7 @@ fn drift_runs_only_programs_that_root_controls() {
         ] {
             rig.write_stub(&program, "");
             run_shell(&host, &format!("cd top; {change}"));
-            rig.run_script("audit").assert_success();
-            assert_eq!(!rig.take_stub_call_log().is_empty(), is_run, "{change}");
+            assert_eq!(run_shell(&host, &query) == "yes\n", is_trusted, "{change}");
             run_shell(&host, "rm -r top");
         }
     });

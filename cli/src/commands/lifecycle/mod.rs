@@ -189,6 +189,7 @@ impl<'a> Invocation<'a> {
             };
             self.print_data_loss(response.loss.as_deref(), label, global);
             self.print_start_notes(&before, &response, global);
+            print_host_differences(&response, global);
             print_dry_run(self.module, self.kind.subcommand_name(), &response, global);
             return Ok(());
         }
@@ -231,6 +232,7 @@ impl<'a> Invocation<'a> {
             output::print_line(&format!("{}: {reason}; nothing was changed", self.module));
         }
         self.print_start_notes(&goal.before, &response, global);
+        print_host_differences(&response, global);
         match &mut log_follower {
             Some(log_follower) => {
                 let status = self
@@ -523,6 +525,23 @@ pub fn check_all_nodes_accepted(module: &str, response: &CommandResponse) -> Eng
         error,
         hint,
     ))
+}
+
+/// Names the differences between the hosts that a switchover will meet.
+fn print_host_differences(response: &CommandResponse, global: &Global) {
+    let outcomes = response.nodes.iter();
+    let names = Vec::from_iter(outcomes.flat_map(|outcome| outcome.host_differences.clone()));
+    if names.is_empty() {
+        return;
+    }
+    if global.json {
+        return output::print_json(&json!({ "event": "host_differences", "differences": names }));
+    }
+    let text = format!(
+        "the nodes differ (see `understudy align`): {}",
+        names.join(", ")
+    );
+    output::print_line(&output::to_single_line(&text));
 }
 
 /// Prints the effects that a command would have (`--dry-run`).

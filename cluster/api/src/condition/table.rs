@@ -170,6 +170,11 @@ conditions! {
          unsupported, or has missed a part of the start.",
         "A start is traced again at the next restart or switchover. If the note remains, check \
          manually which files the application reads and writes.";
+    HostsChanged: Info, Never,
+        "the hosts have begun to differ",
+        "The nodes have a [new or minor difference](hosts.md#how-a-difference-is-reported), or \
+         one of them is too old to be compared.",
+        "Make the change on both nodes, or run `understudy align` on the node that is right.";
     PowerCutCopies: Info, Never,
         "conflict copies from a power cut exist",
         "All conflict copies were made [after a power cut](recovery.md#after-a-power-cut).",
@@ -226,8 +231,15 @@ conditions! {
          `understudy acknowledge data_left_behind {module}`.";
     Drift: Advisory, Delayed,
         "unreplicated settings differ between the nodes",
-        "The module's [audit](applications.md#the-audit) has found differences between the nodes.",
+        "The nodes [differ](hosts.md#how-a-difference-is-reported) in something that the module \
+         needs, or that its [audit](applications.md#the-audit) compares.",
         "Make them identical, or clients may be affected after a failover.";
+    HostsDiffer: Advisory, Delayed,
+        "the hosts differ",
+        "The nodes have [differed](hosts.md#how-a-difference-is-reported) in files, accounts or \
+         packages for two days.",
+        "Run `understudy align` on the node that is right, or accept them with `understudy align \
+         --accept`.";
     ConfigNotApplied: Advisory, Delayed,
         "the configuration files are not in effect",
         "A daemon, engine or application does not use the settings in its node's files.",

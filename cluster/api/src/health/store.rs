@@ -34,6 +34,10 @@ pub enum Monitor {
     Takeover,
     /// The files that an application writes outside its directories.
     Files,
+    /// The comparison of the hosts.
+    Hosts,
+    /// The cron jobs that follow the primary.
+    Jobs,
 }
 
 impl Monitor {
@@ -47,7 +51,11 @@ impl Monitor {
             Monitor::Daemon => unknown(format!(
                 "The daemon of {node} has not reported its status recently."
             )),
-            Monitor::Environment | Monitor::Scripts | Monitor::Files => unknown(format!(
+            Monitor::Environment
+            | Monitor::Scripts
+            | Monitor::Files
+            | Monitor::Hosts
+            | Monitor::Jobs => unknown(format!(
                 "The files and mounts on {node} have not been examined recently."
             )),
             Monitor::Quorum => unknown(format!("{node} has not probed the quorum recently.")),

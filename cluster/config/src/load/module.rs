@@ -22,7 +22,7 @@ use vip::farm::Settings;
 
 const DEFAULT_BACKUP_TIMEOUT: Duration = Duration::from_secs(12 * 3600);
 
-const COMMON_KEYS: [&str; 11] = [
+const COMMON_KEYS: [&str; 12] = [
     "schema",
     "template",
     "kind",
@@ -33,6 +33,7 @@ const COMMON_KEYS: [&str; 11] = [
     "application",
     "check",
     "audit",
+    "local_paths",
     "variables",
 ];
 
@@ -50,7 +51,7 @@ const MIRROR_KEYS: [&str; 18] = [
     "verify_interval",
     "space_warning",
     "inode_warning",
-    "local_paths",
+    "jobs",
     "snapshot_budget",
     "low_latency",
     "transport",
@@ -133,6 +134,7 @@ pub(super) fn read_module(
             None
         }
     };
+    let local_paths = read_local_paths(root);
     let mirror = mirror?;
     let module = Module {
         name: name.into(),
@@ -151,7 +153,8 @@ pub(super) fn read_module(
         verify_interval: mirror.verify_interval,
         space_warning: mirror.space_warning,
         inode_warning: mirror.inode_warning,
-        local_paths: mirror.local_paths,
+        local_paths,
+        jobs: mirror.jobs,
         hostname: mirror.hostname,
         owners: mirror.owners,
         snapshot_budget: mirror.snapshot_budget,
@@ -257,7 +260,7 @@ struct MirrorKeys {
     verify_interval: Option<Duration>,
     space_warning: Option<Threshold>,
     inode_warning: Option<Threshold>,
-    local_paths: Vec<PathBuf>,
+    jobs: Vec<PathBuf>,
     hostname: Option<String>,
     owners: BTreeSet<Account>,
     snapshot_budget: Option<u64>,
@@ -265,6 +268,24 @@ struct MirrorKeys {
     idmap: bool,
     transport: Transport,
     start_after_power_cut: bool,
+}
+
+fn read_local_paths(root: &Section<'_>) -> Vec<PathBuf> {
+    // Scripts receive the paths separated by colons.
+    let is_local_path = |text: &str| is_normalized_absolute(text) && !text.contains([':', '\n']);
+    let expected = "an absolute path below the root, without a colon, `.` or `..`";
+    read_paths(root, "local_paths", expected, is_local_path)
+}
+
+fn read_paths(
+    root: &Section<'_>,
+    key: &'static str,
+    expected: &str,
+    is_valid: fn(&str) -> bool,
+) -> Vec<PathBuf> {
+    let value = root.get(key);
+    let texts = value.and_then(|value| value.read_text_list(expected, is_valid));
+    texts.into_iter().flatten().map(PathBuf::from).collect()
 }
 
 fn read_mirror_settings(
@@ -288,7 +309,7 @@ fn read_mirror_settings(
             verify_interval: None,
             space_warning: None,
             inode_warning: None,
-            local_paths: Vec::new(),
+            jobs: Vec::new(),
             hostname: None,
             owners: BTreeSet::new(),
             snapshot_budget: None,
@@ -342,17 +363,10 @@ fn read_mirror_settings(
     let space_warning = read_threshold("space_warning", expected, crate::parse_size);
     let expected = "a whole percentage or a number, such as \"10%\" or \"5000\"";
     let inode_warning = read_threshold("inode_warning", expected, |text| text.parse().ok());
-    // Scripts receive the paths separated by colons.
-    let is_local_path = |text: &str| is_normalized_absolute(text) && !text.contains([':', '\n']);
-    let expected = "an absolute path below the root, without a colon, `.` or `..`";
-    let local_paths = root
-        .get("local_paths")
-        .and_then(|value| value.read_text_list(expected, is_local_path));
-    let local_paths = local_paths
-        .into_iter()
-        .flatten()
-        .map(PathBuf::from)
-        .collect();
+    let expected = "the path of a user's crontab, or of a file in /etc/cron.d or a directory such \
+                    as /etc/cron.daily (a timer belongs in `units`)";
+    let is_job = |text: &str| is_normalized_absolute(text) && crate::jobs::is_job(Path::new(text));
+    let jobs = read_paths(root, "jobs", expected, is_job);
     let expected = "a host name of at most 64 letters, digits, `-` and `.`";
     let hostname = root
         .get("hostname")
@@ -391,7 +405,7 @@ fn read_mirror_settings(
         verify_interval,
         space_warning,
         inode_warning,
-        local_paths,
+        jobs,
         hostname,
         owners,
         snapshot_budget: snapshot_budget.unwrap_or_default(),

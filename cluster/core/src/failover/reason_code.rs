@@ -133,6 +133,7 @@ pub enum ReasonCode {
     ReplacedReturned,
     SnapshotRestored,
     AuditFailed,
+    HostsCompared,
     StaleInstance,
     StaleCheckFailed,
     UnitGuardFailed,
@@ -197,7 +198,7 @@ impl ReasonCode {
             | WritebackRestarted | VolumeChanged | ConsoleCommand | PeerFenced | PeerReplaced
             | ReplacedReturned | SnapshotRestored | AuditFailed | StaleInstance
             | StaleCheckFailed | UnitGuardFailed | ScratchFailed | BackupDone | BackupFailed
-            | OfflineEdits => None,
+            | OfflineEdits | HostsCompared => None,
         }
     }
 }

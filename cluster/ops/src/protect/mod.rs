@@ -129,6 +129,7 @@ pub(crate) fn unprotect(
         peer,
         units,
         directories: paths,
+        jobs,
     } = task;
     let run = Run::new(operation, directories, module, [node, peer], units);
     let phase = operation.recall(RETURN_PHASE);
@@ -143,6 +144,11 @@ pub(crate) fn unprotect(
     let services = run.services(node);
     if let Err(failure) = services.enable_recorded(&directories.state, module) {
         operation.warn(failure.without_hint());
+    }
+    for job in jobs {
+        if let Err(err) = cluster_config::jobs::set_active(job, true) {
+            operation.warn(format!("cannot activate the job {}: {err}", job.display()));
+        }
     }
     Ok(())
 }

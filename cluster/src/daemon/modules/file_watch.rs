@@ -8,6 +8,7 @@ use crate::protect::inspect::{is_data_file, list_open_files};
 use crate::protect::plan::paths::{Zone, find_directory_to_name, locate};
 use crate::trace::{ledger::Ledger, spawn_nonfatal, start, writes::WriteTrace, writes::is_local};
 use cluster_api::health::{Condition, ConditionCode, store::Monitor};
+use cluster_api::hosts::is_below_any;
 use cluster_config::{Module, lookup::may_exist, lookup::none_if_missing};
 use cluster_core::failover::State;
 use fsrepl::engine::mount::mountinfo::list_mounts;
@@ -167,10 +168,9 @@ impl FileWatch {
             let is_certain = !self.module.units().is_empty() && locate(file).0 != Zone::Temporary;
             self.record(file, if is_certain { Duration::ZERO } else { self.age });
         }
-        // The audit reports such a file if it differs, and a template may edit it on both nodes.
-        let status = self.node.status_store.local_module_status(name);
-        let compared = status.map(|status| status.drift_values).unwrap_or_default();
-        let is_compared = |at: &Path| at.to_str().is_some_and(|at| compared.contains_key(at));
+        // Such a file is reported if it differs, and a template may edit it on both nodes.
+        let compared = self.node.hosts.list_declared_files(name);
+        let is_compared = |at: &Path| is_below_any(at, &compared);
         let keep = |at: &Path| {
             !self.is_ignored(at) && !is_compared(at) && is_local(&mounts, at) && may_exist(at)
         };

@@ -351,6 +351,9 @@ pub fn remove_module(node: &Node, name: &str) -> String {
     node.status_store.remove_module(name);
     boot_setting::remove_marker(node, name);
     file_watch::remove_records(node, name);
+    if let Err(err) = crate::module::jobs::record(&node.config.paths.state, name, &[]) {
+        tracing::warn!(module = name, %err, "failed to remove the record of its jobs");
+    }
     HistoryFile::new(&node.config.paths.run, name).remove();
     remove_systemd_drop_ins(&node.config, |module| module == name);
     "removed".into()

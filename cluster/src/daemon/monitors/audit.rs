@@ -38,6 +38,7 @@ pub(crate) fn spawn_monitor(node: &Arc<Node>) -> io::Result<()> {
                 ),
             }
             super::environment::examine(&node);
+            super::hosts::request_round(&node);
             drop(node);
             std::thread::sleep(AUDIT_INTERVAL);
         }

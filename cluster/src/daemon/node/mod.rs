@@ -9,6 +9,7 @@ mod config;
 mod console;
 mod engine_cache;
 mod health;
+mod hosts;
 mod maintenance;
 mod measurements;
 mod modules;
@@ -22,6 +23,7 @@ pub use changes::ConfigChangeState;
 pub use config::LocalConfig;
 pub use console::ConsoleHooks;
 pub use health::HealthState;
+pub use hosts::{Freshness, HostKnowledge, VersionedInventory};
 pub use maintenance::MaintenanceState;
 pub use measurements::{HISTORY_LENGTH, Measurements, SAMPLE_INTERVAL};
 pub use modules::{LocalFarm, ModuleHandle, Modules, PeerUpdate};
@@ -82,6 +84,8 @@ pub struct Node {
     pub quorum: QuorumAccess,
     /// The assessment of the conditions, and their acknowledgements.
     pub health: HealthState,
+    /// The inventories of this host and others, and the records of their differences.
+    pub hosts: HostKnowledge,
     pub timeline: crate::timeline::TimelineStore,
     /// For each module, the processes that can bypass the write protection of its directories.
     pub writable_views: Mutex<BTreeMap<String, Vec<String>>>,

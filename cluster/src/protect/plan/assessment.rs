@@ -1,6 +1,5 @@
 //! Judges whether the application and both nodes are ready for the proposed module.
 
-use super::paths::find_nameable_ancestor;
 use super::profile::Profile;
 use super::{Refusal, join_paths};
 use crate::module::initial_source::{
@@ -13,12 +12,7 @@ use cluster_api::codes::SourceProblem;
 use cluster_api::protect::{Answer, PlanProblem, ProtectionPlan, Question, TrialReport};
 use cluster_config::check::Severity;
 use fsrepl_types::report::format_bytes;
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 use std::time::Duration;
-
-/// The number of differing files up to which each is named.
-const MAX_NAMED_FILES: usize = 10;
 
 pub(super) fn describe_interruption(facts: &Facts, skips_test: bool) -> String {
     let durations = facts.units.iter().filter_map(|unit| {
@@ -108,38 +102,7 @@ pub(super) fn assess_nodes(
             commands: found.commands,
         });
     }
-    let (ours, theirs) = (&local.drift_values, &peer.drift_values);
-    let mut keys = BTreeSet::from_iter(ours.keys().chain(theirs.keys()).map(String::as_str));
-    keys.retain(|key| ours.get(*key) != theirs.get(*key));
-    let (files, others): (Vec<_>, Vec<_>) =
-        keys.into_iter().partition(|name| name.starts_with('/'));
-    if !others.is_empty() {
-        plan.warnings.push(format!(
-            "The nodes differ in {}, which the status will report.",
-            others.join(", ")
-        ));
-    }
-    let mut places = BTreeMap::<&Path, BTreeSet<&Path>>::new();
-    for file in files.iter().map(Path::new).map(find_nameable_ancestor) {
-        let mut compared = plan.compared.iter().map(|entry| entry.path.as_path());
-        let place = compared.find(|dir| file.starts_with(dir)).unwrap_or(file);
-        let is_summary = files.len() > MAX_NAMED_FILES;
-        let path = if is_summary { place } else { file };
-        places.entry(place).or_default().insert(path);
-    }
-    for (place, paths) in places {
-        let text = format!(
-            "The nodes differ in {}. Copy this node's version to {}, unless each node needs its \
-             own. With another key or password, the data may be unusable after a failover.",
-            join_paths(&paths),
-            names[1]
-        );
-        // The scripts of a template read its settings on both nodes.
-        let can_move = plan.template.is_none() && profile.can_replicate(place);
-        let mut answers = Vec::from_iter(can_move.then(|| Answer::Directory(place.into())));
-        answers.extend(paths.into_iter().map(|path| Answer::Local(path.into())));
-        plan.questions.push(Question { text, answers });
-    }
+    super::differences::assess_differences(plan, reports, profile);
 }
 
 pub(super) fn assess_data(

@@ -2,6 +2,7 @@
 
 mod assessment;
 mod clients;
+mod differences;
 mod parents;
 pub(crate) mod paths;
 mod places;

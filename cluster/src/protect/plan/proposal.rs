@@ -153,14 +153,13 @@ fn render_from_template(
     Ok(module.expect("a rendered template should be valid TOML"))
 }
 
-/// Returns a module whose only script is the audit, which compares the settings of the nodes.
+/// Returns a module without scripts.
 fn build_generic_module(options: &Options) -> DocumentMut {
     let mut module = DocumentMut::new();
     module["schema"] = value(1);
     module["template"] = value("mirror");
     module["kind"] = value("mirror");
     module["nodes"] = build_list(&options.nodes);
-    module["audit"] = value("audit");
     module["application"] = Table::new().into();
     if let Some(address) = &options.address {
         push_table(&mut module, "virtual_ip", [("address", value(address))]);
@@ -351,15 +350,22 @@ fn add_checks(
     }
 }
 
-/// Makes the audit compare the settings and the packages.
+/// Declares the settings, packages and accounts that must be equal on both nodes.
 fn add_compared_settings(module: &mut DocumentMut, facts: &Facts, plan: &ProtectionPlan) {
-    // The script splits the list at spaces, and expands patterns.
+    // The list is split at spaces, and its patterns are expanded.
     let escape = |path: &Path| path.to_string_lossy().replace([' ', '*', '[', '\\'], "?");
     let files = BTreeSet::from_iter(plan.compared.iter().map(|entry| escape(&entry.path)));
     let mut packages = BTreeSet::from_iter(facts.packages.keys().cloned());
     packages.extend(list_words(module, "DRIFT_PACKAGES").map(str::to_owned));
+    let mut users = BTreeSet::from_iter(facts.users.values().map(|user| user.name.clone()));
+    users.extend(list_words(module, "DRIFT_USERS").map(str::to_owned));
+
     let variables = module.entry("variables").or_insert(Table::new().into());
-    for (key, words) in [("DRIFT_PACKAGES", packages), ("DRIFT_FILES", files)] {
+    for (key, words) in [
+        ("DRIFT_PACKAGES", packages),
+        ("DRIFT_FILES", files),
+        ("DRIFT_USERS", users),
+    ] {
         if !words.is_empty() {
             variables[key] = value(Vec::from_iter(words).join(" "));
         }

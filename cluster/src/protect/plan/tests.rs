@@ -742,10 +742,7 @@ fn all_kinds_of_questions_appear_together() {
     let scan = facts.scans.entry("/srv/orders".into()).or_default();
     scan.hostname_matches
         .push(("/srv/orders/alpha.db".into(), false));
-    let mut trials = <[TrialReport; 2]>::default();
-    trials[0]
-        .drift_values
-        .insert("/etc/shop/key".into(), "1".into());
+    let trials = make_trials_that_differ_in(&["/etc/shop/key"]);
     let plan = build_plan(&facts, &trials, &make_options()).unwrap();
     assert_eq!(load(&plan).hostname, None);
     let answers = plan
@@ -791,16 +788,31 @@ fn mailboxes_are_in_question_for_a_mail_server() {
 fn differing_files_of_a_directory_share_a_question_but_are_exempted_singly() {
     let mut facts = make_facts("", &[]);
     add_packaged(&mut facts, "/etc/shop", libc::S_IFDIR);
-    let mut trials = <[TrialReport; 2]>::default();
-    for file in ["/etc/shop/a", "/etc/shop/b"] {
-        trials[0].drift_values.insert(file.into(), "1".into());
-    }
+    let trials = make_trials_that_differ_in(&["/etc/shop/a", "/etc/shop/b", "/etc/other"]);
     let plan = build_plan(&facts, &trials, &make_options()).unwrap();
     assert_eq!(plan.questions.len(), 1);
     assert_eq!(
         format!("{:?}", plan.questions[0].answers),
         r#"[Directory("/etc/shop"), Local("/etc/shop/a"), Local("/etc/shop/b")]"#
     );
+    let command = "`understudy align /etc/shop/a /etc/shop/b`";
+    assert!(plan.questions[0].text.contains(command));
+    assert!(plan.notes.join("").contains("/etc/other (only on"));
+}
+
+/// Returns the reports of two nodes whose module compares `/etc/shop`. Only the first has `files`.
+fn make_trials_that_differ_in(files: &[&str]) -> [TrialReport; 2] {
+    let mut trials = <[TrialReport; 2]>::default();
+    for trial in &mut trials {
+        trial.inventory.roots.insert("/etc".into());
+        let needs = trial.inventory.needs.entry(make_options().name);
+        needs.or_default().files.insert("/etc/shop".into());
+    }
+    for file in files {
+        let entry = crate::hosts::tests::make_file("1");
+        trials[0].inventory.files.insert(file.into(), entry);
+    }
+    trials
 }
 
 /// Returns the paths that no entry of `plan` covers, or that have two treatments.

@@ -54,6 +54,7 @@ mod engine;
 mod evidence;
 mod hidden_replica;
 mod hidden_writes;
+mod job_switch;
 mod kept_writes;
 mod maintenance;
 mod messages;

@@ -1,6 +1,7 @@
-//! Publishes the module's transitions and status, and passes the status to the audit.
+//! Publishes the module's transitions and status, and passes the status to the audit and the jobs.
 
 use super::context::ModuleContext;
+use super::job_switch::JobSwitch;
 use crate::daemon::mailbox::ModuleSnapshot;
 use crate::daemon::modules::maintenance::Maintenance;
 use crate::daemon::modules::module_audit::ModuleAudit;
@@ -15,6 +16,7 @@ use std::io;
 /// The state that only the module's log and status need.
 pub(super) struct StatusPublisher {
     audit: Option<ModuleAudit>,
+    jobs: JobSwitch,
     drift_values: DriftValues,
     /// The published restore state. A restore ends only when the application is managed again.
     restore: RestoreState,
@@ -27,6 +29,7 @@ impl StatusPublisher {
     pub fn new(ctx: &ModuleContext) -> io::Result<StatusPublisher> {
         Ok(StatusPublisher {
             audit: ModuleAudit::start(&ctx.node, &ctx.module, ctx.mailbox.clone())?,
+            jobs: JobSwitch::new(ctx),
             drift_values: DriftValues::new(),
             restore: RestoreState::None,
             last_published: None,
@@ -99,6 +102,7 @@ impl StatusPublisher {
 
     pub fn publish(&mut self, ctx: &ModuleContext, machine: &Machine, status: ModuleSnapshot) {
         let (node, name) = (&ctx.node, &ctx.module.name);
+        self.jobs.follow(&status);
         let advertised = machine.advertised_state();
         let publish = |status| node.publish_module_status(name, status, Some(advertised));
         match &mut self.audit {

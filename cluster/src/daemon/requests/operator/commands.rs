@@ -374,6 +374,10 @@ pub fn run_local_command(
             ));
         }
     };
+    let host_differences = match command {
+        Command::Swap => switchover::list_host_differences(node, module, args),
+        _ => Vec::new(),
+    };
     let loss = match command {
         Command::Swap => switchover::check_risks(node, &handle, args)?,
         _ => None,
@@ -411,6 +415,7 @@ pub fn run_local_command(
         Ok(Ok((text, code))) => Ok(NodeOutcome {
             reason_code: code.into(),
             loss,
+            host_differences,
             directory_users: match code {
                 Some(ReasonCode::Swap) => switchover::list_directory_users(node, &handle.module),
                 _ => Vec::new(),

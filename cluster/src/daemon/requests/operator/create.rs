@@ -5,8 +5,11 @@
 use super::{build_refusal_failure, build_usage_failure, config, trial};
 use crate::daemon::node::{LocalConfig, Node};
 use crate::daemon::requests::operator;
+use crate::hosts::compare::{Host, Hosts};
+use crate::hosts::conditions::{name_differences, review_for_new_module};
 use cluster_api::apply::{ApplyTask, Purpose, Source};
 use cluster_api::health::describe_drift;
+use cluster_api::hosts::Inventory;
 use cluster_api::operation::{Intent, Task};
 use cluster_api::setup::{FieldFinding, ModuleCheckResult, NewModule, NodeService};
 use cluster_api::{Request, SCHEMA};
@@ -72,6 +75,7 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
     };
     let trial = Request::ModulePrepare(new.clone());
     let (mut facts, mut drift_values) = (Vec::new(), Vec::new());
+    let mut inventories = Vec::new();
     for member in &node.config.cluster.nodes {
         let node_result: ModuleCheckResult = control::decode_response(
             &member.name,
@@ -83,6 +87,7 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
             drift_values.push((member.name.as_str(), node_result.drift_values));
         }
         facts.extend(node_result.facts);
+        inventories.extend(node_result.inventory.map(|found| (&*member.name, found)));
     }
     if let [(one, values), (other, other_values)] = &drift_values[..] {
         let drift = describe_drift(&new.name, (one, values), (other, other_values));
@@ -95,6 +100,8 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
         // It is listed first, because it is easily missed among the routine warnings.
         report.findings.splice(..0, finding);
     }
+    let needed = describe_needed_differences(&new.name, &inventories);
+    report.findings.splice(..0, needed);
     for pair in facts.windows(2) {
         let (node, differences) = (
             &pair[1].node,
@@ -154,11 +161,40 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
     Ok(report)
 }
 
+/// Warns about each node that differs from the first in something that `module` needs.
+fn describe_needed_differences(module: &str, nodes: &[(&str, Inventory)]) -> Vec<FieldFinding> {
+    let mut all = nodes
+        .iter()
+        .map(|(name, inventory)| Host { name, inventory });
+    let Some(local) = all.next() else {
+        return Vec::new();
+    };
+
+    let mut findings = Vec::new();
+    for peer in all {
+        let needed = review_for_new_module(Hosts { local, peer }, module).needed;
+        if !needed.is_empty() {
+            let text = format!(
+                "{module} needs settings in which {} and {} differ: {}. Run `understudy align` \
+                 with their names on the node that is right.",
+                local.name,
+                peer.name,
+                name_differences(&needed).join(", ")
+            );
+            findings.push(FieldFinding {
+                severity: Severity::Warning,
+                node: peer.name.to_owned(),
+                key: None,
+                text,
+            });
+        }
+    }
+    findings
+}
+
 /// Handles [`Request::ModulePrepare`]: validates the new module on this node.
-pub fn prepare_module_on_node(
-    config: &LocalConfig,
-    new: &NewModule,
-) -> Result<ModuleCheckResult, Failure> {
+pub fn prepare_module_on_node(node: &Node, new: &NewModule) -> Result<ModuleCheckResult, Failure> {
+    let config = &node.config;
     validate_module_name(&new.name)?;
     let template = templates::find_template(&new.template).map_err(template_error_to_failure)?;
     if config.dir.join(MODULES_DIR).join(&new.name).exists() {
@@ -180,7 +216,9 @@ pub fn prepare_module_on_node(
         .ok()
         .filter(|module| module.nodes.contains(&config.local_id));
     let drift_values = local.and_then(|module| trial::read_drift_values(config, module).ok());
+    let inventory = local.map(|module| trial::read_inventory(node, module));
     Ok(ModuleCheckResult {
+        inventory: inventory.transpose()?,
         drift_values: drift_values.unwrap_or_default(),
         ..validate_module_on_node(config, template, new, loaded)
     })

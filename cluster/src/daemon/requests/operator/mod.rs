@@ -1,6 +1,7 @@
 //! Handles operator requests, either on this node or by forwarding them to the affected node.
 
 mod acknowledge;
+pub mod align;
 mod apply_preview;
 pub mod backup;
 pub(crate) mod commands;
@@ -27,6 +28,7 @@ mod trial;
 
 pub(crate) use engine::query_engine_status as engine_status;
 
+use crate::daemon::monitors::host_pair;
 use crate::daemon::node::{LocalConfig, ModuleHandle, Node};
 use crate::net::{CallError, ErrorCode, Message};
 use cluster_api::codes::FailureCode;
@@ -109,6 +111,7 @@ pub fn dispatch_request(node: &Arc<Node>, mut request: Request) -> Result<Value,
             maintenance::handle_package_run(node, pid, is_finished);
             to_json(Confirmed { schema: SCHEMA })
         }
+        Request::Align(request) => to_json(align::align(node, &request)?),
         Request::PlanProtection(request) => to_json(protect::plan_protection(node, &request)?),
         Request::PlanUnprotection { module } => to_json(protect::plan_unprotection(node, &module)?),
         Request::BeginOperation(intent) => to_json(coordinator::begin(node, &intent)?),
@@ -194,8 +197,10 @@ pub fn execute_request_locally(node: &Arc<Node>, request: Request) -> Result<Val
         Request::SummarizeLocalData { module } => {
             to_json(first_start::summarize_local_data(node, &module)?)
         }
-        Request::ModulePrepare(new) => to_json(create::prepare_module_on_node(&node.config, &new)?),
-        Request::TryModule(trial) => to_json(trial::try_module(&node.config, &trial)?),
+        Request::ModulePrepare(new) => to_json(create::prepare_module_on_node(node, &new)?),
+        Request::TryModule(trial) => to_json(trial::try_module(node, &trial)?),
+        Request::DescribeHost(query) => to_json(host_pair::describe_host(node, &query)?),
+        Request::ChangeHost(request) => to_json(align::change_host(node, &request)?),
         Request::ReadLog(log_request) => to_json(read_log(node, &log_request)?),
         Request::LocalTimeline {} => to_json(node.timeline.list()),
         Request::Reload {} => to_json(config::reload_config(node)?),

@@ -7,9 +7,9 @@ use super::{
 };
 use crate::daemon::node::Node;
 use crate::module::hostname::read_hostname;
+use crate::module::installation::list_services_of_module;
 use crate::module::systemd::{Systemd, SystemdError};
 use crate::module::units::UnitStates;
-use crate::protect::discovery::list_services_of_module;
 use crate::protect::inspect::{
     InspectionError, inspect_application, resolve_units, scan_proposed_directories,
 };
@@ -403,6 +403,7 @@ pub fn plan_unprotection(node: &Arc<Node>, name: &str) -> Result<UnprotectTask, 
         peer: peer_name,
         units,
         directories: module.application_directories(),
+        jobs: module.jobs.clone(),
     })
 }
 

@@ -8,7 +8,9 @@ use super::{build_usage_failure, find_node};
 use crate::daemon::mailbox::Refusal;
 use crate::daemon::modules::module_audit::{self, Occasion};
 use crate::daemon::modules::{mirror, parts};
+use crate::daemon::monitors::hosts;
 use crate::daemon::node::{ModuleHandle, Node};
+use crate::hosts::conditions::list_named_differences;
 use crate::module::audit;
 use cluster_api::codes::FailureCode;
 use cluster_api::health::ConditionCode;
@@ -118,6 +120,24 @@ pub(super) fn list_directory_users(node: &Arc<Node>, module: &Arc<Module>) -> Ve
     Vec::from_iter(users.map(|user| audit::sanitize(&user.to_string())))
 }
 
+fn is_moving_away(node: &Node, module: &str, args: &ModuleCommand) -> bool {
+    let status = node.status_store.local_module_status(module);
+    args.to.as_deref() != Some(node.name()) && status.is_some_and(|it| it.state == State::Prim)
+}
+
+/// Compares the hosts again on the primary, and returns the differences that are not accepted.
+pub(super) fn list_host_differences(
+    node: &Node,
+    module: &str,
+    args: &ModuleCommand,
+) -> Vec<String> {
+    if !is_moving_away(node, module, args) {
+        return Vec::new();
+    }
+    hosts::refresh(node);
+    list_named_differences(&node.status_store.local_conditions(), module)
+}
+
 /// Repeats the audit on the primary, and describes the risks of a switchover: data that it would
 /// leave behind, and obstacles on the secondary.
 ///
@@ -130,12 +150,7 @@ pub(super) fn check_risks(
     args: &ModuleCommand,
 ) -> Result<Option<String>, Failure> {
     let module = &handle.module.name;
-    let is_moving = args.to.as_deref() != Some(node.name())
-        && node
-            .status_store
-            .local_module_status(module)
-            .is_some_and(|status| status.state == State::Prim);
-    if args.confirmed || !is_moving {
+    if args.confirmed || !is_moving_away(node, module, args) {
         return Ok(None);
     }
     module_audit::run_and_publish(node, &handle.module, Occasion::Switchover);

@@ -4,14 +4,17 @@ use super::first_start::summarize_directories;
 use super::new_address::require_unused_addresses;
 use super::{build_refusal_failure, build_usage_failure};
 use crate::daemon::modules::module_audit;
-use crate::daemon::node::LocalConfig;
+use crate::daemon::monitors::host_pair::list_modules;
+use crate::daemon::node::{LocalConfig, Node};
 use crate::module::audit::DriftValues;
 use crate::module::systemd::Systemd;
 use crate::module::units::query_units_and_members;
 use crate::module::{installation, shipped_scripts};
 use crate::protect::backup_jobs::describe_jobs_on_one_file_system;
 use crate::protect::inspect::find_unit_of_process;
+use crate::protect::other_services::list_services_naming;
 use crate::protect::parents::read_access;
+use cluster_api::hosts::Inventory;
 use cluster_api::protect::{TrialReport, TrialRequest};
 use cluster_config::check::{ConfigFinding, Severity, check_module};
 use cluster_config::compare::{NodeFacts, collect_node_properties_for_comparison};
@@ -22,6 +25,7 @@ use fsrepl::engine::mount::holders::find_processes_using_dir;
 use fsrepl::identity::META_DIR;
 use fsrepl_types::report::Failure;
 use std::slice::from_ref;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The timeout of the audit script, which is shorter than that of a request from another node.
@@ -39,6 +43,13 @@ pub(super) fn read_drift_values(
     result
         .error
         .map_or(Ok(result.drift_values), |err| Err(err.to_string()))
+}
+
+/// Returns the inventory of this host, with the needs of the proposed `module`.
+pub(super) fn read_inventory(node: &Node, module: &Module) -> Result<Inventory, Failure> {
+    let mut modules = list_modules(node);
+    modules.push(Arc::new(module.clone()));
+    node.hosts.try_modules(&modules)
 }
 
 /// Returns the facts to compare, without the digests of the files, which the caller
@@ -59,10 +70,8 @@ pub(super) fn collect_facts(config: &LocalConfig, module: &Module) -> NodeFacts 
 
 /// Handles [`cluster_api::Request::TryModule`]. A missing directory is no finding, because it can
 /// be created.
-pub(super) fn try_module(
-    config: &LocalConfig,
-    trial: &TrialRequest,
-) -> Result<TrialReport, Failure> {
+pub(super) fn try_module(node: &Node, trial: &TrialRequest) -> Result<TrialReport, Failure> {
+    let config = &node.config;
     validate_module_name(&trial.module)?;
     let mut module =
         load_module_from_text(&config.dir, &trial.module, &trial.text).map_err(|problems| {
@@ -87,6 +96,7 @@ pub(super) fn try_module(
         collect_facts(config, &module),
         read_drift_values(config, &module),
     );
+    let inventory = read_inventory(node, &module)?;
     let mut findings = Vec::new();
     let mut add = |severity, text: String, hint: &str| {
         findings.push(ConfigFinding {
@@ -144,11 +154,22 @@ pub(super) fn try_module(
             );
         }
     }
+    for (service, directory) in list_services_naming(&module, units.as_deref().unwrap_or_default())
+    {
+        let text = format!(
+            "{service} is started with a file in {}, and would keep using this node's old one",
+            directory.display()
+        );
+        let hint = "add that unit to the command or disable it, or copy the settings with \
+                    `understudy align` instead of replicating them";
+        add(Severity::Error, text, hint);
+    }
     findings.extend(check_module(&module));
     Ok(TrialReport {
         findings,
         facts,
         drift_values: drift_values.unwrap_or_default(),
+        inventory,
         data,
         access,
     })

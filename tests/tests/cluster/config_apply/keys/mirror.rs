@@ -228,6 +228,12 @@ pub(super) const SUITE: Suite = Suite {
             observe: |rig| rig.wait_for_file("local", "/var/cache/one:/two"),
         },
         Case {
+            keys: "module.jobs",
+            class: Live,
+            change: |rig| rig.set_module("jobs = ['/etc/cron.d/understudy-test']"),
+            observe: |rig| rig.wait_for_output(0, "cat $LAB/a/state/*.jobs", "understudy-test"),
+        },
+        Case {
             keys: "module.owners",
             class: Live,
             change: |rig| rig.set_module("owners = ['nobody']"),

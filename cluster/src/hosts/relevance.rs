@@ -1,0 +1,136 @@
+//! Decides how much a difference matters to a module.
+
+use super::compare::{Difference, Hosts, Kind, has_id_conflict};
+use super::places;
+use cluster_api::hosts::{Inventory, Needs, Subject, is_below_any};
+use cluster_config::accounts::{Account, AccountKind};
+use std::path::Path;
+
+/// The variants are in the order of their importance.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Relevance {
+    /// A module lists the file in `local_paths`, and this one does not need it.
+    Exempt,
+    /// Separate installations differ like this without harm, as in the version of a package.
+    Minor,
+    /// Nothing shows that the module needs the subject, which proves little.
+    Unknown,
+    /// The application reads or owns the subject, or needs it in the same version.
+    Used,
+    /// The module's settings say that the subject must be equal.
+    Declared,
+    /// An ID owns the module's files, and means another account on each node.
+    OwnerConflict,
+}
+
+/// Returns the relevance of `difference` to `module`, according to the host that knows more.
+pub fn assess(hosts: Hosts<'_>, module: &str, difference: &Difference) -> Relevance {
+    let inventories = hosts.inventories().into_iter();
+    let needs = inventories.filter_map(|one| one.needs.get(module));
+    let assessments = needs.map(|needs| assess_with(hosts, needs, difference));
+    assessments.max().unwrap_or(Relevance::Exempt)
+}
+
+/// Returns the highest relevance of `difference` to a module that runs on both hosts.
+pub fn assess_for_pair(hosts: Hosts<'_>, difference: &Difference) -> Relevance {
+    let [local, peer] = hosts.inventories();
+    let modules = local.needs.keys();
+    let shared = modules.filter(|module| peer.needs.contains_key(*module));
+    let highest = shared.map(|module| assess(hosts, module, difference)).max();
+    highest.unwrap_or_else(|| assess_with(hosts, &Needs::default(), difference))
+}
+
+fn assess_with(hosts: Hosts<'_>, needs: &Needs, difference: &Difference) -> Relevance {
+    match &difference.subject {
+        Subject::File(path) => assess_file(hosts, needs, path, difference.kind),
+        Subject::Account(account) => assess_account(hosts, needs, account, difference.kind),
+        Subject::Package(name) => assess_package(hosts, needs, name, difference.kind),
+        Subject::Login(user) | Subject::Member { user, .. } if needs.users.contains(user) => {
+            Relevance::Declared
+        }
+        _ => Relevance::Unknown,
+    }
+}
+
+fn assess_file(hosts: Hosts<'_>, needs: &Needs, path: &Path, kind: Kind) -> Relevance {
+    if is_below_any(path, &needs.local_paths) {
+        return Relevance::Exempt;
+    }
+    if is_below_any(path, &needs.files) || needs.jobs.contains(path) {
+        return Relevance::Declared;
+    }
+    if needs.programs.contains(path) {
+        return assess_declared_software(kind);
+    }
+
+    // Nearly every program reads files such as /etc/hosts, which may differ on purpose.
+    let is_read = needs.used_files.contains(path) && !places::is_sensitive(path);
+    let inventories = hosts.inventories();
+    if is_read || inventories.iter().any(|one| is_owned(one, needs, path)) {
+        return Relevance::Used;
+    }
+
+    let mut all_needs = inventories.iter().flat_map(|one| one.needs.values());
+    if all_needs.any(|needs| is_below_any(path, &needs.local_paths)) {
+        return Relevance::Exempt;
+    }
+    Relevance::Unknown
+}
+
+/// Returns true if the user or the group of a file is one of the application's accounts.
+fn is_owned(inventory: &Inventory, needs: &Needs, path: &Path) -> bool {
+    let is_application = |name: &String| {
+        let is_owner = needs.owners.iter().any(|account| account.name == *name);
+        name != "root" && (is_owner || needs.users.contains(name))
+    };
+    let access = inventory.files.get(path).map(|entry| &entry.access);
+    access.is_some_and(|access| is_application(&access.user) || is_application(&access.group))
+}
+
+fn assess_account(hosts: Hosts<'_>, needs: &Needs, account: &Account, kind: Kind) -> Relevance {
+    let ids = hosts.inventories().map(|one| one.find_id(account));
+    let is_found = |id: u32| needs.owner_ids.contains(&(account.kind, id));
+    let is_owner = needs.owners.contains(account) || ids.into_iter().flatten().any(is_found);
+    let is_listed = account.kind == AccountKind::User && needs.users.contains(&account.name);
+
+    if is_owner && has_id_conflict(hosts, account) {
+        Relevance::OwnerConflict
+    } else if kind == Kind::Changed {
+        Relevance::Minor
+    } else if is_listed {
+        Relevance::Declared
+    } else if is_owner {
+        Relevance::Used
+    } else {
+        Relevance::Unknown
+    }
+}
+
+fn assess_package(hosts: Hosts<'_>, needs: &Needs, name: &str, kind: Kind) -> Relevance {
+    if needs.packages.contains(name) {
+        return assess_declared_software(kind);
+    }
+
+    // Distributions name a plug-in after its application, as in `postgresql-15-postgis-3`.
+    let is_extended = |package: &String| {
+        let rest = name.strip_prefix(package.as_str());
+        rest.is_some_and(|rest| rest.starts_with('-'))
+    };
+    let inventories = hosts.inventories().into_iter();
+    let mut installed = inventories.filter_map(|one| one.software.packages.get(name));
+    if needs.packages.iter().any(is_extended) {
+        Relevance::Used
+    } else if kind == Kind::Changed || installed.all(|package| package.is_dependency) {
+        Relevance::Minor
+    } else {
+        Relevance::Unknown
+    }
+}
+
+/// Versions differ while the nodes are patched in turn, so that is no immediate warning.
+fn assess_declared_software(kind: Kind) -> Relevance {
+    match kind {
+        Kind::Changed => Relevance::Used,
+        Kind::OnlyLocal | Kind::OnlyOnPeer => Relevance::Declared,
+    }
+}

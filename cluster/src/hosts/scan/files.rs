@@ -1,0 +1,375 @@
+//! Walks the compared directories, and digests their files.
+//!
+//! Other users own some of these directories. Every entry is therefore opened relative to its
+//! parent, and no link below a root is followed.
+
+use super::ScanError;
+use super::accounts::AccountTables;
+use super::software::Conffile;
+use super::stamp::Stamp;
+use crate::hosts::{limits, places};
+use cluster_api::hosts::{Access, Content, FileEntry, is_below_any};
+use cluster_config::jobs;
+use fsrepl::os::resolved_dir::open_configured_dir;
+use md5::{Digest, Md5};
+use rustix::fd::AsFd;
+use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, Stat, openat, readlinkat, statat};
+use rustix::io::Errno;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+/// The extended attribute that holds a file's ACL.
+pub const ACL_ATTRIBUTE: &str = "system.posix_acl_access";
+const MAX_ACL_BYTES: usize = 4096;
+/// The ending of the lines that a template adds on each node at which its module starts.
+const ADDED_LINE_ENDING: &[u8] = b"# understudy";
+const PERMISSION_BITS: u32 = 0o7777;
+/// The length of a file's digest, in hexadecimal digits.
+const DIGEST_LEN: usize = 32;
+
+/// The result of reading a regular file.
+#[derive(Clone)]
+pub struct Digests {
+    pub content: Content,
+    /// The digest that dpkg records for a configuration file. A large file has none.
+    md5: Option<String>,
+}
+
+/// The digests of the last scan, so that an unchanged file is not read again.
+#[derive(Default)]
+pub struct ContentCache(HashMap<PathBuf, (Stamp, Digests)>);
+
+pub struct Context<'a> {
+    pub skipped: &'a BTreeSet<PathBuf>,
+    pub accounts: &'a AccountTables,
+    pub conffiles: &'a BTreeMap<PathBuf, Conffile>,
+}
+
+/// Returns the entries in and below `roots`.
+pub fn scan(
+    roots: &BTreeSet<PathBuf>,
+    context: &Context<'_>,
+    cache: &mut ContentCache,
+) -> Result<BTreeMap<PathBuf, FileEntry>, ScanError> {
+    let mut walk = Walk {
+        context,
+        cache,
+        files: BTreeMap::new(),
+    };
+    for root in roots {
+        if !walk.files.contains_key(root) && !is_below_any(root, context.skipped) {
+            walk.visit_root(root)?;
+        }
+    }
+
+    let mut files = walk.files;
+    cache.0.retain(|path, _| files.contains_key(path));
+    rename_parked_jobs(&mut files);
+    Ok(files)
+}
+
+/// Lists each parked job under its usual name, unless an active version has that.
+fn rename_parked_jobs(files: &mut BTreeMap<PathBuf, FileEntry>) {
+    let is_parked = |path: &PathBuf, _: &mut FileEntry| jobs::from_parked_path(path).is_some();
+    for (path, entry) in Vec::from_iter(files.extract_if(.., is_parked)) {
+        let job = jobs::from_parked_path(&path).unwrap_or(path);
+        files.entry(job).or_insert(FileEntry {
+            is_parked: true,
+            ..entry
+        });
+    }
+}
+
+struct Walk<'a> {
+    context: &'a Context<'a>,
+    cache: &'a mut ContentCache,
+    files: BTreeMap<PathBuf, FileEntry>,
+}
+
+impl Walk<'_> {
+    fn visit_root(&mut self, root: &Path) -> Result<(), ScanError> {
+        let Some((parent, name)) = root.parent().zip(root.file_name()) else {
+            return Err(ScanError::TooManyFiles(root.to_owned()));
+        };
+        match open_configured_dir(parent) {
+            Ok(dir) => self.visit(&dir, name, root, 0),
+            Err(err) => {
+                self.record_error(root, &err);
+                Ok(())
+            }
+        }
+    }
+
+    /// Records the entry `name` of `dir`, and all below it. `path` is only its name in the result.
+    fn visit(
+        &mut self,
+        dir: &File,
+        name: &OsStr,
+        path: &Path,
+        depth: usize,
+    ) -> Result<(), ScanError> {
+        if self.files.len() >= limits::MAX_FILES || depth > limits::MAX_DEPTH {
+            let parent = path.parent().unwrap_or(path);
+            return Err(ScanError::TooManyFiles(parent.to_owned()));
+        }
+        let subdirectory = match self.record_entry(dir, name, path) {
+            Ok(Some(subdirectory)) => subdirectory,
+            Ok(None) => return Ok(()),
+            Err(err) => {
+                self.record_error(path, &err);
+                return Ok(());
+            }
+        };
+
+        let fail = |err: Errno| ScanError::reading(path)(err.into());
+        for child in Dir::read_from(&subdirectory).map_err(fail)? {
+            let child = child.map_err(fail)?;
+            let name = OsStr::from_bytes(child.file_name().to_bytes());
+            let child_path = path.join(to_valid_unicode(name));
+            let is_skipped = self.context.skipped.contains(&child_path);
+            if name != "." && name != ".." && !is_skipped && !places::is_own_file(&child_path) {
+                self.visit(&subdirectory, name, &child_path, depth + 1)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the open entry if it is a directory. Sockets, pipes and devices are left out.
+    fn record_entry(&mut self, dir: &File, name: &OsStr, path: &Path) -> io::Result<Option<File>> {
+        let stat = statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
+        let mut entry = FileEntry {
+            content: Content::Directory,
+            access: read_access(&stat, self.context.accounts),
+            package: None,
+            is_parked: false,
+        };
+        let mut subdirectory = None;
+
+        match FileType::from_raw_mode(stat.st_mode) {
+            FileType::Directory => subdirectory = Some(open_entry(dir, name, OFlags::DIRECTORY)?),
+            FileType::Symlink => {
+                let target = readlinkat(dir, name, Vec::new())?;
+                let target = to_valid_unicode(OsStr::from_bytes(target.as_bytes()));
+                entry.content = Content::Link(target.into());
+            }
+            FileType::RegularFile => {
+                let digests = self.look_up_digests(dir, name, path, Stamp::new(&stat))?;
+                let conffile = self.context.conffiles.get(path);
+                let unmodified = conffile.filter(|file| Some(&file.md5) == digests.md5.as_ref());
+                entry.package = unmodified.map(|file| file.package.clone());
+                entry.content = digests.content;
+            }
+            _ => return Ok(None),
+        }
+        self.files.insert(path.to_owned(), entry);
+        Ok(subdirectory)
+    }
+
+    fn look_up_digests(
+        &mut self,
+        dir: &File,
+        name: &OsStr,
+        path: &Path,
+        stamp: Stamp,
+    ) -> io::Result<Digests> {
+        if let Some((known, digests)) = self.cache.0.get(path)
+            && *known == stamp
+        {
+            return Ok(digests.clone());
+        }
+
+        let is_settled = stamp.is_settled();
+        let (digests, _) = read_file(&open_entry(dir, name, OFlags::empty())?, path)?;
+        if is_settled {
+            let cached = (stamp, digests.clone());
+            self.cache.0.insert(path.to_owned(), cached);
+        }
+        Ok(digests)
+    }
+
+    fn record_error(&mut self, path: &Path, err: &io::Error) {
+        if err.kind() == io::ErrorKind::NotFound {
+            return;
+        }
+        let entry = FileEntry {
+            content: Content::Unreadable(err.to_string()),
+            access: Access::default(),
+            package: None,
+            is_parked: false,
+        };
+        self.files.insert(path.to_owned(), entry);
+    }
+}
+
+/// Escapes a name that is not UTF-8, because inventories are exchanged as JSON.
+fn to_valid_unicode(name: &OsStr) -> String {
+    let escape = || name.as_bytes().escape_ascii().to_string();
+    name.to_str().map_or_else(escape, str::to_owned)
+}
+
+/// Opens `name` for reading. It neither follows a link nor waits for the writer of a pipe.
+pub fn open_entry(dir: impl AsFd, name: &OsStr, flags: OFlags) -> io::Result<File> {
+    let flags = flags | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
+    Ok(openat(dir, name, flags, Mode::empty())?.into())
+}
+
+pub fn read_access(stat: &Stat, accounts: &AccountTables) -> Access {
+    Access {
+        user: accounts.name_user(stat.st_uid),
+        group: accounts.name_group(stat.st_gid),
+        mode: stat.st_mode & PERMISSION_BITS,
+    }
+}
+
+/// Returns the digests of the regular file at `path`, and its content if that can be copied.
+pub fn read_file(file: &File, path: &Path) -> io::Result<(Digests, Vec<u8>)> {
+    let metadata = file.metadata()?;
+    if !metadata.is_file() {
+        return Err(io::Error::other("it is not a regular file"));
+    }
+    let mut hasher = blake3::Hasher::new();
+    let mut acl = [0; MAX_ACL_BYTES];
+    let acl_len = match rustix::fs::fgetxattr(file, ACL_ATTRIBUTE, &mut acl[..]) {
+        Err(Errno::NODATA | Errno::NOTSUP) => 0,
+        other => other?,
+    };
+    hasher.update(&acl[..acl_len]);
+
+    let mut bytes = Vec::new();
+    let is_small = metadata.len() <= limits::MAX_COPY_BYTES;
+    if is_small {
+        file.take(limits::MAX_COPY_BYTES).read_to_end(&mut bytes)?;
+        hash_lines(&mut hasher, &bytes, path);
+    } else if metadata.len() <= limits::MAX_DIGEST_BYTES {
+        hasher.update_reader(file.take(limits::MAX_DIGEST_BYTES))?;
+    } else {
+        hasher.update(&metadata.len().to_le_bytes());
+    }
+
+    let to_hex = |byte: &u8| format!("{byte:02x}");
+    let digests = Digests {
+        content: Content::File {
+            digest: hasher.finalize().to_hex()[..DIGEST_LEN].to_owned(),
+            can_copy: is_small && acl_len == 0,
+        },
+        md5: is_small.then(|| Md5::digest(&bytes).iter().map(to_hex).collect()),
+    };
+    Ok((digests, bytes))
+}
+
+fn hash_lines(hasher: &mut blake3::Hasher, bytes: &[u8], path: &Path) {
+    // `crontab` writes the time of the edit into a comment.
+    let ignores_comments = jobs::is_crontab(path);
+    for line in split_lines(bytes) {
+        let is_ignored = is_added_line(line) || ignores_comments && line.starts_with(b"#");
+        if !is_ignored {
+            hasher.update(line);
+        }
+    }
+}
+
+pub fn split_lines(bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
+    bytes.split_inclusive(|byte| *byte == b'\n')
+}
+
+/// Returns true for a line that a template maintains on each node.
+pub fn is_added_line(line: &[u8]) -> bool {
+    let line = line.strip_suffix(b"\n").unwrap_or(line);
+    line.ends_with(ADDED_LINE_ENDING)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::fs;
+    use std::os::unix::fs::{PermissionsExt, symlink};
+
+    struct Tree {
+        dir: tempfile::TempDir,
+        conffiles: BTreeMap<PathBuf, Conffile>,
+        cache: ContentCache,
+    }
+
+    impl Tree {
+        fn new() -> Tree {
+            Tree {
+                dir: tempfile::tempdir().unwrap(),
+                conffiles: BTreeMap::new(),
+                cache: ContentCache::default(),
+            }
+        }
+
+        fn at(&self, name: impl AsRef<Path>) -> PathBuf {
+            self.dir.path().join(name)
+        }
+
+        fn scan(&mut self) -> Result<BTreeMap<PathBuf, FileEntry>, ScanError> {
+            let context = Context {
+                skipped: &BTreeSet::from([self.at("replicated")]),
+                accounts: &AccountTables::default(),
+                conffiles: &self.conffiles,
+            };
+            let roots = [self.dir.path().to_owned(), self.at("missing/root")];
+            scan(&BTreeSet::from(roots), &context, &mut self.cache)
+        }
+    }
+
+    #[test]
+    fn every_change_is_seen_except_in_skipped_places_and_added_lines() {
+        let mut tree = Tree::new();
+        fs::create_dir(tree.at("replicated")).unwrap();
+        fs::write(tree.at("settings"), "one\n").unwrap();
+        let first = tree.scan().unwrap();
+
+        fs::write(tree.at("replicated/data"), "changed").unwrap();
+        fs::write(tree.at("settings~"), "old").unwrap();
+        fs::write(tree.at("settings"), "added # understudy\none\n").unwrap();
+        assert_eq!(tree.scan().unwrap(), first);
+
+        let changes: [fn(&Tree); 5] = [
+            |tree| fs::write(tree.at("settings"), "two\n").unwrap(),
+            |tree| fs::write(tree.at("settings"), "owt\n").unwrap(),
+            |tree| fs::set_permissions(tree.at("settings"), PermissionsExt::from_mode(1)).unwrap(),
+            |tree| symlink("/etc", tree.at("link")).unwrap(),
+            |tree| fs::write(tree.at(OsStr::from_bytes(b"b\xfcro")), "").unwrap(),
+        ];
+        let mut previous = first;
+        for change in changes {
+            change(&tree);
+            let files = tree.scan().unwrap();
+            assert_ne!(files, previous);
+            previous = files;
+        }
+        assert_eq!(previous.len(), 4, "the link is not followed");
+        serde_json::to_string(&previous).unwrap();
+    }
+
+    #[test]
+    fn configuration_file_belongs_to_its_package_until_it_is_edited() {
+        let mut tree = Tree::new();
+        let path = tree.at("settings");
+        let conffile = Conffile {
+            package: "shop".into(),
+            md5: "900150983cd24fb0d6963f7d28e17f72".into(),
+        };
+        tree.conffiles.insert(path.clone(), conffile);
+
+        for (text, package) in [("abc", Some("shop")), ("abd", None)] {
+            fs::write(&path, text).unwrap();
+            assert_eq!(tree.scan().unwrap()[&path].package.as_deref(), package);
+        }
+    }
+
+    #[test]
+    fn too_many_files_are_an_error_and_no_partial_result() {
+        let mut tree = Tree::new();
+        for number in 0..limits::MAX_FILES {
+            symlink("target", tree.at(number.to_string())).unwrap();
+        }
+        assert!(matches!(tree.scan(), Err(ScanError::TooManyFiles(_))));
+    }
+}

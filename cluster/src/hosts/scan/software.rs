@@ -1,0 +1,173 @@
+//! Lists the installed packages and the generated locales.
+
+use super::ScanError;
+use super::stamp::Stamp;
+use crate::hosts::limits;
+use crate::module::process::CommandSpec;
+use cluster_api::hosts::{Package, PackageManager, Software};
+use cluster_config::lookup::{may_exist, none_if_missing};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+const DPKG_STATUS: &str = "/var/lib/dpkg/status";
+const APT_STATES: &str = "/var/lib/apt/extended_states";
+const RPM_DIRECTORY: &str = "/var/lib/rpm";
+const LOCALE_DIRECTORY: &str = "/usr/lib/locale";
+/// The files of which one changes with any package or locale.
+const DATABASES: &[&str] = &[
+    DPKG_STATUS,
+    APT_STATES,
+    "/var/lib/rpm/Packages",
+    "/var/lib/rpm/Packages.db",
+    "/var/lib/rpm/rpmdb.sqlite",
+    "/var/lib/rpm/rpmdb.sqlite-wal",
+    LOCALE_DIRECTORY,
+    "/usr/lib/locale/locale-archive",
+];
+/// Each configuration file follows its package in a line that begins with a space.
+const DPKG_FORMAT: &str =
+    "--showformat=package\t${binary:Package}\t${Version}\t${db:Status-Status}\n${Conffiles}\n";
+const RPM_FORMAT: &str = "--queryformat=package\t%{NAME}\t%{EVR}\tinstalled\n";
+
+/// A configuration file as its package ships it.
+pub struct Conffile {
+    pub package: String,
+    pub md5: String,
+}
+
+#[derive(Default)]
+pub struct Installed {
+    pub software: Software,
+    pub conffiles: BTreeMap<PathBuf, Conffile>,
+}
+
+#[derive(Default)]
+pub struct SoftwareCache {
+    /// The state of [`DATABASES`] before `installed` was read. It is empty if that is uncertain.
+    stamps: Vec<Option<Stamp>>,
+    installed: Arc<Installed>,
+}
+
+impl SoftwareCache {
+    pub fn read(&mut self) -> Result<Arc<Installed>, ScanError> {
+        let mut stamps = Vec::new();
+        for path in DATABASES {
+            let stat = none_if_missing(rustix::fs::stat(*path).map_err(io::Error::from));
+            let stat = stat.map_err(ScanError::reading(path))?;
+            stamps.push(stat.as_ref().map(Stamp::new));
+        }
+
+        if stamps != self.stamps {
+            let is_settled = stamps.iter().flatten().all(Stamp::is_settled);
+            self.installed = Arc::new(query_installed()?);
+            self.stamps = if is_settled { stamps } else { Vec::new() };
+        }
+        Ok(self.installed.clone())
+    }
+}
+
+fn query_installed() -> Result<Installed, ScanError> {
+    let mut installed = Installed::default();
+    if may_exist(Path::new(DPKG_STATUS)) {
+        let states = none_if_missing(fs::read_to_string(APT_STATES));
+        let states = states.map_err(ScanError::reading(APT_STATES))?;
+        let listing = list(&["dpkg-query", "--show", DPKG_FORMAT])?;
+        installed = parse_packages(&listing, &states.unwrap_or_default());
+        installed.software.manager = Some(PackageManager::Dpkg);
+    } else if may_exist(Path::new(RPM_DIRECTORY)) {
+        installed = parse_packages(&list(&["rpm", "--query", "--all", RPM_FORMAT])?, "");
+        installed.software.manager = Some(PackageManager::Rpm);
+    }
+
+    if may_exist(Path::new(LOCALE_DIRECTORY)) {
+        let listing = list(&["locale", "--all-locales"])?;
+        // The program warns on the same stream if its own locale is missing.
+        let names = listing.lines().filter(|line| !line.contains(' '));
+        installed.software.locales = names.map(str::to_owned).collect();
+    }
+    Ok(installed)
+}
+
+fn list(command: &[&str]) -> Result<String, ScanError> {
+    let timeout = limits::COMMAND_TIMEOUT;
+    let output = CommandSpec::new(command)
+        .run_with_output_limit(None, timeout, 2 * limits::MAX_LISTING_BYTES)?
+        .require_success(command[0], timeout)?;
+    if output.len() > limits::MAX_LISTING_BYTES {
+        return Err(ScanError::TooLong(command[0].to_owned()));
+    }
+    Ok(output)
+}
+
+/// Returns the packages that apt has installed only as dependencies.
+fn parse_dependencies(apt_states: &str) -> BTreeSet<&str> {
+    let is_automatic = |stanza: &&str| stanza.lines().any(|line| line == "Auto-Installed: 1");
+    let lines = apt_states.split("\n\n").filter(is_automatic);
+    let lines = lines.flat_map(str::lines);
+    lines
+        .filter_map(|line| line.strip_prefix("Package: "))
+        .collect()
+}
+
+fn parse_packages(listing: &str, apt_states: &str) -> Installed {
+    let dependencies = parse_dependencies(apt_states);
+    let mut versions = BTreeMap::<&str, BTreeSet<&str>>::new();
+    let mut installed = Installed::default();
+    let mut current = "";
+
+    for line in listing.lines() {
+        if let ["package", name, version, status] = Vec::from_iter(line.split('\t'))[..] {
+            // The architecture appears only in some names, and in none of `DRIFT_PACKAGES`.
+            current = name.split_once(':').map_or(name, |(name, _)| name);
+            if status != "not-installed" && status != "config-files" {
+                versions.entry(current).or_default().insert(version);
+            }
+        } else if let Some(entry) = line.strip_prefix(' ')
+            && let Some((path, md5)) = entry.trim_end_matches(" obsolete").rsplit_once(' ')
+        {
+            let conffile = Conffile {
+                package: current.to_owned(),
+                md5: md5.to_owned(),
+            };
+            installed.conffiles.insert(path.into(), conffile);
+        }
+    }
+
+    for (name, versions) in versions {
+        let package = Package {
+            version: Vec::from_iter(versions).join(" and "),
+            is_dependency: dependencies.contains(name),
+        };
+        installed.software.packages.insert(name.into(), package);
+    }
+    installed
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn removed_package_is_absent_but_keeps_its_configuration_files() {
+        let listing = "package\tlib:amd64\t1.0\tinstalled\n\n\
+                       package\tshop\t2\tunpacked\n /etc/shop/a b 01\n /etc/old 02 obsolete\n\
+                       package\tgone\t3\tconfig-files\n /etc/gone 03\n";
+        let states = "Package: lib\nAuto-Installed: 1\n\nPackage: shop\nAuto-Installed: 0\n";
+        let installed = parse_packages(listing, states);
+
+        let packages = &installed.software.packages;
+        assert_eq!(Vec::from_iter(packages.keys()), ["lib", "shop"]);
+        assert!(packages["lib"].is_dependency && !packages["shop"].is_dependency);
+        for (path, package, md5) in [
+            ("/etc/shop/a b", "shop", "01"),
+            ("/etc/old", "shop", "02"),
+            ("/etc/gone", "gone", "03"),
+        ] {
+            let conffile = &installed.conffiles[Path::new(path)];
+            assert_eq!((&*conffile.package, &*conffile.md5), (package, md5));
+        }
+    }
+}

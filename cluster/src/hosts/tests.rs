@@ -1,0 +1,405 @@
+//! Tests the comparison and the plans of `align` on inventories, without a host.
+
+use super::align::plan::{Alignment, plan_alignment};
+use super::compare::{Host, Hosts, list_differences};
+use super::conditions::list_conditions;
+use super::ledger::{self, Finding};
+use super::limits::GRACE_PERIOD;
+use cluster_api::align::{AlignRequest, HostChange};
+use cluster_api::hosts::{
+    Access, Content, DifferenceRecord, FileEntry, Group, Inventory, Login, Needs, Package,
+    PackageManager, Standing, User,
+};
+use cluster_config::accounts::AccountKind;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+const MODULE: &str = "shop";
+const NAMES: [&str; 2] = ["a", "b"];
+
+pub(crate) fn make_file(digest: &str) -> FileEntry {
+    FileEntry {
+        content: Content::File {
+            digest: digest.into(),
+            can_copy: true,
+        },
+        access: Access {
+            user: "root".into(),
+            group: "root".into(),
+            mode: 0o644,
+        },
+        package: None,
+        is_parked: false,
+    }
+}
+
+fn write(host: &mut Inventory, path: &str, digest: &str) {
+    for parent in Path::new(path).ancestors().skip(1) {
+        let directory = FileEntry {
+            content: Content::Directory,
+            ..make_file("")
+        };
+        if host.covers(parent) {
+            host.files.entry(parent.into()).or_insert(directory);
+        }
+    }
+    host.files.insert(path.into(), make_file(digest));
+}
+
+fn entry<'a>(host: &'a mut Inventory, path: &str) -> &'a mut FileEntry {
+    host.files.get_mut(Path::new(path)).unwrap()
+}
+
+/// Installs a package with one configuration file.
+fn install(host: &mut Inventory, name: &str, version: &str) {
+    let package = Package {
+        version: version.into(),
+        is_dependency: false,
+    };
+    host.software.packages.insert(name.into(), package);
+    let path = format!("/etc/{name}/{name}.conf");
+    write(host, &path, version);
+    entry(host, &path).package = Some(name.into());
+}
+
+fn add_user(host: &mut Inventory, name: &str, id: u32) {
+    let login = Login {
+        group: name.into(),
+        home: format!("/home/{name}"),
+        shell: "/bin/sh".into(),
+    };
+    let user = User {
+        id,
+        login,
+        ..User::default()
+    };
+    host.users.insert(name.into(), user);
+    let members = Default::default();
+    host.groups.insert(name.into(), Group { id, members });
+}
+
+/// Two hosts with one module, and the records that each keeps.
+struct Pair {
+    hosts: [Inventory; 2],
+    records: [Option<Vec<DifferenceRecord>>; 2],
+    now: SystemTime,
+}
+
+impl Pair {
+    /// Returns equal hosts, which have not been compared yet.
+    fn new() -> Pair {
+        let mut host = Inventory::default();
+        host.roots.insert("/etc".into());
+        host.needs.insert(MODULE.into(), Needs::default());
+        host.software.manager = Some(PackageManager::Dpkg);
+        add_user(&mut host, "root", 0);
+        install(&mut host, "base", "1");
+        Pair {
+            hosts: [host.clone(), host],
+            records: [None, None],
+            now: SystemTime::UNIX_EPOCH + Duration::from_hours(1000),
+        }
+    }
+
+    fn compared() -> Pair {
+        let mut pair = Pair::new();
+        assert!(pair.report().is_empty());
+        pair
+    }
+
+    fn needs(&mut self) -> &mut Needs {
+        self.hosts[0].needs.get_mut(MODULE).unwrap()
+    }
+
+    fn view(&self, node: usize) -> Hosts<'_> {
+        let [local, peer] = [node, 1 - node].map(|index| Host {
+            name: NAMES[index],
+            inventory: &self.hosts[index],
+        });
+        Hosts { local, peer }
+    }
+
+    fn compare_on(&mut self, node: usize) -> Vec<Finding> {
+        let hosts = self.view(node);
+        let ledgers = [node, 1 - node].map(|index| self.records[index].as_deref());
+        let findings = ledger::review(list_differences(hosts), ledgers, self.now);
+        let records = ledger::build_records(hosts, &findings, ledgers[0].unwrap_or_default());
+        self.records[node] = Some(records);
+        findings
+    }
+
+    /// Returns a line `CODE NAME` for each reported difference. Both nodes must report the same.
+    fn report(&mut self) -> Vec<String> {
+        let [first, second] = [0, 1].map(|node| {
+            let findings = self.compare_on(node);
+            list_conditions(self.view(node), MODULE, &findings, self.now - GRACE_PERIOD)
+        });
+        assert_eq!(first, second);
+
+        let mut lines = Vec::new();
+        for condition in first {
+            for path in condition.paths {
+                let name = path.split(" (").next().unwrap();
+                lines.push(format!("{} {name}", condition.code));
+            }
+        }
+        lines
+    }
+
+    fn plan(&mut self, request: &AlignRequest) -> Alignment {
+        let findings = self.compare_on(0);
+        plan_alignment(self.view(0), &findings, request).unwrap()
+    }
+
+    /// Returns the names that `align` would change.
+    fn list_changes(&mut self, names: &[&str]) -> Vec<String> {
+        let request = AlignRequest {
+            names: names.iter().map(|name| name.to_string()).collect(),
+            ..AlignRequest::default()
+        };
+        let changes = self.plan(&request).plan.changes;
+        changes.into_iter().map(|item| item.name).collect()
+    }
+}
+
+#[test]
+fn new_difference_is_a_note_and_then_a_warning_even_if_it_keeps_changing() {
+    let mut pair = Pair::compared();
+    write(&mut pair.hosts[0], "/etc/certs/shop.pem", "1");
+    assert_eq!(pair.report(), ["hosts_changed /etc/certs/shop.pem"]);
+
+    pair.now += GRACE_PERIOD;
+    write(&mut pair.hosts[0], "/etc/certs/shop.pem", "2");
+    assert_eq!(pair.report(), ["hosts_differ /etc/certs/shop.pem"]);
+
+    write(&mut pair.hosts[1], "/etc/certs/shop.pem", "2");
+    assert!(pair.report().is_empty());
+}
+
+#[test]
+fn initial_difference_is_accepted_until_it_changes_or_is_needed() {
+    let mut pair = Pair::new();
+    for path in ["/etc/changed", "/etc/read", "/etc/owned", "/etc/hosts"] {
+        write(&mut pair.hosts[0], path, "1");
+    }
+    entry(&mut pair.hosts[0], "/etc/owned").access.group = "www".into();
+    assert!(pair.report().is_empty());
+
+    write(&mut pair.hosts[0], "/etc/changed", "2");
+    pair.needs().used_files = ["/etc/read".into(), "/etc/hosts".into()].into();
+    pair.needs().users.insert("www".into());
+    let expected = [
+        "drift /etc/owned",
+        "drift /etc/read",
+        "hosts_changed /etc/changed",
+    ];
+    assert_eq!(pair.report(), expected);
+}
+
+#[test]
+fn difference_that_returns_is_no_longer_accepted() {
+    let mut pair = Pair::new();
+    install(&mut pair.hosts[0], "plugin", "1");
+    assert!(pair.report().is_empty());
+
+    let without_plugin = pair.hosts[1].clone();
+    install(&mut pair.hosts[1], "plugin", "1");
+    assert!(pair.report().is_empty());
+    pair.hosts[1] = without_plugin;
+    assert_eq!(pair.report(), ["hosts_changed package:plugin"]);
+}
+
+#[test]
+fn replaced_server_does_not_get_its_differences_accepted() {
+    let mut pair = Pair::compared();
+    write(&mut pair.hosts[0], "/etc/key", "1");
+    pair.records[1] = None;
+    assert_ne!(pair.compare_on(1)[0].standing, Standing::Initial);
+    assert_eq!(pair.list_changes(&[]), ["/etc/key"]);
+}
+
+#[test]
+fn patching_in_turn_and_unrelated_tools_cause_no_warning() {
+    let mut pair = Pair::new();
+    pair.needs().packages.insert("base".into());
+    install(&mut pair.hosts[1], "raid-tool", "1");
+    pair.hosts.iter_mut().for_each(|it| install(it, "vim", "1"));
+    assert!(pair.report().is_empty());
+
+    install(&mut pair.hosts[1], "raid-tool", "2");
+    install(&mut pair.hosts[1], "linux-image-2", "2");
+    install(&mut pair.hosts[1], "vim", "2");
+    install(&mut pair.hosts[1], "base", "2");
+    let notes = ["hosts_changed package:base", "hosts_changed package:vim"];
+    assert_eq!(pair.report(), notes);
+
+    pair.now += GRACE_PERIOD;
+    let expected = ["drift package:base", "hosts_changed package:vim"];
+    assert_eq!(pair.report(), expected);
+}
+
+#[test]
+fn deleted_or_edited_configuration_file_is_not_explained_by_its_package() {
+    let path = "/etc/base/base.conf";
+    let changes: [fn(&mut Inventory, &str); 3] = [
+        |host, path| drop(host.files.remove(Path::new(path))),
+        |host, path| write(host, path, "edited"),
+        |host, path| entry(host, path).access.mode = 0o600,
+    ];
+    for change in changes {
+        let mut pair = Pair::compared();
+        change(&mut pair.hosts[1], path);
+        assert_eq!(pair.report(), [format!("hosts_changed {path}")]);
+    }
+}
+
+#[test]
+fn files_that_cannot_be_read_are_not_equal() {
+    let mut pair = Pair::compared();
+    for host in &mut pair.hosts {
+        write(host, "/etc/key", "");
+        entry(host, "/etc/key").content = Content::Unreadable("I/O error".into());
+    }
+    assert_eq!(pair.report(), ["hosts_changed /etc/key"]);
+    assert!(pair.list_changes(&["/etc/key"]).is_empty());
+}
+
+#[test]
+fn local_path_of_one_module_does_not_hide_the_settings_of_another() {
+    let mut pair = Pair::compared();
+    let other = Needs {
+        local_paths: ["/etc/db".into()].into(),
+        ..Needs::default()
+    };
+    pair.hosts[0].needs.insert("other".into(), other);
+    write(&mut pair.hosts[0], "/etc/db/shop.cnf", "1");
+    assert!(pair.report().is_empty());
+    assert!(pair.list_changes(&["/etc/db"]).is_empty());
+
+    pair.needs().files.insert("/etc/db".into());
+    assert_eq!(pair.report(), ["drift /etc/db/shop.cnf"]);
+}
+
+#[test]
+fn id_that_owns_files_and_means_two_accounts_is_never_accepted() {
+    let mut pair = Pair::new();
+    add_user(&mut pair.hosts[0], "anna", 1001);
+    add_user(&mut pair.hosts[1], "ben", 1001);
+    assert!(pair.report().is_empty());
+
+    pair.needs().owner_ids.insert((AccountKind::User, 1001));
+    let expected = ["takeover_obstacle user:anna", "takeover_obstacle user:ben"];
+    assert_eq!(pair.report(), expected);
+
+    let acceptance = AlignRequest {
+        accepts: true,
+        ..AlignRequest::default()
+    };
+    assert!(pair.plan(&acceptance).acceptances.is_empty());
+    let alignment = pair.plan(&AlignRequest::default());
+    assert!(alignment.steps.is_empty());
+    let commands = alignment.plan.advice[0].commands.join("\n");
+    assert!(commands.contains("usermod -u 59999 ben") && !commands.contains("useradd"));
+}
+
+#[test]
+fn risky_changes_need_their_names() {
+    let mut pair = Pair::compared();
+    for host in &mut pair.hosts {
+        add_user(host, "admin1", 1000);
+        add_user(host, "sudo", 27);
+    }
+    let [ours, theirs] = &mut pair.hosts;
+    for path in ["/etc/pam.d/sshd", "/etc/sudoers.d/a", "/etc/nftables.conf"] {
+        write(ours, path, "1");
+    }
+    write(ours, "/etc/systemd/system/a.target.wants/a.service", "1");
+    write(theirs, "/etc/tool/settings", "1");
+    add_user(theirs, "ben", 1002);
+    ours.users.get_mut("admin1").unwrap().password = "1".into();
+    ours.users.get_mut("admin1").unwrap().login.shell = "/bin/bash".into();
+    let sudo = ours.groups.get_mut("sudo").unwrap();
+    sudo.members.insert("admin1".into());
+
+    assert!(pair.list_changes(&[]).is_empty());
+    assert!(pair.list_changes(&["/etc", "/etc/systemd"]).is_empty());
+    assert!(pair.list_changes(&["user:ben"]).is_empty());
+    assert_eq!(pair.list_changes(&["/etc/pam.d"]), ["/etc/pam.d/sshd"]);
+    assert_eq!(pair.list_changes(&["/etc/tool"]), ["/etc/tool/settings"]);
+    for name in ["password:admin1", "login:admin1", "member:admin1:sudo"] {
+        assert_eq!(pair.list_changes(&[name]), [name]);
+    }
+}
+
+#[test]
+fn account_is_created_before_its_files_and_their_directories() {
+    let mut pair = Pair::compared();
+    add_user(&mut pair.hosts[0], "anna", 1001);
+    write(&mut pair.hosts[0], "/etc/anna/keys/key", "1");
+    entry(&mut pair.hosts[0], "/etc/anna").access.user = "anna".into();
+    assert!(pair.list_changes(&["/etc/anna"]).is_empty());
+
+    let steps = pair.plan(&AlignRequest::default()).steps;
+    let changes = Vec::from_iter(steps.iter().map(|(_, change)| change));
+    assert!(matches!(
+        changes[..],
+        [
+            HostChange::CreateGroup { id: 1001, .. },
+            HostChange::CreateUser { id: 1001, .. },
+            HostChange::SetDirectory { .. },
+            HostChange::SetDirectory { .. },
+            HostChange::WriteFile { .. }
+        ]
+    ));
+}
+
+#[test]
+fn copied_job_is_inactive_and_reported_until_it_is_declared() {
+    let job = "/etc/cron.d/report";
+    let mut pair = Pair::compared();
+    write(&mut pair.hosts[0], job, "1");
+    let find_target = |alignment: Alignment| {
+        let mut changes = alignment.steps.into_iter().map(|(_, change)| change);
+        changes.find_map(|change| match change {
+            HostChange::WriteFile { path, .. } => Some(path.display().to_string()),
+            _ => None,
+        })
+    };
+    let target = find_target(pair.plan(&AlignRequest::default()));
+    assert_eq!(target.unwrap(), "/etc/cron.d/.report.understudy");
+
+    write(&mut pair.hosts[1], job, "1");
+    entry(&mut pair.hosts[1], job).is_parked = true;
+    assert_eq!(pair.report(), [format!("hosts_changed {job}")]);
+    assert!(pair.list_changes(&[job]).is_empty());
+    let both = AlignRequest {
+        both: vec![job.into()],
+        ..AlignRequest::default()
+    };
+    assert_eq!(find_target(pair.plan(&both)).unwrap(), job);
+
+    for host in &mut pair.hosts {
+        host.needs.get_mut(MODULE).unwrap().jobs.insert(job.into());
+    }
+    assert!(pair.report().is_empty());
+}
+
+#[test]
+fn unknown_name_is_refused_and_a_plan_changes_with_the_content() {
+    let mut pair = Pair::compared();
+    write(&mut pair.hosts[0], "/etc/key", "1");
+    let first = pair.plan(&AlignRequest::default()).plan.id;
+    write(&mut pair.hosts[0], "/etc/key", "2");
+    assert_ne!(pair.plan(&AlignRequest::default()).plan.id, first);
+
+    for name in ["/etc/kye", "/var/lib", "user:nobody", "key"] {
+        let request = AlignRequest {
+            names: vec![name.into()],
+            ..AlignRequest::default()
+        };
+        assert!(
+            plan_alignment(pair.view(0), &[], &request).is_err(),
+            "{name}"
+        );
+    }
+}

@@ -1,0 +1,103 @@
+//! Switches a module's cron jobs, and records them for the next boot.
+//!
+//! A primary that loses power leaves its jobs active. The record lets `understudy-guard.service`
+//! park them before cron starts, without reading the configuration.
+
+use cluster_config::jobs::set_active;
+use cluster_config::lookup::none_if_missing;
+use fsrepl::os::durable::replace_file;
+use serde::{Deserialize, Serialize};
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+const SCHEMA: u32 = 1;
+const RECORD_EXTENSION: &str = "jobs";
+
+#[derive(Serialize, Deserialize)]
+struct JobRecord {
+    schema: u32,
+    jobs: Vec<PathBuf>,
+}
+
+/// Records the `jobs` of `module` in the state directory. An empty list removes the record.
+pub fn record(state: &Path, module: &str, jobs: &[PathBuf]) -> io::Result<()> {
+    let path = state.join(format!("{module}.{RECORD_EXTENSION}"));
+    let stored = none_if_missing(fs::read(&path))?;
+    if jobs.is_empty() {
+        return stored.map_or(Ok(()), |_| fs::remove_file(&path));
+    }
+
+    let record = JobRecord {
+        schema: SCHEMA,
+        jobs: jobs.to_vec(),
+    };
+    let bytes = serde_json::to_vec(&record)?;
+    if stored.as_ref() == Some(&bytes) {
+        return Ok(());
+    }
+    replace_file(&path, &bytes)
+}
+
+/// Activates or parks all `jobs`, even if one fails. The error names the last that has failed.
+pub fn switch(jobs: &[PathBuf], is_active: bool) -> io::Result<()> {
+    let mut result = Ok(());
+    for job in jobs {
+        if let Err(err) = set_active(job, is_active) {
+            let text = format!("cannot rename {}: {err}", job.display());
+            result = Err(io::Error::new(err.kind(), text));
+        }
+    }
+    result
+}
+
+/// Parks the recorded jobs of all modules.
+pub fn park_recorded(state: &Path) -> io::Result<()> {
+    let mut result = Ok(());
+    for entry in none_if_missing(fs::read_dir(state))?.into_iter().flatten() {
+        let path = entry?.path();
+        if path.extension().is_some_and(|end| end == RECORD_EXTENSION) {
+            result = read_record(&path)
+                .and_then(|jobs| switch(&jobs, false))
+                .and(result);
+        }
+    }
+    result
+}
+
+fn read_record(path: &Path) -> io::Result<Vec<PathBuf>> {
+    let record: JobRecord = serde_json::from_slice(&fs::read(path)?)?;
+    if record.schema != SCHEMA {
+        let text = format!(
+            "{} has the unknown schema {}",
+            path.display(),
+            record.schema
+        );
+        return Err(io::Error::other(text));
+    }
+    Ok(record.jobs)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn recorded_jobs_are_parked_despite_another_damaged_record() {
+        let dir = tempfile::tempdir().unwrap();
+        let state = dir.path();
+        let jobs = [state.join("report")];
+        fs::write(&jobs[0], "").unwrap();
+        record(state, "shop", &jobs).unwrap();
+        fs::write(state.join("other.jobs"), "{").unwrap();
+
+        assert!(park_recorded(state).is_err());
+        assert!(!jobs[0].exists());
+
+        switch(&jobs, true).unwrap();
+        record(state, "shop", &[]).unwrap();
+        fs::remove_file(state.join("other.jobs")).unwrap();
+        park_recorded(state).unwrap();
+        assert!(jobs[0].exists());
+    }
+}
