@@ -11,7 +11,7 @@ use cluster_config::templates::shell_quote;
 use fsrepl::engine::options::EngineResult;
 use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::json;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
 pub fn run_align(args: &AlignArgs, global: &Global) -> EngineResult {
     let mut request = build_request(args)?;
@@ -68,7 +68,16 @@ fn make_absolute(path: &Path) -> Result<PathBuf, Failure> {
         let operation = format!("cannot use the name '{}'", path.display());
         Failure::new(FailureKind::Usage, operation, err.to_string(), "")
     })?;
-    Ok(absolute.components().collect())
+
+    // The comparison follows no links, so neither does `..`.
+    let mut normal = PathBuf::new();
+    for component in absolute.components() {
+        match component {
+            Component::ParentDir => drop(normal.pop()),
+            other => normal.push(other),
+        }
+    }
+    Ok(normal)
 }
 
 /// A mistaken `--yes` on the standby would overwrite the settings that are in use.
@@ -124,10 +133,17 @@ fn render_plan(plan: &AlignPlan, args: &AlignArgs) -> String {
     let advice = advice.map(|item| render_item(&item.text, item.commands.clone()));
     add_section("Your part", advice.collect());
 
-    if plan.changes.is_empty() && plan.remaining.is_empty() {
+    if plan.omitted > 0 {
+        let count = plan.omitted;
         lines.push(format!(
-            "{node} and {peer} have no such difference to remove"
+            "{count} more are omitted; repeat the command, or name a directory."
         ));
+    }
+    if plan.changes.is_empty() && plan.remaining.is_empty() {
+        lines.push(format!("Nothing to change on {peer}."));
+        if !args.dry_run && !plan.accepted.is_empty() {
+            lines.push("--dry-run lists the differences that were accepted.".into());
+        }
     } else if !plan.changes.is_empty() && !plan.serving.is_empty() && !args.accept {
         let modules = plan.serving.join(", ");
         lines.push(format!("Warning: {peer} is serving {modules}."));

@@ -38,6 +38,8 @@ pub struct AlignPlan {
     pub remaining: Vec<AlignItem>,
     /// The differences that were accepted earlier.
     pub accepted: Vec<AlignItem>,
+    /// The number of differences that did not fit in these lists, and are left unchanged.
+    pub omitted: usize,
     /// The commands that the operator must run on the peer.
     pub advice: Vec<PlanProblem>,
     /// After the plan was performed, the directory on the peer with the files that were replaced.
@@ -111,8 +113,8 @@ pub enum HostChange {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Secret {
     pub hash: String,
-    /// The day on which the account expires, counted from 1970, or empty.
-    pub expiry: String,
+    /// The following six fields, from the day of the last change to that of the account's expiry.
+    pub ageing: [String; 6],
 }
 
 /// The arguments of [`crate::Request::ChangeHost`].

@@ -81,9 +81,9 @@ pub struct FileEntry {
 pub enum Content {
     Directory,
     File {
-        /// The digest of the content and the ACL.
+        /// The digest of the content, the ACL and the capabilities.
         digest: String,
-        /// False if the file is too large for `align`, or has an ACL.
+        /// False if the file is too large for `align`, or has an ACL or capabilities.
         can_copy: bool,
     },
     /// A symbolic link with this target.
@@ -105,7 +105,7 @@ pub struct User {
     pub id: u32,
     pub login: Login,
     pub comment: String,
-    /// The digest of the password's hash and the account's expiry. It is empty without either.
+    /// The digest of the password's hash and ageing. It is empty without a password or an expiry.
     pub password: String,
 }
 
@@ -158,6 +158,8 @@ pub struct Needs {
     pub users: BTreeSet<String>,
     /// The names of `DRIFT_PACKAGES`.
     pub packages: BTreeSet<String>,
+    /// The module's template, if `DRIFT_PROGRAMS` shows that it is for one application.
+    pub application: Option<String>,
     pub jobs: BTreeSet<PathBuf>,
     pub local_paths: BTreeSet<PathBuf>,
     pub owners: BTreeSet<Account>,

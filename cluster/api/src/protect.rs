@@ -222,6 +222,9 @@ pub struct TrialReport {
     pub drift_values: BTreeMap<String, String>,
     #[serde(default)]
     pub inventory: Inventory,
+    /// A database among the settings that contains the host name of the node.
+    #[serde(default)]
+    pub file_naming_host: Option<PathBuf>,
     pub data: DataSummary,
     /// Those of the replicated directories and their parents that exist.
     pub access: DirectoryAccessMap,

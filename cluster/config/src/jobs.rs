@@ -8,6 +8,7 @@ use rustix::io::Errno;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 /// The directories of the users' crontabs on Debian, RHEL and SUSE.
 pub const CRONTAB_DIRECTORIES: &[&str] = &[
@@ -56,17 +57,33 @@ pub fn from_parked_path(path: &Path) -> Option<PathBuf> {
     is_job(&job).then_some(job)
 }
 
-/// Activates or parks `job`, unless it has that state already or does not exist. If it exists in
-/// both forms, the active one was written later, and wins.
+/// Activates or parks `job`, unless it has that state already or does not exist.
+///
+/// If it exists in both forms, the active one was written later, and wins. The other is kept with a
+/// timestamp, because `crontab` will have started from an empty file.
 pub fn set_active(job: &Path, is_active: bool) -> io::Result<()> {
     let parked = to_parked_path(job);
-    let result = match is_active {
-        true => renameat_with(CWD, &parked, CWD, job, RenameFlags::NOREPLACE),
-        false => renameat_with(CWD, job, CWD, &parked, RenameFlags::empty()),
+    let rename = |from: &Path, to: &Path| renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE);
+    let mut result = match is_active {
+        true => rename(&parked, job),
+        false => rename(job, &parked),
     };
+
+    if result == Err(Errno::EXIST) {
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        rename(
+            &parked,
+            &parked.with_added_extension(now.as_micros().to_string()),
+        )?;
+        result = if is_active {
+            Ok(())
+        } else {
+            rename(job, &parked)
+        };
+    }
     match result {
         Ok(()) => File::open(job.parent().unwrap_or(job))?.sync_all(),
-        Err(Errno::NOENT | Errno::EXIST) => Ok(()),
+        Err(Errno::NOENT) => Ok(()),
         Err(err) => Err(err.into()),
     }
 }
@@ -93,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn parking_can_be_repeated_and_keeps_the_latest_version() {
+    fn parking_can_be_repeated_and_loses_no_version() {
         let dir = tempfile::tempdir().unwrap();
         let job = dir.path().join("report");
         set_active(&job, true).unwrap();
@@ -103,10 +120,14 @@ mod tests {
         set_active(&job, false).unwrap();
         assert!(!job.exists());
 
+        // Regression test: the parked version was overwritten.
         fs::write(&job, "new").unwrap();
-        for is_active in [true, false, true] {
+        for is_active in [false, true] {
             set_active(&job, is_active).unwrap();
         }
         assert_eq!(fs::read_to_string(&job).unwrap(), "new");
+        fs::remove_file(&job).unwrap();
+        let kept = fs::read_dir(&dir).unwrap().next().unwrap().unwrap().path();
+        assert_eq!(fs::read_to_string(kept).unwrap(), "old");
     }
 }

@@ -83,10 +83,17 @@ pub fn has_id_conflict(hosts: Hosts<'_>, account: &Account) -> bool {
     let [local, peer] = hosts.inventories();
     match (local.find_id(account), peer.find_id(account)) {
         (Some(id), Some(other_id)) => id != other_id,
-        (Some(id), None) => peer.is_id_taken(account.kind, id),
-        (None, Some(id)) => local.is_id_taken(account.kind, id),
+        (Some(id), None) => peer.is_id_taken(account.kind, id) && !is_alias(hosts, account, id),
+        (None, Some(id)) => local.is_id_taken(account.kind, id) && !is_alias(hosts, account, id),
         (None, None) => false,
     }
+}
+
+/// Returns true if `id` also belongs to an account that has it on both hosts.
+pub fn is_alias(hosts: Hosts<'_>, account: &Account, id: u32) -> bool {
+    let [ours, theirs] = hosts.inventories().map(|one| one.list_ids(account.kind));
+    let mut holders = ours.iter().filter(|(_, other)| **other == id);
+    holders.any(|(name, _)| theirs.get(name) == Some(&id))
 }
 
 struct Comparison<'a> {
@@ -155,7 +162,7 @@ impl Comparison<'_> {
 
             let passwords = [ours, theirs].map(|user| Some(user.password.clone()));
             self.add(Subject::Password(name.clone()), passwords, || {
-                "another password hash or expiry".into()
+                "another password hash or ageing".into()
             });
         }
     }
@@ -231,7 +238,7 @@ impl Comparison<'_> {
     }
 }
 
-fn find_version<'a>(inventory: &'a Inventory, package: &str) -> Option<&'a String> {
+pub fn find_version<'a>(inventory: &'a Inventory, package: &str) -> Option<&'a String> {
     Some(&inventory.software.packages.get(package)?.version)
 }
 

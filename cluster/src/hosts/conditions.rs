@@ -46,11 +46,15 @@ pub fn format_item([one, other]: [&str; 2]) -> String {
     format!("{ITEM}-{one}-{other}")
 }
 
-/// Returns the differences that the conditions of `module` name.
+/// Returns the differences that the conditions of `module` name, or the reason why they are unknown.
 pub fn list_named_differences(conditions: &[Condition], module: &str) -> Vec<String> {
     let is_selected = |one: &&Condition| one.module == module && one.item.starts_with(ITEM);
     let selected = conditions.iter().filter(is_selected);
-    selected.flat_map(|one| one.paths.clone()).collect()
+    let list_names = |condition: &Condition| match condition.paths.is_empty() {
+        true => vec![condition.text.clone()],
+        false => condition.paths.clone(),
+    };
+    selected.flat_map(list_names).collect()
 }
 
 /// Returns the conditions of `module`, which are the same on both nodes.
@@ -143,17 +147,21 @@ fn build_condition(
         _ => ConditionCode::HostsDiffer.definition().next_step,
     };
 
+    let condition = Condition::new(code, module, "", text)
+        .with_item(format_item([one, other]))
+        .with_next_step(next_step)
+        .with_paths(name_differences(differences));
+    if !code.can_acknowledge() {
+        return condition;
+    }
+
     // An acknowledgement ends when one of the differences changes.
     let mut stage = blake3::Hasher::new();
     for difference in differences {
         stage.update(difference.subject.to_string().as_bytes());
         stage.update(difference.fingerprint.as_bytes());
     }
-    Condition::new(code, module, "", text)
-        .with_item(format_item([one, other]))
-        .with_next_step(next_step)
-        .with_paths(name_differences(differences))
-        .with_stage(stage.finalize().to_hex().as_str())
+    condition.with_stage(stage.finalize().to_hex().as_str())
 }
 
 /// Describes the first differences, and counts the others.

@@ -14,6 +14,8 @@ pub const MAX_DIGEST_BYTES: u64 = 512 << 20;
 pub const MAX_LISTING_BYTES: usize = 16 << 20;
 /// The number of differences that a condition or a note names.
 pub const MAX_NAMED: usize = 20;
+/// The length of each list in a plan of `align`, which must fit in one response.
+pub const MAX_PLAN_ITEMS: usize = 1000;
 
 /// The age at which a new difference becomes a warning. Daily upgrades with Debian's random delays
 /// reach both nodes within this time.

@@ -6,6 +6,7 @@
 //! [`scan`] reads a host, [`align`] changes one, and [`store`] keeps the records. The other modules
 //! perform no I/O.
 
+mod added_lines;
 pub mod align;
 pub mod compare;
 pub mod conditions;

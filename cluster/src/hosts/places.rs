@@ -106,7 +106,9 @@ const OWN_PACKAGES: &[&str] = &[
 const SENSITIVE_FILES: &[&str] = &[
     // Logins, PAM and sudo.
     "/etc/authselect",
+    "/etc/default/ssh",
     "/etc/doas.conf",
+    "/etc/fail2ban",
     "/etc/krb5.conf*",
     "/etc/ld.so.preload",
     "/etc/login.defs",
@@ -121,7 +123,15 @@ const SENSITIVE_FILES: &[&str] = &[
     "/etc/ssh",
     "/etc/sssd",
     "/etc/sudo*",
+    "/etc/systemd/logind.conf*",
+    "/etc/systemd/system/*getty*",
     "/etc/systemd/system/ssh*",
+    // The boot.
+    "/etc/systemd/system.conf*",
+    "/etc/systemd/system/dbus*",
+    "/etc/systemd/system/default.target",
+    "/etc/systemd/system/systemd-*",
+    "/etc/systemd/system/understudy*",
     // Mounts and devices.
     "/etc/auto.*",
     "/etc/modprobe.d",
@@ -130,6 +140,7 @@ const SENSITIVE_FILES: &[&str] = &[
     "/etc/udev",
     // The network.
     "/etc/NetworkManager",
+    "/etc/default/networking",
     "/etc/dhcp/dhclient*",
     "/etc/frr",
     "/etc/hosts*",
@@ -141,7 +152,9 @@ const SENSITIVE_FILES: &[&str] = &[
     "/etc/swanctl",
     "/etc/sysconfig/network",
     "/etc/sysctl.*",
+    "/etc/systemd/networkd.conf*",
     "/etc/systemd/resolved.conf*",
+    "/etc/systemd/system/[Nn]etwork*",
     "/etc/wireguard",
     // The firewall.
     "/etc/default/ufw",
@@ -151,6 +164,9 @@ const SENSITIVE_FILES: &[&str] = &[
     "/etc/nftables*",
     "/etc/shorewall*",
     "/etc/sysconfig/*tables*",
+    "/etc/systemd/system/*tables*",
+    "/etc/systemd/system/firewalld*",
+    "/etc/systemd/system/ufw*",
     "/etc/ufw",
 ];
 
@@ -164,10 +180,14 @@ const ACTIVATING_FILES: &[&str] = &[
     "/etc/anacrontab",
     "/etc/containers/systemd",
     "/etc/crontab",
+    "/etc/inetd.conf",
     "/etc/rc.local",
+    "/etc/supervisor/conf.d",
     "/etc/systemd/*/*.requires",
+    "/etc/systemd/*/*.target.d",
     "/etc/systemd/*/*.upholds",
     "/etc/systemd/*/*.wants",
+    "/etc/xinetd.d",
 ];
 
 struct Patterns(Vec<Pattern>);
@@ -218,6 +238,14 @@ pub fn is_activating(path: &Path) -> bool {
 /// Returns true if `path` is compared even if no module names it.
 pub fn is_below_root(path: &Path) -> bool {
     ROOTS.iter().any(|root| path.starts_with(root))
+}
+
+/// Returns true for a place in which administrators keep their own programs and settings.
+pub fn is_custom(path: &Path) -> bool {
+    let is_below = |top: &&str| path.starts_with(top);
+    ["/home", "/opt", "/root", "/srv", "/usr/local"]
+        .iter()
+        .any(is_below)
 }
 
 /// Returns true if only the package manager should write to `path`.

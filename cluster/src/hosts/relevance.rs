@@ -2,9 +2,12 @@
 
 use super::compare::{Difference, Hosts, Kind, has_id_conflict};
 use super::places;
-use cluster_api::hosts::{Inventory, Needs, Subject, is_below_any};
+use cluster_api::hosts::{FileEntry, Inventory, Needs, Subject, is_below_any};
 use cluster_config::accounts::{Account, AccountKind};
 use std::path::Path;
+
+/// The words in the names of an application's packages that its server does not load.
+const AUXILIARY_PACKAGES: &[&str] = &["client", "dbgsym", "dev", "devel", "doc", "docs"];
 
 /// The variants are in the order of their importance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,6 +51,8 @@ fn assess_with(hosts: Hosts<'_>, needs: &Needs, difference: &Difference) -> Rele
         Subject::Login(user) | Subject::Member { user, .. } if needs.users.contains(user) => {
             Relevance::Declared
         }
+        // PostgreSQL refuses to open a database whose locale is missing.
+        Subject::Locale(_) if needs.application.as_deref() == Some("postgresql") => Relevance::Used,
         _ => Relevance::Unknown,
     }
 }
@@ -63,10 +68,8 @@ fn assess_file(hosts: Hosts<'_>, needs: &Needs, path: &Path, kind: Kind) -> Rele
         return assess_declared_software(kind);
     }
 
-    // Nearly every program reads files such as /etc/hosts, which may differ on purpose.
-    let is_read = needs.used_files.contains(path) && !places::is_sensitive(path);
     let inventories = hosts.inventories();
-    if is_read || inventories.iter().any(|one| is_owned(one, needs, path)) {
+    if inventories.iter().any(|one| is_used(one, needs, path)) {
         return Relevance::Used;
     }
 
@@ -77,14 +80,25 @@ fn assess_file(hosts: Hosts<'_>, needs: &Needs, path: &Path, kind: Kind) -> Rele
     Relevance::Unknown
 }
 
-/// Returns true if the user or the group of a file is one of the application's accounts.
+/// Returns true if the application is known to read the file at `path`, or owns it.
+pub fn is_used(inventory: &Inventory, needs: &Needs, path: &Path) -> bool {
+    // Nearly every program reads files such as /etc/hosts, which may differ on purpose.
+    let is_read = needs.used_files.contains(path) && !places::is_sensitive(path);
+    is_read || is_owned(inventory, needs, path)
+}
+
+/// Returns true if one of the application's accounts owns a file, or is in its group.
 fn is_owned(inventory: &Inventory, needs: &Needs, path: &Path) -> bool {
     let is_application = |name: &String| {
         let is_owner = needs.owners.iter().any(|account| account.name == *name);
         name != "root" && (is_owner || needs.users.contains(name))
     };
-    let access = inventory.files.get(path).map(|entry| &entry.access);
-    access.is_some_and(|access| is_application(&access.user) || is_application(&access.group))
+    let Some(FileEntry { access, .. }) = inventory.files.get(path) else {
+        return false;
+    };
+    let group = inventory.groups.get(&access.group);
+    let mut members = group.iter().flat_map(|group| &group.members);
+    is_application(&access.user) || is_application(&access.group) || members.any(is_application)
 }
 
 fn assess_account(hosts: Hosts<'_>, needs: &Needs, account: &Account, kind: Kind) -> Relevance {
@@ -111,20 +125,33 @@ fn assess_package(hosts: Hosts<'_>, needs: &Needs, name: &str, kind: Kind) -> Re
         return assess_declared_software(kind);
     }
 
-    // Distributions name a plug-in after its application, as in `postgresql-15-postgis-3`.
-    let is_extended = |package: &String| {
-        let rest = name.strip_prefix(package.as_str());
-        rest.is_some_and(|rest| rest.starts_with('-'))
-    };
     let inventories = hosts.inventories().into_iter();
     let mut installed = inventories.filter_map(|one| one.software.packages.get(name));
-    if needs.packages.iter().any(is_extended) {
+    if is_plug_in(needs, name) {
         Relevance::Used
     } else if kind == Kind::Changed || installed.all(|package| package.is_dependency) {
         Relevance::Minor
     } else {
         Relevance::Unknown
     }
+}
+
+/// Distributions name a plug-in after its application, as in `postgresql-15-postgis-3` or
+/// `postgresql15-contrib`.
+fn is_plug_in(needs: &Needs, name: &str) -> bool {
+    let mut words = name.split('-');
+    let stem = words.next().unwrap_or(name);
+    let stem = stem.trim_end_matches(|letter: char| letter.is_ascii_digit());
+    if words.any(|word| AUXILIARY_PACKAGES.contains(&word)) {
+        return false;
+    }
+
+    let is_extended = |package: &String| {
+        let rest = name.strip_prefix(package.as_str());
+        rest.is_some_and(|rest| rest.starts_with('-'))
+    };
+    let is_named = |application: &String| application.split('-').next() == Some(stem);
+    needs.packages.iter().any(is_extended) || needs.application.iter().any(is_named)
 }
 
 /// Versions differ while the nodes are patched in turn, so that is no immediate warning.

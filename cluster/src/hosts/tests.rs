@@ -196,6 +196,43 @@ fn initial_difference_is_accepted_until_it_changes_or_is_needed() {
     assert_eq!(pair.report(), expected);
 }
 
+/// Regression test: an extension and a locale that a database used were accepted unasked.
+#[test]
+fn plug_ins_and_locales_of_a_template_are_needed() {
+    let mut pair = Pair::new();
+    pair.needs().application = Some("postgresql".into());
+    for name in [
+        "postgresql-15-ip4r",
+        "postgresql15-contrib",
+        "postgresql-doc-15",
+        "vim",
+    ] {
+        install(&mut pair.hosts[0], name, "1");
+    }
+    pair.hosts[0].software.locales.insert("de_DE.utf8".into());
+    let expected = [
+        "drift package:postgresql-15-ip4r",
+        "drift package:postgresql15-contrib",
+        "drift locale:de_DE.utf8",
+    ];
+    assert_eq!(pair.report(), expected);
+}
+
+/// Regression test: `align` on the unpatched node restored withdrawn authorities.
+#[test]
+fn older_trust_store_is_not_copied() {
+    let mut pair = Pair::compared();
+    for (host, version) in pair.hosts.iter_mut().zip(["1", "2"]) {
+        install(host, "ca-certificates", version);
+        write(host, "/etc/ssl/certs/ca-certificates.crt", version);
+        write(host, "/etc/ssl/certs/shop.pem", version);
+    }
+    assert_eq!(pair.list_changes(&[]), ["/etc/ssl/certs/shop.pem"]);
+
+    install(&mut pair.hosts[0], "ca-certificates", "2");
+    assert_eq!(pair.list_changes(&[]).len(), 2);
+}
+
 #[test]
 fn difference_that_returns_is_no_longer_accepted() {
     let mut pair = Pair::new();
@@ -402,4 +439,57 @@ fn unknown_name_is_refused_and_a_plan_changes_with_the_content() {
             "{name}"
         );
     }
+}
+
+/// Regression test: the file was written through the link, and replaced one of PAM.
+#[test]
+fn nothing_is_copied_below_a_link_or_under_an_escaped_name() {
+    let mut pair = Pair::compared();
+    write(&mut pair.hosts[0], "/etc/app/su", "1");
+    write(&mut pair.hosts[1], "/etc/app", "");
+    entry(&mut pair.hosts[1], "/etc/app").content = Content::Link("/etc/pam.d".into());
+    write(&mut pair.hosts[0], "/etc/\u{fffd}b\\xfcro", "1");
+    assert!(pair.list_changes(&["/etc", "/etc/app/su"]).is_empty());
+}
+
+#[test]
+fn masks_alternatives_and_the_boot_need_their_names() {
+    let mut pair = Pair::compared();
+    for (path, target) in [
+        ("/etc/alternatives/awk", "/usr/bin/gawk"),
+        ("/etc/systemd/system/cron.service", "/dev/null"),
+        ("/etc/systemd/system/default.target", "rescue.target"),
+    ] {
+        write(&mut pair.hosts[0], path, "");
+        entry(&mut pair.hosts[0], path).content = Content::Link(target.into());
+        assert!(pair.list_changes(&[]).is_empty());
+        assert_eq!(pair.list_changes(&[path]), [path]);
+    }
+}
+
+/// Regression test: the advice was to change the ID of the account that owns the data.
+#[test]
+fn second_name_for_an_id_is_no_conflict() {
+    let mut pair = Pair::compared();
+    pair.needs().owner_ids.insert((AccountKind::User, 0));
+    add_user(&mut pair.hosts[0], "toor", 0);
+    let notes = ["hosts_changed user:toor", "hosts_changed group:toor"];
+    assert_eq!(pair.report(), notes);
+    let alignment = pair.plan(&AlignRequest::default());
+    assert!(alignment.steps.is_empty() && alignment.plan.advice.is_empty());
+}
+
+/// Regression test: the password database of Cyrus was accepted.
+#[test]
+fn file_of_a_supplementary_group_is_needed() {
+    let mut pair = Pair::new();
+    pair.needs().users.insert("cyrus".into());
+    for (host, digest) in pair.hosts.iter_mut().zip(["1", "2"]) {
+        add_user(host, "sasl", 45);
+        let group = host.groups.get_mut("sasl").unwrap();
+        group.members.insert("cyrus".into());
+        write(host, "/etc/sasldb2", digest);
+        entry(host, "/etc/sasldb2").access.group = "sasl".into();
+    }
+    assert_eq!(pair.report(), ["drift /etc/sasldb2"]);
 }

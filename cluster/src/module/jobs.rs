@@ -6,6 +6,7 @@
 use cluster_config::jobs::set_active;
 use cluster_config::lookup::none_if_missing;
 use fsrepl::os::durable::replace_file;
+use fsrepl::os::process::ProcessIdentity;
 use serde::{Deserialize, Serialize};
 use std::fs;
 use std::io;
@@ -13,6 +14,9 @@ use std::path::{Path, PathBuf};
 
 const SCHEMA: u32 = 1;
 const RECORD_EXTENSION: &str = "jobs";
+/// The programs of Debian's cron and of cronie, and the file that both write.
+const CRON_PROGRAMS: [&str; 2] = ["/usr/sbin/cron", "/usr/sbin/crond"];
+const CRON_PID_FILE: &str = "/run/crond.pid";
 
 #[derive(Serialize, Deserialize)]
 struct JobRecord {
@@ -37,6 +41,14 @@ pub fn record(state: &Path, module: &str, jobs: &[PathBuf]) -> io::Result<()> {
         return Ok(());
     }
     replace_file(&path, &bytes)
+}
+
+/// Returns true if cron is installed, but is not running.
+pub fn is_cron_stopped() -> bool {
+    let text = fs::read_to_string(CRON_PID_FILE).ok();
+    let pid = text.and_then(|text| text.trim().parse().ok());
+    let mut programs = CRON_PROGRAMS.iter().map(Path::new);
+    programs.any(Path::exists) && pid.and_then(ProcessIdentity::from_pid).is_none()
 }
 
 /// Activates or parks all `jobs`, even if one fails. The error names the last that has failed.

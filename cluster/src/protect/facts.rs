@@ -59,6 +59,8 @@ pub struct Process {
     pub program: Option<PathBuf>,
     /// The effective user ID.
     pub user: Option<u32>,
+    /// True if it has given up root's rights only for the moment, as before a login.
+    pub can_become_root: bool,
     /// The effective group ID.
     pub group: Option<u32>,
     pub working_directory: Option<PathBuf>,

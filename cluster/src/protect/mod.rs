@@ -7,6 +7,7 @@ pub mod backup_jobs;
 pub mod client;
 pub mod discovery;
 pub mod facts;
+pub mod host_names;
 pub mod inspect;
 pub mod other_services;
 pub mod parents;

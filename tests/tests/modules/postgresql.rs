@@ -410,9 +410,10 @@ fn server_without_its_shared_memory_fails_the_check() {
 fn full_server_with_translated_messages_passes_the_check() {
     with_database("module-postgresql-full", |database| {
         let rig = &database.rig;
-        let translate = "mount -t tmpfs none /usr/lib/locale && \
+        let translate = "cp -a /usr/lib/locale $0/locale; mount --bind $0/locale /usr/lib/locale
                          localedef --no-archive -i de_DE -f UTF-8 de_DE.UTF-8";
-        rig.host.run(["sh", "-c", translate]);
+        rig.host
+            .run(["sh", "-ec", translate, path_as_str(&rig.host.dir)]);
         database.append_to_config(
             "lc_messages = 'de_DE.UTF-8'\nmax_connections = 1\nsuperuser_reserved_connections = 0\n",
         );

@@ -27,6 +27,7 @@ const ADMINISTER: &str = r#"set -e
 install -d -m 700 /etc/letsencrypt/archive; mkdir /etc/letsencrypt/live; cd /etc/letsencrypt
 echo zqkey > archive/key1.pem; chmod 600 archive/key1.pem; ln -s ../archive/key1.pem live/key.pem
 useradd --create-home --groups users,adm anna; echo 'anna:$6$zqhash' | chpasswd --encrypted
+chage --maxdays 30 --lastday 0 anna
 install -o anna -m 640 /dev/null "/etc/anna's file"
 printf '#!/bin/sh\necho ran\n' | tee /etc/cron.daily/report > /etc/cron.daily/cleanup
 chmod 755 /etc/cron.daily/report /etc/cron.daily/cleanup
@@ -36,7 +37,7 @@ apt-get install -q --no-install-recommends memcached"#;
 /// Prints what a client of the node could notice of [`ADMINISTER`].
 const OBSERVE: &str = r#"cat /etc/letsencrypt/live/key.pem /etc/issue
 stat -c '%U %G %a' /etc/letsencrypt/archive /etc/letsencrypt/archive/* /etc/anna* /home/anna
-getent passwd anna; getent shadow anna | cut -d : -f 2; getent group users"#;
+getent passwd anna; getent shadow anna; getent group users"#;
 
 const LIST_JOBS: &str = "run-parts --list /etc/cron.daily | grep -E 'report|cleanup' || :";
 
@@ -49,6 +50,7 @@ pub fn run_scenario(lab: &Arc<Lab>, image: &Path) {
 
     pair.nodes[0].run_shell_command(ADMINISTER);
     check_report(&pair);
+    check_linked_settings(&pair);
     check_alignment(&pair);
     check_named_changes(&pair);
     check_jobs(lab, &mut pair);
@@ -103,6 +105,8 @@ fn protect_despite_initial_differences(pair: &Pair) {
     two.run_shell_command("echo raid > /etc/hardware.conf; useradd --system --uid 800 monitor");
     one.run_shell_command("pg_conftool 15 main set work_mem 12MB");
 
+    check_database_with_host_name(one);
+
     // The setting of the application is a question, whose advice settles it.
     let protect = "understudy protect postgresql --name pg --address 10.0.0.100 \
                    --set clients=10.0.0.0/24 --dry-run | tr -s '\\n ' ' '";
@@ -121,6 +125,25 @@ fn protect_despite_initial_differences(pair: &Pair) {
     one.run_shell_command("understudy log pg | grep 'first comparison.*user:monitor'");
 }
 
+/// Regression test: SASL found none of its users on the second node, and nothing had warned of it.
+fn check_database_with_host_name(node: &Machine) {
+    let plan = node.run_shell_command(
+        "printf 'anna\\0node1\\0' | install -g ssl-cert -m 640 /dev/stdin /etc/users.db
+         understudy protect postgresql --dry-run; rm /etc/users.db",
+    );
+    assert!(plan.contains("--hostname node1"), "{plan}");
+}
+
+/// Regression test: only the link was compared.
+fn check_linked_settings(pair: &Pair) {
+    for node in &pair.nodes {
+        node.run_shell_command("touch /opt/a.conf; ln -s /opt/a.conf /etc/postgresql-common");
+    }
+    let one = &pair.nodes[0];
+    one.run_shell_command("echo 1 > /opt/a.conf; understudy swap pg --dry-run");
+    wait_for_difference(one, "drift", "/opt/a.conf");
+}
+
 fn check_report(pair: &Pair) {
     let [one, two] = &pair.nodes;
     let preview = two.run_shell_command("understudy swap pg --dry-run");
@@ -137,6 +160,8 @@ fn check_report(pair: &Pair) {
         "understudy status --json; understudy align --dry-run --json; understudy align --dry-run
          journalctl -u understudy; cat /var/lib/understudy/hosts.json",
     );
+    // A digest would let a local user test guesses of a password.
+    assert!(!outputs.contains("\"stage\""), "{outputs}");
     assert!(!outputs.contains("zqkey") && !outputs.contains("zqhash"));
     assert!(!two.run_shell_command("ls /etc").contains("letsencrypt"));
 }

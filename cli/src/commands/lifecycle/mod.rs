@@ -538,7 +538,7 @@ fn print_host_differences(response: &CommandResponse, global: &Global) {
         return output::print_json(&json!({ "event": "host_differences", "differences": names }));
     }
     let text = format!(
-        "the nodes differ (see `understudy align`): {}",
+        "differences between the nodes (see `understudy align`): {}",
         names.join(", ")
     );
     output::print_line(&output::to_single_line(&text));

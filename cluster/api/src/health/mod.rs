@@ -49,6 +49,11 @@ pub struct Assessor {
     previous: Vec<Condition>,
 }
 
+/// Returns true if the stage is derived from settings that differ, which may be secrets.
+fn has_secret_stage(condition: &Condition) -> bool {
+    condition.code == ConditionCode::Drift || condition.code == ConditionCode::HostsDiffer
+}
+
 impl Assessor {
     /// Assesses `status`, which must contain all modules of the responding node. `published` are
     /// the conditions of the reachable nodes, in the order of the nodes: if several nodes report
@@ -95,9 +100,8 @@ impl Assessor {
         status.causes = group_by_cause(&conditions);
         self.previous.clone_from(&conditions);
 
-        // The stage of a drift quotes the settings that differ, which may be secrets.
         for condition in &mut conditions {
-            if condition.code == ConditionCode::Drift {
+            if has_secret_stage(condition) {
                 condition.stage.clear();
             }
         }
@@ -107,10 +111,7 @@ impl Assessor {
     /// Records or withdraws the acknowledgement of `condition`, which is from the status of any
     /// node. The stage of a drift is in no status, so it is that of the last assessment.
     pub fn acknowledge(&mut self, condition: &Condition, is_acknowledged: bool) {
-        let mut drifts = self
-            .previous
-            .iter()
-            .filter(|own| own.code == ConditionCode::Drift);
+        let mut drifts = self.previous.iter().filter(|own| has_secret_stage(own));
         let own = drifts.find(|own| own.id() == condition.id());
         self.acknowledgements
             .set(own.unwrap_or(condition), is_acknowledged);

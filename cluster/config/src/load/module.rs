@@ -530,6 +530,14 @@ fn check_directory_overlap(module: &Module, other: &Module, problems: &mut Vec<(
     if !module.nodes.iter().any(|node| other.nodes.contains(node)) {
         return;
     }
+    for job in module.jobs.iter().filter(|job| other.jobs.contains(job)) {
+        problems.push(build_module_problem(
+            module,
+            ("jobs", &job.to_string_lossy()),
+            &format!("is also a job of module {}", other.name),
+            "a job can follow only one primary",
+        ));
+    }
     for replicate in &module.replicate {
         for (key, path) in replicate.mounted_paths() {
             for other_path in list_overlapping_paths(path, &other.replicate) {

@@ -174,6 +174,7 @@ fn describe_gap(node: &Node, peer: NodeId, module: &str, failure: &Failure) -> C
         let reason = sanitize(&failure.without_hint());
         let text = format!("{one} and {other} cannot be compared: {reason}.");
         Condition::new(ConditionCode::StatusUnknown, module, "", text)
+            .with_next_step("Correct that, and check with `understudy align --dry-run`.")
     };
     condition.with_item(format!("{}-gap", format_item(names)))
 }

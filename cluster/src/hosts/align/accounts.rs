@@ -4,7 +4,7 @@
 
 use super::outcome::Outcome;
 use super::selection::Naming;
-use crate::hosts::compare::Hosts;
+use crate::hosts::compare::{Hosts, is_alias};
 use crate::hosts::places::PRIVILEGED_GROUPS;
 use cluster_api::align::{HostChange, Secret};
 use cluster_api::hosts::{Group, Inventory, is_below_any};
@@ -28,6 +28,11 @@ pub fn plan_account(
     }
 
     let exists = target.find_id(account).is_some();
+    if !exists && is_alias(hosts, account, id) {
+        return Outcome::Leave(
+            "it shares its ID with another account, so create it yourself".into(),
+        );
+    }
     if exists || target.is_id_taken(account.kind, id) {
         return match exists {
             _ if is_needed && id != 0 => Outcome::Advise,

@@ -55,8 +55,9 @@ impl Advice {
             };
             advice.push(PlanProblem {
                 text: format!(
-                    "On {peer}, install the packages. This starts no service. Then repeat \
-                     `understudy align` here."
+                    "On {peer}, update the package lists and install the packages. This starts \
+                     no service, so start those that belong to no module, such as cron. Then \
+                     repeat `understudy align` here."
                 ),
                 commands: vec![format!(
                     "{WITHOUT_STARTS} {install} {} && systemctl daemon-reload",
@@ -98,7 +99,8 @@ impl Advice {
         Some(PlanProblem {
             text: format!(
                 "Change IDs {}. Replicated files keep theirs, and then belong to the same accounts \
-                 as on {}. Afterwards, repeat `understudy align` here.",
+                 as on {}. Afterwards, repeat `understudy align` here. If an account \
+                 was merely renamed, use `usermod -l` or `groupmod -n` there instead.",
                 found.instruction, hosts.local.name
             ),
             commands: found.commands,

@@ -5,7 +5,7 @@
 use super::accounts::leave_for_account;
 use super::outcome::Outcome;
 use super::selection::Naming;
-use crate::hosts::compare::Hosts;
+use crate::hosts::compare::{Hosts, find_version};
 use crate::hosts::places;
 use cluster_api::align::HostChange;
 use cluster_api::hosts::{Access, Content, FileEntry, Inventory};
@@ -13,6 +13,8 @@ use cluster_config::jobs::{is_job, to_parked_path};
 use std::path::{Path, PathBuf};
 
 const SET_ID_BITS: u32 = libc::S_ISUID | libc::S_ISGID;
+const TRUST_STORE_PACKAGE: &str = "ca-certificates";
+const NOT_UNICODE: &str = "copy it yourself, because a name is not UTF-8";
 const DECLARE_JOB: &str = "list it in `jobs` of its module, or run it on both nodes with --both";
 
 pub fn plan_file(hosts: Hosts<'_>, target: &mut Inventory, path: &Path, naming: Naming) -> Outcome {
@@ -23,12 +25,22 @@ pub fn plan_file(hosts: Hosts<'_>, target: &mut Inventory, path: &Path, naming: 
     if places::is_sensitive(path) && naming < Naming::Exact {
         return Outcome::unless_named("change logins, mounts, the network or the firewall");
     }
-    if let Some(reason) = find_obstacle(ours, theirs) {
+    if let Some(reason) = find_obstacle(ours, theirs).or(find_obstacle_in_path(hosts, path)) {
         return Outcome::Leave(reason.into());
     }
     let Some(entry) = ours else {
         return plan_removal(path, theirs, naming);
     };
+
+    if entry.content == Content::Link("/dev/null".into()) && naming < Naming::Exact {
+        return Outcome::unless_named("mask that on the other node too");
+    }
+    if path.starts_with("/etc/alternatives") && naming < Naming::Directory {
+        return Outcome::unless_named("set it, if it differs although the packages are equal");
+    }
+    if naming < Naming::Directory && is_from_other_trust_store(hosts, path, entry) {
+        return Outcome::Leave(format!("upgrade {TRUST_STORE_PACKAGE} on both nodes first"));
+    }
 
     let placement = match place_file(hosts, path, naming) {
         Ok(placement) => placement,
@@ -55,14 +67,27 @@ pub fn plan_file(hosts: Hosts<'_>, target: &mut Inventory, path: &Path, naming: 
     Outcome::Change(placement.action, changes)
 }
 
+/// Returns true for a file that different versions of the list of authorities have generated.
+/// Copying it could undo a security update.
+fn is_from_other_trust_store(hosts: Hosts<'_>, path: &Path, entry: &FileEntry) -> bool {
+    let is_link = matches!(entry.content, Content::Link(_));
+    let is_generated = path == "/etc/ca-certificates.conf"
+        || path == "/etc/ssl/certs/ca-certificates.crt"
+        || is_link && path.starts_with("/etc/ssl/certs");
+    let inventories = hosts.inventories();
+    let [ours, theirs] = inventories.map(|one| find_version(one, TRUST_STORE_PACKAGE));
+    is_generated && ours != theirs
+}
+
 /// Returns the reason why one of the two versions cannot be copied or kept.
 fn find_obstacle(ours: Option<&FileEntry>, theirs: Option<&FileEntry>) -> Option<&'static str> {
     for entry in ours.iter().chain(&theirs) {
         match entry.content {
             Content::Unreadable(_) => return Some("correct that first"),
             Content::File { can_copy, .. } if !can_copy || entry.access.mode & SET_ID_BITS != 0 => {
-                return Some("copy it yourself, because it is large, or has an ACL or set-ID bit");
+                return Some("copy it yourself, because it is large or has special rights");
             }
+            Content::Link(ref target) if is_escaped(target) => return Some(NOT_UNICODE),
             _ => {}
         }
     }
@@ -71,6 +96,25 @@ fn find_obstacle(ours: Option<&FileEntry>, theirs: Option<&FileEntry>) -> Option
         return Some("it is a directory on only one node, so remove the wrong one yourself");
     }
     None
+}
+
+/// Returns the reason why `path` may lead to another file than the one that was compared.
+fn find_obstacle_in_path(hosts: Hosts<'_>, path: &Path) -> Option<&'static str> {
+    let is_no_directory = |parent: &Path| {
+        let entries = hosts.inventories().map(|one| one.files.get(parent));
+        entries
+            .iter()
+            .flatten()
+            .any(|it| it.content != Content::Directory)
+    };
+    if path.ancestors().skip(1).any(is_no_directory) {
+        return Some("one of its parents is a directory on only one node");
+    }
+    is_escaped(path).then_some(NOT_UNICODE)
+}
+
+fn is_escaped(path: &Path) -> bool {
+    path.to_string_lossy().contains(char::REPLACEMENT_CHARACTER)
 }
 
 fn plan_removal(path: &Path, theirs: Option<&FileEntry>, naming: Naming) -> Outcome {
@@ -113,8 +157,8 @@ fn place_file(hosts: Hosts<'_>, path: &Path, naming: Naming) -> Result<Placement
         placement.action = "set the owner and mode".into();
     } else if places::is_activating(path) && naming < Naming::Both {
         return Err(
-            "it would start something; list that in `units` of its module and disable \
-                    it, or run it on both nodes with --both"
+            "it would start something; install its package, run it on both nodes with --both, \
+             or list it in `units` of its module and disable it"
                 .into(),
         );
     }

@@ -7,10 +7,11 @@ use super::{accounts, files};
 use crate::hosts::compare::{Difference, Hosts};
 use crate::hosts::conditions::choose_code;
 use crate::hosts::ledger::Finding;
+use crate::hosts::limits::MAX_PLAN_ITEMS;
 use crate::hosts::relevance::{Relevance, assess_for_pair};
 use crate::redaction::mask;
 use cluster_api::align::{AlignItem, AlignPlan, AlignRequest, HostChange};
-use cluster_api::hosts::{Inventory, Subject};
+use cluster_api::hosts::{Content, Inventory, Subject};
 use std::time::SystemTime;
 
 /// A plan with the steps that perform it.
@@ -45,7 +46,11 @@ pub fn plan_alignment(
         digest: blake3::Hasher::new(),
     };
 
-    for finding in findings {
+    // The target of a link may be one of the other files.
+    let mut ordered = Vec::from_iter(findings);
+    ordered.sort_by_key(|finding| is_link(hosts.local.inventory, &finding.difference.subject));
+
+    for finding in ordered {
         let difference = &finding.difference;
         let relevance = assess_for_pair(hosts, difference);
         let is_open = choose_code(relevance, finding.standing, SystemTime::UNIX_EPOCH).is_some();
@@ -57,17 +62,27 @@ pub fn plan_alignment(
             None if selection::has_names(request) => continue,
             None if is_open => Naming::Unnamed,
             _ => {
-                let item = build_item(difference, String::new());
-                planner.alignment.plan.accepted.push(item);
+                planner.list_as_accepted(difference);
                 continue;
             }
         };
         match request.accepts {
+            _ if planner.alignment.plan.changes.len() == MAX_PLAN_ITEMS => {
+                planner.alignment.plan.omitted += 1;
+            }
             true => planner.accept(difference, relevance),
             false => planner.remove(difference, relevance, naming),
         }
     }
     Ok(planner.finish())
+}
+
+fn is_link(inventory: &Inventory, subject: &Subject) -> bool {
+    let Subject::File(path) = subject else {
+        return false;
+    };
+    let entry = inventory.files.get(path);
+    entry.is_some_and(|entry| matches!(entry.content, Content::Link(_)))
 }
 
 struct Planner<'a> {
@@ -80,6 +95,14 @@ struct Planner<'a> {
 }
 
 impl Planner<'_> {
+    fn list_as_accepted(&mut self, difference: &Difference) {
+        let plan = &mut self.alignment.plan;
+        match plan.accepted.len() {
+            MAX_PLAN_ITEMS => plan.omitted += 1,
+            _ => plan.accepted.push(build_item(difference, String::new())),
+        }
+    }
+
     fn accept(&mut self, difference: &Difference, relevance: Relevance) {
         if relevance == Relevance::OwnerConflict {
             let reason = "cannot be accepted, because that ID owns replicated files";
@@ -127,6 +150,7 @@ impl Planner<'_> {
                 let steps = changes.into_iter().map(|change| (subject.clone(), change));
                 self.alignment.steps.extend(steps);
             }
+            _ if plan.remaining.len() == MAX_PLAN_ITEMS => plan.omitted += 1,
             Outcome::Leave(reason) => plan.remaining.push(build_item(difference, reason)),
             Outcome::Advise => {
                 let action = "needs the commands below".to_owned();

@@ -3,9 +3,9 @@
 use crate::hosts::compare::Hosts;
 use crate::hosts::places;
 use cluster_api::align::AlignRequest;
-use cluster_api::hosts::Subject;
+use cluster_api::hosts::{Content, Subject};
 use cluster_config::accounts::{Account, AccountKind};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// How precisely the operator has asked for a difference. A riskier change needs a greater value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -37,8 +37,13 @@ fn match_name(name: &str, subject: &Subject) -> Option<Naming> {
     if name == subject.to_string() {
         return Some(Naming::Exact);
     }
-    let Subject::File(path) = subject else {
-        return None;
+    let path = match subject {
+        Subject::File(path) => path,
+        // A new user needs its private group.
+        Subject::Account(group) if name.strip_prefix("user:") == Some(&group.name) => {
+            return Some(Naming::Unnamed);
+        }
+        _ => return None,
     };
 
     let directory = Path::new(name);
@@ -56,9 +61,18 @@ fn match_name(name: &str, subject: &Subject) -> Option<Naming> {
 
 /// Returns the first name of something that neither host has, or that is not compared.
 pub fn find_unknown_name(request: &AlignRequest, hosts: Hosts<'_>) -> Option<String> {
-    let both = request.both.iter().map(|path| path.display().to_string());
-    let mut names = request.names.iter().cloned().chain(both);
-    names.find(|name| !is_known(name, hosts))
+    let is_file = |path: &PathBuf| {
+        let entries = hosts.inventories().map(|one| one.files.get(path));
+        entries
+            .iter()
+            .flatten()
+            .any(|it| it.content != Content::Directory)
+    };
+    if let Some(path) = request.both.iter().find(|path| !is_file(path)) {
+        return Some(format!("the file {}", path.display()));
+    }
+    let mut names = request.names.iter();
+    names.find(|name| !is_known(name, hosts)).cloned()
 }
 
 fn is_known(name: &str, hosts: Hosts<'_>) -> bool {
@@ -67,6 +81,7 @@ fn is_known(name: &str, hosts: Hosts<'_>) -> bool {
         let has =
             |kind, name| Account::new(kind, name).is_some_and(|it| one.find_id(&it).is_some());
         match name.split_once(':') {
+            _ if one.roots.iter().any(|root| root.starts_with(path)) => true,
             _ if path.is_absolute() => hosts.covers(path) && one.files.contains_key(path),
             Some(("user" | "login" | "password", user)) => has(AccountKind::User, user),
             Some(("group", group)) => has(AccountKind::Group, group),

@@ -1,14 +1,12 @@
 //! Adds the content of this host's files and passwords to the changes of a plan.
 
 use crate::hosts::scan::accounts::{read_secrets, read_tables};
-use crate::hosts::scan::files::{open_entry, read_access, read_file};
+use crate::hosts::scan::files::{read_access, read_file_at};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use cluster_api::align::{HostChange, Secret};
 use cluster_api::hosts::{Inventory, Subject};
 use cluster_config::jobs::to_parked_path;
-use fsrepl::os::resolved_dir::open_configured_dir;
-use rustix::fs::OFlags;
 use std::io;
 use std::path::Path;
 
@@ -29,7 +27,7 @@ pub fn fill_in(
             let mut secrets = read_secrets().map_err(io::Error::other)?;
             *secret = secrets.remove(user).unwrap_or_else(|| Secret {
                 hash: "!".into(),
-                expiry: String::new(),
+                ageing: Default::default(),
             });
         }
         _ => {}
@@ -43,14 +41,11 @@ fn read_planned_file(path: &Path, inventory: &Inventory) -> io::Result<Vec<u8>> 
         true => to_parked_path(path),
         false => path.to_owned(),
     };
-    let parts = source.parent().zip(source.file_name());
-    let (parent, name) = parts.ok_or(io::ErrorKind::InvalidInput)?;
-    let file = open_entry(open_configured_dir(parent)?, name, OFlags::empty())?;
-    let (digests, bytes) = read_file(&file, path)?;
+    let (stat, digests, bytes) = read_file_at(&source, path)?;
 
     // The owner of the directory may have put another file there, which must not become theirs.
     let accounts = read_tables().map_err(io::Error::other)?;
-    let access = read_access(&rustix::fs::fstat(&file)?, &accounts);
+    let access = read_access(&stat, &accounts);
     if digests.content != entry.content || access != entry.access {
         return Err(io::Error::other("it has changed since the plan was made"));
     }

@@ -2,8 +2,8 @@
 
 mod entries;
 
+use crate::hosts::added_lines;
 use crate::hosts::limits::COMMAND_TIMEOUT;
-use crate::hosts::scan::files::{is_added_line, split_lines};
 use crate::module::process::CommandSpec;
 use crate::module::systemd::Systemd;
 use base64::Engine;
@@ -16,6 +16,9 @@ use std::fs::DirBuilder;
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
+
+/// The options of `chage`, in the order of the fields of `/etc/shadow`.
+const AGEING_OPTIONS: [&str; 6] = ["-d", "-m", "-M", "-W", "-I", "-E"];
 
 /// Performs `change`. A file that it replaces or removes is first saved below `kept_dir`.
 pub fn perform(change: &HostChange, kept_dir: &Path) -> io::Result<()> {
@@ -46,11 +49,20 @@ pub fn perform(change: &HostChange, kept_dir: &Path) -> io::Result<()> {
             // Every user can read the arguments of a process.
             let line = format!("{user}:{}\n", secret.hash);
             run(&["chpasswd", "--encrypted"], Some(line.as_bytes()))?;
-            let expiry = match secret.expiry.as_str() {
-                "" => "-1",
-                day => day,
-            };
-            run(&["chage", "--expiredate", expiry, "--", user], None)
+
+            let mut command = vec!["chage"];
+            for (option, value) in AGEING_OPTIONS.into_iter().zip(&secret.ageing) {
+                command.extend([
+                    option,
+                    if value.is_empty() {
+                        "-1"
+                    } else {
+                        value.as_str()
+                    },
+                ]);
+            }
+            command.extend(["--", user]);
+            run(&command, None)
         }
         HostChange::SetMember {
             user,
@@ -75,7 +87,14 @@ pub fn perform(change: &HostChange, kept_dir: &Path) -> io::Result<()> {
             path,
             access,
             target,
-        } => replace(path, access, Body::Link(target.clone()), kept_dir),
+        } => {
+            let resolved = path.parent().unwrap_or(path).join(target);
+            if path.exists() && !resolved.exists() {
+                let text = format!("its target {} is missing there", target.display());
+                return Err(io::Error::other(text));
+            }
+            replace(path, access, Body::Link(target.clone()), kept_dir)
+        }
         HostChange::RemoveFile { path } => match keep(path, kept_dir)? {
             Some(_) => entries::remove(path),
             None => Ok(()),
@@ -119,7 +138,7 @@ fn replace(path: &Path, access: &Access, mut body: Body, kept_dir: &Path) -> io:
             Some(Body::File(previous_bytes)) => &previous_bytes[..],
             _ => &[],
         };
-        *bytes = exchange_added_lines(bytes, previous_bytes);
+        *bytes = added_lines::merge(path, bytes, previous_bytes);
     }
 
     let entry = Entry {
@@ -150,20 +169,6 @@ fn keep(path: &Path, kept_dir: &Path) -> io::Result<Option<Entry>> {
     Ok(Some(entry))
 }
 
-/// Replaces the lines that a template has added on the other node by those of this node.
-fn exchange_added_lines(new: &[u8], previous: &[u8]) -> Vec<u8> {
-    let foreign = split_lines(new).filter(|line| !is_added_line(line));
-    let mut merged = Vec::from_iter(foreign).concat();
-
-    let own = split_lines(previous).filter(|line| is_added_line(line));
-    let own = Vec::from_iter(own).concat();
-    if !own.is_empty() && merged.last().is_some_and(|byte| *byte != b'\n') {
-        merged.push(b'\n');
-    }
-    merged.extend(own);
-    merged
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -186,11 +191,11 @@ mod tests {
     #[test]
     fn replaced_file_is_kept_privately_and_retains_the_lines_of_its_template() {
         let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("rules");
+        let path = dir.path().join("pg_hba.conf");
         let kept_dir = dir.path().join("kept");
         fs::write(&path, "old\nhere # understudy\n").unwrap();
 
-        write(&path, "there # understudy\nnew", &kept_dir).unwrap();
+        write(&path, "new", &kept_dir).unwrap();
         let text = fs::read_to_string(&path).unwrap();
         assert_eq!(text, "new\nhere # understudy\n");
         assert_eq!(path.metadata().unwrap().mode() & 0o777, 0o640);
@@ -198,6 +203,21 @@ mod tests {
         let kept = fs::read_to_string(kept_dir.join(path.strip_prefix("/").unwrap())).unwrap();
         assert!(kept.starts_with("old"));
         assert_eq!(kept_dir.metadata().unwrap().mode() & 0o777, 0o700);
+    }
+
+    /// Regression test: a node lost `awk`, because it lacked the new alternative.
+    #[test]
+    fn working_entry_is_not_replaced_by_a_dangling_link() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("awk");
+        symlink("/bin/sh", &path).unwrap();
+        let change = HostChange::WriteLink {
+            path: path.clone(),
+            access: Access::default(),
+            target: "gawk".into(),
+        };
+        let err = perform(&change, &dir.path().join("kept")).unwrap_err();
+        assert!(err.to_string().contains("gawk is missing") && path.exists());
     }
 
     #[test]

@@ -56,7 +56,7 @@ fn split_lines(table: &str) -> impl Iterator<Item = Vec<&str>> {
 fn parse_secrets(shadow: &str) -> BTreeMap<String, Secret> {
     let mut secrets = BTreeMap::new();
     for fields in split_lines(shadow) {
-        let [name, hash, _, _, _, _, _, expiry, ..] = fields[..] else {
+        let [name, hash, changed, min, max, warn, inactive, expiry, ..] = fields[..] else {
             continue;
         };
         // Tools mark an account without a password in different ways. An empty hash is no such
@@ -67,7 +67,7 @@ fn parse_secrets(shadow: &str) -> BTreeMap<String, Secret> {
         }
         let secret = Secret {
             hash: if is_unusable { "!" } else { hash }.to_owned(),
-            expiry: expiry.to_owned(),
+            ageing: [changed, min, max, warn, inactive, expiry].map(str::to_owned),
         };
         secrets.insert(name.to_owned(), secret);
     }
@@ -112,7 +112,9 @@ fn parse_tables(passwd: &str, group: &str, secrets: &BTreeMap<String, Secret>) -
 }
 
 fn digest_secret(secret: &Secret) -> String {
-    let text = format!("{}:{}", secret.hash, secret.expiry);
+    // The day of the last change matters only if it forces another.
+    let [changed, limits @ ..] = &secret.ageing;
+    let text = format!("{}:{}:{}", secret.hash, changed == "0", limits.join(":"));
     blake3::hash(text.as_bytes()).to_hex().to_string()
 }
 

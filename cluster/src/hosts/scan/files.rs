@@ -7,6 +7,7 @@ use super::ScanError;
 use super::accounts::AccountTables;
 use super::software::Conffile;
 use super::stamp::Stamp;
+use crate::hosts::added_lines::{is_added_line, split_lines};
 use crate::hosts::{limits, places};
 use cluster_api::hosts::{Access, Content, FileEntry, is_below_any};
 use cluster_config::jobs;
@@ -24,9 +25,9 @@ use std::path::{Path, PathBuf};
 
 /// The extended attribute that holds a file's ACL.
 pub const ACL_ATTRIBUTE: &str = "system.posix_acl_access";
-const MAX_ACL_BYTES: usize = 4096;
-/// The ending of the lines that a template adds on each node at which its module starts.
-const ADDED_LINE_ENDING: &[u8] = b"# understudy";
+/// The extended attributes that grant rights. They are compared, but not copied.
+const PRIVILEGE_ATTRIBUTES: &[&str] = &[ACL_ATTRIBUTE, "security.capability"];
+const MAX_ATTRIBUTE_BYTES: usize = 4096;
 const PERMISSION_BITS: u32 = 0o7777;
 /// The length of a file's digest, in hexadecimal digits.
 const DIGEST_LEN: usize = 32;
@@ -35,13 +36,20 @@ const DIGEST_LEN: usize = 32;
 #[derive(Clone)]
 pub struct Digests {
     pub content: Content,
-    /// The digest that dpkg records for a configuration file. A large file has none.
+    /// The digest that dpkg records for a configuration file. Only a file that can be copied has one.
     md5: Option<String>,
 }
 
 /// The digests of the last scan, so that an unchanged file is not read again.
 #[derive(Default)]
 pub struct ContentCache(HashMap<PathBuf, (Stamp, Digests)>);
+
+impl ContentCache {
+    /// Forgets all that is not among `files`.
+    pub fn retain(&mut self, files: &BTreeMap<PathBuf, FileEntry>) {
+        self.0.retain(|path, _| files.contains_key(path));
+    }
+}
 
 pub struct Context<'a> {
     pub skipped: &'a BTreeSet<PathBuf>,
@@ -67,7 +75,6 @@ pub fn scan(
     }
 
     let mut files = walk.files;
-    cache.0.retain(|path, _| files.contains_key(path));
     rename_parked_jobs(&mut files);
     Ok(files)
 }
@@ -205,9 +212,15 @@ impl Walk<'_> {
     }
 }
 
-/// Escapes a name that is not UTF-8, because inventories are exchanged as JSON.
+/// Escapes and marks a name that is not UTF-8, because inventories are exchanged as JSON.
 fn to_valid_unicode(name: &OsStr) -> String {
-    let escape = || name.as_bytes().escape_ascii().to_string();
+    let escape = || {
+        format!(
+            "{}{}",
+            char::REPLACEMENT_CHARACTER,
+            name.as_bytes().escape_ascii()
+        )
+    };
     name.to_str().map_or_else(escape, str::to_owned)
 }
 
@@ -225,19 +238,32 @@ pub fn read_access(stat: &Stat, accounts: &AccountTables) -> Access {
     }
 }
 
+/// Like [`read_file`], for the file at `source`. Also returns its attributes.
+pub fn read_file_at(source: &Path, path: &Path) -> io::Result<(Stat, Digests, Vec<u8>)> {
+    let parts = source.parent().zip(source.file_name());
+    let (parent, name) = parts.ok_or(io::ErrorKind::InvalidInput)?;
+    let file = open_entry(open_configured_dir(parent)?, name, OFlags::empty())?;
+    let (digests, bytes) = read_file(&file, path)?;
+    Ok((rustix::fs::fstat(&file)?, digests, bytes))
+}
+
 /// Returns the digests of the regular file at `path`, and its content if that can be copied.
-pub fn read_file(file: &File, path: &Path) -> io::Result<(Digests, Vec<u8>)> {
+fn read_file(file: &File, path: &Path) -> io::Result<(Digests, Vec<u8>)> {
     let metadata = file.metadata()?;
     if !metadata.is_file() {
         return Err(io::Error::other("it is not a regular file"));
     }
     let mut hasher = blake3::Hasher::new();
-    let mut acl = [0; MAX_ACL_BYTES];
-    let acl_len = match rustix::fs::fgetxattr(file, ACL_ATTRIBUTE, &mut acl[..]) {
-        Err(Errno::NODATA | Errno::NOTSUP) => 0,
-        other => other?,
-    };
-    hasher.update(&acl[..acl_len]);
+    let mut has_attributes = false;
+    for name in PRIVILEGE_ATTRIBUTES {
+        let mut value = [0; MAX_ATTRIBUTE_BYTES];
+        let len = match rustix::fs::fgetxattr(file, *name, &mut value[..]) {
+            Err(Errno::NODATA | Errno::NOTSUP) => 0,
+            other => other?,
+        };
+        hasher.update(&value[..len]);
+        has_attributes |= len > 0;
+    }
 
     let mut bytes = Vec::new();
     let is_small = metadata.len() <= limits::MAX_COPY_BYTES;
@@ -250,13 +276,14 @@ pub fn read_file(file: &File, path: &Path) -> io::Result<(Digests, Vec<u8>)> {
         hasher.update(&metadata.len().to_le_bytes());
     }
 
+    let is_plain = is_small && !has_attributes;
     let to_hex = |byte: &u8| format!("{byte:02x}");
     let digests = Digests {
         content: Content::File {
             digest: hasher.finalize().to_hex()[..DIGEST_LEN].to_owned(),
-            can_copy: is_small && acl_len == 0,
+            can_copy: is_plain,
         },
-        md5: is_small.then(|| Md5::digest(&bytes).iter().map(to_hex).collect()),
+        md5: is_plain.then(|| Md5::digest(&bytes).iter().map(to_hex).collect()),
     };
     Ok((digests, bytes))
 }
@@ -265,21 +292,11 @@ fn hash_lines(hasher: &mut blake3::Hasher, bytes: &[u8], path: &Path) {
     // `crontab` writes the time of the edit into a comment.
     let ignores_comments = jobs::is_crontab(path);
     for line in split_lines(bytes) {
-        let is_ignored = is_added_line(line) || ignores_comments && line.starts_with(b"#");
+        let is_ignored = is_added_line(path, line) || ignores_comments && line.starts_with(b"#");
         if !is_ignored {
             hasher.update(line);
         }
     }
-}
-
-pub fn split_lines(bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
-    bytes.split_inclusive(|byte| *byte == b'\n')
-}
-
-/// Returns true for a line that a template maintains on each node.
-pub fn is_added_line(line: &[u8]) -> bool {
-    let line = line.strip_suffix(b"\n").unwrap_or(line);
-    line.ends_with(ADDED_LINE_ENDING)
 }
 
 #[cfg(test)]
@@ -323,14 +340,16 @@ mod tests {
         let mut tree = Tree::new();
         fs::create_dir(tree.at("replicated")).unwrap();
         fs::write(tree.at("settings"), "one\n").unwrap();
+        fs::write(tree.at("pg_hba.conf"), "one\n").unwrap();
         let first = tree.scan().unwrap();
 
         fs::write(tree.at("replicated/data"), "changed").unwrap();
         fs::write(tree.at("settings~"), "old").unwrap();
-        fs::write(tree.at("settings"), "added # understudy\none\n").unwrap();
+        fs::write(tree.at("pg_hba.conf"), "added # understudy\none\n").unwrap();
         assert_eq!(tree.scan().unwrap(), first);
 
-        let changes: [fn(&Tree); 5] = [
+        let changes: [fn(&Tree); 6] = [
+            |tree| fs::write(tree.at("settings"), "one\nlimit # understudy\n").unwrap(),
             |tree| fs::write(tree.at("settings"), "two\n").unwrap(),
             |tree| fs::write(tree.at("settings"), "owt\n").unwrap(),
             |tree| fs::set_permissions(tree.at("settings"), PermissionsExt::from_mode(1)).unwrap(),
@@ -344,7 +363,7 @@ mod tests {
             assert_ne!(files, previous);
             previous = files;
         }
-        assert_eq!(previous.len(), 4, "the link is not followed");
+        assert_eq!(previous.len(), 5, "the link is not followed");
         serde_json::to_string(&previous).unwrap();
     }
 

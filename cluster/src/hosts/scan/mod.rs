@@ -107,13 +107,31 @@ impl Scanner {
             conffiles: &installed.conffiles,
         };
         inventory.files = files::scan(&inventory.roots, &context, &mut self.files)?;
-        inventory.skipped = skipped;
+        inventory.skipped.clone_from(&skipped);
+        if add_link_targets(&mut inventory) {
+            inventory.files = files::scan(&inventory.roots, &context, &mut self.files)?;
+        }
+        self.files.retain(&inventory.files);
+
         if !scope.is_declared_only {
             inventory.users = accounts.users;
             inventory.groups = accounts.groups;
         }
         Ok(inventory)
     }
+}
+
+/// Treats the targets of links in `DRIFT_FILES` like those files. Returns true if that adds a root.
+fn add_link_targets(inventory: &mut Inventory) -> bool {
+    let root_count = inventory.roots.len();
+    let mut all_needs = std::mem::take(&mut inventory.needs);
+    for needs in all_needs.values_mut() {
+        let targets = needs::list_link_targets(needs, inventory);
+        inventory.roots.extend(targets.iter().cloned());
+        needs.files.extend(targets);
+    }
+    inventory.needs = all_needs;
+    inventory.roots.len() > root_count
 }
 
 /// Returns the places whose content moves with a module.

@@ -6,15 +6,14 @@ use crate::module::installation::list_services_of_module;
 use crate::module::systemd::Systemd;
 use crate::module::units::query_units_and_members;
 use crate::trace::start;
-use cluster_api::hosts::{Needs, Software, is_below_any};
+use cluster_api::hosts::{Content, Inventory, Needs, Software, is_below_any};
 use cluster_config::Module;
+use fsrepl::os::resolved_dir::ResolvedDir;
 use glob::Pattern;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-/// The places in which the argument of an interpreter is taken for a script.
-const SCRIPT_DIRECTORIES: &[&str] = &["/home", "/opt", "/root", "/srv", "/usr/local"];
 const WILDCARDS: [char; 3] = ['*', '?', '['];
 
 pub struct Context<'a> {
@@ -45,7 +44,9 @@ pub fn collect(
         used_files.extend(cache.list_programs(module, context)?);
     }
 
+    let has_programs = words("DRIFT_PROGRAMS").next().is_some();
     Ok(Needs {
+        application: module.template.filter(|_| has_programs).map(str::to_owned),
         files: paths("DRIFT_FILES").collect(),
         programs: paths("DRIFT_PROGRAMS").collect(),
         users: words("DRIFT_USERS").map(str::to_owned).collect(),
@@ -84,6 +85,31 @@ fn expand_package(word: &str, software: &Software) -> Vec<String> {
         }
         _ => vec![name.to_owned()],
     }
+}
+
+/// Returns the places outside the inventory to which root's links in `DRIFT_FILES` lead.
+pub fn list_link_targets(needs: &Needs, inventory: &Inventory) -> Vec<PathBuf> {
+    let is_wanted =
+        |path: &Path| places::is_custom(path) && !is_below_any(path, &inventory.skipped);
+    let mut targets = Vec::new();
+    for (path, entry) in &inventory.files {
+        let Content::Link(target) = &entry.content else {
+            continue;
+        };
+        // Resolving a link into a replicated directory could block.
+        let is_declared =
+            is_below_any(path, &needs.files) && !is_below_any(path, &needs.local_paths);
+        if !is_declared || is_below_any(target, &inventory.skipped) {
+            continue;
+        }
+        // The link itself is compared even if it dangles, or belongs to another user.
+        if let Ok(resolved) = ResolvedDir::resolve(path)
+            && is_wanted(resolved.path())
+        {
+            targets.push(resolved.path().to_owned());
+        }
+    }
+    targets
 }
 
 impl ProgramCache {
@@ -134,8 +160,7 @@ fn list_executed_files(words: &[String]) -> Vec<PathBuf> {
     };
     let operand = arguments.iter().find(|word| !word.starts_with('-'));
     let is_script = |path: &PathBuf| {
-        let is_in_place = SCRIPT_DIRECTORIES.iter().any(|dir| path.starts_with(dir));
-        is_in_place
+        places::is_custom(path)
             && path
                 .extension()
                 .is_none_or(|end| end != "log" && end != "pid")

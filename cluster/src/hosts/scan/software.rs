@@ -114,7 +114,7 @@ fn parse_dependencies(apt_states: &str) -> BTreeSet<&str> {
 
 fn parse_packages(listing: &str, apt_states: &str) -> Installed {
     let dependencies = parse_dependencies(apt_states);
-    let mut versions = BTreeMap::<&str, BTreeSet<&str>>::new();
+    let mut versions = BTreeMap::<&str, BTreeSet<String>>::new();
     let mut installed = Installed::default();
     let mut current = "";
 
@@ -122,9 +122,12 @@ fn parse_packages(listing: &str, apt_states: &str) -> Installed {
         if let ["package", name, version, status] = Vec::from_iter(line.split('\t'))[..] {
             // The architecture appears only in some names, and in none of `DRIFT_PACKAGES`.
             current = name.split_once(':').map_or(name, |(name, _)| name);
-            if status != "not-installed" && status != "config-files" {
-                versions.entry(current).or_default().insert(version);
-            }
+            let version = match status {
+                "not-installed" | "config-files" => continue,
+                "installed" | "triggers-awaited" | "triggers-pending" => version.to_owned(),
+                _ => format!("{version} ({status})"),
+            };
+            versions.entry(current).or_default().insert(version);
         } else if let Some(entry) = line.strip_prefix(' ')
             && let Some((path, md5)) = entry.trim_end_matches(" obsolete").rsplit_once(' ')
         {
@@ -161,6 +164,7 @@ mod tests {
         let packages = &installed.software.packages;
         assert_eq!(Vec::from_iter(packages.keys()), ["lib", "shop"]);
         assert!(packages["lib"].is_dependency && !packages["shop"].is_dependency);
+        assert_eq!(packages["shop"].version, "2 (unpacked)");
         for (path, package, md5) in [
             ("/etc/shop/a b", "shop", "01"),
             ("/etc/old", "shop", "02"),

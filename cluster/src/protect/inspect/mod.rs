@@ -223,6 +223,7 @@ fn inspect_processes(facts: &mut Facts) {
             unit: unit.name().to_owned(),
             program: read_link("exe").as_deref().map(to_utf8),
             user: status.as_ref().map(|status| status.euid),
+            can_become_root: status.iter().any(|ids| ids.ruid == 0 || ids.suid == 0),
             group: status.as_ref().map(|status| status.egid),
             working_directory: directory.as_deref().map(to_utf8),
             is_in_container: processes::runs_in_container(&process),

@@ -116,6 +116,14 @@ pub fn build_plan(
     clients::add_clients(&mut plan, facts, options)?;
     assessment::assess_application(&mut plan, facts);
     assessment::assess_nodes(&mut plan, trials, &Profile::new(facts));
+    if let Some(path) = &trials[0].file_naming_host
+        && options.hostname.is_none()
+        && paths::find_named_after_host(facts).is_none()
+    {
+        let evidence = format!("{} contains the name of this server", path.display());
+        let question = proposal::ask_for_hostname(facts, &evidence);
+        plan.questions.push(question);
+    }
     if !plan.task.directories.is_empty() {
         parents::assess_parents(&mut plan, trials);
         assessment::assess_data(&mut plan, trials, options.replaces_peer);

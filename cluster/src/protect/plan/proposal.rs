@@ -71,6 +71,7 @@ pub fn propose_module(facts: &Facts, options: &Options) -> Result<ProtectionPlan
     add_compared_settings(&mut module, facts, &plan);
     add_warnings_about_related_units(facts, &mut plan);
     add_warnings_about_sockets(facts, &mut plan);
+    add_warning_about_jobs(facts, &mut plan);
     plan.task.text = format!("# Created by `understudy protect`.\n{module}");
     Ok(plan)
 }
@@ -91,9 +92,13 @@ fn remove_check_of_internal_service(
     let (foreign, own): (Vec<&Port>, Vec<&Port>) = list_fixed_ports(facts)
         .partition(|port| others.iter().any(|unit| unit.name() == port.unit));
     let is_internal = |ports: &[&Port]| ports.iter().all(|port| port.reach == Reach::Loopback);
+    // Without its socket, the service may listen elsewhere than now.
+    let mut units = facts.list_named_units();
+    let is_activated = units.any(|unit| is_template_socket(facts, unit));
+    let may_be_internal = is_internal(&own) || is_activated && !is_internal(&foreign);
     // With the setting `clients`, the template opens the port itself.
     if own.is_empty()
-        || !is_internal(&own)
+        || !may_be_internal
         || options.address.is_none()
         || options.values.contains_key("clients")
     {
@@ -242,6 +247,30 @@ fn add_owners(module: &mut DocumentMut, facts: &Facts) {
     }
 }
 
+/// Asks whether the application needs this server's name, which the clause `evidence` suggests.
+pub(super) fn ask_for_hostname(facts: &Facts, evidence: &str) -> Question {
+    let text = format!(
+        "{evidence}. If the application finds its data by the host name, it needs that name on \
+         both nodes."
+    );
+    let names = [&*facts.hostname, NO_HOSTNAME];
+    let answers = names.map(|name| Answer::Hostname(name.into())).into();
+    Question { text, answers }
+}
+
+/// Names the cron jobs of the application's packages, which do not move with it.
+fn add_warning_about_jobs(facts: &Facts, plan: &mut ProtectionPlan) {
+    let paths = facts.packages.values().flatten();
+    let jobs = BTreeSet::from_iter(paths.filter(|path| cluster_config::jobs::is_job(path)));
+    if !jobs.is_empty() {
+        plan.warnings.push(format!(
+            "Its packages have cron jobs, which keep running on both nodes: {}. To run one only \
+             on the primary, list it in `jobs` of module.toml afterwards.",
+            super::join_paths(jobs)
+        ));
+    }
+}
+
 fn add_hostname(
     module: &mut DocumentMut,
     facts: &Facts,
@@ -256,14 +285,8 @@ fn add_hostname(
             format!(", because {} is named after it", path.display()),
         ),
         (None, Some((path, false))) => {
-            let text = format!(
-                "{} is named after this server. If the application finds its data by the host \
-                 name, it needs that name on both nodes.",
-                path.display()
-            );
-            let names = [&*facts.hostname, NO_HOSTNAME];
-            let answers = names.map(|name| Answer::Hostname(name.into())).into();
-            return plan.questions.push(Question { text, answers });
+            let evidence = format!("{} is named after this server", path.display());
+            return plan.questions.push(ask_for_hostname(facts, &evidence));
         }
     };
     module["hostname"] = value(name);

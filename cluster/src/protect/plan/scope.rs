@@ -128,7 +128,7 @@ pub enum Tenancy {
 /// The accounts and names by which the files of an application are recognised.
 #[derive(Default)]
 pub struct Identity {
-    /// True if a process of a generic unit runs as root.
+    /// True if a process of a generic unit runs as root, or can become root.
     pub is_root: bool,
     users: BTreeMap<u32, Tenancy>,
     groups: BTreeMap<u32, Tenancy>,
@@ -142,7 +142,7 @@ impl Identity {
     pub fn new(facts: &Facts) -> Identity {
         let runs_as = |id| list_generic_processes(facts).any(|process| process.user == Some(id));
         let mut identity = Identity {
-            is_root: runs_as(0),
+            is_root: runs_as(0) || list_generic_processes(facts).any(|one| one.can_become_root),
             names: list_stems(facts).map(str::to_owned).collect(),
             ..Identity::default()
         };

@@ -517,6 +517,14 @@ fn socket_of_the_template_is_not_listed() {
     assert_eq!(proposal.task.units, facts.listed);
     let mut warnings = proposal.warnings.iter();
     assert!(warnings.any(|text| text.starts_with("mariadb.socket stays disabled")));
+
+    // Only the socket listens on all addresses, so a check of the virtual IP could never pass.
+    let ports = [("mariadb.service", 3306), ("shop.service", 80)];
+    facts.ports = ports
+        .map(|(unit, port)| make_port(unit, port, Reach::All))
+        .into();
+    let module = load(&propose_module(&facts, &make_options()).unwrap());
+    assert!(module.checks.iter().all(|check| check.name != "clients"));
 }
 
 #[test]
@@ -770,6 +778,18 @@ fn settings_inside_a_directory_of_the_node_are_compared() {
         let plan = propose_module(&facts, &make_options()).unwrap();
         let compared = plan.compared.iter().map(|entry| &entry.path);
         assert_eq!(join_paths(compared), expected);
+    }
+}
+
+/// Regression test: an FTP server that drops its rights until a login lost the users' uploads.
+#[test]
+fn homes_are_in_question_for_a_service_that_logs_users_in() {
+    let mut facts = make_facts("", &["/srv/shop"]);
+    add_inode(&mut facts, "/home", 0, libc::S_IFDIR);
+    add_packaged(&mut facts, "/etc/pam.d/shop", libc::S_IFREG);
+    for (can_become_root, expected) in [(false, "/srv/shop?"), (true, "/home? /srv/shop?")] {
+        facts.processes[0].can_become_root = can_become_root;
+        assert_eq!(list_directories(&facts, &make_options()), expected);
     }
 }
 

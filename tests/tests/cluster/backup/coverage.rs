@@ -48,7 +48,7 @@ fn backup_without_data_fails_and_a_scheduled_one_names_what_it_left_out() {
             export RESTIC_REPOSITORY=$LAB/repository RESTIC_PASSWORD=x; restic init > /dev/null
             options="-q --no-cache -x -e a -e b -e $LAB/copy -e $LAB/repository"
             fails 1 'listed or read nothing' understudy backup ledger -- restic backup $options $LAB
-            complete restic backup $options $DATA; complete restic backup $options $DATA
+            for _ in 1 2; do complete restic backup $options $DATA $SECOND; done
             mkdir $DATA/directory; understudy sync ledger
             echo "RESTIC_PASSWORD=x restic -r $LAB/repository backup $options $LAB" > job
             fails 0 "left out $DATA" understudy backup ledger -- sh job"#;

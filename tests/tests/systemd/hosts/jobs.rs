@@ -103,6 +103,11 @@ pub fn run_cron(lab: &Arc<Lab>, image: &Path) {
     assert_eq!(two.run_shell_command("find /run/lock -name '*runs'"), "");
     wait_until_equal(&pair);
 
+    two.run_shell_command("systemctl stop cron");
+    two.wait_for_shell_command("understudy status | grep 'because cron is stopped'");
+    two.run_shell_command("systemctl start cron");
+    two.wait_for_shell_command("! understudy status | grep 'because cron is stopped'");
+
     one.run_shell_command("understudy swap web && rm /run/lock/*runs");
     wait_for_runs(two);
     assert_eq!(one.run_shell_command("find /run/lock -name '*runs'"), "");

@@ -62,6 +62,11 @@ impl Drop for JobSwitch {
 
 fn apply(node: &Node, module: &Module, is_active: bool) {
     let name = &module.name;
+    // `unprotect` activates the jobs of a removed module.
+    if !module.jobs.is_empty() && node.modules.get(name).is_none() {
+        return;
+    }
+
     let switched = jobs::switch(&module.jobs, is_active);
     let recorded = jobs::record(&node.config.paths.state, name, &module.jobs);
     if module.jobs.is_empty() {
@@ -71,14 +76,22 @@ fn apply(node: &Node, module: &Module, is_active: bool) {
         return;
     }
 
-    let mut conditions = Vec::new();
-    if let Err(err) = switched.and(recorded) {
-        let here = node.name();
-        let text = format!("The jobs of {name} may not follow its primary on {here}: {err}.");
-        let condition = Condition::new(ConditionCode::ConfigNotApplied, name, here, text)
+    let here = node.name();
+    let problem = match switched.and(recorded) {
+        Err(err) => Some((
+            format!("The jobs of {name} may not follow its primary on {here}: {err}."),
+            format!("Check the disks and the mounts of {here}."),
+        )),
+        Ok(()) if jobs::is_cron_stopped() => Some((
+            format!("The jobs of {name} cannot run on {here}, because cron is stopped."),
+            format!("Start and enable cron on {here}."),
+        )),
+        Ok(()) => None,
+    };
+    let conditions = Vec::from_iter(problem.map(|(text, next_step)| {
+        Condition::new(ConditionCode::ConfigNotApplied, name, here, text)
             .with_item("jobs")
-            .with_next_step(format!("Check the disks and the mounts of {here}."));
-        conditions.push(condition);
-    }
+            .with_next_step(next_step)
+    }));
     node.publish_conditions(Monitor::Jobs, name, conditions, None);
 }

@@ -16,6 +16,7 @@ use cluster_api::hosts::{HostQuery, HostReport, Standing, Subject};
 use cluster_config::lookup::may_exist;
 use cluster_core::NodeId;
 use fsrepl_types::report::{Failure, FailureKind};
+use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 /// The subdirectory of the state directory with the files that `align` has replaced.
@@ -42,7 +43,9 @@ pub(super) fn align(node: &Node, request: &AlignRequest) -> Result<AlignPlan, Fa
     let hint = "`understudy align --dry-run` lists the names";
     let mut alignment = plan_alignment(comparison.hosts(), &comparison.findings, request)
         .map_err(|err| build_usage_failure(&title, sanitize(&err.to_string()), hint))?;
+    // A confirmation does not cover a node that has begun to serve since.
     alignment.plan.serving = list_served_modules(node, peer);
+    alignment.plan.id += &alignment.plan.serving.join("/");
 
     match &request.confirm {
         None => Ok(alignment.plan),
@@ -145,12 +148,12 @@ fn perform(
 
 /// The peer adopts the records in its next comparison.
 fn record_acceptances(node: &Node, peer: &str, accepted: &[Difference]) {
+    let fingerprints = accepted.iter().map(|one| (&one.subject, &one.fingerprint));
+    let fingerprints = BTreeMap::from_iter(fingerprints);
     node.hosts.ledgers.update(peer, |records| {
         let mut records = records?.to_vec();
         for record in &mut records {
-            // The differences are in the order of their subjects.
-            let found = accepted.binary_search_by(|one| one.subject.cmp(&record.subject));
-            if found.is_ok_and(|index| accepted[index].fingerprint == record.fingerprint) {
+            if fingerprints.get(&record.subject) == Some(&&record.fingerprint) {
                 record.standing = Standing::Accepted;
             }
         }

@@ -7,10 +7,12 @@ use crate::daemon::modules::module_audit;
 use crate::daemon::monitors::host_pair::list_modules;
 use crate::daemon::node::{LocalConfig, Node};
 use crate::module::audit::DriftValues;
+use crate::module::hostname::read_hostname;
 use crate::module::systemd::Systemd;
 use crate::module::units::query_units_and_members;
 use crate::module::{installation, shipped_scripts};
 use crate::protect::backup_jobs::describe_jobs_on_one_file_system;
+use crate::protect::host_names::find_file_naming_host;
 use crate::protect::inspect::find_unit_of_process;
 use crate::protect::other_services::list_services_naming;
 use crate::protect::parents::read_access;
@@ -169,6 +171,7 @@ pub(super) fn try_module(node: &Node, trial: &TrialRequest) -> Result<TrialRepor
         findings,
         facts,
         drift_values: drift_values.unwrap_or_default(),
+        file_naming_host: find_file_naming_host(&inventory, &module.name, &read_hostname()),
         inventory,
         data,
         access,
