@@ -19,7 +19,7 @@ pub fn is_added_line(path: &Path, line: &[u8]) -> bool {
     line.ends_with(ENDING) && (path == Path::new(EXPORTS) || path.ends_with(LOGIN_RULES))
 }
 
-/// Returns the content that the file at `path` gets if `new`, from another node, replaces `previous`.
+/// Returns the content of `path` after `new`, from another node, has replaced `previous`.
 pub fn merge(path: &Path, new: &[u8], previous: &[u8]) -> Vec<u8> {
     let is_added = |line: &&[u8]| is_added_line(path, line);
     if path.ends_with(LOGIN_RULES) && split_lines(new).any(|line| is_added(&line)) {

@@ -101,7 +101,7 @@ struct Comparison<'a> {
     found: Vec<Difference>,
 }
 
-fn list_keys<'a, K: Ord, V>(maps: [&'a BTreeMap<K, V>; 2]) -> BTreeSet<&'a K> {
+fn list_keys<K: Ord, V>(maps: [&BTreeMap<K, V>; 2]) -> BTreeSet<&K> {
     maps.into_iter().flat_map(BTreeMap::keys).collect()
 }
 

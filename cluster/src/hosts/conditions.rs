@@ -46,7 +46,7 @@ pub fn format_item([one, other]: [&str; 2]) -> String {
     format!("{ITEM}-{one}-{other}")
 }
 
-/// Returns the differences that the conditions of `module` name, or the reason why they are unknown.
+/// Returns the differences that the conditions of `module` name, or why they are unknown.
 pub fn list_named_differences(conditions: &[Condition], module: &str) -> Vec<String> {
     let is_selected = |one: &&Condition| one.module == module && one.item.starts_with(ITEM);
     let selected = conditions.iter().filter(is_selected);

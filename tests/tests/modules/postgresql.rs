@@ -415,7 +415,8 @@ fn full_server_with_translated_messages_passes_the_check() {
         rig.host
             .run(["sh", "-ec", translate, path_as_str(&rig.host.dir)]);
         database.append_to_config(
-            "lc_messages = 'de_DE.UTF-8'\nmax_connections = 1\nsuperuser_reserved_connections = 0\n",
+            "lc_messages = 'de_DE.UTF-8'\nmax_connections = 1\n\
+             superuser_reserved_connections = 0\n",
         );
         rig.run_script("start").assert_success();
 

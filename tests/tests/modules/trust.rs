@@ -16,7 +16,8 @@ fn only_programs_that_root_controls_are_trusted() {
         let rig = Rig::new(&host, "mysql");
         let program = host.dir.join("top/bin/mysqld");
         let query = format!(
-            "UNDERSTUDY_MODULE=tried sh -c '. module/lib.sh; is_root_controlled {}' && echo yes || :",
+            "UNDERSTUDY_MODULE=tried sh -c '. module/lib.sh; is_root_controlled {}' \
+             && echo yes || :",
             path_as_str(&program)
         );
         for (change, is_trusted) in [

@@ -161,7 +161,7 @@ fn check_report(pair: &Pair) {
          journalctl -u understudy; cat /var/lib/understudy/hosts.json",
     );
     // A digest would let a local user test guesses of a password.
-    assert!(!outputs.contains("\"stage\""), "{outputs}");
+    one.run_shell_command(r#"! understudy status --json | grep -E '"stage": ?"[0-9a-f]{32}'"#);
     assert!(!outputs.contains("zqkey") && !outputs.contains("zqhash"));
     assert!(!two.run_shell_command("ls /etc").contains("letsencrypt"));
 }

@@ -36,7 +36,7 @@ const DIGEST_LEN: usize = 32;
 #[derive(Clone)]
 pub struct Digests {
     pub content: Content,
-    /// The digest that dpkg records for a configuration file. Only a file that can be copied has one.
+    /// The digest that dpkg records for a configuration file, if the file can be copied.
     md5: Option<String>,
 }
 
@@ -352,7 +352,9 @@ mod tests {
             |tree| fs::write(tree.at("settings"), "one\nlimit # understudy\n").unwrap(),
             |tree| fs::write(tree.at("settings"), "two\n").unwrap(),
             |tree| fs::write(tree.at("settings"), "owt\n").unwrap(),
-            |tree| fs::set_permissions(tree.at("settings"), PermissionsExt::from_mode(1)).unwrap(),
+            |tree| {
+                fs::set_permissions(tree.at("settings"), PermissionsExt::from_mode(0o1)).unwrap()
+            },
             |tree| symlink("/etc", tree.at("link")).unwrap(),
             |tree| fs::write(tree.at(OsStr::from_bytes(b"b\xfcro")), "").unwrap(),
         ];

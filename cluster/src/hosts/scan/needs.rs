@@ -131,7 +131,7 @@ impl ProgramCache {
     }
 }
 
-/// Returns the programs and scripts of `module` that neither a package nor the replication provides.
+/// Returns the programs and scripts of `module` that are neither packaged nor replicated.
 fn query_programs(module: &Module, context: &Context<'_>) -> Result<BTreeSet<PathBuf>, ScanError> {
     let mut commands = Vec::from_iter(module.run_command().map(<[String]>::to_vec));
     if let Some(systemd) = Systemd::detect() {
