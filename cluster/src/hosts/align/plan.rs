@@ -12,6 +12,7 @@ use crate::hosts::relevance::{Relevance, assess_for_pair};
 use crate::redaction::mask;
 use cluster_api::align::{AlignItem, AlignPlan, AlignRequest, HostChange};
 use cluster_api::hosts::{Content, Inventory, Subject};
+use std::collections::BTreeSet;
 use std::time::SystemTime;
 
 /// A plan with the steps that perform it.
@@ -50,10 +51,21 @@ pub fn plan_alignment(
     let mut ordered = Vec::from_iter(findings);
     ordered.sort_by_key(|finding| is_link(hosts.local.inventory, &finding.difference.subject));
 
+    let is_pending = |finding: &Finding| {
+        let relevance = assess_for_pair(hosts, &finding.difference);
+        choose_code(relevance, finding.standing, SystemTime::UNIX_EPOCH).is_some()
+    };
+    // A user needs its private group, even if the lack of that was accepted.
+    let pending = findings.iter().filter(|finding| is_pending(finding));
+    let pending_accounts = BTreeSet::from_iter(pending.filter_map(find_account_name));
+
     for finding in ordered {
         let difference = &finding.difference;
         let relevance = assess_for_pair(hosts, difference);
-        let is_open = choose_code(relevance, finding.standing, SystemTime::UNIX_EPOCH).is_some();
+        let is_open = match find_account_name(finding) {
+            Some(name) => pending_accounts.contains(name),
+            None => is_pending(finding),
+        };
         let naming = match selection::find_naming(request, &difference.subject) {
             // A file that is local on purpose is not overwritten together with its directory.
             Some(naming) if naming >= Naming::Exact => naming,
@@ -75,6 +87,13 @@ pub fn plan_alignment(
         }
     }
     Ok(planner.finish())
+}
+
+fn find_account_name(finding: &Finding) -> Option<&str> {
+    match &finding.difference.subject {
+        Subject::Account(account) => Some(&account.name),
+        _ => None,
+    }
 }
 
 fn is_link(inventory: &Inventory, subject: &Subject) -> bool {

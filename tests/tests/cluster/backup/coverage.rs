@@ -49,7 +49,7 @@ fn backup_without_data_fails_and_a_scheduled_one_names_what_it_left_out() {
             options="-q --no-cache -x -e a -e b -e $LAB/copy -e $LAB/repository"
             fails 1 'listed or read nothing' understudy backup ledger -- restic backup $options $LAB
             for _ in 1 2; do complete restic backup $options $DATA $SECOND; done
-            mkdir $DATA/directory; understudy sync ledger
+            mkdir $DATA/directory $SECOND/directory; understudy sync ledger
             echo "RESTIC_PASSWORD=x restic -r $LAB/repository backup $options $LAB" > job
             fails 0 "left out $DATA" understudy backup ledger -- sh job"#;
         run(a, &format!("{COMPLETE}{commands}"));
