@@ -190,7 +190,7 @@ impl Comparison<'_> {
             let entries = tables.map(|table| table.get(path));
             let is_readable = |entry: &FileEntry| !matches!(entry.content, Content::Unreadable(_));
             let is_equal = entries[0] == entries[1] && entries[0].is_some_and(is_readable);
-            if is_equal || !hosts.covers(path) || is_explained(hosts, entries) {
+            if is_equal || !hosts.covers(path) || is_explained(hosts, path, entries) {
                 continue;
             }
 
@@ -242,9 +242,22 @@ pub fn find_version<'a>(inventory: &'a Inventory, package: &str) -> Option<&'a S
     Some(&inventory.software.packages.get(package)?.version)
 }
 
+/// Returns true if `path` is an empty directory on one host, and is missing on the other.
+pub fn is_lone_empty_directory(hosts: Hosts<'_>, path: &Path) -> bool {
+    let tables = hosts.inventories().map(|one| &one.files);
+    let files = match tables.map(|files| files.contains_key(path)) {
+        [true, false] => tables[0],
+        [false, true] => tables[1],
+        _ => return false,
+    };
+    // The entries of a directory follow it in the order of paths.
+    let next = files.range(path.to_owned()..).nth(1);
+    files[path].content == Content::Directory && next.is_none_or(|(it, _)| !it.starts_with(path))
+}
+
 /// Returns true if a file is no difference of its own. A directory that one host lacks is
 /// represented by its files, and an unmodified configuration file by its package.
-fn is_explained(hosts: Hosts<'_>, entries: [Option<&FileEntry>; 2]) -> bool {
+fn is_explained(hosts: Hosts<'_>, path: &Path, entries: [Option<&FileEntry>; 2]) -> bool {
     let is_installed_equally = |package: &String| {
         let [ours, theirs] = hosts.inventories().map(|one| find_version(one, package));
         ours.is_some() && ours == theirs
@@ -252,7 +265,7 @@ fn is_explained(hosts: Hosts<'_>, entries: [Option<&FileEntry>; 2]) -> bool {
     match entries {
         [Some(only), None] | [None, Some(only)] => match &only.package {
             Some(package) => !is_installed_equally(package),
-            None => only.content == Content::Directory,
+            None => only.content == Content::Directory && !is_lone_empty_directory(hosts, path),
         },
         [Some(ours), Some(theirs)] => {
             let are_unmodified = ours.package.is_some() && theirs.package.is_some();

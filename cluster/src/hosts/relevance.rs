@@ -1,6 +1,6 @@
 //! Decides how much a difference matters to a module.
 
-use super::compare::{Difference, Hosts, Kind, has_id_conflict};
+use super::compare::{Difference, Hosts, Kind, has_id_conflict, is_lone_empty_directory};
 use super::places;
 use cluster_api::hosts::{FileEntry, Inventory, Needs, Subject, is_below_any};
 use cluster_config::accounts::{Account, AccountKind};
@@ -12,7 +12,7 @@ const AUXILIARY_PACKAGES: &[&str] = &["client", "dbgsym", "dev", "devel", "doc",
 /// The variants are in the order of their importance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Relevance {
-    /// A module lists the file in `local_paths`, and this one does not need it.
+    /// The module does not need the file, which is in some `local_paths` or is an empty directory.
     Exempt,
     /// Separate installations differ like this without harm, as in the version of a package.
     Minor,
@@ -45,16 +45,34 @@ pub fn assess_for_pair(hosts: Hosts<'_>, difference: &Difference) -> Relevance {
 
 fn assess_with(hosts: Hosts<'_>, needs: &Needs, difference: &Difference) -> Relevance {
     match &difference.subject {
+        // Packages leave such directories behind, and programs create them on demand.
+        Subject::File(path) if is_lone_empty_directory(hosts, path) => {
+            match assess_file(hosts, needs, path, difference.kind) {
+                Relevance::Used | Relevance::Declared => Relevance::Used,
+                _ => Relevance::Exempt,
+            }
+        }
         Subject::File(path) => assess_file(hosts, needs, path, difference.kind),
         Subject::Account(account) => assess_account(hosts, needs, account, difference.kind),
         Subject::Package(name) => assess_package(hosts, needs, name, difference.kind),
         Subject::Login(user) | Subject::Member { user, .. } if needs.users.contains(user) => {
             Relevance::Declared
         }
+        // Such a user may log in to the application, as to a mail server.
+        Subject::Password(user) | Subject::Login(user) | Subject::Member { user, .. }
+            if is_owning_user(needs, user) =>
+        {
+            Relevance::Used
+        }
         // PostgreSQL refuses to open a database whose locale is missing.
         Subject::Locale(_) if needs.application.as_deref() == Some("postgresql") => Relevance::Used,
         _ => Relevance::Unknown,
     }
+}
+
+fn is_owning_user(needs: &Needs, name: &str) -> bool {
+    let is_match = |owner: &Account| owner.kind == AccountKind::User && owner.name == name;
+    name != "root" && needs.owners.iter().any(is_match)
 }
 
 fn assess_file(hosts: Hosts<'_>, needs: &Needs, path: &Path, kind: Kind) -> Relevance {

@@ -218,6 +218,39 @@ fn plug_ins_and_locales_of_a_template_are_needed() {
     assert_eq!(pair.report(), expected);
 }
 
+/// Regression test: a certificate authority could not sign without its empty `newcerts`.
+#[test]
+fn empty_directory_is_copied_with_its_parent_and_reported_if_it_is_needed() {
+    let mut pair = Pair::compared();
+    write(&mut pair.hosts[0], "/etc/ca/newcerts/file", "1");
+    pair.hosts[0]
+        .files
+        .remove(Path::new("/etc/ca/newcerts/file"));
+    assert!(pair.report().is_empty());
+    assert!(pair.list_changes(&[]).is_empty());
+    assert_eq!(pair.list_changes(&["/etc/ca"]), ["/etc/ca/newcerts"]);
+
+    pair.needs().files.insert("/etc/ca".into());
+    assert_eq!(pair.list_changes(&[]), ["/etc/ca/newcerts"]);
+    pair.now += GRACE_PERIOD;
+    assert_eq!(pair.report(), ["drift /etc/ca/newcerts"]);
+}
+
+/// Regression test: a mail user's account was locked on the standby, and that was accepted.
+#[test]
+fn password_of_an_owner_is_needed() {
+    let mut pair = Pair::new();
+    for (name, id) in [("anna", 1000), ("admin", 1001)] {
+        for host in &mut pair.hosts {
+            add_user(host, name, id);
+        }
+        pair.hosts[0].users.get_mut(name).unwrap().password = "1".into();
+    }
+    let owner = cluster_config::accounts::Account::new(AccountKind::User, "anna");
+    pair.needs().owners.extend(owner);
+    assert_eq!(pair.report(), ["drift password:anna"]);
+}
+
 /// Regression test: `align` on the unpatched node restored withdrawn authorities.
 #[test]
 fn older_trust_store_is_not_copied() {

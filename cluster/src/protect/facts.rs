@@ -37,6 +37,8 @@ pub struct Facts {
     pub mentioned: BTreeSet<PathBuf>,
     /// The paths that each package contains.
     pub packages: BTreeMap<String, Vec<PathBuf>>,
+    /// The mentioned directories of its packages in `/usr/share` that also have other entries.
+    pub extended: BTreeSet<PathBuf>,
     /// The real path of each path of a unit or package that leads through root's symbolic links.
     pub links: BTreeMap<PathBuf, PathBuf>,
     /// The real paths that were examined.

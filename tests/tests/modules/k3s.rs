@@ -298,7 +298,10 @@ fn unit_can_be_restarted_and_keeps_its_shims_in_a_forced_stop() {
 /// Gives the host its own `/etc/rancher`, and the stubs as its k3s installation.
 fn install_on_node(host: &Host) {
     install_stubs(&Rig::new(host, "k3s"));
+    // The nodes compare their programs, so the stub must not name its host's directory.
     let script = "set -e; cd $0; mount --bind bin /usr/local/bin; mkdir /run/upper /run/work
+        ln -s $(sed -n s/^STAND_IN=//p bin/k3s) /run/stand-in
+        sed -i 's|^STAND_IN=.*|STAND_IN=/run/stand-in|' bin/k3s
         mount -t overlay -o lowerdir=/etc,upperdir=/run/upper,workdir=/run/work overlay /etc
         mkdir -p /etc/rancher rancher/node; mount --bind rancher /etc/rancher";
     host.run(["sh", "-c", script, path_as_str(&host.dir)]);

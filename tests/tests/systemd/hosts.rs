@@ -25,6 +25,7 @@ systemctl daemon-reload; systemctl restart understudy"#;
 /// Ordinary administration of one node. Every secret contains `zq`.
 const ADMINISTER: &str = r#"set -e
 install -d -m 700 /etc/letsencrypt/archive; mkdir /etc/letsencrypt/live; cd /etc/letsencrypt
+install -d -o postgres -m 750 empty
 echo zqkey > archive/key1.pem; chmod 600 archive/key1.pem; ln -s ../archive/key1.pem live/key.pem
 useradd --create-home --groups users,adm anna; echo 'anna:$6$zqhash' | chpasswd --encrypted
 chage --maxdays 30 --lastday 0 anna
@@ -37,6 +38,7 @@ apt-get install -q --no-install-recommends memcached"#;
 /// Prints what a client of the node could notice of [`ADMINISTER`].
 const OBSERVE: &str = r#"cat /etc/letsencrypt/live/key.pem /etc/issue
 stat -c '%U %G %a' /etc/letsencrypt/archive /etc/letsencrypt/archive/* /etc/anna* /home/anna
+stat -c '%U %a' /etc/letsencrypt/empty
 getent passwd anna; getent shadow anna; getent group users"#;
 
 const LIST_JOBS: &str = "run-parts --list /etc/cron.daily | grep -E 'report|cleanup' || :";

@@ -118,6 +118,9 @@ fn is_escaped(path: &Path) -> bool {
 }
 
 fn plan_removal(path: &Path, theirs: Option<&FileEntry>, naming: Naming) -> Outcome {
+    if theirs.is_some_and(|entry| entry.content == Content::Directory) {
+        return Outcome::Leave("remove the empty directory yourself, or accept it".into());
+    }
     // Such a link may start the node's own SSH server or firewall.
     let required = match places::is_activating(path) {
         true => Naming::Exact,
@@ -154,7 +157,7 @@ fn place_file(hosts: Hosts<'_>, path: &Path, naming: Naming) -> Result<Placement
 
     let is_directory = ours.is_some_and(|entry| entry.content == Content::Directory);
     if is_directory {
-        placement.action = "set the owner and mode".into();
+        placement.action = theirs.map_or("create", |_| "set the owner and mode").into();
     } else if places::is_activating(path) && naming < Naming::Both {
         return Err(
             "it would start something; install its package, run it on both nodes with --both, \

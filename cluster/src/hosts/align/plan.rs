@@ -4,7 +4,7 @@ use super::advice::Advice;
 use super::outcome::Outcome;
 use super::selection::{self, Naming};
 use super::{accounts, files};
-use crate::hosts::compare::{Difference, Hosts};
+use crate::hosts::compare::{Difference, Hosts, is_lone_empty_directory};
 use crate::hosts::conditions::choose_code;
 use crate::hosts::ledger::Finding;
 use crate::hosts::limits::MAX_PLAN_ITEMS;
@@ -63,16 +63,22 @@ pub fn plan_alignment(
         let difference = &finding.difference;
         let relevance = assess_for_pair(hosts, difference);
         let is_open = match find_account_name(finding) {
-            Some(name) => pending_accounts.contains(name),
-            None => is_pending(finding),
+            Some(name) if !request.accepts => pending_accounts.contains(name),
+            _ => is_pending(finding),
         };
+        let is_empty_directory = match &difference.subject {
+            Subject::File(path) => is_lone_empty_directory(hosts, path),
+            _ => false,
+        };
+        let is_local = relevance == Relevance::Exempt && !is_empty_directory;
         let naming = match selection::find_naming(request, &difference.subject) {
             // A file that is local on purpose is not overwritten together with its directory.
             Some(naming) if naming >= Naming::Exact => naming,
-            Some(Naming::Directory) if relevance != Relevance::Exempt => Naming::Directory,
+            Some(Naming::Directory) if !is_local => Naming::Directory,
             Some(_) if is_open => Naming::Unnamed,
             None if selection::has_names(request) => continue,
             None if is_open => Naming::Unnamed,
+            _ if is_empty_directory && relevance == Relevance::Exempt => continue,
             _ => {
                 planner.list_as_accepted(difference);
                 continue;

@@ -184,6 +184,7 @@ pub fn inspect_application(
     inspect_packages(&mut facts);
     inspect_named_paths(&mut facts);
     explore_places(&mut facts);
+    facts.extended = packages::find_extended_directories(&facts);
     Ok(facts)
 }
 

@@ -44,7 +44,8 @@ pub(super) fn assess_differences(
     names.extend(list_differing_values(local, peer));
     if !names.is_empty() {
         plan.warnings.push(format!(
-            "The nodes differ in {}, which the status will report.",
+            "The nodes differ in {}, which the status will report. `understudy align NAME` \
+             copies an account's settings.",
             names.join(", ")
         ));
     }

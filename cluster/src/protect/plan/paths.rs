@@ -78,7 +78,7 @@ const KNOWN_CACHES: &str = "apache2 apparmor apt containers debconf dnf fontconf
 /// The entries of `/var/log` that are known to be logs, whatever their names and content.
 const KNOWN_LOGS: &str = "btmp* faillog journal lastlog postgresql samba understudy* wtmp*";
 /// The words that identify a log by its name, as does every word that ends in `log`.
-const LOG_WORDS: &str = "access debug err error errors logs messages out stderr stdout trace";
+const LOG_WORDS: &str = "access dbg debug err error errors logs messages out stderr stdout trace";
 const DATA_EXTENSIONS: &str = "csv dat db json mdb rdb sqlite*";
 const LABELLED_EXTENSIONS: &str = "bak bz2 err gz log pid sql tar tgz xz zip zst";
 /// The depth down to which the name of a file may show a dependence on the host name. Deeper files,

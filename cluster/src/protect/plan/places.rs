@@ -3,7 +3,7 @@
 //! The places do not depend on the operator's choices, which only remove evidence. An answer
 //! therefore never raises another question.
 
-use super::paths::{Zone, locate};
+use super::paths::{Zone, locate, may_hold_data};
 use super::profile::{Evidence, Profile};
 use super::{Options, join_paths};
 use Evidence::*;
@@ -80,6 +80,9 @@ fn decide(
     let is_installation = profile.has_programs(path) && profile.may_write_in(path);
     // A package cannot be upgraded on the secondary if it has files in a replicated directory.
     let is_dynamic = place.has(&[Written]) || is_owned && !profile.has_packaged_files(path);
+    // After a reboot, only its content shows that the application writes in its cache.
+    let is_configured = is_owned && place.has(&[Mentioned]) && path.starts_with("/var/cache");
+    let is_filled = is_written || is_configured && !is_empty && may_hold_data(path);
     match locate(path).0 {
         Zone::Runtime => (Keep, "it does not outlast a boot"),
         _ if place.has(&[Foreign]) => (Keep, ""),
@@ -99,8 +102,8 @@ fn decide(
         Zone::Cache if is_written && path.starts_with("/var/log") => {
             (Ask, "Not all files are logs.")
         }
-        Zone::Cache if is_written && is_declared && is_owned => (Replicate, ""),
-        Zone::Cache if is_written => (Ask, "Keep it on each node only if it is a mere cache."),
+        Zone::Cache if is_filled && is_declared && is_owned => (Replicate, ""),
+        Zone::Cache if is_filled => (Ask, "Keep it on each node only if it is a mere cache."),
         Zone::Cache => (Reserve, "it is a place for logs or caches"),
         Zone::Temporary if is_used || place.has(&[Named]) => (Ask, "The system cleans it up."),
         Zone::Temporary => (Keep, "it is a place for temporary files"),

@@ -304,6 +304,7 @@ impl<'a> Profile<'a> {
                 self.add(top, Settings);
             }
             let kind = match zone {
+                _ if self.facts.extended.contains(path) && may_be_replicated(path) => Mentioned,
                 // Every script refers to these, which does not make them the application's.
                 Zone::Runtime | Zone::Programs | Zone::System => continue,
                 Zone::Settings => Settings,

@@ -340,6 +340,18 @@ fn add_checks(
             plan.notes.push(format!(
                 "{name} is restarted if port {number} stops responding."
             ));
+        } else if let Some(program) = find_unsupervised_program(facts, unit) {
+            // An upgrade may rename the program, so its absence must not cause a failover.
+            let keys = [
+                ("name", name),
+                ("kind", "process"),
+                ("process", program),
+                ("on_failure", "log"),
+            ];
+            push_table(module, "check", keys.map(|(key, text)| (key, value(text))));
+            plan.notes.push(format!(
+                "systemd does not notice if {name} ends, so the status warns if no {program} runs."
+            ));
         } else if unit.is_in_use() && !matches!(unit.get_property("Restart"), "" | "no") {
             // A unit that systemd keeps restarting has not failed, but the status must show it.
             let keys = [
@@ -371,6 +383,17 @@ fn add_checks(
             )),
         }
     }
+}
+
+/// Returns the name of the program that a SysV script has started. Its unit stays active after the
+/// program has ended.
+fn find_unsupervised_program<'a>(facts: &'a Facts, unit: &Unit) -> Option<&'a str> {
+    let source = unit.parse_path_property("SourcePath").pop()?;
+    let mut processes = facts.processes.iter();
+    let process = processes.find(|process| process.unit == unit.name())?;
+    let name = process.program.as_ref()?.file_name()?.to_str()?;
+    let is_script = source.parent().is_some_and(|dir| dir.ends_with("init.d"));
+    is_script.then(|| name.trim_end_matches(" (deleted)"))
 }
 
 /// Declares the settings, packages and accounts that must be equal on both nodes.

@@ -354,6 +354,20 @@ fn idle_cache_is_replicated_only_as_a_declared_working_directory() {
     );
 }
 
+/// Regression test: a proxy that had been idle since a reboot left its cache behind.
+#[test]
+fn filled_cache_that_the_settings_name_is_not_left_behind() {
+    let mut facts = make_facts("", &["/var/lib/shop"]);
+    for path in ["/var/cache/shop", "/var/cache/nginx"] {
+        add_owned(&mut facts, path);
+        facts.mentioned.insert(path.into());
+    }
+    assert_eq!(
+        list_directories(&facts, &make_options()),
+        "/var/cache/shop? /var/lib/shop?"
+    );
+}
+
 /// Regression test: records below `/var/log` and jobs below `/var/cache` stayed behind.
 #[test]
 fn no_location_makes_written_data_disposable() {
@@ -779,6 +793,33 @@ fn settings_inside_a_directory_of_the_node_are_compared() {
         let compared = plan.compared.iter().map(|entry| &entry.path);
         assert_eq!(join_paths(compared), expected);
     }
+}
+
+/// Regression test: the status was OK after the daemon of a SysV script had died.
+#[test]
+fn program_of_a_sysv_script_without_a_port_is_checked() {
+    let mut facts = make_facts("SourcePath=/etc/init.d/shop", &["/srv/shop"]);
+    facts.processes[0].program = Some("/usr/sbin/shopd (deleted)".into());
+    let module = load(&propose_module(&facts, &make_options()).unwrap());
+    let expected = cluster_config::CheckKind::Process {
+        process: "shopd".into(),
+        count: 1,
+    };
+    assert_eq!(module.checks[0].kind, expected);
+}
+
+/// Regression test: the files that were added to a packaged web root stayed behind.
+#[test]
+fn packaged_directory_is_in_question_if_it_has_other_files() {
+    let web_root = "/usr/share/shop/web";
+    let mut facts = make_facts("", &["/srv/shop"]);
+    add_packaged(&mut facts, web_root, libc::S_IFDIR);
+    facts.mentioned.insert(web_root.into());
+    assert_eq!(list_directories(&facts, &make_options()), "/srv/shop?");
+
+    facts.extended.insert(web_root.into());
+    let expected = "/srv/shop? /usr/share/shop/web?";
+    assert_eq!(list_directories(&facts, &make_options()), expected);
 }
 
 /// Regression test: an FTP server that drops its rights until a login lost the users' uploads.

@@ -113,7 +113,8 @@ pub(super) fn try_module(node: &Node, trial: &TrialRequest) -> Result<TrialRepor
         Ok(missing) => add(
             Severity::Error,
             format!("it lacks {}", missing.join(", ")),
-            "install the application there",
+            "install the application there, or copy its unit and its user with `understudy align \
+             FILE user:NAME`",
         ),
         Err(err) => add(Severity::Error, err.to_string(), ""),
     }
