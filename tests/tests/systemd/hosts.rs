@@ -124,7 +124,9 @@ fn protect_despite_initial_differences(pair: &Pair) {
     pair.run_readme_commands(|line| line.contains(" protect "), Arbiter::None);
     pair.wait_in_sync(0);
     wait_until_equal(pair);
-    one.run_shell_command("understudy log pg | grep 'first comparison.*user:monitor'");
+    for node in &pair.nodes {
+        node.wait_for_shell_command("understudy log pg | grep 'first comparison.*user:monitor'");
+    }
 }
 
 /// Regression test: SASL found none of its users on the second node, and nothing had warned of it.

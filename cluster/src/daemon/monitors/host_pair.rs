@@ -4,7 +4,7 @@ use crate::daemon::node::{Freshness, Node, VersionedInventory};
 use crate::hosts::compare::{Host, Hosts, list_differences};
 use crate::hosts::conditions::name_differences;
 use crate::hosts::ledger::{self, Finding};
-use cluster_api::hosts::{DifferenceRecord, HostQuery, HostReport, Inventory};
+use cluster_api::hosts::{DifferenceRecord, HostQuery, HostReport, Inventory, Standing};
 use cluster_config::Module;
 use cluster_core::NodeId;
 use cluster_core::failover::ReasonCode;
@@ -102,7 +102,8 @@ pub fn compare_with(
     if comparison.is_recorded {
         node.hosts.ledgers.update(peer_name, |our_records| {
             let ledgers = [our_records, their_records.as_deref()];
-            is_first = ledgers == [None, None];
+            // The peer may have compared first, and the logs of both must show the result.
+            is_first = our_records.is_none();
             findings = ledger::review(differences, ledgers, now);
             let previous = our_records.unwrap_or_default();
             Some(ledger::build_records(hosts, &findings, previous))
@@ -111,7 +112,7 @@ pub fn compare_with(
         findings = ledger::review(differences, [Some(&[]), None], now);
     }
 
-    if is_first && !findings.is_empty() {
+    if is_first {
         log_initial_differences(node, peer_name, &modules, &findings);
     }
     comparison.findings = findings;
@@ -147,7 +148,12 @@ fn fetch_report(
 }
 
 fn log_initial_differences(node: &Node, peer: &str, modules: &[Arc<Module>], found: &[Finding]) {
-    let differences = Vec::from_iter(found.iter().map(|finding| &finding.difference));
+    let initial = found.iter().filter(|one| one.standing == Standing::Initial);
+    let differences = Vec::from_iter(initial.map(|finding| &finding.difference));
+    if differences.is_empty() {
+        return;
+    }
+
     let text = format!(
         "the first comparison with {peer} has found {} differences, which are accepted unless the \
          application needs them: {}",
