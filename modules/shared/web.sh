@@ -34,17 +34,7 @@ processes() {
     session_pids web $PROCESS_NAMES
 }
 
-# Prints the PID of the master. systemd may fail to guess it, as when Apache pipes a log to a program,
-# and the name of the active unit then stands for it.
-master() {
-    if [ -z "$UNIT_USED" ]; then
-        pid_of_launched web
-    elif [ -n "$(unit_pid "$UNIT_USED")" ]; then
-        unit_pid "$UNIT_USED"
-    elif systemctl is-active --quiet "$UNIT_USED"; then
-        print_line "$UNIT_USED"
-    fi
-}
+master() { if [ -n "$UNIT_USED" ]; then unit_pid "$UNIT_USED"; else pid_of_launched web; fi; }
 
 # request_url URL: succeeds on any HTTP response other than 5xx. It also succeeds if TLS rejects
 # either side, or if the server closes the connection instead. `web_refusal` is then the cause.
