@@ -9,7 +9,7 @@ use cluster_config::accounts::{Account, AccountKind};
 use cluster_config::check::find_launch_problem;
 use cluster_config::templates::find_template;
 use cluster_config::{Module, ModuleKind};
-use fsrepl_types::report::Failure;
+use fsrepl_types::report::{Failure, FailureKind};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
@@ -42,12 +42,27 @@ pub fn list_services_of_module(module: &Module) -> Result<Vec<String>, Failure> 
             .map_err(|err| Failure::from_io("cannot list the drop-ins of systemd", &err, ""))?;
         guarded.into_iter().find(|unit| template.has_service(unit))
     } else {
-        template.services.iter().find_map(|service| {
-            let state = systemd.query_unit_state(service, SYSTEMD_TIMEOUT).ok()?;
-            (state.load == "loaded").then_some(state.name)
-        })
+        find_installed_service(&systemd, &template.services).map_err(|err| {
+            let operation = format!("cannot find the service of {}", module.name);
+            let hint = "check that `systemctl status` responds";
+            Failure::new(FailureKind::Failed, operation, err.to_string(), hint)
+        })?
     };
     Ok([service.as_slice(), module.units()].concat())
+}
+
+/// Returns the canonical name of the first of `services` that systemd has loaded.
+fn find_installed_service(
+    systemd: &Systemd,
+    services: &[String],
+) -> Result<Option<String>, SystemdError> {
+    for service in services {
+        let state = systemd.query_unit_state(service, SYSTEMD_TIMEOUT)?;
+        if state.load == "loaded" {
+            return Ok(Some(state.name));
+        }
+    }
+    Ok(None)
 }
 
 /// Returns what `units` and the `run` command need but lack, such as `unit shop.service`.
@@ -136,4 +151,20 @@ fn list_missing_for_unit(module: &Module, unit: &Unit, is_required: bool) -> Vec
         }
     }
     missing
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression test: the module then seemed to have no service.
+    #[test]
+    fn failed_query_is_no_missing_service() {
+        let systemd = Systemd {
+            systemctl: "/bin/false".into(),
+            systemd_run: "/bin/false".into(),
+            busctl: "/bin/false".into(),
+        };
+        assert!(find_installed_service(&systemd, &["nginx".into()]).is_err());
+    }
 }

@@ -43,7 +43,8 @@ pub fn record(state: &Path, module: &str, jobs: &[PathBuf]) -> io::Result<()> {
     replace_file(&path, &bytes)
 }
 
-/// Returns true if cron is installed, but is not running.
+/// Returns true if cron is installed, but is not known to be running. A PID file that cannot be
+/// read therefore causes a warning, like a missing one.
 pub fn is_cron_stopped() -> bool {
     let text = fs::read_to_string(CRON_PID_FILE).ok();
     let pid = text.and_then(|text| text.trim().parse().ok());

@@ -37,6 +37,8 @@ pub enum ScanError {
     TooManyFiles(PathBuf),
     #[error("{0} printed more than {max} bytes", max = limits::MAX_LISTING_BYTES)]
     TooLong(String),
+    #[error("unexpected output from {0}: {1}")]
+    UnexpectedOutput(&'static str, String),
     #[error(transparent)]
     Command(#[from] CommandError),
     #[error(transparent)]
@@ -54,7 +56,7 @@ impl ScanError {
     }
 }
 
-/// What to examine.
+/// The modules and needs that determine the extent of a scan.
 pub struct Scope<'a> {
     pub modules: &'a [Arc<Module>],
     /// The run directory, which has the records of the files that each start has read.

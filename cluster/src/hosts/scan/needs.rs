@@ -8,9 +8,12 @@ use crate::module::units::query_units_and_members;
 use crate::trace::start;
 use cluster_api::hosts::{Content, Inventory, Needs, Software, is_below_any};
 use cluster_config::Module;
+use cluster_config::lookup::none_if_missing;
 use fsrepl::os::resolved_dir::ResolvedDir;
 use glob::Pattern;
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::Metadata;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
@@ -145,12 +148,22 @@ fn query_programs(module: &Module, context: &Context<'_>) -> Result<BTreeSet<Pat
         path.is_absolute() && !places::is_packaged(path) && !is_below_any(path, context.replicated)
     };
     let named = commands.iter().flat_map(|words| list_executed_files(words));
-    // A file that this host lacks is an obstacle to a takeover, and is reported as such.
-    let real = named
-        .filter(is_elsewhere)
-        .filter_map(|path| path.canonicalize().ok());
-    let files = real.filter(is_elsewhere).filter(|path| path.is_file());
-    Ok(files.filter(|path| path.to_str().is_some()).collect())
+    let mut programs = BTreeSet::new();
+    for path in named.filter(is_elsewhere) {
+        // A file that this host lacks is an obstacle to a takeover, and is reported as such.
+        let real = resolve_file(&path).map_err(ScanError::reading(&path))?;
+        programs.extend(real.filter(|real| is_elsewhere(real) && real.to_str().is_some()));
+    }
+    Ok(programs)
+}
+
+/// Returns the real path of a regular file, or `None` if `path` is missing or is something else.
+fn resolve_file(path: &Path) -> io::Result<Option<PathBuf>> {
+    let Some(real) = none_if_missing(path.canonicalize())? else {
+        return Ok(None);
+    };
+    let metadata = none_if_missing(real.metadata())?;
+    Ok(metadata.filter(Metadata::is_file).map(|_| real))
 }
 
 /// Returns the program of a command, and the script if the program may be an interpreter.
@@ -224,5 +237,15 @@ mod tests {
             let words = Vec::from_iter(command.split(' ').map(str::to_owned));
             assert_eq!(list_executed_files(&words).len(), count, "{command}");
         }
+    }
+
+    #[test]
+    fn program_that_cannot_be_examined_is_not_missing() {
+        let dir = tempfile::tempdir().unwrap();
+        let at = |name: &str| dir.path().join(name);
+        std::os::unix::fs::symlink("loop", at("loop")).unwrap();
+
+        assert_eq!(resolve_file(&at("missing")).unwrap(), None);
+        assert!(resolve_file(&at("loop")).is_err());
     }
 }

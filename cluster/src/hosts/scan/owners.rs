@@ -6,6 +6,7 @@
 use super::ScanError;
 use crate::hosts::limits;
 use crate::io_queue::IoQueue;
+use crate::module::audit::sanitize;
 use crate::module::process::CommandSpec;
 use cluster_config::accounts::{Account, AccountKind};
 use parking_lot::Mutex;
@@ -129,12 +130,25 @@ fn find_owner_ids(directories: &[PathBuf]) -> Result<OwnerIds, ScanError> {
         .run_with_output_limit(None, timeout, limits::MAX_LISTING_BYTES)?
         .require_success("the search for the owners of the files", timeout)?;
 
-    let parse = |line: &str| match line.split_once(' ')? {
+    parse_owner_ids(&output)
+}
+
+fn parse_owner_ids(output: &str) -> Result<OwnerIds, ScanError> {
+    let reject = |line: &str| ScanError::UnexpectedOutput("find", sanitize(line));
+    let Some(listing) = output.trim_end().strip_suffix("complete") else {
+        return Err(reject(output.lines().last().unwrap_or_default()));
+    };
+
+    let parse = |line| parse_owner_id(line).ok_or_else(|| reject(line));
+    listing.lines().map(parse).collect()
+}
+
+fn parse_owner_id(line: &str) -> Option<(AccountKind, u32)> {
+    match line.split_once(' ')? {
         ("user", id) => Some((AccountKind::User, id.parse().ok()?)),
         ("group", id) => Some((AccountKind::Group, id.parse().ok()?)),
         _ => None,
-    };
-    Ok(output.lines().filter_map(parse).collect())
+    }
 }
 
 #[cfg(test)]
@@ -155,5 +169,13 @@ mod tests {
 
         let directories = [dir.path().to_owned(), dir.path().join("missing")];
         assert!(find_owner_ids(&directories).is_err());
+    }
+
+    #[test]
+    fn unexpected_output_is_an_error() {
+        assert_eq!(parse_owner_ids("user 5\ncomplete\n").unwrap().len(), 1);
+        for output in ["", "user 5\n", "user x\ncomplete\n", "warning\ncomplete\n"] {
+            assert!(parse_owner_ids(output).is_err(), "{output}");
+        }
     }
 }
