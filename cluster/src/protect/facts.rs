@@ -10,6 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
+/// The properties that list the units on which a unit depends.
+pub const DEPENDENCIES: &[&str] = &["Requires", "BindsTo", "Wants"];
+
 /// Everything that was observed about an application.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -25,6 +28,10 @@ pub struct Facts {
     pub ports: BTreeSet<Port>,
     /// The ports that the kernel assigns when a program does not choose one.
     pub ephemeral_ports: Option<RangeInclusive<u16>>,
+    /// The numbers of `ports` that its settings, command lines, environment or socket units name.
+    pub configured_ports: BTreeSet<u16>,
+    /// The units on which it depends, but which are not installed.
+    pub missing_units: BTreeSet<String>,
     /// The accounts of the units and their processes. Root and dynamic users have none.
     pub users: BTreeMap<u32, User>,
     /// The files that were written during the inspection, or are open or mapped for writing.

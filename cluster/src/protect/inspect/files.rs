@@ -40,6 +40,10 @@ const MAX_SETTINGS_BYTES: u64 = 256 * 1024;
 const MAX_BLOCK_BYTES: u64 = 4096;
 /// The maximum number of users, and of groups, that are recorded as the owners of a directory.
 const MAX_OWNERS: usize = 100;
+/// The beginnings of comments, and of the variables of a login.
+const IGNORED_PREFIXES: &[&str] = &[
+    "#", ";", "//", "*", "%", "<!--", "HOME=", "MAIL=", "OLDPWD=", "PATH=", "PWD=",
+];
 
 /// Visits the entries below `root` breadth first, each with its depth. A directory is entered if
 /// `visit` returns true. At a limit, an error or an unprintable name, the walk is incomplete.
@@ -219,21 +223,51 @@ fn add_mention(path: &Path, facts: &mut Facts) {
     facts.mentioned.extend(real);
 }
 
+/// Returns the lines of `text`, except for comments and the variables of a login.
+fn list_effective_lines(text: &str) -> impl Iterator<Item = &str> {
+    let lines = text.split(['\n', '\0']).map(str::trim);
+    lines.filter(|line| !IGNORED_PREFIXES.iter().any(|it| line.starts_with(it)))
+}
+
+/// Removes the closing tags of XML, such as `</srv>`, which look like paths.
+fn remove_closing_tags(line: &str) -> String {
+    let is_in_name = |c: char| c.is_alphanumeric() || "-.:_".contains(c);
+    let mut parts = line.split("</");
+    let mut result = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        match part.trim_start_matches(is_in_name).strip_prefix('>') {
+            Some(rest) => result.extend(["<>", rest]),
+            // In a shell script, this redirects the input.
+            None => result.extend(["</", part]),
+        }
+    }
+    result
+}
+
+/// Records the application's ports whose numbers are in `text`.
+pub(super) fn add_configured_ports(text: &str, facts: &mut Facts) {
+    let lines = list_effective_lines(text);
+    let words = lines.flat_map(|line| line.split(|c: char| !c.is_ascii_digit()));
+    let numbers = words.filter_map(|word| word.parse().ok());
+    let is_open = |number: &u16| facts.ports.iter().any(|port| port.number == *number);
+    facts.configured_ports.extend(numbers.filter(is_open));
+}
+
 /// Records the existing paths in `text`, except in comments and in the variables of a login.
 pub(super) fn add_mentions(text: &str, facts: &mut Facts) {
-    let starts = "# ; // * % <!-- HOME= MAIL= OLDPWD= PATH= PWD=";
-    let is_ignored = |line: &str| starts.split(' ').any(|start| line.starts_with(start));
     let is_quote = |c: char| "\"'=<>".contains(c);
     let is_separator = |c: char| is_quote(c) || c.is_whitespace() || "$%(,:;?[]`{|".contains(c);
-    let lines = text.split(['\n', '\0']).map(str::trim);
+    let lines = list_effective_lines(text).filter(|line| line.contains('/'));
+    let lines = Vec::from_iter(lines.map(remove_closing_tags));
     let words = lines
-        .filter(|line| line.contains('/') && !is_ignored(line))
+        .iter()
         .flat_map(|line| line.split(is_separator).chain(line.split(is_quote)))
         // A default value in a shell script follows a hyphen.
         .map(|word| {
             word.trim_start_matches([' ', '-'])
                 .trim_end_matches([')', '}'])
         });
+
     let deadline = Instant::now() + WALK_TIME;
     for word in BTreeSet::from_iter(words.filter(|word| word.starts_with('/'))) {
         if Instant::now() > deadline || facts.inodes.len() > MAX_PATHS {
@@ -244,10 +278,11 @@ pub(super) fn add_mentions(text: &str, facts: &mut Facts) {
     }
 }
 
-/// Records the paths in a file of settings or a script.
+/// Records the paths and ports in a file of settings or a script.
 pub(super) fn read_mentions(path: &Path, facts: &mut Facts) {
     if let Some(text) = read_text(path, MAX_SETTINGS_BYTES) {
         add_mentions(&text, facts);
+        add_configured_ports(&text, facts);
     }
 }
 
@@ -316,6 +351,7 @@ fn read_text(path: &Path, limit: u64) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::protect::facts::{Port, Reach};
     use crate::protect::plan::paths::find_named_after_host;
     use std::ffi::OsStr;
     use std::os::unix::ffi::OsStrExt;
@@ -356,6 +392,35 @@ mod tests {
             BTreeSet::from(["a b", "db", "mail", "remote"].map(at))
         );
         assert!(!format!("{facts:?}").contains("hunter2"));
+    }
+
+    /// Regression test: `</srv>` made the planner ask about `/srv`.
+    #[test]
+    fn closing_tag_is_no_path() {
+        let mut facts = Facts::default();
+        add_mentions("<usr>/etc</usr>\nsort </var >sorted", &mut facts);
+        assert_eq!(facts.mentioned, ["/etc", "/var"].map(PathBuf::from).into());
+    }
+
+    #[test]
+    fn port_is_configured_if_a_setting_has_its_whole_number() {
+        let make_port = |number| Port {
+            number,
+            unit: "shop.service".into(),
+            is_on_loopback: true,
+            reach: Reach::All,
+        };
+        let mut facts = Facts {
+            ports: [40001, 40002, 40003, 40004].map(make_port).into(),
+            ..Facts::default()
+        };
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let text = "listen = [::]:40001\n# port = 40002\nsize = 400030\npin = 50000";
+        fs::write(file.path(), text).unwrap();
+
+        read_mentions(file.path(), &mut facts);
+        add_configured_ports("shop\0-p40004\0", &mut facts);
+        assert_eq!(facts.configured_ports, [40001, 40004].into());
     }
 
     #[test]

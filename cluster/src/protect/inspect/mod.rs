@@ -11,7 +11,7 @@ mod processes;
 
 pub use processes::find_unit_of_process;
 
-use super::facts::{Facts, Process};
+use super::facts::{DEPENDENCIES, Facts, Process};
 use super::plan::scope::{self, Purpose};
 use super::plan::{Options, Refusal, paths, profile, propose_module};
 use crate::module::hostname::read_hostname;
@@ -32,6 +32,7 @@ const EXPLORATION_TIME: Duration = Duration::from_secs(30);
 /// The file systems that may block, or that are not this node's own.
 const FOREIGN_FILE_SYSTEMS: &str =
     "9p afs autofs ceph cifs fuse* gfs2 lustre nfs* ocfs2 smb* virtiofs";
+const SYSTEMD_PID: i32 = 1;
 
 /// The reason why units cannot be inspected.
 #[derive(Debug, thiserror::Error)]
@@ -172,6 +173,8 @@ pub fn inspect_application(
     }
     // Each step looks in the places that the earlier ones suggest.
     inspect_processes(&mut facts);
+    inspect_sockets(systemd, &mut facts)?;
+    inspect_dependencies(systemd, &mut facts)?;
     match processes::trace_writes(&facts.units) {
         Ok(files) => facts
             .written_files
@@ -214,11 +217,18 @@ pub fn is_data_file(path: &std::path::Path) -> bool {
 fn inspect_processes(facts: &mut Facts) {
     let (mut sockets, mut files) = (BTreeMap::<&str, BTreeSet<u64>>::new(), BTreeSet::new());
     let mut texts = BTreeSet::new();
+    let mut main_texts = BTreeSet::new();
     for (process, unit) in processes::list_processes(&facts.units) {
         let read = |name| processes::read_text_up_to_size_limit(&process.join(name));
-        texts.extend(["cmdline", "environ"].map(read));
+        let arguments = ["cmdline", "environ"].map(read);
         let read_link = |name: &str| fs::read_link(process.join(name)).ok();
         let status = procfs::process::Status::from_file(process.join("status")).ok();
+        // A parent may pass a random port to its child, whereas systemd passes only settings.
+        if status.iter().any(|status| status.ppid == SYSTEMD_PID) {
+            main_texts.extend(arguments.clone());
+        }
+        texts.extend(arguments);
+
         let directory = read_link("cwd").map(|dir| unit.translate_to_host_path(&dir));
         facts.processes.push(Process {
             unit: unit.name().to_owned(),
@@ -238,7 +248,31 @@ fn inspect_processes(facts: &mut Facts) {
         let ports = processes::find_listening_ports(unit, &sockets);
         facts.ports.extend(ports);
     }
+
     files::add_mentions(&Vec::from_iter(texts).join("\n"), facts);
+    files::add_configured_ports(&Vec::from_iter(main_texts).join("\n"), facts);
+}
+
+fn inspect_sockets(systemd: &Systemd, facts: &mut Facts) -> Result<(), SystemdError> {
+    let names = facts.units.iter().map(Unit::name);
+    let sockets = Vec::from_iter(names.filter(|name| name.ends_with(".socket")));
+    for socket in systemd.query_properties(&sockets, "Id,Listen")? {
+        files::add_configured_ports(socket.get_property("Listen"), facts);
+    }
+    Ok(())
+}
+
+fn inspect_dependencies(systemd: &Systemd, facts: &mut Facts) -> Result<(), SystemdError> {
+    let units = facts.units.iter();
+    let names = BTreeSet::from_iter(units.flat_map(|unit| unit.list_related_units(DEPENDENCIES)));
+    let names = Vec::from_iter(names.iter().map(String::as_str));
+
+    for unit in systemd.query_properties(&names, "Id,LoadState")? {
+        if unit.get_property("LoadState") == "not-found" {
+            facts.missing_units.insert(unit.name().to_owned());
+        }
+    }
+    Ok(())
 }
 
 fn inspect_users(facts: &mut Facts) {

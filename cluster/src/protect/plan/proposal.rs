@@ -7,7 +7,7 @@ use super::scope::{
 };
 use super::{NO_HOSTNAME, Options, Refusal, places};
 use crate::module::unit_properties::Unit;
-use crate::protect::facts::{Facts, Port, Reach};
+use crate::protect::facts::{DEPENDENCIES, Facts, Port, Reach};
 use cluster_api::protect::{Answer, PlannedPath, ProtectionPlan, Question};
 use cluster_config::accounts::{Account, AccountKind};
 use cluster_config::templates::{Template, render_template};
@@ -76,9 +76,13 @@ pub fn propose_module(facts: &Facts, options: &Options) -> Result<ProtectionPlan
     Ok(plan)
 }
 
+/// Returns the ports that the application will have again after a restart.
 fn list_fixed_ports(facts: &Facts) -> impl Iterator<Item = &Port> {
-    let (ports, ephemeral) = (facts.ports.iter(), &facts.ephemeral_ports);
-    ports.filter(move |port| !ephemeral.iter().any(|range| range.contains(&port.number)))
+    facts.ports.iter().filter(|port| {
+        let mut ranges = facts.ephemeral_ports.iter();
+        let may_be_random = ranges.any(|range| range.contains(&port.number));
+        !may_be_random || facts.configured_ports.contains(&port.number)
+    })
 }
 
 /// Removes the template's check of the virtual IP if its service only serves the `others`, as the
@@ -422,10 +426,11 @@ fn add_warnings_about_related_units(facts: &Facts, plan: &mut ProtectionPlan) {
     let list_outside = |properties: &[&str]| {
         let units = facts.units.iter();
         let related = units.flat_map(|unit| unit.list_related_units(properties));
-        let outside = related.filter(|name| facts.units.iter().all(|unit| unit.name() != name));
+        let installed = related.filter(|name| !facts.missing_units.contains(name));
+        let outside = installed.filter(|name| facts.units.iter().all(|unit| unit.name() != name));
         Vec::from_iter(BTreeSet::from_iter(outside)).join(", ")
     };
-    let needed = list_outside(&["Requires", "BindsTo", "Wants"]);
+    let needed = list_outside(DEPENDENCIES);
     let dependent = list_outside(&["RequiredBy", "BoundBy"]);
     if !needed.is_empty() {
         plan.warnings.push(format!(

@@ -995,3 +995,28 @@ fn check_random_plan(signs: &[(String, u8)], is_shared: bool, choices: u64) {
         );
     }
 }
+
+/// Regression test: a server on port 40000 got no check.
+#[test]
+fn port_in_the_ephemeral_range_is_checked_if_it_is_configured() {
+    let mut facts = make_facts("", &["/srv/shop"]);
+    facts.ephemeral_ports = Some(32768..=60999);
+    for number in [35000, 40000] {
+        let port = make_port("shop.service", number, Reach::All);
+        facts.ports.insert(port);
+    }
+    facts.configured_ports.insert(40000);
+
+    let module = load(&propose_module(&facts, &make_options()).unwrap());
+    let checks = Vec::from_iter(module.checks.iter().map(|check| &*check.name));
+    assert_eq!(checks, ["port-40000", "clients-40000"]);
+}
+
+#[test]
+fn dependency_that_is_not_installed_causes_no_warning() {
+    let mut facts = make_facts("Wants=mysql.service queue.service", &["/srv/shop"]);
+    facts.missing_units.insert("mysql.service".into());
+
+    let warnings = propose_module(&facts, &make_options()).unwrap().warnings;
+    assert!(warnings[0].starts_with("It depends on queue.service."));
+}
