@@ -30,7 +30,7 @@ pub fn choose_code(
     let is_overdue = matches!(standing, Standing::New(since) if since <= overdue_before);
     match (relevance, standing) {
         (Relevance::OwnerConflict, _) => Some(ConditionCode::TakeoverObstacle),
-        (Relevance::Exempt, _) | (_, Standing::Accepted) => None,
+        (Relevance::Exempt | Relevance::EmptyDirectory, _) | (_, Standing::Accepted) => None,
         (Relevance::Declared, _) | (Relevance::Used, Standing::Initial) => {
             Some(ConditionCode::Drift)
         }
@@ -103,7 +103,7 @@ pub fn review_for_new_module(hosts: Hosts<'_>, module: &str) -> InitialDifferenc
     for difference in list_differences(hosts) {
         match relevance::assess(hosts, module, &difference) {
             _ if is_listed_owner(hosts, module, &difference) => {}
-            Relevance::Exempt => {}
+            Relevance::Exempt | Relevance::EmptyDirectory => {}
             Relevance::Minor | Relevance::Unknown => review.others.push(difference),
             Relevance::Used | Relevance::Declared | Relevance::OwnerConflict => {
                 review.needed.push(difference);

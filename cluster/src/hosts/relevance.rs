@@ -12,8 +12,10 @@ const AUXILIARY_PACKAGES: &[&str] = &["client", "dbgsym", "dev", "devel", "doc",
 /// The variants are in the order of their importance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Relevance {
-    /// The module does not need the file, which is in some `local_paths` or is an empty directory.
+    /// The module does not need the file, which is in some `local_paths`.
     Exempt,
+    /// Only one host has this empty directory, and the module is not known to need it.
+    EmptyDirectory,
     /// Separate installations differ like this without harm, as in the version of a package.
     Minor,
     /// Nothing shows that the module needs the subject, which proves little.
@@ -49,7 +51,8 @@ fn assess_with(hosts: Hosts<'_>, needs: &Needs, difference: &Difference) -> Rele
         Subject::File(path) if is_lone_empty_directory(hosts, path) => {
             match assess_file(hosts, needs, path, difference.kind) {
                 Relevance::Used | Relevance::Declared => Relevance::Used,
-                _ => Relevance::Exempt,
+                Relevance::Exempt => Relevance::Exempt,
+                _ => Relevance::EmptyDirectory,
             }
         }
         Subject::File(path) => assess_file(hosts, needs, path, difference.kind),

@@ -234,6 +234,10 @@ fn empty_directory_is_copied_with_its_parent_and_reported_if_it_is_needed() {
     assert_eq!(pair.list_changes(&[]), ["/etc/ca/newcerts"]);
     pair.now += GRACE_PERIOD;
     assert_eq!(pair.report(), ["drift /etc/ca/newcerts"]);
+
+    pair.needs().local_paths.insert("/etc/ca/newcerts".into());
+    pair.hosts[1].needs = pair.hosts[0].needs.clone();
+    assert!(pair.list_changes(&["/etc/ca"]).is_empty());
 }
 
 /// Regression test: a mail user's account was locked on the standby, and that was accepted.

@@ -4,7 +4,7 @@ use super::advice::Advice;
 use super::outcome::Outcome;
 use super::selection::{self, Naming};
 use super::{accounts, files};
-use crate::hosts::compare::{Difference, Hosts, is_lone_empty_directory};
+use crate::hosts::compare::{Difference, Hosts};
 use crate::hosts::conditions::choose_code;
 use crate::hosts::ledger::Finding;
 use crate::hosts::limits::MAX_PLAN_ITEMS;
@@ -47,43 +47,38 @@ pub fn plan_alignment(
         digest: blake3::Hasher::new(),
     };
 
+    let assess = |finding| Assessment::new(hosts, finding);
+    let mut assessments = Vec::from_iter(findings.iter().map(assess));
     // The target of a link may be one of the other files.
-    let mut ordered = Vec::from_iter(findings);
-    ordered.sort_by_key(|finding| is_link(hosts.local.inventory, &finding.difference.subject));
+    assessments.sort_by_key(|it| is_link(hosts.local.inventory, &it.difference.subject));
 
-    let is_pending = |finding: &Finding| {
-        let relevance = assess_for_pair(hosts, &finding.difference);
-        choose_code(relevance, finding.standing, SystemTime::UNIX_EPOCH).is_some()
-    };
     // A user needs its private group, even if the lack of that was accepted.
-    let pending = findings.iter().filter(|finding| is_pending(finding));
-    let pending_accounts = BTreeSet::from_iter(pending.filter_map(find_account_name));
+    let pending = assessments.iter().filter(|it| it.is_pending);
+    let pending_accounts =
+        BTreeSet::from_iter(pending.filter_map(|it| find_account_name(it.difference)));
 
-    for finding in ordered {
-        let difference = &finding.difference;
-        let relevance = assess_for_pair(hosts, difference);
-        let is_open = match find_account_name(finding) {
+    for assessment in assessments {
+        let difference = assessment.difference;
+        let relevance = assessment.relevance;
+        let is_open = match find_account_name(difference) {
             Some(name) if !request.accepts => pending_accounts.contains(name),
-            _ => is_pending(finding),
+            _ => assessment.is_pending,
         };
-        let is_empty_directory = match &difference.subject {
-            Subject::File(path) => is_lone_empty_directory(hosts, path),
-            _ => false,
-        };
-        let is_local = relevance == Relevance::Exempt && !is_empty_directory;
+
         let naming = match selection::find_naming(request, &difference.subject) {
             // A file that is local on purpose is not overwritten together with its directory.
             Some(naming) if naming >= Naming::Exact => naming,
-            Some(Naming::Directory) if !is_local => Naming::Directory,
+            Some(Naming::Directory) if relevance != Relevance::Exempt => Naming::Directory,
             Some(_) if is_open => Naming::Unnamed,
             None if selection::has_names(request) => continue,
             None if is_open => Naming::Unnamed,
-            _ if is_empty_directory && relevance == Relevance::Exempt => continue,
+            _ if relevance == Relevance::EmptyDirectory => continue,
             _ => {
                 planner.list_as_accepted(difference);
                 continue;
             }
         };
+
         match request.accepts {
             _ if planner.alignment.plan.changes.len() == MAX_PLAN_ITEMS => {
                 planner.alignment.plan.omitted += 1;
@@ -95,8 +90,28 @@ pub fn plan_alignment(
     Ok(planner.finish())
 }
 
-fn find_account_name(finding: &Finding) -> Option<&str> {
-    match &finding.difference.subject {
+/// A difference with its importance for the pair.
+struct Assessment<'a> {
+    difference: &'a Difference,
+    relevance: Relevance,
+    /// True if the status reports it.
+    is_pending: bool,
+}
+
+impl<'a> Assessment<'a> {
+    fn new(hosts: Hosts<'_>, finding: &'a Finding) -> Assessment<'a> {
+        let relevance = assess_for_pair(hosts, &finding.difference);
+        let code = choose_code(relevance, finding.standing, SystemTime::UNIX_EPOCH);
+        Assessment {
+            difference: &finding.difference,
+            relevance,
+            is_pending: code.is_some(),
+        }
+    }
+}
+
+fn find_account_name(difference: &Difference) -> Option<&str> {
+    match &difference.subject {
         Subject::Account(account) => Some(&account.name),
         _ => None,
     }
