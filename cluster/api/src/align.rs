@@ -11,13 +11,17 @@ use std::path::PathBuf;
 pub struct AlignRequest {
     /// The node to change. It is needed only in a cluster of more than two nodes.
     pub node: Option<String>,
+
     /// The names of differences, or of directories with some. If there is none here or in `both`,
     /// all that are not accepted are selected.
     pub names: Vec<String>,
+
     /// The jobs and links of units that may be active on both nodes.
     pub both: Vec<PathBuf>,
+
     /// Accepts the differences instead of removing them.
     pub accepts: bool,
+
     /// The [`AlignPlan::id`] to perform. Without it, nothing is changed.
     pub confirm: Option<String>,
 }
@@ -27,21 +31,30 @@ pub struct AlignRequest {
 #[serde(default)]
 pub struct AlignPlan {
     pub schema: u32,
+
     /// Changes with the plan, and with the content that it copies or replaces.
     pub id: String,
+
     pub node: String,
     pub peer: String,
+
     /// The modules that the peer serves.
     pub serving: Vec<String>,
+
     pub changes: Vec<AlignItem>,
+
     /// The selected differences that remain, each with the reason.
     pub remaining: Vec<AlignItem>,
+
     /// The differences that were accepted earlier.
     pub accepted: Vec<AlignItem>,
+
     /// The number of differences that did not fit in these lists, and are left unchanged.
     pub omitted: usize,
+
     /// The commands that the operator must run on the peer.
     pub advice: Vec<PlanProblem>,
+
     /// After the plan was performed, the directory on the peer with the files that were replaced.
     pub kept_in: Option<PathBuf>,
 }
@@ -49,8 +62,10 @@ pub struct AlignPlan {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AlignItem {
     pub name: String,
+
     /// A clause that says how the hosts differ, such as `only on node1`.
     pub difference: String,
+
     /// A clause that says what is done, or why nothing is.
     pub action: String,
 }
@@ -63,6 +78,7 @@ pub enum HostChange {
         name: String,
         id: u32,
     },
+
     CreateUser {
         name: String,
         id: u32,
@@ -70,39 +86,47 @@ pub enum HostChange {
         comment: String,
         creates_home: bool,
     },
+
     SetLogin {
         user: String,
         login: Login,
     },
+
     /// The plan leaves `secret` empty, and the daemon reads it just before it sends the change.
     SetPassword {
         user: String,
         secret: Secret,
     },
+
     SetMember {
         user: String,
         group: String,
         is_member: bool,
     },
+
     /// Creates a directory, or changes the access to an existing one.
     SetDirectory {
         path: PathBuf,
         access: Access,
     },
+
     /// The plan leaves `base64` empty, like the secret of `SetPassword`.
     WriteFile {
         path: PathBuf,
         access: Access,
         base64: String,
     },
+
     WriteLink {
         path: PathBuf,
         access: Access,
         target: PathBuf,
     },
+
     RemoveFile {
         path: PathBuf,
     },
+
     /// Reloads systemd if units have changed, and repeats the comparison.
     Finish {
         reloads_systemd: bool,
@@ -113,6 +137,7 @@ pub enum HostChange {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Secret {
     pub hash: String,
+
     /// The following six fields, from the day of the last change to that of the account's expiry.
     pub ageing: [String; 6],
 }
@@ -122,6 +147,7 @@ pub struct Secret {
 pub struct HostChangeRequest {
     /// The name of the directory in which this run of `align` keeps the replaced files.
     pub run: String,
+
     pub change: HostChange,
 }
 

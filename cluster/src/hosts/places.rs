@@ -16,6 +16,7 @@ pub const ROOTS: &[&str] = &[
 
 /// The files that are a node's own. A file that merely differs on some pairs does not belong here,
 /// because the first comparison accepts it, and a later change is then still noticed.
+#[rustfmt::skip]
 const OWN_FILES: &[&str] = &[
     // Its name and keys.
     "/etc/hostid",
@@ -29,6 +30,7 @@ const OWN_FILES: &[&str] = &[
     "/etc/ssl/*/ssl-cert-snakeoil.*",
     "/etc/understudy",
     "/etc/understudy.*",
+
     // Its network.
     "/etc/NetworkManager/system-connections",
     "/etc/netplan",
@@ -36,6 +38,7 @@ const OWN_FILES: &[&str] = &[
     "/etc/resolv.conf",
     "/etc/sysconfig/network-scripts",
     "/etc/systemd/network",
+
     // Its disks and hardware.
     "/etc/adjtime",
     "/etc/crypttab",
@@ -46,6 +49,7 @@ const OWN_FILES: &[&str] = &[
     "/etc/mdadm*",
     "/etc/multipath",
     "/etc/zfs",
+
     // The tables of accounts, which are compared entry by entry.
     "/etc/group",
     "/etc/gshadow",
@@ -54,6 +58,7 @@ const OWN_FILES: &[&str] = &[
     "/etc/sub[gu]id",
     "/etc/*-",
     "/etc/*.lock",
+
     // Caches and records that the node generates.
     "/etc/.etckeeper",
     "/etc/.git",
@@ -67,6 +72,7 @@ const OWN_FILES: &[&str] = &[
     "/etc/ssl/certs/java",
     "/etc/udev/hwdb.bin",
     "/var/spool/cron/at*",
+
     // understudy itself, which is upgraded one node at a time.
     "/etc/systemd/system/*/understudy-guard-*.conf",
     "/usr/local/bin/understudy",
@@ -87,6 +93,7 @@ const LEFTOVER_SUFFIXES: &[&str] = &[
     ".ucf-old",
     TEMPORARY_SUFFIX,
 ];
+
 /// The ending of a file that `align` is writing.
 pub const TEMPORARY_SUFFIX: &str = ".understudy-new~";
 
@@ -103,6 +110,7 @@ const OWN_PACKAGES: &[&str] = &[
 ];
 
 /// The files that could lock an administrator out of a node, or cut it off.
+#[rustfmt::skip]
 const SENSITIVE_FILES: &[&str] = &[
     // Logins, PAM and sudo.
     "/etc/authselect",
@@ -126,18 +134,21 @@ const SENSITIVE_FILES: &[&str] = &[
     "/etc/systemd/logind.conf*",
     "/etc/systemd/system/*getty*",
     "/etc/systemd/system/ssh*",
+
     // The boot.
     "/etc/systemd/system.conf*",
     "/etc/systemd/system/dbus*",
     "/etc/systemd/system/default.target",
     "/etc/systemd/system/systemd-*",
     "/etc/systemd/system/understudy*",
+
     // Mounts and devices.
     "/etc/auto.*",
     "/etc/modprobe.d",
     "/etc/modules*",
     "/etc/systemd/system/*mount",
     "/etc/udev",
+
     // The network.
     "/etc/NetworkManager",
     "/etc/default/networking",
@@ -156,6 +167,7 @@ const SENSITIVE_FILES: &[&str] = &[
     "/etc/systemd/resolved.conf*",
     "/etc/systemd/system/[Nn]etwork*",
     "/etc/wireguard",
+
     // The firewall.
     "/etc/default/ufw",
     "/etc/ferm",

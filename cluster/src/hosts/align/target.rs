@@ -26,6 +26,7 @@ pub fn perform(change: &HostChange, kept_dir: &Path) -> io::Result<()> {
         HostChange::CreateGroup { name, id } => {
             run(&["groupadd", "--gid", &id.to_string(), "--", name], None)
         }
+
         HostChange::CreateUser {
             name,
             id,
@@ -41,10 +42,12 @@ pub fn perform(change: &HostChange, kept_dir: &Path) -> io::Result<()> {
             command.extend(["--", name]);
             run(&command, None)
         }
+
         HostChange::SetLogin { user, login } => {
             let command = [&["usermod"], &list_login_options(login)[..], &["--", user]];
             run(&command.concat(), None)
         }
+
         HostChange::SetPassword { user, secret } => {
             // Every user can read the arguments of a process.
             let line = format!("{user}:{}\n", secret.hash);
@@ -52,18 +55,13 @@ pub fn perform(change: &HostChange, kept_dir: &Path) -> io::Result<()> {
 
             let mut command = vec!["chage"];
             for (option, value) in AGEING_OPTIONS.into_iter().zip(&secret.ageing) {
-                command.extend([
-                    option,
-                    if value.is_empty() {
-                        "-1"
-                    } else {
-                        value.as_str()
-                    },
-                ]);
+                let value = if value.is_empty() { "-1" } else { value };
+                command.extend([option, value]);
             }
             command.extend(["--", user]);
             run(&command, None)
         }
+
         HostChange::SetMember {
             user,
             group,
@@ -72,9 +70,11 @@ pub fn perform(change: &HostChange, kept_dir: &Path) -> io::Result<()> {
             let option = if *is_member { "--add" } else { "--delete" };
             run(&["gpasswd", option, user, "--", group], None)
         }
+
         HostChange::SetDirectory { path, access } => {
             entries::set_directory(path, resolve_access(access)?)
         }
+
         HostChange::WriteFile {
             path,
             access,
@@ -83,6 +83,7 @@ pub fn perform(change: &HostChange, kept_dir: &Path) -> io::Result<()> {
             let bytes = BASE64_STANDARD.decode(base64).map_err(io::Error::other)?;
             replace(path, access, Body::File(bytes), kept_dir)
         }
+
         HostChange::WriteLink {
             path,
             access,
@@ -95,10 +96,12 @@ pub fn perform(change: &HostChange, kept_dir: &Path) -> io::Result<()> {
             }
             replace(path, access, Body::Link(target.clone()), kept_dir)
         }
+
         HostChange::RemoveFile { path } => match keep(path, kept_dir)? {
             Some(_) => entries::remove(path),
             None => Ok(()),
         },
+
         HostChange::Finish { reloads_systemd } => {
             let systemd = Systemd::detect().filter(|_| *reloads_systemd);
             systemd.map_or(Ok(()), |it| it.reload().map_err(io::Error::other))
@@ -123,6 +126,7 @@ fn resolve_access(access: &Access) -> io::Result<Attributes> {
         let id = id.or_else(|| Account::new(kind, name)?.find_id());
         id.ok_or_else(|| io::Error::other(format!("its owner {name} does not exist")))
     };
+
     Ok(Attributes {
         user: resolve(AccountKind::User, &access.user)?,
         group: resolve(AccountKind::Group, &access.group)?,
@@ -133,6 +137,7 @@ fn resolve_access(access: &Access) -> io::Result<Attributes> {
 fn replace(path: &Path, access: &Access, mut body: Body, kept_dir: &Path) -> io::Result<()> {
     let attributes = resolve_access(access)?;
     let previous = keep(path, kept_dir)?;
+
     if let Body::File(bytes) = &mut body {
         let previous_bytes = match previous.as_ref().map(|entry| &entry.body) {
             Some(Body::File(previous_bytes)) => &previous_bytes[..],
@@ -154,6 +159,7 @@ fn keep(path: &Path, kept_dir: &Path) -> io::Result<Option<Entry>> {
     let Some(entry) = entries::read(path)? else {
         return Ok(None);
     };
+
     let kept = kept_dir.join(path.strip_prefix("/").unwrap_or(path));
     let parent = kept.parent().unwrap_or(kept_dir);
     DirBuilder::new()
