@@ -37,9 +37,9 @@ find_server() {
     esac
 }
 
-# Prints the PID of the unit's main process, or of the server started by `launch`.
+# Prints the PIDs that show that the unit is running, or that of the server started by `launch`.
 processes() {
-    if [ -n "$UNIT_USED" ]; then unit_pid "$UNIT_USED"; else pid_of_launched firebird; fi
+    if [ -n "$UNIT_USED" ]; then unit_processes "$UNIT_USED"; else pid_of_launched firebird; fi
 }
 
 # run_isql DATABASE QUERY: connects over TCP, as clients do. Without credentials it uses invalid ones,

@@ -799,10 +799,29 @@ measure_pause() {
 
 forget_pause() { rm -f -- "$APP_RUN/paused-since"; }
 
-# unit_pid UNIT: prints the unit's main PID, or nothing if it has none.
+# unit_pid UNIT: prints the unit's main PID, or nothing if it has none. A running unit may have none,
+# so use `unit_processes` to find out whether it runs.
 unit_pid() {
     unit_main=$(systemctl show --property=MainPID --value "$1" 2> /dev/null || :)
     [ "${unit_main:-0}" = 0 ] || printf '%s\n' "$unit_main"
+}
+
+# unit_processes UNIT: prints the unit's main PID, or all its PIDs if it runs without one. systemd has to
+# guess the main process of a forking service that has no PIDFile=, and fails if Apache pipes a log.
+unit_processes() {
+    unit_pid "$1" | grep . && return
+
+    # In the other states, the unit has only helpers such as ExecStartPre=, or leftovers.
+    case $(systemctl show --property=SubState --value "$1" 2> /dev/null) in
+        running | exited | reload* | stop | stop-sig*) ;;
+        *) return 0 ;;
+    esac
+    unit_cgroup=$(systemctl show --property=ControlGroup --value "$1" 2> /dev/null || :)
+    [ -n "${unit_cgroup#/}" ] || return 0
+
+    # The second directory is that of cgroup v1. A process of another PID namespace is listed as 0.
+    find "/sys/fs/cgroup$unit_cgroup" "/sys/fs/cgroup/systemd$unit_cgroup" -name cgroup.procs -exec cat {} + 2> /dev/null |
+        sed '/^0$/d'
 }
 
 # disable_sockets_of UNIT: stops and disables the socket units that start UNIT for a client.
@@ -846,11 +865,23 @@ report_value() { [ -z "$2" ] || eval "[ -n \"\${key_$1:-}\" ] || { key_$1=\$2; p
 # list_listeners t|x: prints the TCP or Unix addresses on which $server_pid listens.
 list_listeners() { ss -Hlnp"$1" | sed -n "/,pid=$server_pid,/s/^.*LISTEN *[0-9]* *[0-9]* *\([^ ]*\).*/\1/p"; }
 
+# find_server_pid UNIT: sets server_pid to the unit's only or main process, or else to the first one
+# that listens. Fails if there is none.
+find_server_pid() {
+    server_pids=$(unit_processes "$1")
+    [ -n "$server_pids" ] || return 1
+    require_command ss "install iproute2"
+
+    for server_pid in $server_pids; do
+        if [ "$server_pid" = "$server_pids" ] || [ -n "$(list_listeners t)$(list_listeners x)" ]; then return 0; fi
+    done
+    return 1
+}
+
 # Reports the user, port and working directory of the server of $key_unit; fails if there is none.
 # That user can choose the directory, so it must be in a tree that root has given to the user.
 detect_running_server() {
-    server_pid=$(unit_pid "${key_unit:-auto}") && [ -n "$server_pid" ] || return 1
-    require_command ss "install iproute2"
+    find_server_pid "${key_unit:-auto}" || return 1
     server_user=$(stat -c %U "/proc/$server_pid") server_data=$(readlink "/proc/$server_pid/cwd")
     server_tree=$(find_uncontrolled "$server_data")
     [ -n "${key_data_directory:-}" ] || { [ "$(stat -c %U -- "$server_tree" "$server_data" 2>&1 | uniq)" = "$server_user" ] && only_root_can_write "${server_tree%/*}/"; } ||

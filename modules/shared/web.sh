@@ -27,14 +27,15 @@ find_server() {
 # sockets open.
 processes() {
     if [ -n "$UNIT_USED" ]; then
-        unit_pid "$UNIT_USED"
+        unit_processes "$UNIT_USED"
         return
     fi
     # shellcheck disable=SC2086 # the setting is a space-separated list
     session_pids web $PROCESS_NAMES
 }
 
-master() { if [ -n "$UNIT_USED" ]; then unit_pid "$UNIT_USED"; else pid_of_launched web; fi; }
+# Prints the PID of the master, among those of its workers if systemd cannot tell them apart.
+master() { if [ -n "$UNIT_USED" ]; then unit_processes "$UNIT_USED"; else pid_of_launched web; fi; }
 
 # request_url URL: succeeds on any HTTP response other than 5xx. It also succeeds if TLS rejects
 # either side, or if the server closes the connection instead. `web_refusal` is then the cause.

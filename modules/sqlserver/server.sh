@@ -26,7 +26,7 @@ find_server() {
     esac
 }
 
-processes() { if [ -n "$UNIT_USED" ]; then unit_pid "$UNIT_USED"; else session_pids sqlservr; fi; }
+processes() { if [ -n "$UNIT_USED" ]; then unit_processes "$UNIT_USED"; else session_pids sqlservr; fi; }
 
 # Prints the name of the login. Without a login file, a refusal still shows that the server responds.
 print_login() {

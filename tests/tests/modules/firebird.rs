@@ -2,6 +2,7 @@
 
 use crate::LIMIT;
 use crate::attacker::Attacker;
+use crate::generic::{hide_main_pids, install_fake_systemd};
 use crate::rig::{Rig, path_as_str};
 use std::fs;
 use std::path::Path;
@@ -256,5 +257,29 @@ fn other_users_cannot_block_the_start() {
         attacker.run_as_other_user("mkdir -m 777 /tmp/firebird; ln -s \"$ROOTS\" /tmp/firebird/x");
         attacker.assert_attack_failed(&rig.run_script("start").assert_success().text);
         attacker.assert_attack_failed(&rig.force_stop().assert_success().text);
+    });
+}
+
+/// Regression test: an active unit without a main process counted as stopped.
+#[test]
+fn unit_without_a_main_process_is_running() {
+    with_firebird_host("module-firebird-unit", |rig| {
+        let unit = "firebird3.0.service";
+        let server = "exec setpriv --reuid firebird --regid firebird --init-groups firebird";
+        install_fake_systemd(&rig, &[(unit, &format!("PATH=/usr/sbin:$PATH; {server}"))]);
+        rig.run_script("start").assert_success();
+
+        hide_main_pids(&rig);
+        rig.assert_probe_reports_running(true);
+        rig.run_script("check-sql").assert_success();
+        rig.run_script("start")
+            .assert_success()
+            .assert_contains("already running");
+
+        rig.force_stop()
+            .assert_success()
+            .assert_contains("has stopped");
+        rig.assert_not_running("firebird");
+        rig.assert_probe_reports_running(false);
     });
 }

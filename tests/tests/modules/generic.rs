@@ -9,7 +9,7 @@ use tests::engine::poll_until_some;
 use tests::lab::run_scenario;
 
 /// A fake `systemctl` with the subcommands that the scripts use. A unit is a program in `units/`,
-/// and its PID is stored in `pids/`.
+/// and its PID is stored in `pids/`. Its process group stands for the unit's control group.
 pub const SYSTEMCTL: &str = r#"
 verb=$1
 shift
@@ -18,6 +18,19 @@ pid=$(cat "$STAND_IN/pids/$unit" 2> /dev/null)
 lives() {
     [ -n "$pid" ] && kill -0 "$pid" 2> /dev/null && ! grep -q '^State:.Z' "/proc/$pid/status"
 }
+print_property() {
+    case $1 in
+        MainPID) if lives && [ ! -e "$STAND_IN/hide-main-pid" ]; then echo "$pid"; else echo 0; fi ;;
+        SubState) if lives; then echo running; else echo dead; fi ;;
+        ControlGroup)
+            lives && [ -e "$STAND_IN/hide-main-pid" ] || return 0
+            mkdir -p "/sys/fs/cgroup/system.slice/$unit"
+            pgrep --pgroup "$pid" > "/sys/fs/cgroup/system.slice/$unit/cgroup.procs"
+            echo "/system.slice/$unit"
+            ;;
+    esac
+}
+[ "${1:-}" != --quiet ] || exec > /dev/null
 case $verb in
     cat) [ -e "$STAND_IN/units/$unit" ] ;;
     is-enabled)
@@ -30,9 +43,9 @@ case $verb in
         echo $! > "$STAND_IN/pids/$unit"
         ;;
     stop) lives && kill "$pid"; while lives; do sleep 0.05; done ;;
-    kill) lives && kill -s "${1#--signal=}" "$pid" ;;
-    show) if lives; then echo "$pid"; else echo 0; fi ;;
-    reset-failed) ;;
+    kill) lives && kill -s "${1#--signal=}" -- "-$pid" ;;
+    show) print_property "${1#--property=}" ;;
+    list-jobs | reset-failed) ;;
     *) exit 64 ;;
 esac
 "#;
@@ -46,6 +59,14 @@ pub fn install_fake_systemd(rig: &Rig<'_>, units: &[(&str, &str)]) {
         rig.write_stub(&rig.stub_state_dir().join("units").join(name), script);
         fs::write(rig.stub_state_dir().join("enabled").join(name), "").unwrap();
     }
+}
+
+/// Makes the fake systemd report `MainPID=0` for active units, as the real one does if it cannot
+/// guess the main process of a forking service.
+pub fn hide_main_pids(rig: &Rig<'_>) {
+    rig.host
+        .run(["mount", "-t", "tmpfs", "tmpfs", "/sys/fs/cgroup"]);
+    fs::write(rig.stub_state_dir().join("hide-main-pid"), "").unwrap();
 }
 
 fn with_module_from_template(

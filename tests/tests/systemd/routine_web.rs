@@ -3,6 +3,7 @@
 //! of a node, a client must see what it sees on the restarted control.
 
 use super::{Machine, Pair, REACTION_TIMEOUT, SLOW, run_with_image};
+use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 use tests::engine::poll_until_some;
@@ -251,6 +252,58 @@ fn apache_farm_keeps_the_effects_of_routine_administration() {
         run_with_image("systemd-routine-apache", "web", |lab, image| {
             administer(lab, image, &APACHE)
         });
+    }
+}
+
+/// Regression test: `start` timed out if systemd could not guess the main process.
+#[test]
+fn apache_starts_and_stops_without_a_main_process() {
+    if SLOW.should_run() {
+        run_with_image("systemd-apache-pipe", "web", run_without_main_process);
+    }
+}
+
+/// With a piped log, systemd's guess of the main process fails in most starts, but not in all. The
+/// test therefore turns the guess off.
+fn run_without_main_process(lab: &Arc<Lab>, image: &Path) {
+    let hub = lab.start_host("hub");
+    hub.run(["ip", "link", "add", "br0", "type", "bridge"]);
+    let mut machine = Machine::connect(lab, &hub, image, 0);
+    machine.power_on();
+    machine.wait_until_booted();
+
+    let modules = Path::new(env!("CARGO_MANIFEST_DIR")).join("../modules");
+    machine.run_shell_command("mkdir /apache");
+    for directory in ["apache", "shared"] {
+        for entry in fs::read_dir(modules.join(directory)).expect("list the scripts") {
+            let entry = entry.expect("list the scripts");
+            let target = format!("apache/{}", entry.file_name().display());
+            machine.copy_to_root(&entry.path(), &target);
+        }
+    }
+
+    let run = |commands: &str| {
+        machine.run_shell_command(&format!(
+            "set -e; cd /apache; export UNDERSTUDY_MODULE=web\n{commands}"
+        ))
+    };
+    run(r#"systemctl stop apache2
+        echo 'GlobalLog "|/usr/bin/rotatelogs /var/log/apache2/all 86400" common' \
+            > /etc/apache2/conf-enabled/piped.conf
+        mkdir /run/systemd/system/apache2.service.d
+        printf '[Service]\nGuessMainPID=no\n' > /run/systemd/system/apache2.service.d/guess.conf
+        systemctl daemon-reload"#);
+
+    for stop in ["./stop", "UNDERSTUDY_FORCE=1 ./stop"] {
+        run("timeout 60 ./start || { systemctl show --property=MainPID,SubState apache2; false; }");
+        assert_eq!(
+            run("systemctl show --property=MainPID apache2"),
+            "MainPID=0\n"
+        );
+        run("./check-http; timeout 60 ./start | grep 'already running'");
+
+        run(&format!("{stop} | grep 'has stopped'"));
+        run("! pgrep --exact --runstates DRST apache2");
     }
 }
 
