@@ -197,8 +197,12 @@ impl Comparison<'_> {
             // The job of a module is parked on its secondary.
             let mut needs = hosts.local.inventory.needs.values();
             let is_switched = needs.any(|needs| needs.jobs.contains(path));
+            let has_error = !entries.into_iter().flatten().all(is_readable);
             let states = [hosts.local, hosts.peer].map(|host| {
-                let entry = host.inventory.files.get(path)?;
+                let Some(entry) = host.inventory.files.get(path) else {
+                    // An error does not show that the other host has the file.
+                    return has_error.then(String::new);
+                };
                 let is_parked = entry.is_parked && !is_switched;
                 // Two files that cannot be read are not known to be equal.
                 let node = if is_readable(entry) { "" } else { host.name };
@@ -256,7 +260,7 @@ pub fn is_lone_empty_directory(hosts: Hosts<'_>, path: &Path) -> bool {
 }
 
 /// Returns true if a file is no difference of its own. A directory that one host lacks is
-/// represented by its files, and an unmodified configuration file by its package.
+/// represented by its files, and an unmodified file of a package by that package.
 fn is_explained(hosts: Hosts<'_>, path: &Path, entries: [Option<&FileEntry>; 2]) -> bool {
     let is_installed_equally = |package: &String| {
         let [ours, theirs] = hosts.inventories().map(|one| find_version(one, package));
@@ -288,16 +292,17 @@ fn describe_both<T: ToString>(
     format!("{property} {}", clauses.join(", "))
 }
 
-/// Describes a file that both hosts have.
+/// Describes a file that both hosts have, or that one cannot examine.
 fn describe_file(hosts: Hosts<'_>, path: &Path) -> String {
     let sorted = hosts.sort();
-    let entries = sorted.map(|host| &host.inventory.files[path]);
-    for (host, entry) in sorted.iter().zip(entries) {
-        if let Content::Unreadable(reason) = &entry.content {
+    for host in sorted {
+        let content = host.inventory.files.get(path).map(|entry| &entry.content);
+        if let Some(Content::Unreadable(reason)) = content {
             return format!("cannot be examined on {}: {reason}", host.name);
         }
     }
 
+    let entries = sorted.map(|host| &host.inventory.files[path]);
     if entries[0].content != entries[1].content {
         return "other content".into();
     }

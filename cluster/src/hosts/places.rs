@@ -97,6 +97,32 @@ const LEFTOVER_SUFFIXES: &[&str] = &[
 /// The ending of a file that `align` is writing.
 pub const TEMPORARY_SUFFIX: &str = ".understudy-new~";
 
+/// The names of the files and directories that an application generates in its installation.
+const GENERATED_NAMES: &[&str] = &[
+    "*.lock",
+    "*.log",
+    "*.log[.-]*",
+    "*.out",
+    "*.pid",
+    "*.pyc",
+    ".cache",
+    ".git",
+    ".npm",
+    "__pycache__",
+    "cache",
+    "log",
+    "logs",
+    "temp",
+    "tmp",
+    "work",
+];
+
+/// The entries of `/usr/local` that many applications share.
+const SHARED_LOCAL_NAMES: &[&str] = &[
+    "bin", "etc", "games", "include", "lib", "lib64", "libexec", "man", "sbin", "share", "src",
+    "var",
+];
+
 /// The beginnings of the names of a node's own packages.
 const OWN_PACKAGES: &[&str] = &[
     "amd64-microcode",
@@ -225,6 +251,7 @@ impl Patterns {
 }
 
 static OWN: LazyLock<Patterns> = LazyLock::new(|| Patterns::compile(OWN_FILES));
+static GENERATED: LazyLock<Patterns> = LazyLock::new(|| Patterns::compile(GENERATED_NAMES));
 static SENSITIVE: LazyLock<Patterns> = LazyLock::new(|| Patterns::compile(SENSITIVE_FILES));
 static ACTIVATING: LazyLock<Patterns> = LazyLock::new(|| Patterns::compile(ACTIVATING_FILES));
 
@@ -233,6 +260,28 @@ pub fn is_own_file(path: &Path) -> bool {
     let bytes = path.as_os_str().as_encoded_bytes();
     let is_ending = |suffix: &&str| bytes.ends_with(suffix.as_bytes());
     LEFTOVER_SUFFIXES.iter().any(is_ending) || OWN.matches(path)
+}
+
+/// Returns true if an entry of an installation or a web root is a log, a cache or the like.
+pub fn is_generated(name: &Path) -> bool {
+    GENERATED.matches(name)
+}
+
+/// Returns the directory `/opt/NAME` or `/usr/local/NAME` that contains `path`.
+pub fn find_installation(path: &Path) -> Option<&Path> {
+    let is_installation = |dir: &&Path| {
+        let is_shared = SHARED_LOCAL_NAMES.iter().any(|name| dir.ends_with(name));
+        let is_in = |parent: &str| dir.parent() == Some(Path::new(parent));
+        !is_shared && (is_in("/opt") || is_in("/usr/local"))
+    };
+    path.ancestors().skip(1).find(is_installation)
+}
+
+/// Returns true if a web root at `path` is among programs, where nobody expects data to replicate.
+pub fn is_compared_web_root(path: &Path) -> bool {
+    let is_inside = |top: &&str| path.starts_with(top) && path != Path::new(top);
+    let is_among_programs = ["/opt", "/usr/local", "/usr/share"].iter().any(is_inside);
+    is_among_programs && !path.starts_with("/usr/share/doc")
 }
 
 pub fn is_own_package(name: &str) -> bool {

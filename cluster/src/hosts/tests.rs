@@ -530,3 +530,44 @@ fn file_of_a_supplementary_group_is_needed() {
     }
     assert_eq!(pair.report(), ["drift /etc/sasldb2"]);
 }
+
+/// Regression test: a page that was added to `/usr/share/nginx/html` was not compared.
+#[test]
+fn added_page_is_reported_and_copied_but_another_version_is_not() {
+    let [index, page] = ["/usr/share/web/index.html", "/usr/share/web/page.html"];
+    let mut pair = Pair::compared();
+    for (host, version) in pair.hosts.iter_mut().zip(["1", "2"]) {
+        host.roots.insert("/usr/share/web".into());
+        install(host, "web", version);
+        for path in [index, &format!("/usr/share/web/{version}.css")] {
+            write(host, path, version);
+            entry(host, path).package = Some("web".into());
+        }
+    }
+    pair.report();
+    write(&mut pair.hosts[0], page, "1");
+    pair.report();
+
+    pair.now += GRACE_PERIOD;
+    let expected = [&format!("hosts_differ {page}"), "hosts_changed package:web"];
+    assert_eq!(pair.report(), expected);
+    assert_eq!(pair.list_changes(&[]), [page]);
+
+    // The package of a declared file is unknown.
+    pair.needs().files.insert(page.into());
+    assert!(pair.list_changes(&[]).is_empty());
+}
+
+#[test]
+fn installation_is_a_directory_of_one_application() {
+    for (program, expected) in [
+        ("/opt/shop/bin/server", Some("/opt/shop")),
+        ("/usr/local/shop/server", Some("/usr/local/shop")),
+        ("/opt/shop.jar", None),
+        ("/usr/local/bin/shop", None),
+        ("/home/shop/server", None),
+    ] {
+        let found = super::places::find_installation(program.as_ref());
+        assert_eq!(found, expected.map(Path::new), "{program}");
+    }
+}

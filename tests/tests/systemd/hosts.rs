@@ -41,6 +41,14 @@ stat -c '%U %G %a' /etc/letsencrypt/archive /etc/letsencrypt/archive/* /etc/anna
 stat -c '%U %a' /etc/letsencrypt/empty
 getent passwd anna; getent shadow anna; getent group users"#;
 
+const INSTALL_SERVERS: &str = r#"set -e; mkdir /srv/shop; cd /etc/systemd/system
+echo '$s = IO::Socket::INET->new(LocalPort => shift, Listen => 9); sleep' > /opt/listen
+printf '[Unit]\nWants=absent.service\n[Service]\nExecStart=%s\n' \
+    '/usr/bin/perl -MIO::Socket::INET /opt/listen 40000' > direct.service
+printf '[Socket]\nListenStream=40001\n' > activated.socket
+printf '[Service]\nExecStart=/bin/sleep infinity\n' > activated.service
+systemctl daemon-reload"#;
+
 const LIST_JOBS: &str = "run-parts --list /etc/cron.daily | grep -E 'report|cleanup' || :";
 
 pub fn run_scenario(lab: &Arc<Lab>, image: &Path) {
@@ -53,6 +61,7 @@ pub fn run_scenario(lab: &Arc<Lab>, image: &Path) {
     pair.nodes[0].run_shell_command(ADMINISTER);
     check_report(&pair);
     check_linked_settings(&pair);
+    check_web_root(&pair);
     check_alignment(&pair);
     check_named_changes(&pair);
     check_jobs(lab, &mut pair);
@@ -108,6 +117,7 @@ fn protect_despite_initial_differences(pair: &Pair) {
     one.run_shell_command("pg_conftool 15 main set work_mem 12MB");
 
     check_database_with_host_name(one);
+    check_plan_of_server_with_high_ports(pair);
 
     // The setting of the application is a question, whose advice settles it.
     let protect = "understudy protect postgresql --name pg --address 10.0.0.100 \
@@ -138,6 +148,25 @@ fn check_database_with_host_name(node: &Machine) {
     assert!(plan.contains("--hostname node1"), "{plan}");
 }
 
+/// Regression test: the ports got no checks, and the plan warned of a unit that does not exist.
+fn check_plan_of_server_with_high_ports(pair: &Pair) {
+    for node in &pair.nodes {
+        node.run_shell_command(INSTALL_SERVERS);
+    }
+    let one = &pair.nodes[0];
+    one.run_shell_command("systemctl start direct activated.socket activated");
+    one.wait_for_shell_command("ss -ltn | grep :40000");
+
+    let plan = one.run_shell_command(
+        "understudy protect direct activated --directory /srv/shop --dry-run
+         systemctl stop direct activated.socket activated",
+    );
+    for check in ["port-40000", "port-40001"] {
+        assert!(plan.contains(check), "{plan}");
+    }
+    assert!(!plan.contains("absent.service"), "{plan}");
+}
+
 /// Regression test: only the link was compared.
 fn check_linked_settings(pair: &Pair) {
     for node in &pair.nodes {
@@ -146,6 +175,27 @@ fn check_linked_settings(pair: &Pair) {
     let one = &pair.nodes[0];
     one.run_shell_command("echo 1 > /opt/a.conf; understudy swap pg --dry-run");
     wait_for_difference(one, "drift", "/opt/a.conf");
+}
+
+/// Regression test: a page that was added to a packaged web root was not compared.
+fn check_web_root(pair: &Pair) {
+    let [one, two] = &pair.nodes;
+    for node in &pair.nodes {
+        node.run_shell_command(
+            "echo 'root /usr/share/common-licenses;' > /etc/postgresql-common/site.conf",
+        );
+    }
+    one.run_shell_command(
+        "cd /usr/share/common-licenses; echo added > page; echo edited > BSD; touch error.log
+         understudy swap pg --dry-run",
+    );
+    for name in ["common-licenses/page", "common-licenses/BSD"] {
+        wait_for_difference(one, "hosts_differ", name);
+    }
+
+    one.run_shell_command("understudy align /usr/share/common-licenses --yes");
+    let copied = "cd /usr/share/common-licenses; test ! -e error.log && cat page BSD";
+    assert_eq!(two.run_shell_command(copied).trim(), "added\nedited");
 }
 
 fn check_report(pair: &Pair) {

@@ -8,7 +8,7 @@ use super::selection::Naming;
 use crate::hosts::compare::{Hosts, find_version};
 use crate::hosts::places;
 use cluster_api::align::HostChange;
-use cluster_api::hosts::{Access, Content, FileEntry, Inventory};
+use cluster_api::hosts::{Access, Content, FileEntry, Inventory, Needs, is_below_any};
 use cluster_config::jobs::{is_job, to_parked_path};
 use std::path::{Path, PathBuf};
 
@@ -19,7 +19,7 @@ const DECLARE_JOB: &str = "list it in `jobs` of its module, or run it on both no
 
 pub fn plan_file(hosts: Hosts<'_>, target: &mut Inventory, path: &Path, naming: Naming) -> Outcome {
     let [ours, theirs] = hosts.inventories().map(|one| one.files.get(path));
-    if places::is_packaged(path) {
+    if places::is_packaged(path) && !is_in_web_root(hosts, path) {
         return Outcome::Leave("install the same version of its package".into());
     }
     if places::is_sensitive(path) && naming < Naming::Exact {
@@ -65,6 +65,16 @@ pub fn plan_file(hosts: Hosts<'_>, target: &mut Inventory, path: &Path, naming: 
         .map(|path| HostChange::RemoveFile { path });
     changes.extend(removal);
     Outcome::Change(placement.action, changes)
+}
+
+/// Returns true if a file in `/usr/share` is compared although no module names it. The package of
+/// such a file is known, so that a difference is an administrator's change and not another version.
+fn is_in_web_root(hosts: Hosts<'_>, path: &Path) -> bool {
+    let is_named =
+        |needs: &Needs| is_below_any(path, &needs.files) || is_below_any(path, &needs.programs);
+    let inventories = hosts.inventories();
+    let mut all_needs = inventories.iter().flat_map(|one| one.needs.values());
+    places::is_compared_web_root(path) && !all_needs.any(is_named)
 }
 
 /// Returns true for a file that different versions of the list of authorities have generated.

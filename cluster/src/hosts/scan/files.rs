@@ -5,7 +5,7 @@
 
 use super::ScanError;
 use super::accounts::AccountTables;
-use super::software::Conffile;
+use super::software::{PackagedFile, PackagedFiles};
 use super::stamp::Stamp;
 use crate::hosts::added_lines::{is_added_line, split_lines};
 use crate::hosts::{limits, places};
@@ -54,7 +54,7 @@ impl ContentCache {
 pub struct Context<'a> {
     pub skipped: &'a BTreeSet<PathBuf>,
     pub accounts: &'a AccountTables,
-    pub conffiles: &'a BTreeMap<PathBuf, Conffile>,
+    pub packaged: &'a PackagedFiles,
 }
 
 /// Returns the entries in and below `roots`.
@@ -67,6 +67,8 @@ pub fn scan(
         context,
         cache,
         files: BTreeMap::new(),
+        max_files: limits::MAX_FILES,
+        is_tree: false,
     };
     for root in roots {
         if !walk.files.contains_key(root) && !is_below_any(root, context.skipped) {
@@ -77,6 +79,27 @@ pub fn scan(
     let mut files = walk.files;
     rename_parked_jobs(&mut files);
     Ok(files)
+}
+
+/// Returns the entries of an installation or a web root, without generated ones. It compares large
+/// files by their size. `cache` must serve no other directory.
+pub fn scan_tree(
+    root: &Path,
+    max_files: usize,
+    context: &Context<'_>,
+    cache: &mut ContentCache,
+) -> Result<BTreeMap<PathBuf, FileEntry>, ScanError> {
+    let mut walk = Walk {
+        context,
+        cache,
+        files: BTreeMap::new(),
+        max_files,
+        is_tree: true,
+    };
+    let result = walk.visit_root(root);
+
+    walk.cache.retain(&walk.files);
+    result.map(|()| walk.files)
 }
 
 /// Lists each parked job under its usual name, unless an active version has that.
@@ -95,6 +118,9 @@ struct Walk<'a> {
     context: &'a Context<'a>,
     cache: &'a mut ContentCache,
     files: BTreeMap<PathBuf, FileEntry>,
+    max_files: usize,
+    /// True in [`scan_tree`].
+    is_tree: bool,
 }
 
 impl Walk<'_> {
@@ -119,7 +145,7 @@ impl Walk<'_> {
         path: &Path,
         depth: usize,
     ) -> Result<(), ScanError> {
-        if self.files.len() >= limits::MAX_FILES || depth > limits::MAX_DEPTH {
+        if self.files.len() >= self.max_files || depth > limits::MAX_DEPTH {
             let parent = path.parent().unwrap_or(path);
             return Err(ScanError::TooManyFiles(parent.to_owned()));
         }
@@ -137,7 +163,8 @@ impl Walk<'_> {
             let child = child.map_err(fail)?;
             let name = OsStr::from_bytes(child.file_name().to_bytes());
             let child_path = path.join(to_valid_unicode(name));
-            let is_skipped = self.context.skipped.contains(&child_path);
+            let is_skipped = self.context.skipped.contains(&child_path)
+                || self.is_tree && places::is_generated(name.as_ref());
             if name != "." && name != ".." && !is_skipped && !places::is_own_file(&child_path) {
                 self.visit(&subdirectory, name, &child_path, depth + 1)?;
             }
@@ -155,6 +182,7 @@ impl Walk<'_> {
             is_parked: false,
         };
         let mut subdirectory = None;
+        let packaged = self.context.packaged.get(path);
 
         match FileType::from_raw_mode(stat.st_mode) {
             FileType::Directory => subdirectory = Some(open_entry(dir, name, OFlags::DIRECTORY)?),
@@ -162,11 +190,20 @@ impl Walk<'_> {
                 let target = readlinkat(dir, name, Vec::new())?;
                 let target = to_valid_unicode(OsStr::from_bytes(target.as_bytes()));
                 entry.content = Content::Link(target.into());
+                let link = packaged.filter(|file| file.md5.is_none());
+                entry.package = link.map(|file| file.package.clone());
+            }
+            // Reading a large file that the application keeps writing would take too much time.
+            FileType::RegularFile if self.is_tree && is_large(&stat) => {
+                entry.package = packaged.map(|file| file.package.clone());
+                entry.content = Content::File {
+                    digest: format!("{} bytes", stat.st_size),
+                    can_copy: false,
+                };
             }
             FileType::RegularFile => {
                 let digests = self.look_up_digests(dir, name, path, Stamp::new(&stat))?;
-                let conffile = self.context.conffiles.get(path);
-                let unmodified = conffile.filter(|file| Some(&file.md5) == digests.md5.as_ref());
+                let unmodified = packaged.filter(|file| is_unmodified(file, &digests));
                 entry.package = unmodified.map(|file| file.package.clone());
                 entry.content = digests.content;
             }
@@ -202,14 +239,26 @@ impl Walk<'_> {
         if err.kind() == io::ErrorKind::NotFound {
             return;
         }
-        let entry = FileEntry {
-            content: Content::Unreadable(err.to_string()),
-            access: Access::default(),
-            package: None,
-            is_parked: false,
-        };
+        let entry = build_unreadable_entry(err.to_string());
         self.files.insert(path.to_owned(), entry);
     }
+}
+
+pub fn build_unreadable_entry(reason: String) -> FileEntry {
+    FileEntry {
+        content: Content::Unreadable(reason),
+        access: Access::default(),
+        package: None,
+        is_parked: false,
+    }
+}
+
+fn is_large(stat: &Stat) -> bool {
+    stat.st_size.unsigned_abs() > limits::MAX_COPY_BYTES
+}
+
+fn is_unmodified(file: &PackagedFile, digests: &Digests) -> bool {
+    file.md5.is_none() || file.md5 == digests.md5
 }
 
 /// Escapes and marks a name that is not UTF-8, because inventories are exchanged as JSON.
@@ -307,7 +356,7 @@ mod tests {
 
     struct Tree {
         dir: tempfile::TempDir,
-        conffiles: BTreeMap<PathBuf, Conffile>,
+        conffiles: PackagedFiles,
         cache: ContentCache,
     }
 
@@ -328,7 +377,7 @@ mod tests {
             let context = Context {
                 skipped: &BTreeSet::from([self.at("replicated")]),
                 accounts: &AccountTables::default(),
-                conffiles: &self.conffiles,
+                packaged: &self.conffiles,
             };
             let roots = [self.dir.path().to_owned(), self.at("missing/root")];
             scan(&BTreeSet::from(roots), &context, &mut self.cache)
@@ -373,9 +422,9 @@ mod tests {
     fn configuration_file_belongs_to_its_package_until_it_is_edited() {
         let mut tree = Tree::new();
         let path = tree.at("settings");
-        let conffile = Conffile {
+        let conffile = PackagedFile {
             package: "shop".into(),
-            md5: "900150983cd24fb0d6963f7d28e17f72".into(),
+            md5: Some("900150983cd24fb0d6963f7d28e17f72".into()),
         };
         tree.conffiles.insert(path.clone(), conffile);
 

@@ -6,6 +6,8 @@ mod needs;
 pub mod owners;
 mod software;
 mod stamp;
+mod trees;
+mod web_roots;
 
 use super::limits;
 use super::places;
@@ -15,6 +17,7 @@ use crate::trace::writes::is_local;
 use cluster_api::hosts::{Inventory, Needs, is_below_any};
 use cluster_config::Module;
 use fsrepl::engine::mount::mountinfo::list_mounts;
+use fsrepl::os::resolved_dir::ResolvedDir;
 use fsrepl_types::report::Failure;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -72,6 +75,8 @@ pub struct Scanner {
     files: files::ContentCache,
     software: software::SoftwareCache,
     programs: needs::ProgramCache,
+    web_roots: web_roots::WebRootCache,
+    trees: trees::TreeCache,
 }
 
 impl Scanner {
@@ -106,7 +111,7 @@ impl Scanner {
         let context = files::Context {
             skipped: &skipped,
             accounts: &accounts,
-            conffiles: &installed.conffiles,
+            packaged: &installed.conffiles,
         };
         inventory.files = files::scan(&inventory.roots, &context, &mut self.files)?;
         inventory.skipped.clone_from(&skipped);
@@ -116,10 +121,45 @@ impl Scanner {
         self.files.retain(&inventory.files);
 
         if !scope.is_declared_only {
+            let trees = self.list_trees(&inventory, scope)?;
+            inventory.skipped.extend(list_foreign_mounts(&trees)?);
+            self.trees
+                .scan(&trees, &installed, &accounts, &mut inventory)?;
+
             inventory.users = accounts.users;
             inventory.groups = accounts.groups;
         }
         Ok(inventory)
+    }
+
+    /// Returns the installations and web roots of the modules.
+    fn list_trees(
+        &mut self,
+        inventory: &Inventory,
+        scope: &Scope<'_>,
+    ) -> Result<BTreeSet<PathBuf>, ScanError> {
+        let all_needs = Vec::from_iter(inventory.needs.values().chain(scope.foreign_needs));
+        let mounts = list_mounts().map_err(ScanError::reading("the mount table"))?;
+        let may_enter =
+            |path: &Path| is_local(&mounts, path) && !is_below_any(path, &inventory.skipped);
+
+        let programs = all_needs.iter().flat_map(|needs| &needs.used_files);
+        let installations = programs.filter_map(|program| places::find_installation(program));
+        let mut trees = BTreeSet::from_iter(installations.map(Path::to_owned));
+
+        for path in self.web_roots.list(&all_needs, inventory)? {
+            if !places::is_compared_web_root(&path) || !may_enter(&path) {
+                continue;
+            }
+            // If it cannot be resolved, the scan records the link, its absence or the error.
+            let real = ResolvedDir::resolve(&path).map_or(path, |dir| dir.path().to_owned());
+            if places::is_compared_web_root(&real) && real.to_str().is_some() {
+                trees.insert(real);
+            }
+        }
+
+        trees.retain(|tree| may_enter(tree));
+        Ok(trees)
     }
 }
 

@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 const DPKG_STATUS: &str = "/var/lib/dpkg/status";
+const DPKG_INFO: &str = "/var/lib/dpkg/info";
 const APT_STATES: &str = "/var/lib/apt/extended_states";
 const RPM_DIRECTORY: &str = "/var/lib/rpm";
 const LOCALE_DIRECTORY: &str = "/usr/lib/locale";
@@ -32,16 +33,29 @@ const DPKG_FORMAT: &str =
     "--showformat=package\t${binary:Package}\t${Version}\t${db:Status-Status}\n${Conffiles}\n";
 const RPM_FORMAT: &str = "--queryformat=package\t%{NAME}\t%{EVR}\tinstalled\n";
 
-/// A configuration file as its package ships it.
-pub struct Conffile {
+/// Print `PACKAGE`, and then a line ` PATH` for each of its files.
+const DPKG_FILES: &str = r"dpkg-query --show --showformat='${binary:Package}\n${db-fsys:Files}'";
+const RPM_FILES: &str = r"rpm --query --all --queryformat='%{NAME}\n[ %{FILENAMES}\n]'";
+/// Reduces that long output to a line `PACKAGE PATH` for each file below the directory `$1`.
+const FILES_FILTER: &str = r#"DIR="$1" awk '
+    $0 == "/complete" { is_complete = 1 }
+    /^[^ ]/ { package = $0 }
+    index($0, " " ENVIRON["DIR"] "/") == 1 { print package $0 }
+    END { exit !is_complete }'"#;
+
+/// A file as its package ships it.
+pub struct PackagedFile {
     pub package: String,
-    pub md5: String,
+    /// `None` if the digest is unknown, so that the file is assumed to be unmodified.
+    pub md5: Option<String>,
 }
+
+pub type PackagedFiles = BTreeMap<PathBuf, PackagedFile>;
 
 #[derive(Default)]
 pub struct Installed {
     pub software: Software,
-    pub conffiles: BTreeMap<PathBuf, Conffile>,
+    pub conffiles: PackagedFiles,
 }
 
 #[derive(Default)]
@@ -91,6 +105,53 @@ fn query_installed() -> Result<Installed, ScanError> {
     Ok(installed)
 }
 
+/// Returns the files that packages have installed below `directory`.
+pub fn list_packaged_files(
+    manager: PackageManager,
+    directory: &Path,
+) -> Result<PackagedFiles, ScanError> {
+    let query = match manager {
+        PackageManager::Dpkg => DPKG_FILES,
+        PackageManager::Rpm => RPM_FILES,
+    };
+    let script = format!("{{ {query} && echo /complete; }} | {FILES_FILTER}");
+    let listing = list(&["sh", "-c", &script, "sh", &directory.to_string_lossy()])?;
+
+    let mut files = PackagedFiles::new();
+    let mut packages = BTreeSet::new();
+    // The other lines are warnings. A file that is missing here would be compared, not hidden.
+    for (name, path) in listing.lines().filter_map(|line| line.split_once(' ')) {
+        if Path::new(path).starts_with(directory) {
+            let package = name.split_once(':').map_or(name, |(name, _)| name).into();
+            files.insert(path.into(), PackagedFile { package, md5: None });
+            packages.insert(name);
+        }
+    }
+
+    if manager == PackageManager::Dpkg {
+        for package in packages {
+            add_digests(package, &mut files)?;
+        }
+    }
+    Ok(files)
+}
+
+/// Adds the digests that dpkg has recorded for those of `files` that belong to `package`.
+fn add_digests(package: &str, files: &mut PackagedFiles) -> Result<(), ScanError> {
+    let record = format!("{DPKG_INFO}/{package}.md5sums");
+    let bytes = none_if_missing(fs::read(&record)).map_err(ScanError::reading(&record))?;
+    let bytes = bytes.unwrap_or_default();
+
+    for line in String::from_utf8_lossy(&bytes).lines() {
+        if let Some((md5, path)) = line.split_once("  ")
+            && let Some(file) = files.get_mut(&Path::new("/").join(path))
+        {
+            file.md5 = Some(md5.to_owned());
+        }
+    }
+    Ok(())
+}
+
 fn list(command: &[&str]) -> Result<String, ScanError> {
     let timeout = limits::COMMAND_TIMEOUT;
     let output = CommandSpec::new(command)
@@ -131,9 +192,9 @@ fn parse_packages(listing: &str, apt_states: &str) -> Installed {
         } else if let Some(entry) = line.strip_prefix(' ')
             && let Some((path, md5)) = entry.trim_end_matches(" obsolete").rsplit_once(' ')
         {
-            let conffile = Conffile {
+            let conffile = PackagedFile {
                 package: current.to_owned(),
-                md5: md5.to_owned(),
+                md5: Some(md5.to_owned()),
             };
             installed.conffiles.insert(path.into(), conffile);
         }
@@ -171,7 +232,8 @@ mod tests {
             ("/etc/gone", "gone", "03"),
         ] {
             let conffile = &installed.conffiles[Path::new(path)];
-            assert_eq!((&*conffile.package, &*conffile.md5), (package, md5));
+            assert_eq!(conffile.package, package);
+            assert_eq!(conffile.md5.as_deref(), Some(md5));
         }
     }
 }

@@ -5,7 +5,7 @@ use super::paths::find_nameable_ancestor;
 use super::profile::Profile;
 use crate::hosts::compare::{Host, Hosts};
 use crate::hosts::conditions::{name_differences, review_for_new_module};
-use crate::hosts::places::is_below_root;
+use crate::hosts::places::{find_installation, is_below_root};
 use cluster_api::hosts::Subject;
 use cluster_api::protect::{Answer, ProtectionPlan, Question, TrialReport};
 use cluster_config::templates::shell_quote;
@@ -73,7 +73,9 @@ fn add_questions(plan: &mut ProtectionPlan, files: &[PathBuf], profile: &Profile
     let mut places = BTreeMap::<&Path, BTreeSet<&Path>>::new();
     for file in files.iter().map(|file| find_nameable_ancestor(file)) {
         let mut compared = plan.compared.iter().map(|entry| entry.path.as_path());
-        let place = compared.find(|dir| file.starts_with(dir)).unwrap_or(file);
+        let place = compared.find(|dir| file.starts_with(dir));
+        let installation = find_installation(file).filter(|_| is_summary);
+        let place = place.or(installation).unwrap_or(file);
         let path = if is_summary { place } else { file };
         places.entry(place).or_default().insert(path);
     }
