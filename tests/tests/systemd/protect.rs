@@ -103,6 +103,9 @@ fn check_alignment_of_ids(pair: &Pair) {
         two.run_shell_command("stat -c %u:%a /usr/local/bin/tool /var/tmp/tool /etc/shadow"),
         "777:4755\n777:755\n0:640\n"
     );
+
+    // `protect` would ask about a file of the application that only one node has.
+    two.run_shell_command("rm /usr/local/bin/tool");
 }
 
 /// Releasing a directory would delete the files that the first copy has preserved in it.
