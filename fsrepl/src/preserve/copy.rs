@@ -88,6 +88,8 @@ pub enum Choice {
 pub trait CopyHooks {
     /// Whether an entry that disappears during the copy is omitted, instead of being an error.
     const SKIPS_MISSING: bool = false;
+    /// Whether a directory that the target has already is used, instead of being an error.
+    const REUSES_DIRECTORIES: bool = false;
 
     /// Precedes the creation of a chosen object. Returns false if the caller preserves the object
     /// by other means, which is not possible for a directory.
@@ -263,7 +265,10 @@ impl<'a, H: CopyHooks> TreeCopier<'a, H> {
                 // it open. If it cannot be removed, its creation fails.
                 let _ = unlinkat(parent, name, AtFlags::REMOVEDIR);
             }
-            mkdirat(parent, name, Mode::RWXU)?;
+            match mkdirat(parent, name, Mode::RWXU) {
+                Err(Errno::EXIST) if H::REUSES_DIRECTORIES => {}
+                other => other?,
+            }
             self.target.descend(open_directory(parent, name)?)?;
         }
         Ok(())

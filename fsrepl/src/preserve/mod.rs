@@ -2,13 +2,15 @@
 //!
 //! A [`conflict_copy`] may be the only good copy, so a lack of space blocks the resync. A
 //! [`snapshot`] can be abandoned instead. [`copy`] is the tree copier, which restores and new
-//! volumes also use. The blocks of large files are saved by [`crate::image_copy`], which is in a
-//! lower layer because every write consults it.
+//! volumes also use, and [`live_copy`] applies it to a tree that is in use. The blocks of large
+//! files are saved by [`crate::image_copy`], which is in a lower layer because every write
+//! consults it.
 
 mod attributes;
 pub mod conflict_copy;
 pub mod copy;
 mod hard_links;
+pub mod live_copy;
 pub mod snapshot;
 
 use crate::limits::NEWEST_PATH_CHARS;
