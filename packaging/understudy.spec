@@ -8,7 +8,8 @@ Version: %{version}
 Release: 1
 Summary: File replication and failover for two-node clusters
 License: Apache-2.0
-Suggests: ca-certificates, e2fsprogs, nftables, xfsprogs
+Recommends: e2fsprogs, nftables, systemd-container
+Suggests: ca-certificates, xfsprogs
 
 %description
 %(cat %{about})

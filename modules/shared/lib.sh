@@ -557,7 +557,8 @@ print_exec_script() {
 
 # launch NAME USER COMMAND...: starts a server in the background in a new session. Under systemd it
 # also gets its own control group, so that it is not terminated with the caller. Pass `root` as USER
-# if the server drops privileges itself. Set LAUNCH_STOP_SIGNAL if systemd must not stop it with TERM.
+# if the server drops privileges itself. Set LAUNCH_STOP_SIGNAL if systemd must not stop it with TERM,
+# and LAUNCH_PROPERTIES to further space-separated settings of its unit.
 launch() {
     launch_name=$1
     launch_user=$2
@@ -585,13 +586,14 @@ launch() {
                 set -- /bin/sh "$launch_script"
                 ;;
         esac
+        for launch_property in ${LAUNCH_PROPERTIES:-}; do set -- "--property=$launch_property" "$@"; done
         # At shutdown, systemd stops this unit after understudy, which has already stopped the
         # server cleanly.
         systemd-run --quiet --collect --unit="$launch_unit" --uid="$launch_user" --property=KillMode=mixed \
             --property="KillSignal=SIG${LAUNCH_STOP_SIGNAL:-TERM}" \
             --slice=understudy-applications.slice --property=Before=understudy.service \
             --property="StandardOutput=append:$APP_LOG" --property="StandardError=append:$APP_LOG" "$@" ||
-            fail "systemd-run failed to start $1"
+            fail "systemd-run failed to start $launch_unit"
         record_start
     else
         # Each step uses exec, so the server keeps the subshell's PID.

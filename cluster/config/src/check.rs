@@ -113,6 +113,18 @@ pub fn find_local_prefix_length(address: IpAddr) -> Option<u8> {
         .max()
 }
 
+/// Returns the addresses at which other hosts can reach this one.
+pub fn list_global_addresses() -> std::io::Result<std::collections::BTreeSet<IpAddr>> {
+    let is_link_local = |ip: &IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
+    let addresses = vip::host::Snapshot::read()
+        .map_err(std::io::Error::other)?
+        .addresses;
+    let addresses = addresses.into_iter().map(|own| own.ip);
+    Ok(addresses
+        .filter(|ip| !ip.is_loopback() && !is_link_local(ip))
+        .collect())
+}
+
 /// Returns true if this machine has a user with this name.
 pub fn has_user(name: &str) -> bool {
     system::lookup_account_id("passwd", name).is_some()

@@ -26,6 +26,14 @@ const SYSTEM_DIRECTORIES: &[&str] = &[
 ];
 const PARKED_SUFFIX: &str = ".understudy";
 
+/// Returns the directories from which cron runs files.
+pub fn list_job_directories() -> impl Iterator<Item = &'static str> {
+    CRONTAB_DIRECTORIES
+        .iter()
+        .chain(SYSTEM_DIRECTORIES)
+        .copied()
+}
+
 fn is_directly_in(path: &Path, directories: &[&str]) -> bool {
     let is_parent = |directory: &&str| path.parent() == Some(Path::new(directory));
     directories.iter().any(is_parent)

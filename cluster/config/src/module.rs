@@ -117,6 +117,11 @@ impl Module {
         }
     }
 
+    /// Returns true if the application is a whole system, in a container.
+    pub fn is_system(&self) -> bool {
+        self.template == Some(crate::templates::SYSTEM_TEMPLATE)
+    }
+
     /// Returns the directories in which the application finds its data: the replicated directories
     /// and the mount points of the volumes.
     pub fn application_directories(&self) -> Vec<PathBuf> {

@@ -21,6 +21,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::LazyLock;
 
+/// The template whose application is a whole system, which needs nothing of its nodes' hosts.
+pub const SYSTEM_TEMPLATE: &str = "system";
+
 /// Values by key, as given with `--set KEY=VALUE`.
 pub type Values = BTreeMap<String, String>;
 
@@ -501,6 +504,11 @@ const SOURCES: &[TemplateSource] = &[
             "state.sh" "definition.sh" "firmware.sh" "snapshots.sh" "overlays.sh"
             + "lib.sh" "audit"
     ),
+    template_source!(
+        "system": "start" "stop" "probe" "enter" "check-system" "check-services"
+            "server.sh" "boot.sh" "create.sh" "node.sh" "prepare.sh" "node-units.txt"
+            + "lib.sh" "audit"
+    ),
     template_source!("nfs": "start" "stop" "probe" "check-server" "server.sh" + "lib.sh" "audit"),
     template_source!("samba": "start" "stop" "probe" "check-server" "server.sh" + "lib.sh" "audit"),
     template_source!("samba-nfs": "start" "stop" "probe" "server.sh" + "lib.sh" "audit"),
@@ -511,9 +519,9 @@ const SOURCES: &[TemplateSource] = &[
 // invalid.
 //
 // A placeholder is `{{key}}` or `{{key|default}}`. A line may begin with one or more `{{?key}}`
-// conditions. If any of these keys has no value, the line is written as a comment with the key's
-// example, so that the module documents its optional settings. `{{?!key}}` is the
-// opposite condition.
+// conditions. If any of these keys has no value or is switched off, the line is written as a
+// comment with the key's example, so that the module documents its optional settings. `{{?!key}}`
+// is the opposite condition.
 
 /// The maximum length of a value in bytes.
 const MAX_VALUE_BYTES: usize = 1000;
@@ -541,6 +549,8 @@ pub enum ValueKind {
     Number,
     /// A duration with a unit.
     Duration,
+    /// A number of bytes with a unit.
+    Size,
     /// `http://…` or `https://…`.
     Url,
     /// `yes` or `no`.
@@ -568,6 +578,7 @@ impl ValueKind {
             ValueKind::Port => value.parse::<u16>().is_ok_and(|port| port > 0),
             ValueKind::Number => value.parse::<u32>().is_ok_and(|number| number > 0),
             ValueKind::Duration => crate::parse_duration(value).is_some_and(|time| !time.is_zero()),
+            ValueKind::Size => crate::parse_size(value).is_some_and(|bytes| bytes > 0),
             ValueKind::Url => ["http://", "https://"]
                 .iter()
                 .any(|scheme| value.len() > scheme.len() && value.starts_with(scheme)),
@@ -591,6 +602,7 @@ impl ValueKind {
             ValueKind::Port => "a port (1 to 65535)",
             ValueKind::Number => "a whole number greater than 0",
             ValueKind::Duration => "a duration with a unit, such as 90s or 5m",
+            ValueKind::Size => "a size with a unit, such as 500MiB or 20GiB",
             ValueKind::Url => "a URL (http:// or https://)",
             ValueKind::YesNo => "yes or no",
             ValueKind::Affinity => "client-ip or client-port",
@@ -658,8 +670,8 @@ fn substitute_placeholders(text: &str, keys: &[Key], values: &Values) -> String 
     for line in text.lines() {
         let (conditions, rest) = split_off_leading_template_conditions(line);
         let is_met = |condition: &&str| match condition.strip_prefix('!') {
-            Some(name) => effective_value(keys, values, name).is_none(),
-            None => effective_value(keys, values, condition).is_some(),
+            Some(name) => !is_enabled(keys, values, name),
+            None => is_enabled(keys, values, condition),
         };
         if !conditions.iter().all(is_met) {
             filled.push_str("# ");
@@ -713,6 +725,11 @@ fn substitute_placeholder(placeholder: &str, keys: &[Key], values: &Values) -> S
 
 fn find_key<'a>(keys: &'a [Key], name: &str) -> Option<&'a Key> {
     keys.iter().find(|key| key.name == name)
+}
+
+fn is_enabled(keys: &[Key], values: &Values, name: &str) -> bool {
+    let is_switch = find_key(keys, name).is_some_and(|key| key.kind == ValueKind::YesNo);
+    effective_value(keys, values, name).is_some_and(|value| !is_switch || value == "yes")
 }
 
 fn effective_value<'a>(keys: &'a [Key], values: &'a Values, name: &str) -> Option<&'a str> {
