@@ -175,7 +175,7 @@ pub enum Command {
     Checks(SwitchArgs),
     /// Begin or end the maintenance of a node or a module
     Maintenance(MaintenanceArgs),
-    /// Run a command with the host name of a module
+    /// Open a shell in a system, or run a command with the host name of a module
     Exec(ExecArgs),
     /// Run a backup command against a frozen view of the secondary
     Backup(BackupArgs),

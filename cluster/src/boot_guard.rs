@@ -1,6 +1,6 @@
 //! Write-protects the directories and the mount points of the volumes at boot, long before the
 //! daemon starts. `understudy-guard.service` runs it after the local file systems are mounted. It
-//! also parks the cron jobs of the modules.
+//! also parks the cron jobs of the modules, and completes the move of a server into a system.
 //!
 //! A path whose file system is missing is protected when the mount table shows it. Other services
 //! run by then and may have been faster, so the next engine scans such a directory for changes.
@@ -74,6 +74,10 @@ pub fn run(state: &Path) -> io::Result<()> {
         tracing::error!(%err, "a module's cron job may run until the daemon starts");
     }
 
+    if guard.is_early {
+        settle_moved_server();
+    }
+
     let mut is_complete = guard.protect_available_paths()?;
     guard.is_early = false;
     crate::notify_systemd_ready()?;
@@ -84,6 +88,14 @@ pub fn run(state: &Path) -> io::Result<()> {
         is_complete = guard.protect_available_paths()?;
     }
     Ok(())
+}
+
+/// A power cut may have interrupted the move of this server after its commit point.
+fn settle_moved_server() {
+    let failures = cluster_ops::protect::system::old_data::settle_recorded_move();
+    for text in failures.unwrap_or_else(|err| vec![err.to_string()]) {
+        tracing::error!("cannot complete the move of this server into its system: {text}");
+    }
 }
 
 impl BootGuard<'_> {

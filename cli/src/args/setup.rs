@@ -191,9 +191,11 @@ Examples:
     understudy protect mariadb php8.2-fpm nginx --name blog
   Add a directory:
     understudy protect postfix dovecot --directory /var/mail
+  Everything on this server:
+    understudy protect --system --name office --address 10.0.0.100
 
-Run this on the node where the application is running; it must be installed on the other node \
-too. The command finds the application's data, stops and disables its units on both nodes, \
+Run this on the node where the application is running; without --system, it must be installed on \
+the other node too. The command finds the application's data, stops and disables its units on both nodes, \
 starts it as a module, copies the data, and tests a switchover. If the application does not \
 start, systemd runs it as before. `understudy unprotect` gives it back later.";
 
@@ -201,12 +203,21 @@ start, systemd runs it as before. `understudy unprotect` gives it back later.";
 #[command(after_help = PROTECT_EXAMPLES)]
 pub struct ProtectArgs {
     /// systemd units of the application, in the order in which they start
-    #[arg(value_name = "UNIT", required = true)]
+    #[arg(value_name = "UNIT", required_unless_present = "system")]
     pub units: Vec<String>,
+    /// Move this whole server into a system; the other node needs only understudy
+    #[arg(long, conflicts_with_all = ["units", "directory", "replace"])]
+    pub system: bool,
+    /// With --system, leave this unit on the node; may be repeated
+    #[arg(long, value_name = "UNIT", conflicts_with = "units")]
+    pub keep: Vec<String>,
+    /// With --system, delete the old data that the move has left on this node
+    #[arg(long, conflicts_with_all = ["units", "address", "keep", "local", "set"])]
+    pub discard: bool,
     /// Unused address that moves with the application
     #[arg(long, value_name = "IP[/LENGTH]")]
     pub address: Option<String>,
-    /// Name of the new module [default: that of the first unit]
+    /// Name of the new module [default: that of the first unit, or `system`]
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
     /// Node that gets the second copy, if the cluster has more than two
@@ -261,7 +272,9 @@ pub struct UnprotectArgs {
 const EXEC_EXAMPLES: &str = "\
 Examples:
   Query a broker whose module has a host name:
-    understudy exec mq -- rabbitmqctl list_queues";
+    understudy exec mq -- rabbitmqctl list_queues
+  Open a shell in a system:
+    understudy exec office";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = EXEC_EXAMPLES)]
@@ -269,8 +282,8 @@ pub struct ExecArgs {
     /// Name of the module, as shown by `understudy status`
     #[arg(value_name = "MODULE")]
     pub module: String,
-    /// Program and its arguments
-    #[arg(value_name = "COMMAND", required = true, trailing_var_arg = true)]
+    /// Program and its arguments [default: a shell, if the module is a system]
+    #[arg(value_name = "COMMAND", trailing_var_arg = true)]
     pub command: Vec<OsString>,
 }
 

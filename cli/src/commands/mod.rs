@@ -8,6 +8,7 @@ mod config;
 mod conflicts;
 mod daemon_environment;
 mod declines;
+mod exec;
 mod fence;
 mod help;
 mod import;
@@ -18,6 +19,7 @@ mod log;
 mod maintenance;
 mod module;
 mod new_witness;
+mod old_data;
 mod operation;
 mod process;
 mod protect;
@@ -99,7 +101,7 @@ pub fn dispatch_command(cli: &Cli) -> Result<ExitCode, Failure> {
         Command::Notify(args) => config::run_notify_test(args, global),
         Command::Protect(args) => protect::run_protect(args, global),
         Command::Unprotect(args) => protect::run_unprotect(args, global),
-        Command::Exec(args) => protect::run_exec(args, global),
+        Command::Exec(args) => exec::run_exec(args, global),
         Command::Module(args) => module::run_module_subcommand(args, global),
         Command::Volume(args) => volume::run_volume_command(args, global),
         Command::Import(args) => import::run_import_command(args, global),

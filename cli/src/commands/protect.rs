@@ -1,12 +1,12 @@
-//! `understudy protect`, `unprotect` and `exec`.
+//! `understudy protect` and `unprotect`.
 
 use super::apply::confirm;
-use super::module::{collect_values, usage_error};
+use super::module::collect_values;
+use super::old_data::discard_old_data;
 use super::operation;
-use crate::args::{ExecArgs, Global, ProtectArgs, UnprotectArgs};
+use crate::args::{Global, ProtectArgs, UnprotectArgs};
 use crate::render::cluster::wrap;
 use crate::{node, output};
-use cluster::module::hostname::Hostname;
 use cluster_api::Request;
 use cluster_api::codes::FailureCode;
 use cluster_api::operation::{Intent, Task};
@@ -15,14 +15,12 @@ use cluster_api::protect::{
     Question, UnprotectTask,
 };
 use cluster_config::templates::shell_quote;
-use cluster_config::{Problem, load_cluster, load_module};
 use fsrepl::engine::options::EngineResult;
 use fsrepl_types::report::{Failure, FailureKind};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use std::io::{IsTerminal, stdin};
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -33,7 +31,14 @@ const MAX_QUESTION_ROUNDS: u32 = 12;
 const WRAP_COLUMNS: usize = 100;
 
 pub fn run_protect(args: &ProtectArgs, global: &Global) -> EngineResult {
-    let title = format!("cannot protect {}", args.units.join(", "));
+    if args.discard {
+        return discard_old_data(&args.options, global);
+    }
+
+    let title = match args.system {
+        true => "cannot protect this server".to_owned(),
+        false => format!("cannot protect {}", args.units.join(", ")),
+    };
     let make_absolute = |paths: &[PathBuf]| {
         let absolute = paths
             .iter()
@@ -42,6 +47,8 @@ pub fn run_protect(args: &ProtectArgs, global: &Global) -> EngineResult {
     };
     let mut request = ProtectRequest {
         units: args.units.clone(),
+        is_system: args.system,
+        kept_units: args.keep.clone(),
         name: args.name.clone(),
         peer: args.peer.clone(),
         address: args.address.clone(),
@@ -231,7 +238,9 @@ fn render_plan(plan: &ProtectionPlan, shows_file: bool) -> String {
     if let Some(name) = &plan.template {
         text += &format!(", from the template {name}");
     }
-    for (title, section) in [
+    let sections = plan.sections.iter();
+    let sections = sections.map(|section| (&*section.title, items(&section.items)));
+    for (title, section) in sections.chain([
         ("Units, which are disabled on both nodes", units),
         ("Replicated directories", replicated.collect()),
         ("Compared between the nodes", compared),
@@ -243,7 +252,7 @@ fn render_plan(plan: &ProtectionPlan, shows_file: bool) -> String {
         ("Expected interruption", interruption),
         ("Questions", questions.collect()),
         ("Problems", problems.collect()),
-    ] {
+    ]) {
         if !section.is_empty() {
             text += &format!("\n{title}:\n{}", section.join("\n"));
         }
@@ -261,6 +270,10 @@ pub fn run_unprotect(args: &UnprotectArgs, global: &Global) -> EngineResult {
     let (node, peer, units) = (&task.node, &task.peer, task.units.join(", "));
     if global.json {
         output::print_json(&json!({ "event": "plan", "changed": true, "task": task }));
+    } else if task.is_abandoned_move {
+        output::print_line(&format!(
+            "The module {module} holds only an incomplete copy of {node}, and is deleted."
+        ));
     } else {
         output::print_line(&format!(
             "The module {module} is stopped and removed, with any virtual IP. Its data stays. \
@@ -271,43 +284,19 @@ pub fn run_unprotect(args: &UnprotectArgs, global: &Global) -> EngineResult {
         return Ok(());
     }
     let title = format!("cannot give {module} back to systemd");
-    let effect = "it ends the protection of the application";
+    let (effect, text) = match task.is_abandoned_move {
+        true => ("it deletes that copy", format!("{node} runs as before")),
+        false => (
+            "it ends the protection of the application",
+            format!(
+                "systemd runs {units} on {node}; the copy on {peer} is read-only until you run \
+                 `understudy release {module}` there"
+            ),
+        ),
+    };
     confirm(&title, effect, args.options.yes, global)?;
-    let text = format!(
-        "systemd runs {units} on {node}; the copy on {peer} is read-only until you run `understudy \
-         release {module}` there"
-    );
     let timeout = args.options.timeout;
     perform(Task::Unprotect(task), timeout, module, |()| text, global)
-}
-
-/// Replaces this process with the command, so that its exit code and its terminal are the caller's.
-pub fn run_exec(args: &ExecArgs, global: &Global) -> EngineResult {
-    let title = format!("cannot run {}", args.command[0].display());
-    cluster_config::create::validate_module_name(&args.module)?;
-    let module = load_cluster(&global.config)
-        .and_then(|cluster| load_module(&global.config, &args.module, &cluster))
-        .map_err(|problems| {
-            usage_error(
-                &title,
-                &Problem::summarize(&problems),
-                "see `understudy status`",
-            )
-        })?;
-    let program = std::env::current_exe().map_err(|err| Failure::from_io(&title, &err, ""))?;
-    let command = match &module.hostname {
-        Some(name) => Hostname::new(name, &module.name, &program, &global.run)
-            .wrap_command(args.command.clone()),
-        None => args.command.clone(),
-    };
-    let err = std::process::Command::new(&command[0])
-        .args(&command[1..])
-        .exec();
-    Err(Failure::from_io(
-        title,
-        &err,
-        "check the name of the program",
-    ))
 }
 
 #[cfg(test)]

@@ -167,6 +167,8 @@ pub struct Needs {
     pub used_files: BTreeSet<PathBuf>,
     /// The IDs that were found to own replicated files.
     pub owner_ids: BTreeSet<(AccountKind, u32)>,
+    /// The ID of each user in the module's system, while this host runs that.
+    pub system_users: BTreeMap<String, u32>,
 }
 
 /// The thing in which two hosts differ. Its text form is the name that `align` accepts.

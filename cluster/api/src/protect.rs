@@ -4,10 +4,11 @@ use crate::DataSummary;
 use crate::hosts::Inventory;
 use cluster_config::check::ConfigFinding;
 use cluster_config::compare::NodeFacts;
+use cluster_config::ports::Port;
 use cluster_config::templates::Values;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
 
@@ -17,7 +18,11 @@ use std::path::PathBuf;
 pub struct ProtectRequest {
     /// The systemd units, in the order in which they start.
     pub units: Vec<String>,
-    /// The name of the module. The default is that of the first unit.
+    /// Moves the whole server into a system, instead of protecting `units`.
+    pub is_system: bool,
+    /// The further units that stay on the node if the whole server moves.
+    pub kept_units: Vec<String>,
+    /// The name of the module. The default is that of the first unit, or `system`.
     pub name: Option<String>,
     /// The other node. It is needed only in a cluster of more than two nodes.
     pub peer: Option<String>,
@@ -54,6 +59,8 @@ pub struct ProtectionPlan {
     pub compared: Vec<PlannedPath>,
     /// The paths that stay on each node.
     pub local: Vec<PlannedPath>,
+    /// The contents of a move of the whole server.
+    pub sections: Vec<PlanSection>,
     /// The lasting changes, which the result repeats.
     pub effects: Vec<String>,
     pub notes: Vec<String>,
@@ -63,6 +70,13 @@ pub struct ProtectionPlan {
     /// The reasons why the plan cannot be performed.
     pub problems: Vec<PlanProblem>,
     pub interruption: String,
+}
+
+/// A list in a plan.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct PlanSection {
+    pub title: String,
+    pub items: Vec<String>,
 }
 
 /// A path of the application that is not replicated.
@@ -139,6 +153,37 @@ pub struct ProtectTask {
     /// The clients that judge the application on each node.
     #[serde(default)]
     pub clients: Vec<TestClient>,
+    /// Set if the whole server moves. There are no `units` and `directories` then.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub server: Option<ServerMove>,
+}
+
+/// The move of a whole server into a system. The server also stores it, as a part of its record.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct ServerMove {
+    /// The replicated directory or the mount point of the volume.
+    pub storage: PathBuf,
+    /// The directory of the volume's image, if there is a volume.
+    pub image_directory: Option<PathBuf>,
+    /// The files and directories that are not copied.
+    pub excluded: BTreeSet<PathBuf>,
+    /// The approximate size of the copy.
+    pub bytes: u64,
+    /// The units that no longer start on the node.
+    pub units: BTreeSet<String>,
+    /// The units that an undone move starts again. Those that are not among `units` only pause.
+    pub running: BTreeSet<String>,
+    /// The units that must run in the system.
+    pub required: BTreeSet<String>,
+    /// The protocol and the address of each socket on which the units serve.
+    #[schemars(with = "Vec<(String, String)>")]
+    pub ports: BTreeSet<Port>,
+    /// The cron jobs that no longer run on the node.
+    pub jobs: BTreeSet<PathBuf>,
+    /// The directories whose content is set aside on the node.
+    pub old_data: BTreeSet<PathBuf>,
+    /// The Debian packages that the node no longer upgrades, because they need that content.
+    pub packages: BTreeSet<String>,
 }
 
 /// A client that uses the application through its virtual IP.
@@ -201,6 +246,9 @@ pub struct UnprotectTask {
     /// The cron jobs that are activated there.
     #[serde(default)]
     pub jobs: Vec<PathBuf>,
+    /// True if the module is only the incomplete copy of this server, and is deleted.
+    #[serde(default)]
+    pub is_abandoned_move: bool,
 }
 
 /// A module that is not installed yet.
@@ -228,6 +276,12 @@ pub struct TrialReport {
     pub data: DataSummary,
     /// Those of the replicated directories and their parents that exist.
     pub access: DirectoryAccessMap,
+    /// The free space for the storage of a system. Other modules have it in `data`.
+    #[serde(default)]
+    pub free_bytes: u64,
+    /// The ports that are in use on the node, for a system.
+    #[serde(default)]
+    pub ports: BTreeSet<Port>,
 }
 
 /// A change that an operation makes to a unit. Each can be repeated.

@@ -16,5 +16,6 @@ pub mod places;
 pub mod relevance;
 pub mod scan;
 pub mod store;
+pub mod system_users;
 #[cfg(test)]
 pub(crate) mod tests;

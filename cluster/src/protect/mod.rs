@@ -2,6 +2,7 @@
 //!
 //! [`inspect`] records [`facts`], and judges none of them. [`plan`] turns them into a plan without
 //! I/O, and holds all rules for paths. `cluster_ops` performs the plan, like any other operation.
+//! [`system`] plans the move of a whole server instead.
 
 pub mod backup_jobs;
 pub mod client;
@@ -12,5 +13,6 @@ pub mod inspect;
 pub mod other_services;
 pub mod parents;
 pub mod plan;
+pub mod system;
 #[cfg(test)]
 mod tests;

@@ -155,7 +155,10 @@ pub fn measure_tree_usage(tree: impl AsFd, is_skipped: impl Fn(&Path) -> bool) -
         if is_skipped(path) {
             return Ok(false);
         }
-        let stat = rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
+        let stat = match rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) {
+            Err(Errno::NOENT) => return Ok(false),
+            other => other?,
+        };
         let is_directory = Kind::from_mode(stat.st_mode) == Kind::Directory;
         if is_directory || stat.st_nlink == 1 || linked.insert(stat.st_ino) {
             bytes = bytes.saturating_add(stat.st_blocks as u64 * 512);

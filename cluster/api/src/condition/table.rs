@@ -488,6 +488,12 @@ conditions! {
         "A container or mount namespace can [modify the files without \
          replication](health.md#mounts-that-bypass-replication).",
         "Stop it, or make that mount read-only.";
+    SharedUserId: Warning, Prompt,
+        "a user ID has two meanings",
+        "An ID belongs to [different accounts](systems.md#security) in a system and on a node, so \
+         the node's account can control the other's processes.",
+        "Give the account on {node} an unused ID with `usermod --uid`, and change the owner of \
+         its files.";
     UnsafeSetting: Warning, Prompt,
         "a setting can lose data",
         "The module's [audit](applications.md#the-audit) has found a setting of the application \

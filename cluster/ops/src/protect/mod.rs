@@ -5,6 +5,7 @@
 //! undone without it.
 
 mod clients;
+pub mod system;
 mod units;
 
 use crate::apply::apply_edit;
@@ -66,38 +67,10 @@ pub(crate) fn protect(
         module, node, peer, ..
     } = task;
     let run = Run::new(operation, directories, module, [node, peer], &task.units);
-    let has_died = || operation.fail(FailureKind::Failed, "its process has died", "");
-    if operation.recall::<bool>(COMMITTED).is_some() {
-        return Err(run.describe_remaining_module(&has_died()));
-    }
-    if operation.is_resumed() {
-        return Err(match operation.recall(UNIT_STATES) {
-            Some(states) => run.undo_takeover(task, &states, &has_died()),
-            None => has_died(),
-        });
-    }
-    operation.lock(&run.steps.watched, false)?;
-    // A failure must never remove a module that another command has created since the
-    // plan was made.
-    if !select(&operation.inspect(&run.steps.watched)?, module).is_empty() {
-        let reason = "a module of this name has been created in the meantime";
-        return Err(operation.fail(FailureKind::Refused, reason, "run the command again"));
-    }
-    let states = OriginalUnits {
-        local: run.services(node).query()?,
-        peer: run.services(peer).query()?,
-        enabled: units::list_enabled_units()?,
+    let references = match &task.server {
+        Some(server) => system::move_in(&run, task, server)?,
+        None => run.take_over_or_undo(task)?,
     };
-    operation.remember(UNIT_STATES, &states)?;
-
-    let take_over = || {
-        run.take_over(task)?;
-        let references = clients::take_references(&run.steps, &task.clients, node)?;
-        units::record_disabled(&directories.state, module, &states.enabled)?;
-        operation.remember(COMMITTED, &true)?;
-        Ok(references)
-    };
-    let references = take_over().map_err(|cause| run.undo_takeover(task, &states, &cause))?;
 
     run.replicate_and_test(task, &references)
         .map_err(|cause| run.describe_remaining_module(&cause))?;
@@ -130,8 +103,13 @@ pub(crate) fn unprotect(
         units,
         directories: paths,
         jobs,
+        is_abandoned_move,
     } = task;
     let run = Run::new(operation, directories, module, [node, peer], units);
+    if *is_abandoned_move {
+        return system::remove_abandoned_move(&run);
+    }
+
     let phase = operation.recall(RETURN_PHASE);
     if phase != Some(ReturnPhase::Removed) {
         run.stop_and_remove_module(phase, paths)?;
@@ -165,15 +143,19 @@ fn is_newest(local: &Replica, peer: &Replica) -> bool {
         }
 }
 
-/// Judges the application's failures and, while it is serving, its checks. A single failure counts,
-/// although the module would retry.
-fn assess_application(report: &ModuleReport, node: &str) -> Progress {
-    if let Some(failure) = &report.failure {
-        let cause = describe_failure(failure, report.application_output.as_deref());
-        return Progress::Failed(format!("the application has failed on {node}: {cause}"));
-    }
-    if !report.is_serving() {
+/// Judges the application's failures. A single one counts, although the module would retry.
+fn assess_failure(report: &ModuleReport, node: &str) -> Progress {
+    let Some(failure) = &report.failure else {
         return Progress::Done;
+    };
+    let cause = describe_failure(failure, report.application_output.as_deref());
+    Progress::Failed(format!("the application has failed on {node}: {cause}"))
+}
+
+/// Judges the application's failures and, while it is serving, its checks.
+fn assess_application(report: &ModuleReport, node: &str) -> Progress {
+    if report.failure.is_some() || !report.is_serving() {
+        return assess_failure(report, node);
     }
     let checks = report.checks.iter().map(|check| {
         let subject = format!("the check `{}` on {node}", check.name);
@@ -192,7 +174,7 @@ fn assess_application(report: &ModuleReport, node: &str) -> Progress {
 struct Run<'a> {
     operation: &'a Operation<'a>,
     steps: Steps<'a>,
-    state_dir: &'a Path,
+    directories: &'a Directories,
     module: &'a str,
     /// The local node.
     node: &'a String,
@@ -212,7 +194,7 @@ impl<'a> Run<'a> {
         Run {
             operation,
             steps: Steps { operation, watched },
-            state_dir: &directories.state,
+            directories,
             module,
             node,
             peer,
@@ -228,15 +210,81 @@ impl<'a> Run<'a> {
         }
     }
 
-    fn take_over(&self, task: &ProtectTask) -> Result<(), Failure> {
-        let (operation, module) = (self.operation, self.module.to_owned());
+    /// Locks both nodes. A failure must never remove a module that another command has created
+    /// since the plan was made.
+    fn lock_for_new_module(&self) -> Result<(), Failure> {
+        let operation = self.operation;
+        operation.lock(&self.steps.watched, false)?;
+        if select(&operation.inspect(&self.steps.watched)?, self.module).is_empty() {
+            return Ok(());
+        }
+        let reason = "a module of this name has been created in the meantime";
+        Err(operation.fail(FailureKind::Refused, reason, "run the command again"))
+    }
+
+    fn add_module(&self, task: &ProtectTask) -> Result<(), Failure> {
         let missing = task.missing.clone();
-        operation.send_step(self.peer, NodeStep::CreateDirectories { missing })?;
+        self.operation
+            .send_step(self.peer, NodeStep::CreateDirectories { missing })?;
+
         let edit = TopologyEdit::AddModule {
-            module: module.clone(),
+            module: self.module.to_owned(),
             text: task.text.clone(),
         };
-        apply_edit(operation, edit, &module, &self.steps.watched)?;
+        apply_edit(self.operation, edit, self.module, &self.steps.watched)
+    }
+
+    /// Stops the module on this node, and returns false if the node does not have it.
+    fn stop_new_module(&self) -> Result<bool, Failure> {
+        let local = Steps {
+            operation: self.operation,
+            watched: vec![self.node.clone()],
+        };
+        self.operation.lock(&local.watched, false)?;
+
+        let modules = self.operation.inspect_local_node()?.modules;
+        let is_loaded = modules.contains_key(self.module);
+        if is_loaded {
+            local.stop_module(self.module, &local.watched, true)?;
+        }
+        Ok(is_loaded)
+    }
+
+    /// Takes the units over up to the commit point, and returns the results of the clients.
+    fn take_over_or_undo<'t>(&self, task: &'t ProtectTask) -> Result<Vec<Reference<'t>>, Failure> {
+        let operation = self.operation;
+        let has_died = || operation.fail(FailureKind::Failed, "its process has died", "");
+        if operation.recall::<bool>(COMMITTED).is_some() {
+            return Err(self.describe_remaining_module(&has_died()));
+        }
+        if operation.is_resumed() {
+            return Err(match operation.recall(UNIT_STATES) {
+                Some(states) => self.undo_takeover(task, &states, &has_died()),
+                None => has_died(),
+            });
+        }
+
+        self.lock_for_new_module()?;
+        let states = OriginalUnits {
+            local: self.services(self.node).query()?,
+            peer: self.services(self.peer).query()?,
+            enabled: units::list_enabled_units()?,
+        };
+        operation.remember(UNIT_STATES, &states)?;
+
+        let take_over = || {
+            self.take_over(task)?;
+            let references = clients::take_references(&self.steps, &task.clients, self.node)?;
+            units::record_disabled(&self.directories.state, self.module, &states.enabled)?;
+            operation.remember(COMMITTED, &true)?;
+            Ok(references)
+        };
+        take_over().map_err(|cause| self.undo_takeover(task, &states, &cause))
+    }
+
+    fn take_over(&self, task: &ProtectTask) -> Result<(), Failure> {
+        let (operation, module) = (self.operation, self.module.to_owned());
+        self.add_module(task)?;
         self.services(self.peer).disable_and_stop()?;
         self.services(self.node).disable_and_stop()?;
         operation.check_interruption()?;
@@ -248,15 +296,25 @@ impl<'a> Run<'a> {
     }
 
     fn wait_for_application(&self, node: &str) -> Result<(), Failure> {
+        self.wait_for_start(node, PROOF_TIME, assess_application)
+    }
+
+    /// Waits until `node` has served for `stable_time`, and `judge` accepts its report.
+    fn wait_for_start(
+        &self,
+        node: &str,
+        stable_time: Duration,
+        judge: fn(&ModuleReport, &str) -> Progress,
+    ) -> Result<(), Failure> {
         let mut goal = Goal::for_step(CommandKind::Promote, node);
         let assess = |reports: &[NodeReport]| {
             let report = select(reports, self.module).remove(node);
-            match report.map(|report| assess_application(report, node)) {
+            match report.map(|report| judge(report, node)) {
                 None | Some(Progress::Done) => assess_goal(&mut goal, reports, self.module),
                 Some(progress) => progress,
             }
         };
-        self.steps.wait_for_nodes(PROOF_TIME, assess).map(drop)
+        self.steps.wait_for_nodes(stable_time, assess).map(drop)
     }
 
     fn replicate_and_test(
@@ -376,11 +434,16 @@ impl<'a> Run<'a> {
 
     fn describe_remaining_module(&self, cause: &Failure) -> Failure {
         let Run { module, node, .. } = self;
-        let hint = format!(
+        let mut hint = format!(
             "the module was created and keeps the application running; see \
-             `understudy status {module}`, or give the application back to systemd with \
-             `understudy unprotect {module}` on {node}"
+             `understudy status {module}`"
         );
+        if !self.units.is_empty() {
+            hint += &format!(
+                ", or give the application back to systemd with `understudy unprotect {module}` \
+                 on {node}"
+            );
+        }
         self.operation
             .fail(cause.kind, self.describe_cause(cause), &hint)
     }
@@ -417,16 +480,7 @@ impl<'a> Run<'a> {
         });
         operation.ignore_interruption();
         let undo = || {
-            let local = Steps {
-                operation,
-                watched: vec![self.node.clone()],
-            };
-            operation.lock(&local.watched, false)?;
-            let modules = operation.inspect_local_node()?.modules;
-            let is_loaded = modules.contains_key(self.module);
-            if is_loaded {
-                local.stop_module(self.module, &local.watched, true)?;
-            }
+            let is_loaded = self.stop_new_module()?;
             // A worker that has died may have left the module in the files, or only on the peer.
             if is_loaded || operation.is_resumed() {
                 self.remove_module(from_ref(self.node))?;
@@ -564,7 +618,8 @@ impl<'a> Run<'a> {
     /// Releases the replicas among `paths`. An earlier module of the same name may have
     /// left others.
     fn release_directories(&self, paths: &[PathBuf]) -> Result<(), Failure> {
-        let registry = Registry::new(self.state_dir);
+        let state = &self.directories.state;
+        let registry = Registry::new(state);
         for listed in paths {
             let real = ResolvedDir::resolve(listed);
             let path = real.as_ref().map_or(&**listed, ResolvedDir::path);
@@ -574,8 +629,7 @@ impl<'a> Run<'a> {
                 None => real.is_ok() && path == listed && may_exist(&path.join(META_DIR)),
             };
             if is_own {
-                ReleasableDirectory::open(path, self.state_dir)?
-                    .convert_to_ordinary_directory(self.state_dir)?;
+                ReleasableDirectory::open(path, state)?.convert_to_ordinary_directory(state)?;
             }
         }
         Ok(())

@@ -53,6 +53,11 @@ impl FileWatch {
         let (Ok(seconds), Some(_)) = (seconds, &module.application) else {
             return Ok(None);
         };
+        // All its files are replicated, and their paths mean nothing on the node.
+        if module.is_system() {
+            return Ok(None);
+        }
+
         let (paths, lib) = (&node.config.paths, Path::new("/var/lib"));
         let mut ignored = [module.application_directories(), module.local_paths.clone()].concat();
         ignored.extend([&paths.state, &paths.run].map(PathBuf::clone));

@@ -82,7 +82,9 @@ pub fn compare_with(
     let (theirs, their_records) = fetch_report(node, peer, freshness, query_peer)?;
     let ours = node.hosts.read_local(&list_modules(node), freshness)?;
 
-    let modules = list_pairs(node).remove(&peer).unwrap_or_default();
+    let mut modules = list_pairs(node).remove(&peer).unwrap_or_default();
+    // A system needs nothing of its hosts.
+    modules.retain(|module| !module.is_system());
     let is_shared = |module: &Arc<Module>| {
         ours.inventory.needs.contains_key(&module.name) && theirs.needs.contains_key(&module.name)
     };

@@ -4,8 +4,8 @@ use super::host_pair::{Comparison, QueryPeer, compare_with, list_pairs};
 use crate::daemon::node::{Freshness, Node};
 use crate::hosts::compare::has_id_conflict;
 use crate::hosts::conditions::{format_item, list_conditions};
-use crate::hosts::limits;
 use crate::hosts::scan::owners::SearchRequest;
+use crate::hosts::{limits, system_users};
 use crate::io_queue::IoQueue;
 use crate::module::audit::sanitize;
 use cluster_api::health::store::Monitor;
@@ -150,12 +150,17 @@ impl PairState {
         self.conditions.clear();
         let hosts = comparison.hosts();
         let overdue_before = SystemTime::now() - node.hosts.grace_period();
-        for module in modules.iter().filter(|_| comparison.is_recorded) {
+        for module in modules {
             let name = &module.name;
-            let found = list_conditions(hosts, name, &comparison.findings, overdue_before);
-            self.conditions.extend(found);
-            self.conditions
-                .extend(search_owners(node, module, &comparison));
+            if module.is_system() {
+                let found = system_users::list_conditions(hosts, name);
+                self.conditions.extend(found);
+            } else if comparison.is_recorded {
+                let found = list_conditions(hosts, name, &comparison.findings, overdue_before);
+                self.conditions.extend(found);
+                self.conditions
+                    .extend(search_owners(node, module, &comparison));
+            }
         }
         None
     }

@@ -40,6 +40,15 @@ pub fn read_tables() -> Result<AccountTables, ScanError> {
     Ok(parse_tables(&passwd, &group, &read_secrets()?))
 }
 
+/// Returns the ID of each user in a table like `/etc/passwd`, which may be missing.
+pub fn read_user_ids(path: &str) -> Result<BTreeMap<String, u32>, ScanError> {
+    let users = parse_tables(&read_table(path)?, "", &BTreeMap::new()).users;
+    Ok(users
+        .into_iter()
+        .map(|(name, user)| (name, user.id))
+        .collect())
+}
+
 /// Returns the secret of each user that has a password or an expiry.
 pub fn read_secrets() -> Result<BTreeMap<String, Secret>, ScanError> {
     // Only root can read the table, and a daemon without that privilege serves no logins.

@@ -59,7 +59,20 @@ pub fn collect(
         owners: module.owners.clone(),
         used_files,
         owner_ids: BTreeSet::new(),
+        system_users: read_system_users(module)?,
     })
+}
+
+/// Reads the copy that the template's audit has made of the system's `/etc/passwd`. The system's
+/// own files could block, and their links could lead to the node's.
+fn read_system_users(module: &Module) -> Result<BTreeMap<String, u32>, ScanError> {
+    if !module.is_system() {
+        return Ok(BTreeMap::new());
+    }
+    super::accounts::read_user_ids(&format!(
+        "/run/understudy-apps/{}/system-passwd",
+        module.name
+    ))
 }
 
 /// As in a shell, a word stands for itself if it is no valid pattern. A relative one is in the

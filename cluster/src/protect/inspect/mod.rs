@@ -9,6 +9,7 @@ mod files;
 mod packages;
 mod processes;
 
+pub use packages::list_packages_containing;
 pub use processes::find_unit_of_process;
 
 use super::facts::{DEPENDENCIES, Facts, Process};

@@ -27,10 +27,17 @@ fn query(commands: [&[&str]; 2], argument: &OsStr) -> Option<String> {
 
 /// Returns the package that contains `path`, unless there are several.
 pub(super) fn find_package(path: &Path) -> Option<String> {
+    let mut packages = list_packages_containing(path);
+    packages.pop_first().filter(|_| packages.is_empty())
+}
+
+pub fn list_packages_containing(path: &Path) -> BTreeSet<String> {
     // dpkg would treat these as a pattern.
-    let text = path
-        .to_str()
-        .filter(|text| !text.contains(['*', '?', '[', '\\']))?;
+    let is_literal = |text: &&str| text.starts_with('/') && !text.contains(['*', '?', '[', '\\']);
+    let Some(text) = path.to_str().filter(is_literal) else {
+        return BTreeSet::new();
+    };
+
     // With a merged /usr, the package may know the file by its other name.
     let alias = text
         .strip_prefix("/usr")
@@ -39,11 +46,20 @@ pub(super) fn find_package(path: &Path) -> Option<String> {
         &["dpkg-query", "--search"],
         &["rpm", "-qf", "--qf=%{NAME}\n"],
     ];
-    let output = query(commands, text.as_ref()).or_else(|| query(commands, alias.as_ref()))?;
-    let name = output.split(':').next()?;
+    let output = query(commands, text.as_ref()).or_else(|| query(commands, alias.as_ref()));
+    parse_package_names(&output.unwrap_or_default())
+}
+
+/// Parses the lines of RPM, or those of dpkg, such as `a, b:amd64: /path`.
+fn parse_package_names(output: &str) -> BTreeSet<String> {
+    let lists = output.lines().filter_map(|line| line.split(": ").next());
+    let names = lists.flat_map(|list| list.split(", "));
+    let names = names.filter_map(|name| name.split(':').next());
+
+    // This also drops the lines about diversions.
     let is_valid = |c: char| c.is_ascii_alphanumeric() || "+-._".contains(c);
-    let is_name = !name.is_empty() && name.chars().all(is_valid);
-    is_name.then(|| name.to_owned())
+    let names = names.filter(|name| !name.is_empty() && name.chars().all(is_valid));
+    names.map(str::to_owned).collect()
 }
 
 /// Returns the value of [`Facts::extended`]. A web root is often such a directory.

@@ -31,7 +31,7 @@ pub(super) fn describe_interruption(facts: &Facts, skips_test: bool) -> String {
     )
 }
 
-pub(super) fn add_problem(plan: &mut ProtectionPlan, text: String) {
+pub fn add_problem(plan: &mut ProtectionPlan, text: String) {
     plan.problems.push(PlanProblem {
         text,
         commands: Vec::new(),
@@ -71,11 +71,8 @@ pub(super) fn assess_application(plan: &mut ProtectionPlan, facts: &Facts) {
     }
 }
 
-pub(super) fn assess_nodes(
-    plan: &mut ProtectionPlan,
-    reports: &[TrialReport; 2],
-    profile: &Profile<'_>,
-) {
+/// Adds the findings of both nodes as problems and warnings.
+pub fn add_findings(plan: &mut ProtectionPlan, reports: &[TrialReport; 2]) {
     let names = [plan.task.node.clone(), plan.task.peer.clone()];
     for (name, report) in names.iter().zip(reports) {
         for finding in &report.findings {
@@ -87,6 +84,14 @@ pub(super) fn assess_nodes(
             }
         }
     }
+}
+
+pub(super) fn assess_nodes(
+    plan: &mut ProtectionPlan,
+    reports: &[TrialReport; 2],
+    profile: &Profile<'_>,
+) {
+    add_findings(plan, reports);
     // The other differences would only be consequences of a missing installation.
     let mut findings = reports.iter().flat_map(|report| &report.findings);
     if findings.any(|finding| matches!(finding.severity, Severity::Error)) {

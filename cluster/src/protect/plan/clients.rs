@@ -12,10 +12,16 @@ use ureq::http::Uri;
 const HTTP_PORTS: &[u16] = &[80, 3000, 8000, 8008, 8080, 8081, 8888];
 const HTTPS_PORTS: &[u16] = &[443, 8443];
 
-/// Adds the operator's clients to `plan`, or else those for the application's HTTP ports.
-pub(super) fn add_clients(
+/// Returns the TCP ports that the application has open on all addresses.
+pub(super) fn list_open_ports(facts: &Facts) -> BTreeSet<u16> {
+    let open = facts.ports.iter().filter(|port| port.reach == Reach::All);
+    open.map(|port| port.number).collect()
+}
+
+/// Adds the operator's clients to `plan`, or else those for the HTTP ports among `open_ports`.
+pub fn add_clients(
     plan: &mut ProtectionPlan,
-    facts: &Facts,
+    open_ports: &BTreeSet<u16>,
     options: &Options,
 ) -> Result<(), Refusal> {
     let mut kinds = list_chosen_clients(options)?;
@@ -27,7 +33,7 @@ pub(super) fn add_clients(
     };
 
     if kinds.is_empty() && !options.skips_test {
-        let urls = list_probable_urls(facts, address);
+        let urls = list_probable_urls(open_ports, address);
         plan.notes.push(describe_default_test(&urls));
         kinds = urls.into_iter().map(ClientKind::FoundUrl).collect();
     }
@@ -61,10 +67,9 @@ fn list_chosen_clients(options: &Options) -> Result<Vec<ClientKind>, Refusal> {
     Ok(kinds)
 }
 
-fn list_probable_urls(facts: &Facts, address: IpAddr) -> Vec<String> {
-    let open = facts.ports.iter().filter(|port| port.reach == Reach::All);
+fn list_probable_urls(open_ports: &BTreeSet<u16>, address: IpAddr) -> Vec<String> {
     let mut urls = Vec::new();
-    for number in BTreeSet::from_iter(open.map(|port| port.number)) {
+    for &number in open_ports {
         let server = SocketAddr::new(address, number);
         if HTTP_PORTS.contains(&number) {
             urls.push(format!("http://{server}/"));
@@ -110,7 +115,7 @@ mod tests {
             ..Facts::default()
         };
         let mut plan = ProtectionPlan::default();
-        add_clients(&mut plan, &facts, options)?;
+        add_clients(&mut plan, &list_open_ports(&facts), options)?;
         Ok(plan.task.clients.into_iter().map(|one| one.kind).collect())
     }
 

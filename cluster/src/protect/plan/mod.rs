@@ -12,6 +12,8 @@ pub(super) mod scope;
 #[cfg(test)]
 mod tests;
 
+pub(super) use assessment::{add_findings, add_problem};
+pub(super) use clients::add_clients;
 pub use proposal::propose_module;
 pub use scope::find_matching_template;
 
@@ -36,6 +38,8 @@ pub struct Options {
     pub address: Option<String>,
     pub directories: Vec<PathBuf>,
     pub local_paths: Vec<PathBuf>,
+    /// The names of the further units that stay on the node if the whole server moves.
+    pub kept_units: Vec<String>,
     /// A host name, or [`NO_HOSTNAME`]. If absent, the data decides.
     pub hostname: Option<String>,
     /// The values of the template's keys.
@@ -71,6 +75,8 @@ pub enum Refusal {
     InvalidTestUrl,
     #[error("--test-command is empty")]
     EmptyTestCommand,
+    #[error("the move decides the value of `{0}`")]
+    DerivedKey(String),
     #[error(transparent)]
     Template(#[from] templates::Error),
 }
@@ -96,7 +102,7 @@ impl Refusal {
                  setting such as `--set clients=NETWORK`"
                     .into()
             }
-            Refusal::NoTemplate => "omit it".into(),
+            Refusal::NoTemplate | Refusal::DerivedKey(_) => "omit it".into(),
             Refusal::ClientWithoutAddress => "add --address".into(),
             Refusal::InvalidTestUrl => "write it like http://shop.example.com/login".into(),
             Refusal::EmptyTestCommand => "name a command that fails if the application does".into(),
@@ -113,7 +119,7 @@ pub fn build_plan(
 ) -> Result<ProtectionPlan, Refusal> {
     let mut plan = propose_module(facts, options)?;
     plan.interruption = assessment::describe_interruption(facts, options.skips_test);
-    clients::add_clients(&mut plan, facts, options)?;
+    add_clients(&mut plan, &clients::list_open_ports(facts), options)?;
     assessment::assess_application(&mut plan, facts);
     assessment::assess_nodes(&mut plan, trials, &Profile::new(facts));
     if let Some(path) = &trials[0].file_naming_host

@@ -55,7 +55,8 @@ pub(super) fn check_mount_tools(filesystem: Filesystem) -> io::Result<()> {
     })
 }
 
-fn find_tool(name: &str) -> Option<PathBuf> {
+/// Searches `PATH` and the system's directories for the program `name`.
+pub fn find_tool(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&path)
         .chain(SYSTEM_DIRECTORIES.map(PathBuf::from))

@@ -17,6 +17,7 @@ pub(super) mod rehearsal;
 pub mod superseded;
 pub mod view;
 
+pub use filesystem::find_tool;
 pub use filesystem::{format as format_filesystem, repair as repair_filesystem};
 pub use image::{ensure_space, has_user_files, list_mount_restrictions};
 

@@ -3,7 +3,7 @@
 
 use super::{
     build_refusal_failure, build_usage_failure, config, execute_request_on_node, find_module,
-    find_node, locks, status,
+    find_node, locks, protect_system, status,
 };
 use crate::daemon::node::Node;
 use crate::module::hostname::read_hostname;
@@ -17,6 +17,7 @@ use crate::protect::parents::create_directory;
 use crate::protect::plan::{
     NO_HOSTNAME, Options, Refusal, build_plan, find_matching_template, list_effects, propose_module,
 };
+use crate::protect::system::strip_unit_type;
 use cluster_api::health::ConditionCode;
 use cluster_api::operation::{OperationKind, Scope};
 use cluster_api::protect::{
@@ -45,6 +46,10 @@ pub fn plan_protection(
     node: &Arc<Node>,
     request: &ProtectRequest,
 ) -> Result<ProtectionPlan, Failure> {
+    if request.is_system {
+        return protect_system::plan_move(node, request);
+    }
+
     let title = format!("cannot protect {}", request.units.join(", "));
     let fail = |err: InspectionError| build_usage_failure(&title, err.to_string(), err.hint());
     let systemd = Systemd::detect().ok_or_else(|| fail(SystemdError::NotRunning.into()))?;
@@ -64,15 +69,8 @@ pub fn plan_protection(
         plan.task.module = module;
         return Ok(plan);
     }
-    let module = choose_name(node, request, &units, &title)?;
-    locks::admit(
-        node,
-        uuid::Uuid::nil(),
-        &Scope::for_cluster(OperationKind::Apply),
-        &title,
-    )?;
-    let mut options = build_options(node, module, request, &title)?;
-    config::require_equal_config(node, &title)?;
+    let module = choose_name(request, &units, &title)?;
+    let mut options = begin_plan(node, module, request, &title)?;
     let modules = node.modules.list();
     let replicated = modules
         .iter()
@@ -103,12 +101,37 @@ pub fn plan_protection(
     let trials = try_on_nodes(node, &options.nodes, trial)?;
     let mut plan = build_plan(&facts, &trials, &options).map_err(refuse)?;
     plan.effects = list_effects(&facts, &options, measure_round_trip(node, &plan.task.peer)?);
+    add_failover_limits(node, &mut plan);
+    Ok(plan)
+}
+
+/// Checks that the module `name` can be created, and returns the operator's choices.
+pub(super) fn begin_plan(
+    node: &Arc<Node>,
+    name: String,
+    request: &ProtectRequest,
+    title: &str,
+) -> Result<Options, Failure> {
+    validate_module_name(&name)?;
+    if node.config.dir.join(MODULES_DIR).join(&name).exists() {
+        let reason = format!("a module {name} exists already");
+        let hint = "choose another name with --name";
+        return Err(build_refusal_failure(title, reason, hint));
+    }
+
+    let scope = Scope::for_cluster(OperationKind::Apply);
+    locks::admit(node, uuid::Uuid::nil(), &scope, title)?;
+    let options = build_options(node, name, request, title)?;
+    config::require_equal_config(node, title)?;
+    Ok(options)
+}
+
+pub(super) fn add_failover_limits(node: &Node, plan: &mut ProtectionPlan) {
     let cluster = &node.config.cluster;
     match cluster.tiebreaker() {
         Some(_) => plan.notes.extend(cluster.describe_failover_limits()),
         None => plan.warnings.extend(cluster.describe_failover_limits()),
     }
-    Ok(plan)
 }
 
 /// Returns the shortest of several round trips to the daemon of `peer`.
@@ -153,7 +176,12 @@ fn find_protecting_module(
 }
 
 /// Fails unless the existing module is in the state in which a successful `protect` leaves it.
-fn require_completion(node: &Arc<Node>, name: &str, skips_test: bool, title: &str) -> EngineResult {
+pub(super) fn require_completion(
+    node: &Arc<Node>,
+    name: &str,
+    skips_test: bool,
+    title: &str,
+) -> EngineResult {
     let nodes = status::cached_module_status(node, name).map_or(Vec::new(), |status| status.nodes);
     let is_new = |on: &ModuleOnNode| on.reachable && on.last_ran_at.is_none();
     let (state, hint) = if !nodes.is_empty() && nodes.iter().all(is_new) {
@@ -229,16 +257,11 @@ fn require_same_choices(
     Err(build_refusal_failure(title, reason, hint))
 }
 
-fn choose_name(
-    node: &Node,
-    request: &ProtectRequest,
-    units: &[String],
-    title: &str,
-) -> Result<String, Failure> {
+fn choose_name(request: &ProtectRequest, units: &[String], title: &str) -> Result<String, Failure> {
     let first = units.first().ok_or_else(|| {
         build_usage_failure(title, "no unit was named", "see `systemctl list-units`")
     })?;
-    let name = request.name.clone().unwrap_or_else(|| {
+    Ok(request.name.clone().unwrap_or_else(|| {
         let has_instance = request.units[0].contains('@');
         let umbrella = first.split_once('@').filter(|_| !has_instance);
         let (stem, _) = umbrella.or(first.rsplit_once('.')).unwrap_or((first, ""));
@@ -246,16 +269,7 @@ fn choose_name(
             |c: char| !c.is_ascii_alphanumeric() && !matches!(c, '.' | '_'),
             "-",
         )
-    });
-    validate_module_name(&name)?;
-    match node.config.dir.join(MODULES_DIR).join(&name).exists() {
-        true => Err(build_refusal_failure(
-            title,
-            format!("a module {name} exists already"),
-            "choose another name with --name",
-        )),
-        false => Ok(name),
-    }
+    }))
 }
 
 fn build_options(
@@ -296,6 +310,12 @@ fn build_options(
         address,
         directories: resolve_directories(request, title)?,
         local_paths: request.local_paths.clone(),
+        kept_units: Vec::from_iter(
+            request
+                .kept_units
+                .iter()
+                .map(|it| strip_unit_type(it).into()),
+        ),
         hostname: request.hostname.clone(),
         values: request.values.clone(),
         replaces_peer: request.replace.is_some(),
@@ -318,7 +338,7 @@ fn resolve_directories(request: &ProtectRequest, title: &str) -> Result<Vec<Path
     request.directories.iter().map(resolve).collect()
 }
 
-fn try_on_nodes(
+pub(super) fn try_on_nodes(
     node: &Arc<Node>,
     names: &[String; 2],
     trial: TrialRequest,
@@ -345,7 +365,15 @@ fn try_on_nodes(
 pub fn plan_unprotection(node: &Arc<Node>, name: &str) -> Result<UnprotectTask, Failure> {
     let title = format!("cannot give {name} back to systemd");
     let refuse = |reason: String, hint: &str| Err(build_refusal_failure(&title, reason, hint));
+    if let Some(task) = protect_system::plan_removal(node, name)? {
+        return Ok(task);
+    }
+
     let handle = find_module(node, name)?;
+    if handle.module.is_system() {
+        let hint = "follow \"Returning to a single server\" in the manual's page on systems";
+        return refuse("it is a whole system".into(), hint);
+    }
     let (module, by_hand) = (
         &handle.module,
         "use `understudy module remove` and `understudy release`",
@@ -404,6 +432,7 @@ pub fn plan_unprotection(node: &Arc<Node>, name: &str) -> Result<UnprotectTask, 
         units,
         directories: module.application_directories(),
         jobs: module.jobs.clone(),
+        is_abandoned_move: false,
     })
 }
 

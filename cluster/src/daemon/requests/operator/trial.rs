@@ -22,16 +22,29 @@ use cluster_config::check::{ConfigFinding, Severity, check_module};
 use cluster_config::compare::{NodeFacts, collect_node_properties_for_comparison};
 use cluster_config::create::validate_module_name;
 use cluster_config::load::load_module_from_text;
+use cluster_config::lookup::may_exist;
+use cluster_config::ports::{Port, list_exclusive_ports};
 use cluster_config::{Module, Problem};
 use fsrepl::engine::mount::holders::find_processes_using_dir;
+use fsrepl::engine::volume::find_tool;
 use fsrepl::identity::META_DIR;
+use fsrepl::os::free_space::count_free_bytes;
+use fsrepl::os::process::all_processes;
 use fsrepl_types::report::Failure;
+use std::collections::BTreeSet;
+use std::io;
 use std::slice::from_ref;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// The timeout of the audit script, which is shorter than that of a request from another node.
 const AUDIT_TIMEOUT: Duration = Duration::from_secs(15);
+/// The programs that a system needs on its nodes, each with its package.
+const SYSTEM_TOOLS: &[(&str, &str)] = &[
+    ("systemd-nspawn", "systemd-container"),
+    ("mkfs.ext4", "e2fsprogs"),
+    ("nft", "nftables"),
+];
 
 /// Runs the audit script of the module's template, and returns the settings to compare.
 pub(super) fn read_drift_values(
@@ -81,6 +94,7 @@ pub(super) fn try_module(node: &Node, trial: &TrialRequest) -> Result<TrialRepor
             let operation = format!("cannot protect {}", trial.module);
             build_usage_failure(operation, messages.join("; "), "")
         })?;
+    module.resolve_volume_directories(&config.paths.state);
     let access = read_access(&module.application_directories()).map_err(|err| {
         let operation = format!("cannot inspect the directories on {}", config.node_name());
         let hint = "use the same real path on both nodes, or leave it out with --local";
@@ -99,6 +113,10 @@ pub(super) fn try_module(node: &Node, trial: &TrialRequest) -> Result<TrialRepor
         read_drift_values(config, &module),
     );
     let inventory = read_inventory(node, &module)?;
+    let (free_bytes, ports) = match module.is_system() {
+        true => examine_room_for_system(config, &module)?,
+        false => Default::default(),
+    };
     let mut findings = Vec::new();
     let mut add = |severity, text: String, hint: &str| {
         findings.push(ConfigFinding {
@@ -113,10 +131,20 @@ pub(super) fn try_module(node: &Node, trial: &TrialRequest) -> Result<TrialRepor
         Ok(missing) => add(
             Severity::Error,
             format!("it lacks {}", missing.join(", ")),
-            "install the application there, or copy its unit and its user with `understudy align \
-             FILE user:NAME`",
+            "install the application there, copy its unit and its user with `understudy align \
+             FILE user:NAME`, or move the whole server with `understudy protect --system`",
         ),
         Err(err) => add(Severity::Error, err.to_string(), ""),
+    }
+    for (program, package) in SYSTEM_TOOLS.iter().filter(|_| module.is_system()) {
+        if find_tool(program).is_none() {
+            let text = format!("it lacks {program}");
+            add(
+                Severity::Error,
+                text,
+                &format!("install the package {package}"),
+            );
+        }
     }
     if let Err(err) = &drift_values {
         add(
@@ -176,5 +204,27 @@ pub(super) fn try_module(node: &Node, trial: &TrialRequest) -> Result<TrialRepor
         inventory,
         data,
         access,
+        free_bytes,
+        ports,
     })
+}
+
+/// Returns the free space for the storage of the system `module`, and the ports that are in use.
+fn examine_room_for_system(
+    config: &LocalConfig,
+    module: &Module,
+) -> Result<(u64, BTreeSet<Port>), Failure> {
+    let examine = || {
+        let places = module
+            .replicate
+            .iter()
+            .flat_map(|it| it.directory.ancestors());
+        let place = places.into_iter().find(|path| may_exist(path));
+        let usage = rustix::fs::statvfs(place.ok_or(io::ErrorKind::NotFound)?)?;
+
+        let ports = list_exclusive_ports(&Vec::from_iter(all_processes()))?;
+        Ok((count_free_bytes(&usage), ports))
+    };
+    let operation = format!("cannot examine {}", config.node_name());
+    examine().map_err(|err: io::Error| Failure::from_io(operation, &err, ""))
 }

@@ -1,0 +1,13 @@
+//! Plans the move of a whole server into a system (`understudy protect --system`).
+//!
+//! Everything moves, except for what [`units`] and [`files`] know to be the node's own. Only
+//! [`survey`] performs I/O.
+
+mod files;
+pub mod plan;
+pub mod survey;
+#[cfg(test)]
+mod tests;
+mod units;
+
+pub use units::strip_unit_type;

@@ -1,0 +1,352 @@
+//! Examines a server for its move, without changing it.
+
+use super::files::{self, Candidate, MountChoices};
+use super::units::{self, ObservedUnit, Placement};
+use crate::module::limits::{MAX_UNIT_PROPERTIES_BYTES, SYSTEMD_TIMEOUT};
+use crate::module::process::{CommandError, CommandSpec};
+use crate::module::systemd::{Systemd, SystemdError};
+use crate::module::unit_properties::Unit;
+use crate::protect::inspect::{find_unit_of_process, list_packages_containing};
+use cluster_api::hosts::{Inventory, is_below_any};
+use cluster_config::jobs::{is_job, list_job_directories};
+use cluster_config::lookup::none_if_missing;
+use cluster_config::ports::list_exclusive_ports;
+use fsrepl::engine::mount::holders::{Holder, find_other_users};
+use fsrepl::engine::mount::mountinfo::{list_mounts, unescape_path};
+use fsrepl::objects::trees::measure_tree_usage;
+use fsrepl::os::process::{ProcessStat, all_processes};
+use procfs::process::{FDTarget, Process};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io;
+use std::net::IpAddr;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+/// After this time, the used space of the file systems replaces the size of the files.
+const MEASUREMENT_TIME: Duration = Duration::from_secs(60);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(20);
+/// The number of a directory's entries whose owners count.
+const MAX_SAMPLED_ENTRIES: usize = 50;
+const LINGER_DIRECTORY: &str = "/var/lib/systemd/linger";
+const ADMINISTRATOR_GROUPS: &[&str] = &["admin", "root", "sudo", "wheel"];
+const PROGRAMS_FOR_BECOMING_ROOT: &[&str] = &["doas", "su", "sudo"];
+
+#[derive(Debug, thiserror::Error)]
+pub enum SurveyError {
+    #[error(transparent)]
+    Systemd(#[from] SystemdError),
+    #[error(transparent)]
+    Command(#[from] CommandError),
+    #[error("cannot read {}: {source}", path.display())]
+    Read { path: PathBuf, source: io::Error },
+}
+
+fn reading(path: impl AsRef<Path>) -> impl FnOnce(io::Error) -> SurveyError {
+    move |source| SurveyError::Read {
+        path: path.as_ref().to_owned(),
+        source,
+    }
+}
+
+/// What stays on the node by choice, or because another module has it.
+#[derive(Debug, Default)]
+pub struct Exceptions {
+    /// The names of units, without their type.
+    pub units: BTreeSet<String>,
+    pub paths: BTreeSet<PathBuf>,
+    pub virtual_ips: BTreeSet<IpAddr>,
+}
+
+#[derive(Debug, Default)]
+pub struct Survey {
+    pub units: Vec<(Placement, ObservedUnit)>,
+    /// The packages that have the files of the units which move.
+    pub moved_packages: BTreeSet<String>,
+    pub mounts: MountChoices,
+    pub excluded: BTreeSet<PathBuf>,
+    pub bytes: u64,
+    pub jobs: BTreeSet<PathBuf>,
+    pub crontab: String,
+    /// The users that can become root, each with its home directory.
+    pub administrators: BTreeMap<String, PathBuf>,
+    pub candidates: Vec<Candidate>,
+    /// A process outside the units that move, for each candidate that has one.
+    pub other_users: BTreeMap<PathBuf, Holder>,
+    pub uses_dpkg: bool,
+    pub addresses: BTreeSet<IpAddr>,
+    /// The files in `/etc` that contain one of the `addresses`.
+    pub files_naming_node: BTreeSet<PathBuf>,
+}
+
+/// Examines this server, whose accounts are in `inventory`.
+pub fn survey_server(
+    systemd: &Systemd,
+    inventory: &Inventory,
+    exceptions: &Exceptions,
+) -> Result<Survey, SurveyError> {
+    let mut survey = Survey {
+        crontab: read_text("/etc/crontab")?,
+        administrators: list_administrators(inventory)?,
+        uses_dpkg: Path::new("/var/lib/dpkg/status").exists(),
+        ..Survey::default()
+    };
+    let moved_pids = survey_units(systemd, inventory, exceptions, &mut survey)?;
+    survey_file_systems(exceptions, &mut survey)?;
+
+    for directory in list_job_directories() {
+        let entries = list_entries(Path::new(directory))?.into_iter();
+        survey.jobs.extend(entries.filter(|path| is_job(path)));
+    }
+
+    survey.candidates = list_candidates(&survey)?;
+    for Candidate { path, .. } in &survey.candidates {
+        let user = find_other_users(path, &moved_pids).into_iter().next();
+        survey.other_users.extend(user.map(|it| (path.clone(), it)));
+    }
+
+    let addresses = cluster_config::check::list_global_addresses();
+    survey.addresses = &addresses.map_err(reading("the addresses"))? - &exceptions.virtual_ips;
+    survey.files_naming_node = search_settings(&survey.addresses)?;
+    Ok(survey)
+}
+
+fn read_text(path: impl AsRef<Path>) -> Result<String, SurveyError> {
+    let bytes = none_if_missing(fs::read(&path)).map_err(reading(path))?;
+    Ok(String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned())
+}
+
+/// Returns the entries of `dir`, which has none if it is missing.
+fn list_entries(dir: &Path) -> Result<Vec<PathBuf>, SurveyError> {
+    let entries = none_if_missing(fs::read_dir(dir)).map_err(reading(dir))?;
+    let paths = entries.into_iter().flatten().map(|entry| Ok(entry?.path()));
+    paths.collect::<io::Result<_>>().map_err(reading(dir))
+}
+
+/// Adds the units to `survey`, and returns the processes of those that move.
+fn survey_units(
+    systemd: &Systemd,
+    inventory: &Inventory,
+    exceptions: &Exceptions,
+    survey: &mut Survey,
+) -> Result<Vec<u32>, SurveyError> {
+    let all = query_all_units(systemd)?;
+    let mut processes = BTreeMap::<&str, Vec<ProcessStat>>::new();
+    for process in all_processes() {
+        if let Some(unit) = find_unit_of_process(&all, process.pid) {
+            processes.entry(unit.name()).or_default().push(process);
+        }
+    }
+
+    let find_id = |path: PathBuf| Some(inventory.users.get(path.file_name()?.to_str()?)?.id);
+    let lingering = list_entries(Path::new(LINGER_DIRECTORY))?.into_iter();
+    let lingering = lingering.filter_map(find_id).collect();
+
+    let mut moved_pids = Vec::new();
+    for properties in &all {
+        let members = processes.remove(properties.name()).unwrap_or_default();
+        let unit = observe_unit(properties, &members)?;
+        let placement = unit.place(&exceptions.units, &lingering);
+        if placement == Placement::System {
+            moved_pids.extend(members.iter().map(|process| process.pid));
+            let file = match properties.get_property("SourcePath") {
+                "" => properties.get_property("FragmentPath"),
+                script => script,
+            };
+            let packages = list_packages_containing(Path::new(file));
+            survey.moved_packages.extend(packages);
+        }
+        survey.units.push((placement, unit));
+    }
+    Ok(moved_pids)
+}
+
+fn query_all_units(systemd: &Systemd) -> Result<Vec<Unit>, SurveyError> {
+    let types = "--type=path,service,socket,timer";
+    let verb = [
+        "list-units",
+        "--all",
+        "--plain",
+        "--no-legend",
+        "--full",
+        types,
+    ];
+    let listing = CommandSpec::new(systemd.build_systemctl_command(&verb, &[]))
+        .run_with_output_limit(None, SYSTEMD_TIMEOUT, MAX_UNIT_PROPERTIES_BYTES)?
+        .require_success("systemctl list-units", SYSTEMD_TIMEOUT)?;
+
+    let names = Vec::from_iter(listing.lines().filter_map(|line| line.split(' ').next()));
+    let mut all = Vec::new();
+    for batch in names.chunks(64) {
+        all.extend(systemd.query_properties(batch, units::PROPERTIES)?);
+    }
+    Ok(all)
+}
+
+fn observe_unit(properties: &Unit, members: &[ProcessStat]) -> Result<ObservedUnit, SurveyError> {
+    let mut unit = ObservedUnit {
+        properties: properties.clone(),
+        ..ObservedUnit::default()
+    };
+    if properties.is_running() {
+        unit.ports = units::parse_listen_property(properties.get_property("Listen"));
+    }
+    if !members.is_empty() {
+        let ports = list_exclusive_ports(members).map_err(reading("the sockets"))?;
+        unit.ports.extend(ports);
+    }
+
+    // A process may end at any time.
+    let processes = members.iter().map(|it| Process::new(it.pid.cast_signed()));
+    for process in processes.flatten() {
+        unit.user_ids.extend(process.status().map(|it| it.euid));
+        for descriptor in process.fd().into_iter().flatten().flatten() {
+            if let FDTarget::Path(path) = descriptor.target
+                && let Ok(device) = path.strip_prefix("/dev")
+            {
+                unit.devices.insert(device.to_owned());
+            }
+        }
+    }
+    Ok(unit)
+}
+
+fn survey_file_systems(exceptions: &Exceptions, survey: &mut Survey) -> Result<(), SurveyError> {
+    let mut excluded = exceptions.paths.clone();
+    for pattern in files::NODE_FILES {
+        for path in glob::glob(pattern).expect("the patterns should be valid") {
+            excluded.insert(path.map_err(|err| reading(pattern)(err.into()))?);
+        }
+    }
+    let swaps = read_text("/proc/swaps")?;
+    let swaps = swaps.lines().skip(1).filter_map(|it| it.split(' ').next());
+    excluded.extend(swaps.map(|path| unescape_path(path.as_bytes())));
+
+    let mounts = list_mounts().map_err(reading("the mount table"))?;
+    survey.mounts = files::choose_mounts(&mounts, &excluded);
+    excluded.extend(survey.mounts.transient.iter().cloned());
+    excluded.extend(survey.mounts.refused.iter().map(|(path, _)| path.clone()));
+
+    survey.bytes = measure_copy(&excluded, &survey.mounts.copied)?;
+    survey.excluded = excluded;
+    Ok(())
+}
+
+fn measure_copy(
+    excluded: &BTreeSet<PathBuf>,
+    mount_points: &BTreeSet<PathBuf>,
+) -> Result<u64, SurveyError> {
+    let deadline = Instant::now() + MEASUREMENT_TIME;
+    let is_skipped =
+        |path: &Path| Instant::now() > deadline || excluded.contains(&Path::new("/").join(path));
+    let bytes = measure_tree_usage(File::open("/").map_err(reading("/"))?, is_skipped);
+    if Instant::now() <= deadline {
+        return Ok(bytes);
+    }
+
+    let mut used = BTreeMap::new();
+    for path in mount_points {
+        let usage = rustix::fs::statvfs(path).map_err(|errno| reading(path)(errno.into()))?;
+        let blocks = usage.f_blocks.saturating_sub(usage.f_bfree);
+        used.insert(usage.f_fsid, blocks.saturating_mul(usage.f_frsize));
+    }
+    Ok(used.values().sum())
+}
+
+/// Returns the members of the usual groups, the users that sudo's rules name, and those that have
+/// just become root.
+fn list_administrators(inventory: &Inventory) -> Result<BTreeMap<String, PathBuf>, SurveyError> {
+    let mut rules = read_text("/etc/sudoers")?;
+    for path in list_entries(Path::new("/etc/sudoers.d"))? {
+        rules = rules + "\n" + &read_text(path)?;
+    }
+    let first_words = rules.lines().filter_map(|it| it.split_whitespace().next());
+    let mut names = BTreeSet::from_iter(first_words);
+
+    let named_groups = Vec::from_iter(names.iter().filter_map(|it| it.strip_prefix('%')));
+    for name in ADMINISTRATOR_GROUPS.iter().chain(&named_groups) {
+        let members = inventory.groups.get(*name).map(|group| &group.members);
+        names.extend(members.into_iter().flatten().map(String::as_str));
+    }
+
+    let elevated = all_processes().filter(|it| PROGRAMS_FOR_BECOMING_ROOT.contains(&&*it.name));
+    let login_ids =
+        elevated.filter_map(|it| Process::new(it.pid.cast_signed()).ok()?.loginuid().ok());
+    let login_ids = BTreeSet::from_iter(login_ids);
+
+    let mut administrators = BTreeMap::new();
+    for (name, user) in &inventory.users {
+        let is_person = user.id >= cluster_config::accounts::FIRST_ORDINARY_ID;
+        let is_named = names.contains(&**name) || login_ids.contains(&user.id);
+        if user.id == 0 || (is_person && is_named) {
+            administrators.insert(name.clone(), PathBuf::from(&user.login.home));
+        }
+    }
+    Ok(administrators)
+}
+
+fn list_candidates(survey: &Survey) -> Result<Vec<Candidate>, SurveyError> {
+    let mut kept = survey.excluded.clone();
+    kept.extend(survey.administrators.values().cloned());
+    kept.remove(Path::new("/"));
+
+    let mut open = Vec::new();
+    for (parents, is_data) in [(files::DATA_PARENTS, true), (files::MIXED_PARENTS, false)] {
+        for parent in parents.iter().map(Path::new) {
+            if !is_below_any(parent, &kept) {
+                open.extend(list_entries(parent)?.into_iter().map(|it| (it, is_data)));
+            }
+        }
+    }
+
+    let mut candidates = Vec::new();
+    while let Some((path, is_data_by_place)) = open.pop() {
+        if is_below_any(&path, &kept) || files::is_system_directory(&path) {
+            continue;
+        }
+        let found = none_if_missing(path.symlink_metadata()).map_err(reading(&path))?;
+        let Some(found) = found.filter(fs::Metadata::is_dir) else {
+            continue;
+        };
+        let entries = list_entries(&path)?;
+
+        // A mount point must stay at its path, or the next boot would fail.
+        let mut fixed = kept.iter().chain(&survey.mounts.copied);
+        if fixed.any(|other| *other != path && other.starts_with(&path)) {
+            open.extend(entries.into_iter().map(|entry| (entry, is_data_by_place)));
+        } else if !entries.is_empty() {
+            let samples = entries.iter().take(MAX_SAMPLED_ENTRIES);
+            let owners = samples.filter_map(|entry| Some(entry.symlink_metadata().ok()?.uid()));
+            candidates.push(Candidate {
+                owner_ids: owners.chain([found.uid()]).collect(),
+                packages: match path.starts_with("/home") {
+                    true => BTreeSet::new(),
+                    false => list_packages_containing(&path),
+                },
+                is_data_by_place: is_data_by_place || survey.mounts.copied.contains(&path),
+                path,
+            });
+        }
+    }
+    Ok(candidates)
+}
+
+fn search_settings(addresses: &BTreeSet<IpAddr>) -> Result<BTreeSet<PathBuf>, SurveyError> {
+    if addresses.is_empty() {
+        return Ok(BTreeSet::new());
+    }
+    // grep reports the lack of a match with status 1.
+    let script = r#"grep -rlI --devices=skip "$@" /etc || [ $? = 1 ]"#;
+    let mut command = CommandSpec::new(["/bin/sh", "-c", script, "sh"]);
+    for address in addresses {
+        let literal = address.to_string().replace('.', r"\.");
+        let outside_comments = format!(r"--regexp=^[^#;]*\b{literal}\b");
+        command.command.push(outside_comments.into());
+    }
+
+    let listing = command
+        .run_with_output_limit(None, SEARCH_TIMEOUT, MAX_UNIT_PROPERTIES_BYTES)?
+        .require_success("the search in /etc", SEARCH_TIMEOUT)?;
+    Ok(listing.lines().map(PathBuf::from).collect())
+}
