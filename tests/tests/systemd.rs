@@ -48,6 +48,8 @@ mod routine_web;
 mod sandbox;
 #[path = "systemd/stale_redis.rs"]
 mod stale_redis;
+#[path = "systemd/system.rs"]
+mod system;
 #[path = "systemd/takeover_probes.rs"]
 mod takeover_probes;
 #[path = "systemd/templates.rs"]
@@ -972,7 +974,8 @@ impl Pair {
             node.wait_until_booted();
             // The test client does not support passwords.
             node.run_shell_command(
-                "sed -i '1i host all all 10.0.0.0/24 trust' /etc/postgresql/15/main/pg_hba.conf",
+                "rules=/etc/postgresql/15/main/pg_hba.conf
+                 [ ! -e $rules ] || sed -i '1i host all all 10.0.0.0/24 trust' $rules",
             );
         }
         pair.run_readme_commands(wanted, Arbiter::None);
@@ -1175,11 +1178,9 @@ impl Machine {
 
     /// Returns the PID of the machine's systemd, as seen by the test process.
     fn init_pid(&self) -> Option<i32> {
-        let (nspawn, _) = self
-            .host
-            .processes()
-            .into_iter()
-            .find(|(_, line)| line.starts_with("systemd-nspawn"))?;
+        let (nspawn, _) = self.host.processes().into_iter().find(|(_, line)| {
+            line.starts_with("systemd-nspawn") && line.contains("--machine=node")
+        })?;
         find_only_child_pid(nspawn as u32)
     }
 

@@ -16,7 +16,7 @@ systemctl daemon-reload; systemctl enable --now shop";
 
 /// A Perl program that kills the worker of the next operation when it begins the step with the
 /// given number. It fails if the operation has fewer steps. A third argument selects the signal.
-const KILL_WORKER: &str = r#"alarm 300;
+pub const KILL_WORKER: &str = r#"alarm 300;
 sub pause { select undef, undef, undef, 0.002 }
 pause until ($path) = grep { index($ARGV[1], $_) < 0 }
     glob "/run/understudy/node/operations/*.journal";

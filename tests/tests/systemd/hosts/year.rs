@@ -24,7 +24,7 @@ done
 run-parts --list /etc/cron.daily | grep job
 END"#;
 
-const INSTALL: &str = r#"set -e; systemctl disable --now postgresql
+const INSTALL: &str = r#"set -e
 mkdir -p /srv/shop /srv/repo /usr/lib/shop; echo orders > /srv/shop/orders
 cat > /usr/lib/shop/serve <<'END'
 use IO::Socket::INET;
@@ -109,12 +109,14 @@ const UNSEEN: &str = "echo changed > /var/lib/elsewhere/file";
 
 struct Site {
     pair: Pair,
+    module: &'static str,
     primary: usize,
 }
 
 pub fn run_scenario(lab: &Arc<Lab>, image: &Path) {
     let pair = Pair::set_up_without_module(lab, image);
     for node in &pair.nodes {
+        node.run_shell_command("systemctl disable --now postgresql");
         node.run_shell_command(INSTALL);
     }
     pair.nodes[0].run_shell_command(
@@ -123,7 +125,11 @@ pub fn run_scenario(lab: &Arc<Lab>, image: &Path) {
     for node in &pair.nodes {
         node.run_shell_command(ADD_VIEW);
     }
-    let mut site = Site { pair, primary: 0 };
+    let mut site = Site {
+        pair,
+        module: "shop",
+        primary: 0,
+    };
 
     let mut rng = Rng::new(choose_and_print_seed("year"));
     let mut named_count = 0;
@@ -136,6 +142,46 @@ pub fn run_scenario(lab: &Arc<Lab>, image: &Path) {
     site.pair.nodes[site.primary].run_shell_command(UNSEEN);
     let (has_changed, warning) = site.switch_over();
     assert!(has_changed && !warning.contains("elsewhere"));
+}
+
+/// Moves the first server into the system `box` with the command `protect`, and administers that.
+/// The client must never see a difference, although nothing is aligned.
+pub fn administer_system(pair: Pair, protect: &str) {
+    for command in [INSTALL, ADD_VIEW, protect] {
+        pair.nodes[0].run_shell_command(command);
+    }
+    let mut site = Site {
+        pair,
+        module: "box",
+        primary: 0,
+    };
+
+    let mut rng = Rng::new(choose_and_print_seed("year"));
+    let mut visible_count = 0;
+    for week in 1..=WEEKS {
+        let action = rng.pick(ACTIONS);
+        let mut script = format!("set -e; WEEK={week} N={}\n", rng.random_below(3));
+        if action.name == INSTALL_OR_UPGRADE.name {
+            script += &format!("{PUBLISH}\n");
+        }
+        let script = (script + action.command).replace('\'', r"'\''");
+
+        let before = site.read_view();
+        let node = &site.pair.nodes[site.primary];
+        node.run_shell_command(&format!("understudy exec box sh -c '{script}'"));
+        let after = site.read_view();
+        visible_count += u64::from(after != before);
+
+        if rng.one_in(8) {
+            let rebooted = rng.pick(&[0, 1]);
+            site.pair.nodes[rebooted].reboot();
+            site.primary = 1 - rebooted;
+        }
+        site.switch_over();
+        assert_eq!(site.read_view(), after, "week {week}");
+    }
+    eprintln!("{visible_count} of {WEEKS} steps changed the client's view, and all followed");
+    assert!(visible_count > WEEKS / 2);
 }
 
 impl Site {
@@ -183,7 +229,8 @@ impl Site {
     fn switch_over(&mut self) -> (bool, String) {
         self.pair.wait_in_sync(self.primary);
         let before = self.read_view();
-        let output = self.pair.nodes[0].run_shell_command("understudy swap shop");
+        let swap = format!("understudy swap {}", self.module);
+        let output = self.pair.nodes[0].run_shell_command(&swap);
         self.primary = 1 - self.primary;
         self.pair.wait_in_sync(self.primary);
         (self.read_view() != before, output)

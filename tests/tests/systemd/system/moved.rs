@@ -1,0 +1,274 @@
+//! Moves a server under load, and then administers the system and its nodes.
+
+use super::super::hosts::year;
+use super::super::protect::expect_failure;
+use super::super::{Client, Machine, Pair, SCENARIO_TIMEOUT, SLOW};
+use super::super::{run_with_image, run_with_timeout};
+use super::{IMAGE, INSTALL_FETCHED, PROTECT, assert_has_numbers, fetch_packages};
+use super::{install_database_and_web_server, run_inside};
+use std::path::Path;
+use std::sync::Arc;
+use tests::lab::Lab;
+
+const STORAGE: &str = "/var/lib/understudy-systems/box";
+const SSH: &str = "ssh -i /root/.ssh/key -o StrictHostKeyChecking=no -o BatchMode=yes";
+
+/// Adds an administrator, a user, a share, a job, a service that was started by hand, and a link
+/// that means something else on the node.
+const POPULATE: &str = r#"set -e
+ssh-keygen -q -t ed25519 -N '' -f /root/.ssh/key
+for user in admin anna; do
+    useradd -m -p '*' $user
+    install -D -o $user -m 644 /root/.ssh/key.pub /home/$user/.ssh/authorized_keys
+done
+usermod -aG sudo admin
+mkdir /srv/share; echo minutes > /srv/share/file; ln -s /etc/understudy /srv/share/escape
+echo '* * * * * root systemd-detect-virt >> /srv/share/job' > /etc/cron.d/report
+printf '[Service]\nExecStart=/bin/sleep infinity\n' > /etc/systemd/system/manual.service
+systemctl start manual
+echo '10.0.0.1 node1.example.org' >> /etc/hosts"#;
+
+#[test]
+fn server_moves_under_load_and_feels_like_one_server() {
+    run_with_image("system-move", IMAGE, |lab, image| {
+        let mut pair = set_up(lab, image);
+        let client = Client::start(&pair.hub);
+        pair.nodes[0].run_shell_command(&format!("{PROTECT} --set size=1500MiB"));
+        let repeated = pair.nodes[0].run_shell_command(PROTECT);
+        assert!(repeated.contains("nothing was changed"), "{repeated}");
+        client.wait_for_more_acks();
+
+        assert_node_is_retired(&pair.nodes[0]);
+        use_exec(&pair);
+        let identity = "hostname; cat /etc/machine-id; getent hosts node1.example.org";
+        let before = run_inside(&pair.nodes[0], identity);
+        assert!(
+            before.starts_with("node1\n") && before.contains("10.0.0.100"),
+            "{before}"
+        );
+
+        // An open shell must not delay the shutdown.
+        pair.nodes[0].run_shell_command("understudy exec box sleep 600 > /dev/null 2>&1 &");
+        pair.nodes[0].run_shell_command("timeout 60 understudy swap box");
+        pair.wait_in_sync(1);
+        assert_eq!(run_inside(&pair.nodes[1], identity), before);
+        let ssh = format!("{SSH} anna@10.0.0.100 cat /srv/share/file");
+        assert_eq!(pair.nodes[0].run_shell_command(&ssh), "minutes\n");
+        run_inside(
+            &pair.nodes[1],
+            "systemctl is-active manual; ! grep interrupted /var/log/postgresql/*.log",
+        );
+
+        client.wait_for_more_acks();
+        pair.nodes[1].cut_power();
+        client.wait_for_more_acks();
+        assert_has_numbers(&pair, "10.0.0.100", &client.stop());
+    });
+}
+
+#[test]
+fn system_and_nodes_are_administered_independently() {
+    if !SLOW.should_run() {
+        return;
+    }
+    run_with_timeout("system-admin", IMAGE, 2 * SCENARIO_TIMEOUT, |lab, image| {
+        let pair = set_up(lab, image);
+        refuse_and_undo(&pair);
+        pair.nodes[0].run_shell_command(&format!("{PROTECT} --no-test --keep picky"));
+        let client = Client::start(&pair.hub);
+
+        administer_system(&pair);
+        report_failures(&pair);
+        upgrade_and_reboot_node(&pair);
+        client.wait_for_more_acks();
+        let acknowledged = client.stop();
+
+        back_up_and_restore(&pair);
+        discard_old_data(&pair.nodes[0]);
+        return_to_single_server(&pair.nodes[0]);
+        pair.nodes[0].wait_for_shell_command("pg_isready -h 10.0.0.1");
+        assert_has_numbers(&pair, "10.0.0.1", &acknowledged);
+    });
+}
+
+#[test]
+fn year_of_administration_leaves_no_difference() {
+    if SLOW.should_run() {
+        run_with_timeout("system-year", IMAGE, 3 * SCENARIO_TIMEOUT, |lab, image| {
+            year::administer_system(Pair::set_up_without_module(lab, image), PROTECT);
+        });
+    }
+}
+
+fn set_up(lab: &Arc<Lab>, image: &Path) -> Pair {
+    let pair = Pair::set_up_without_module(lab, image);
+    install_database_and_web_server(&pair.nodes[0]);
+    pair.nodes[0].run_shell_command(POPULATE);
+    pair
+}
+
+fn assert_node_is_retired(node: &Machine) {
+    node.run_shell_command(&format!(
+        "set -ex
+        systemctl start postgresql@15-main nginx manual
+        if systemctl is-active postgresql@15-main nginx manual; then exit 1; fi
+        [ ! -e /etc/cron.d/report ]; [ -e /etc/cron.daily/logrotate ]
+        systemctl is-active cron ssh logrotate.timer apt-daily.timer
+
+        [ ! -e /srv/share/file ]; [ ! -e /var/lib/postgresql/15 ]
+        [ $(cat /srv/share/.understudy-superseded/file) = minutes ]
+        if touch /srv/share/new || {SSH} anna@10.0.0.1 true; then exit 1; fi
+        {SSH} admin@10.0.0.1 '! ls {STORAGE} && ! ls /srv/share/.understudy-superseded'"
+    ));
+}
+
+fn use_exec(pair: &Pair) {
+    let [one, two] = &pair.nodes;
+    let output = one.run_shell_command(
+        "echo input | understudy exec box sh -c 'cat; exit 7'; echo $?
+         echo pwd | understudy exec box",
+    );
+    assert_eq!(output, "input\n7\n/root\n");
+    expect_failure(two, "understudy exec box", "the system runs on node1");
+    expect_failure(
+        one,
+        "understudy exec box ip link set lo down",
+        "not permitted",
+    );
+    run_inside(
+        one,
+        "[ ! -e /srv/share/escape/cluster.toml ]; [ -e /etc/cron.d/report ]",
+    );
+}
+
+/// Each obstacle is named, and a system that does not start leaves the server as it was.
+fn refuse_and_undo(pair: &Pair) {
+    let [one, two] = &pair.nodes;
+    one.run_shell_command("systemd-run --unit=tunnel sh -c 'exec sleep 600 < /dev/fuse'");
+    expect_failure(one, PROTECT, "because it needs the device /dev/fuse");
+    one.run_shell_command("systemctl stop tunnel");
+
+    let id = one.run_shell_command("id -u postgres");
+    two.run_shell_command(&format!("useradd -r -u {} stranger", id.trim()));
+    expect_failure(one, PROTECT, "postgres in the system and stranger on node2");
+    two.run_shell_command("userdel stranger");
+
+    one.run_shell_command(
+        "printf '[Service]\\nType=oneshot\\nRemainAfterExit=yes\\nExecStart=test -d /etc/understudy
+[Install]\\nWantedBy=multi-user.target\\n' > /etc/systemd/system/picky.service
+        systemctl enable --now picky",
+    );
+    let client = Client::start(&pair.hub);
+    let output = one.run_shell_command(&format!("! {PROTECT} 2>&1"));
+    for text in ["--keep picky.service", "node1 runs as before"] {
+        assert!(output.contains(text), "{output}");
+    }
+    assert_has_numbers(pair, "10.0.0.1", &client.stop());
+    one.run_shell_command(
+        "set -e; systemctl is-active cron; systemctl is-active manual; curl -f 10.0.0.1
+         psql -h 10.0.0.1 -U postgres -c 'TRUNCATE numbers'
+         [ ! -e /etc/understudy/modules/box ]; [ ! -e /var/lib/understudy/volumes/box/root ]",
+    );
+}
+
+/// None of this may count as a failure of the module.
+fn administer_system(pair: &Pair) {
+    let node = &pair.nodes[0];
+    fetch_packages(node, "postgresql nginx-light redis-server");
+    node.run_shell_command("tar -c /packages | understudy exec box tar -x -C /; rm -r /packages");
+    run_inside(
+        node,
+        &format!(
+            "dpkg -i /packages/postgresql-15_* /packages/nginx_* < /dev/null; {INSTALL_FETCHED}
+             systemctl restart postgresql nginx; systemctl daemon-reexec; touch /run/old-boot"
+        ),
+    );
+    node.run_shell_command("understudy exec box reboot || :");
+    node.wait_for_shell_command(
+        "understudy exec box sh -c '[ ! -e /run/old-boot ] && redis-cli ping'",
+    );
+
+    pair.wait_in_sync(0);
+    let log = node.run_shell_command("understudy log box --lines 500");
+    let starts = log.matches("[starting_application]").count();
+    assert_eq!(starts, 2, "{log}");
+}
+
+fn report_failures(pair: &Pair) {
+    let [one, two] = &pair.nodes;
+    run_inside(
+        one,
+        "systemctl kill --signal=KILL manual; useradd -u 4242 inner",
+    );
+    two.run_shell_command("useradd -u 4242 outer");
+    for text in [
+        "manual.service",
+        "4242 is inner in the system and outer on node2",
+    ] {
+        two.wait_for_shell_command(&format!("understudy status box --json | grep -F '{text}'"));
+    }
+
+    run_inside(one, "systemctl start manual");
+    two.run_shell_command("userdel outer");
+    two.wait_for_shell_command(
+        "understudy status box --json > /run/status
+        ! grep -E 'manual.service|shared_user_id' /run/status",
+    );
+    pair.wait_in_sync(0);
+}
+
+fn upgrade_and_reboot_node(pair: &Pair) {
+    let node = &pair.nodes[0];
+    let held = node.run_shell_command("apt-mark showhold");
+    assert!(held.contains("postgresql-common"), "{held}");
+    fetch_packages(node, "postgresql nginx-light");
+    node.run_shell_command(
+        "DEBIAN_FRONTEND=noninteractive dpkg -i /packages/postgresql-15_* /packages/nginx_* &&
+         rm -r /packages",
+    );
+    assert_node_is_retired(node);
+
+    node.reboot();
+    pair.wait_in_sync(1);
+    assert_node_is_retired(node);
+    let processes = node.run_shell_command("pgrep -x 'postgres|nginx' || :");
+    assert_eq!(processes, "");
+    run_inside(
+        &pair.nodes[1],
+        "! grep interrupted /var/log/postgresql/*.log",
+    );
+}
+
+fn back_up_and_restore(pair: &Pair) {
+    let [one, two] = &pair.nodes;
+    one.run_shell_command(&format!(
+        "set -e; mkdir -m 700 /var/tmp/restore; understudy sync box
+         understudy backup box -- tar -c --numeric-owner --xattrs {STORAGE} |
+             tar -x --numeric-owner --xattrs-include='*' -C /var/tmp/restore"
+    ));
+    run_inside(two, "userdel anna; rm -r /srv/share /usr/sbin/nginx");
+
+    one.run_shell_command("understudy restore box --from /var/tmp/restore --yes");
+    pair.wait_in_sync(0);
+    run_inside(one, "id anna; cat /srv/share/file; curl -f 10.0.0.100");
+    one.run_shell_command("rm -r /var/tmp/restore; understudy restore box --discard --yes");
+}
+
+fn discard_old_data(node: &Machine) {
+    node.run_shell_command(
+        "set -e; understudy protect --system --discard --yes
+         rmdir /srv/share /home/anna; understudy exec box cat /srv/share/file",
+    );
+}
+
+/// Runs the commands of the manual.
+fn return_to_single_server(node: &Machine) {
+    let manual = include_str!("../../../../docs/systems.md");
+    let (_, section) = manual.split_once("## Returning to a single").unwrap();
+    let commands = section.split("```").nth(1).unwrap();
+    let commands = commands.replace("office", "box");
+    node.run_shell_command(&format!("set -e\n{commands}"));
+
+    node.run_shell_command("apt-get remove -y understudy");
+    node.reboot();
+}
