@@ -175,7 +175,7 @@ pub enum Command {
     Checks(SwitchArgs),
     /// Begin or end the maintenance of a node or a module
     Maintenance(MaintenanceArgs),
-    /// Open a shell in a system, or run a command with the host name of a module
+    /// Run a command in a system, or with the host name of a module
     Exec(ExecArgs),
     /// Run a backup command against a frozen view of the secondary
     Backup(BackupArgs),

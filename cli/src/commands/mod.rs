@@ -99,6 +99,7 @@ pub fn dispatch_command(cli: &Cli) -> Result<ExitCode, Failure> {
         Command::Console(args) => setup::run_console_command(args, global),
         Command::Fence(args) => fence::run_fence_confirm_command(args, global),
         Command::Notify(args) => config::run_notify_test(args, global),
+        Command::Protect(args) if args.discard => old_data::discard_old_data(&args.options, global),
         Command::Protect(args) => protect::run_protect(args, global),
         Command::Unprotect(args) => protect::run_unprotect(args, global),
         Command::Exec(args) => exec::run_exec(args, global),

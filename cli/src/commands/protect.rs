@@ -2,7 +2,6 @@
 
 use super::apply::confirm;
 use super::module::collect_values;
-use super::old_data::discard_old_data;
 use super::operation;
 use crate::args::{Global, ProtectArgs, UnprotectArgs};
 use crate::render::cluster::wrap;
@@ -31,10 +30,6 @@ const MAX_QUESTION_ROUNDS: u32 = 12;
 const WRAP_COLUMNS: usize = 100;
 
 pub fn run_protect(args: &ProtectArgs, global: &Global) -> EngineResult {
-    if args.discard {
-        return discard_old_data(&args.options, global);
-    }
-
     let title = match args.system {
         true => "cannot protect this server".to_owned(),
         false => format!("cannot protect {}", args.units.join(", ")),

@@ -48,7 +48,7 @@ pub use load::{load_cluster, load_cluster_and_modules, load_module};
 pub use module::{
     AddressLossPolicy, AddressScript, Affinity, Application, BalanceRule, Boot, Check, CheckKind,
     CheckTiming, FailurePolicy, Farm, Launch, Module, ModuleKind, Protocol, ReplicateConfig,
-    Threshold, VirtualIp, default_volume_directory,
+    SYSTEM_TEMPLATE, Threshold, VirtualIp, default_volume_directory,
 };
 pub use parse::{is_valid_name, parse_duration, parse_size};
 

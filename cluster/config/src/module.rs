@@ -13,6 +13,9 @@ use std::time::Duration;
 use strum::{Display, EnumString, IntoStaticStr, VariantNames};
 use vip::farm;
 
+/// The template whose application is a whole system, which needs nothing of its nodes' hosts.
+pub const SYSTEM_TEMPLATE: &str = "system";
+
 #[derive(Clone, Debug, PartialEq)]
 pub struct Module {
     /// The module's name, which is the name of its directory.
@@ -119,7 +122,7 @@ impl Module {
 
     /// Returns true if the application is a whole system, in a container.
     pub fn is_system(&self) -> bool {
-        self.template == Some(crate::templates::SYSTEM_TEMPLATE)
+        self.template == Some(SYSTEM_TEMPLATE)
     }
 
     /// Returns the directories in which the application finds its data: the replicated directories

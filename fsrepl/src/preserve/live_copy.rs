@@ -11,9 +11,10 @@ use rustc_hash::FxHashSet;
 use rustix::fd::{AsFd, BorrowedFd};
 use rustix::fs::{AtFlags, Mode, OFlags, ResolveFlags, Stat, fstat, openat2, statat};
 use rustix::io::Errno;
+use rustix::time::{ClockId, Timespec, clock_gettime};
 use std::ffi::CStr;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 
 /// The time by which a file's ctime can lag behind the clock, on any supported file system.
@@ -173,6 +174,28 @@ impl<'a> LiveCopy<'a> {
     }
 }
 
+/// Returns the time of the clock from which the kernel takes ctimes.
+pub fn read_change_clock() -> Timespec {
+    clock_gettime(ClockId::RealtimeCoarse)
+}
+
+/// Returns the relative path of an object in `tree` that has changed after `since`.
+pub fn find_changed_object(tree: BorrowedFd<'_>, since: Timespec) -> io::Result<Option<PathBuf>> {
+    let has_changed = |stat: &Stat| {
+        (stat.st_ctime, stat.st_ctime_nsec.cast_signed()) > (since.tv_sec, since.tv_nsec)
+    };
+    let mut changed = has_changed(&fstat(tree)?).then(PathBuf::new);
+
+    walk_tree(tree, |dir, name, path| {
+        let stat = statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
+        if has_changed(&stat) {
+            changed = Some(path.to_owned());
+        }
+        Ok(changed.is_none() && is_directory(&stat))
+    })?;
+    Ok(changed)
+}
+
 fn is_directory(stat: &Stat) -> bool {
     Kind::from_mode(stat.st_mode) == Kind::Directory
 }
@@ -235,6 +258,20 @@ mod tests {
             assert_eq!(run(DESCRIBE, to.path()), expected, "{change}");
             assert!(copied < 1000 && !to.path().join("skipped").exists());
         }
+    }
+
+    #[test]
+    fn later_change_is_found() {
+        let dir = tempfile::tempdir().unwrap();
+        let tree = File::open(&dir).unwrap();
+        // The pauses outlast a tick of the clock.
+        run(&format!("{TREE}; sleep 0.02"), dir.path());
+        let since = read_change_clock();
+        assert_eq!(find_changed_object(tree.as_fd(), since).unwrap(), None);
+
+        run("sleep 0.02; echo more >> a/deep/file", dir.path());
+        let changed = find_changed_object(tree.as_fd(), since).unwrap();
+        assert_eq!(changed, Some("a/deep/file".into()));
     }
 
     #[test]

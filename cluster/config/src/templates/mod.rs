@@ -21,9 +21,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::LazyLock;
 
-/// The template whose application is a whole system, which needs nothing of its nodes' hosts.
-pub const SYSTEM_TEMPLATE: &str = "system";
-
 /// Values by key, as given with `--set KEY=VALUE`.
 pub type Values = BTreeMap<String, String>;
 

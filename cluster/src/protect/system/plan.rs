@@ -10,18 +10,19 @@ use cluster_api::hosts::is_below_any;
 use cluster_api::protect::{
     DirectoryAccess, PlanProblem, PlanSection, ProtectTask, ProtectionPlan, ServerMove, TrialReport,
 };
+use cluster_config::SYSTEM_TEMPLATE;
 use cluster_config::accounts::AccountKind;
 use cluster_config::ports::{Port, Protocol};
-use cluster_config::templates::{
-    SYSTEM_TEMPLATE, Values, find_template, render_template, shell_quote,
-};
+use cluster_config::templates::{Values, find_template, render_template, shell_quote};
 use fsrepl_types::report::format_bytes;
 use std::collections::BTreeSet;
 use std::fmt::Display;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 /// The parent of the default storage of each system.
 pub const SYSTEMS_DIRECTORY: &str = "/var/lib/understudy-systems";
+const DNS_PORT: u16 = 53;
 const MIB: u64 = 1 << 20;
 /// The least room for growth that a volume gets by default, if the disks allow.
 const SPARE_BYTES: u64 = 4096 * MIB;
@@ -159,6 +160,18 @@ impl Planner<'_> {
         chosen.unwrap_or_else(|| choose_size(bytes, local.free_bytes.min(peer.free_bytes)))
     }
 
+    /// Returns true if the server uses a name server that moves.
+    fn resolves_own_names(&self) -> bool {
+        let ports = self.select(Placement::System).flat_map(|unit| &unit.ports);
+        let ports = Vec::from_iter(ports.filter(|(_, address)| address.port() == DNS_PORT));
+        let is_own = |server: &IpAddr| {
+            let is_local = server.is_loopback() || self.survey.addresses.contains(server);
+            let used = (Protocol::Udp, SocketAddr::new(*server, DNS_PORT));
+            is_local && ports.iter().any(|port| overlaps(port, &used))
+        };
+        self.survey.name_servers.iter().any(is_own)
+    }
+
     fn list_default_values(&self) -> Values {
         let kept = Vec::from_iter(self.exceptions.units.iter().cloned());
         let addresses = Vec::from_iter(self.survey.addresses.iter().map(ToString::to_string));
@@ -170,6 +183,10 @@ impl Planner<'_> {
             ("node_units".into(), kept.join(" ")),
             ("former_addresses".into(), addresses.join(" ")),
         ]);
+
+        if self.resolves_own_names() {
+            values.insert("node_resolver".into(), "no".into());
+        }
 
         let is_ssh = |unit: &&ObservedUnit| matches!(unit.stem(), "ssh" | "sshd");
         let ports = self.select(Placement::Both).filter(is_ssh);
@@ -333,6 +350,14 @@ impl Planner<'_> {
                 continue;
             };
             add_problem(plan, text);
+        }
+
+        if self.resolves_own_names() {
+            plan.warnings.push(format!(
+                "The name server of {} moves. Afterwards, make sure that the system's \
+                 /etc/resolv.conf names localhost, and the node's names another server.",
+                self.options.nodes[0]
+            ));
         }
 
         for kept in &self.options.kept_units {

@@ -75,6 +75,8 @@ pub struct Survey {
     /// A process outside the units that move, for each candidate that has one.
     pub other_users: BTreeMap<PathBuf, Holder>,
     pub uses_dpkg: bool,
+    /// The name servers in `/etc/resolv.conf`.
+    pub name_servers: BTreeSet<IpAddr>,
     pub addresses: BTreeSet<IpAddr>,
     /// The files in `/etc` that contain one of the `addresses`.
     pub files_naming_node: BTreeSet<PathBuf>,
@@ -89,6 +91,7 @@ pub fn survey_server(
     let mut survey = Survey {
         crontab: read_text("/etc/crontab")?,
         administrators: list_administrators(inventory)?,
+        name_servers: parse_name_servers(&read_text("/etc/resolv.conf")?),
         uses_dpkg: Path::new("/var/lib/dpkg/status").exists(),
         ..Survey::default()
     };
@@ -115,6 +118,12 @@ pub fn survey_server(
 fn read_text(path: impl AsRef<Path>) -> Result<String, SurveyError> {
     let bytes = none_if_missing(fs::read(&path)).map_err(reading(path))?;
     Ok(String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned())
+}
+
+fn parse_name_servers(text: &str) -> BTreeSet<IpAddr> {
+    let lines = text.lines().filter_map(|it| it.strip_prefix("nameserver"));
+    let words = lines.filter_map(|rest| rest.split_whitespace().next());
+    words.filter_map(|word| word.parse().ok()).collect()
 }
 
 /// Returns the entries of `dir`, which has none if it is missing.

@@ -163,6 +163,19 @@ fn ports_and_ids_of_the_peer_are_problems() {
 }
 
 #[test]
+fn name_server_keeps_resolving_its_own_names() {
+    for (name_server, expected) in [("127.0.0.1", "no"), ("10.0.0.254", "yes")] {
+        let survey = Survey {
+            name_servers: BTreeSet::from([name_server.parse().unwrap()]),
+            ..Survey::default()
+        };
+        let units = vec![build_unit("dns.socket", "Listen=0.0.0.0:53 (Datagram)")];
+        let text = build_plan(survey, units, TrialReport::default()).task.text;
+        assert!(text.contains(&format!("NODE_RESOLVER = \"{expected}\"")));
+    }
+}
+
+#[test]
 fn only_data_that_the_node_does_not_need_is_set_aside() {
     let candidate = |path: &str, owner, package: &str| Candidate {
         path: path.into(),

@@ -19,11 +19,12 @@ use cluster_config::load::{MODULE_FILE, MODULES_DIR};
 use cluster_config::lookup::none_if_missing;
 use fsrepl::engine::mount::holders::{describe_processes, find_processes_using_dir};
 use fsrepl::os::durable::replace_file;
-use fsrepl::preserve::live_copy::LiveCopy;
+use fsrepl::preserve::live_copy::{LiveCopy, find_changed_object, read_change_clock};
 use fsrepl_types::report::{Failure, FailureKind};
 use record::{MoveRecord, RuntimeFile, Stage};
 use rustix::fd::AsFd;
 use rustix::io::Errno;
+use rustix::time::Timespec;
 use serde_json::Value;
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -88,9 +89,10 @@ pub(super) fn move_in<'t>(
 
     let try_system = || {
         mover.create_module(task)?;
-        mover.copy_server()?;
+        let copied_at = mover.copy_server()?;
         mover.boot_without_clients()?;
         let references = clients::take_references(&run.steps, &task.clients, run.node)?;
+        mover.require_unchanged_data(copied_at)?;
         operation.check_interruption()?;
         Ok(references)
     };
@@ -166,7 +168,8 @@ impl Mover<'_> {
         run.wait_for_start(run.node, Duration::ZERO, super::assess_failure)
     }
 
-    fn copy_server(&self) -> Result<(), Failure> {
+    /// Returns the time at which the last pass began.
+    fn copy_server(&self) -> Result<Timespec, Failure> {
         let (operation, server) = (self.run.operation, &self.record.server);
         let target = server.storage.join(ROOT_NAME);
         let open = || {
@@ -194,10 +197,10 @@ impl Mover<'_> {
 
         self.stop_services()?;
         self.begin_step("copy the rest")?;
-        self.require_no_users()?;
+        let copied_at = read_change_clock();
         self.require("copy the server", copy.finish(&mut report))?;
-        self.require_no_users()?;
-        self.flush()
+        self.flush()?;
+        Ok(copied_at)
     }
 
     fn flush(&self) -> Result<(), Failure> {
@@ -214,21 +217,39 @@ impl Mover<'_> {
             let busy = services::list_busy_units(&self.record);
             let busy = self.require("query the services", busy)?;
             Ok(match busy.is_empty() {
-                true => Progress::Done,
+                true => self.assess_other_users(),
                 false => Progress::Working(format!("{} did not stop", busy.join(", "))),
             })
         };
         operation.wait(operation.default_wait(), assess).map(drop)
     }
 
-    /// Fails if a process could still change the data, because the copy would then not be exact.
-    fn require_no_users(&self) -> Result<(), Failure> {
+    fn list_data_directories(&self) -> impl Iterator<Item = &Path> {
         let old_data = self.record.server.old_data.iter().map(AsRef::as_ref);
-        for path in old_data.chain(PACKAGE_DATABASES.iter().map(Path::new)) {
+        old_data.chain(PACKAGE_DATABASES.iter().map(Path::new))
+    }
+
+    /// Gives a job or a session that uses the data a short time to end.
+    fn assess_other_users(&self) -> Progress {
+        for path in self.list_data_directories() {
             let users = find_processes_using_dir(path);
             if !users.is_empty() {
                 let users = describe_processes(&users);
-                let reason = format!("{} is still used by {users}", path.display());
+                return Progress::Settling(format!("{} is used by {users}", path.display()));
+            }
+        }
+        Progress::Done
+    }
+
+    /// Fails if something has changed the node's data after `copied_at`, which the system lacks.
+    fn require_unchanged_data(&self, copied_at: Timespec) -> Result<(), Failure> {
+        for path in self.list_data_directories() {
+            let search = || match none_if_missing(File::open(path))? {
+                Some(tree) => find_changed_object(tree.as_fd(), copied_at),
+                None => Ok(None),
+            };
+            if let Some(changed) = self.require("check the copy", search())? {
+                let reason = format!("{:?} has changed after its copy", path.join(changed));
                 return Err(self.run.operation.fail(FailureKind::Failed, reason, ""));
             }
         }
@@ -257,9 +278,11 @@ impl Mover<'_> {
     fn complete(&self) -> Result<(), Failure> {
         let (run, operation) = (self.run, self.run.operation);
         let complete = || {
-            self.require("admit the clients", services::admit_clients())?;
             operation.begin_step("set the old data aside", Value::Null);
+            let admitted = services::admit_clients();
             let failures = old_data::settle_recorded_move();
+            self.require("admit the users", services::admit_logins())?;
+            self.require("admit the clients", admitted)?;
             for text in self.require("set the old data aside", failures)? {
                 operation.warn(text);
             }
@@ -319,6 +342,7 @@ impl Mover<'_> {
 
     fn return_to_node(&self) -> Result<(), Failure> {
         let (run, server) = (self.run, &self.record.server);
+        self.require("admit the users", services::admit_logins())?;
         self.require_unedited_module()?;
         self.require("end the trial", RuntimeFile::Trial.remove(run.module))?;
         run.stop_new_module()?;

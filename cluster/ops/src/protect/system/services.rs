@@ -14,6 +14,11 @@ const UNIT_DIRECTORY: &str = "/etc/systemd/system";
 /// The name of the drop-in that keeps a moved unit from starting on the node.
 pub(super) const DROP_IN_NAME: &str = "understudy-moved.conf";
 const TABLE: &str = "understudy_move";
+/// The port to which `modules/system/node.sh` translates SSH, at a lower priority than the table's.
+const INNER_SSH_PORT: u16 = 22022;
+/// While this file exists, only root can log in.
+const NO_LOGIN_FILE: &str = "/run/nologin";
+const NO_LOGIN_TEXT: &str = "This server is moving into a system. Try again in a moment.\n";
 
 fn locate_drop_in(unit: &str) -> PathBuf {
     Path::new(UNIT_DIRECTORY).join(format!("{unit}.d/{DROP_IN_NAME}"))
@@ -34,7 +39,8 @@ fn render_drop_in(module: &str) -> String {
     )
 }
 
-/// Keeps the units from starting, and queues their stop.
+/// Keeps the units from starting, and queues their stop. Users cannot log in until
+/// [`admit_logins`], because their writes would miss the copy.
 pub(super) fn freeze(record: &MoveRecord) -> io::Result<()> {
     let text = render_drop_in(&record.module);
     for unit in &record.server.units {
@@ -46,7 +52,17 @@ pub(super) fn freeze(record: &MoveRecord) -> io::Result<()> {
     run_tool("systemctl", ["daemon-reload"])?;
 
     RuntimeFile::Frozen.create(&record.module, "")?;
+    if !fs::exists(NO_LOGIN_FILE)? {
+        replace_file_with_mode(Path::new(NO_LOGIN_FILE), NO_LOGIN_TEXT.as_bytes(), 0o644)?;
+    }
     control(&["stop", "--no-block"], &list_stopped_units(record)).map(drop)
+}
+
+pub(super) fn admit_logins() -> io::Result<()> {
+    match none_if_missing(fs::read(NO_LOGIN_FILE))? {
+        Some(text) if text == NO_LOGIN_TEXT.as_bytes() => fs::remove_file(NO_LOGIN_FILE),
+        _ => Ok(()),
+    }
 }
 
 /// Returns the units that have yet to stop after [`freeze`].
@@ -99,7 +115,8 @@ fn control(verb: &[&str], units: &BTreeSet<String>) -> io::Result<String> {
 pub(super) fn block_clients(record: &MoveRecord) -> io::Result<()> {
     let mut script = format!(
         "add table inet {TABLE}; \
-         add chain inet {TABLE} input {{ type filter hook input priority -1; }};"
+         add chain inet {TABLE} input {{ type filter hook input priority 600; }}; \
+         add rule inet {TABLE} input iifname != lo tcp dport {INNER_SSH_PORT} drop;"
     );
     for (protocol, name) in [(Protocol::Tcp, "tcp"), (Protocol::Udp, "udp")] {
         let ports = record.server.ports.iter().filter(|port| port.0 == protocol);

@@ -19,6 +19,7 @@ mod maintenance;
 mod new_address;
 mod offline_edits;
 pub mod protect;
+mod protect_choices;
 mod protect_system;
 pub mod settings;
 pub mod status;

@@ -1,7 +1,7 @@
 //! Handles the requests of `understudy protect --system`. The planner is in
 //! [`crate::protect::system`].
 
-use super::protect::{add_failover_limits, begin_plan, require_completion, try_on_nodes};
+use super::protect_choices::{add_failover_limits, begin_plan, require_completion, try_on_nodes};
 use super::{build_refusal_failure, build_usage_failure, locks};
 use crate::daemon::node::Node;
 use crate::module::installation::list_services_of_module;
