@@ -8,7 +8,7 @@ import { buildLink } from "../router.js";
 import { findModule, listConditions, state } from "../state.js";
 import { conditionBanners, needsAttention } from "./conditions.js";
 import { members } from "./module.js";
-import { confirmProtection, protectionForm } from "./protect.js";
+import { confirmProtection, protectionForm, systemForm } from "./protect.js";
 import { commandButton, healthSummary, moduleRegion, remedyButton } from "./summary.js";
 import { card, field, prose, selectField, setupHeading } from "./widgets.js";
 
@@ -92,6 +92,7 @@ function applicationChooser(templates, applications) {
       () => (can_be_protected ? protectionForm({ unit, template }) : template && moduleForm(template, values)));
   });
   choices.push(choice(t("other_service"), t("other_service_hint"), () => protectionForm({})));
+  choices.push(choice(t("whole_server"), t("whole_server_hint"), systemForm));
   const selectTemplate = (/** @type {{ target: HTMLSelectElement }} */ { target }) =>
     showForm(target, templates.filter(({ name }) => name === target.value).map((template) => moduleForm(template)));
   return [

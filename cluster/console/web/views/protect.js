@@ -1,4 +1,4 @@
-// Protects an application that runs under systemd, like `understudy protect`.
+// Protects an application that runs under systemd, or the whole server, like `understudy protect`.
 import { request } from "../api.js";
 import { confirmAction, dialogButtons, onSubmit, openDialog } from "../dialog.js";
 import { h, region, withPolling } from "../dom.js";
@@ -37,8 +37,9 @@ const renderQuestion = (/** @type {Api.Question} */ { text, answers }, /** @type
   [["", ""], ...answers.map(({ option, value }, choice) => [`${choice}`, t(`answer.${option}`, { value })])]);
 
 /** @param {Api.ProtectionPlan} plan */
-const renderPlan = ({ task, compared, local, effects, notes, warnings, questions, problems, interruption }) => [
+const renderPlan = ({ task, sections, compared, local, effects, notes, warnings, questions, problems, interruption }) => [
   renderSection(t("plan_problems"), problems.map(({ text, commands }) => [prose(text), commands.length > 0 && h("pre", {}, commands.join("\n"))]), "critical"),
+  sections.map(({ title, items }) => renderSection(title, items)),
   renderSection(t("plan_units"), task.units),
   renderSection(t("plan_directories"), task.directories.filter((entry) => entry.is_declared || questions.length === 0).map(renderPath)),
   renderSection(t("plan_compared"), compared.map(renderPath)),
@@ -76,6 +77,33 @@ export async function confirmProtection(choices, findings) {
   });
 }
 
+const optional = (/** @type {string} */ name, placeholder = t("detected")) => ({ name, required: false, placeholder });
+
+/** Returns the form that plans the move of this whole server into a system. */
+export function systemForm() {
+  const submit = onSubmit(({ name, address, kept_units, local_paths, size }) => confirmProtection({
+    is_system: true,
+    name,
+    address: address || null,
+    kept_units: splitWords(kept_units),
+    local_paths: splitPaths(local_paths),
+    values: size ? { size } : {},
+  }));
+
+  return h("form", { class: "card", onsubmit: submit },
+    h("h2", {}, t("whole_server")),
+    h("p", {}, t("whole_server_how")),
+    h("div", { class: "fields" },
+      field(t("module_name"), { name: "name", value: "system" }),
+      field(t("template_key.address"), optional("address", t("example", { example: "10.0.0.100" })))),
+    h("details", {}, h("summary", {}, t("more")),
+      h("div", { class: "fields" },
+        field(t("whole_server_units"), optional("kept_units", "")),
+        field(t("service_local_paths"), optional("local_paths", "")),
+        field(t("template_key.size"), optional("size")))),
+    h("button", { class: "primary" }, t("inspect")));
+}
+
 /**
  * Returns the form that plans the protection of an application.
  * @param {{ unit?: string | null, template?: Api.Template }} detected
@@ -93,7 +121,6 @@ export function protectionForm({ unit, template }) {
       values: Object.fromEntries(values),
     });
   });
-  const optional = (/** @type {string} */ name, placeholder = t("detected")) => ({ name, required: false, placeholder });
   const keys = template?.keys.filter(({ name }) => !AUTOMATIC_KEYS.includes(name)) ?? [];
   const isCommon = (/** @type {Api.Key} */ key) => key.name === "clients" || (key.required && key.marker_files.length === 0);
   const renderKey = (/** @type {Api.Key} */ key) =>
