@@ -19,7 +19,7 @@ fn call_api(pair: &Pair, token: &str, path: &str, body: Option<&Value>) -> Value
     serde_json::from_slice(&pair.hub.try_run(command).stdout).unwrap_or_default()
 }
 
-fn create_login_link(pair: &Pair) -> Option<String> {
+pub fn create_login_link(pair: &Pair) -> Option<String> {
     let output = pair.nodes[0].try_run_shell_command("understudy console --json")?;
     let link: Value = serde_json::from_slice(&output.stdout).ok()?;
     link["url"].as_str().map(str::to_owned)

@@ -58,6 +58,14 @@ fn install_database_and_web_server(machine: &Machine) {
     );
 }
 
+/// Returns the first commands below `heading` in the manual, for a system called `box`.
+fn read_manual_commands(heading: &str) -> String {
+    let manual = fs::read_to_string(format!("{SCRIPTS}/../../../../docs/systems.md")).unwrap();
+    let (_, section) = manual.split_once(&format!("## {heading}\n")).unwrap();
+    let commands = section.split("```").nth(1).unwrap();
+    format!("set -e\n{}", commands.replace("office", "box"))
+}
+
 /// Runs a shell script in the system `box`.
 fn run_inside(node: &Machine, script: &str) -> String {
     node.run_shell_command(&format!(

@@ -1,13 +1,16 @@
 //! Moves a server under load, and then administers the system and its nodes.
 
+use super::super::console_unit::create_login_link;
 use super::super::hosts::year;
 use super::super::protect::expect_failure;
-use super::super::{Client, Machine, Pair, SCENARIO_TIMEOUT, SLOW};
+use super::super::{Client, Machine, Pair, REACTION_TIMEOUT, SCENARIO_TIMEOUT, SLOW};
 use super::super::{run_with_image, run_with_timeout};
 use super::{IMAGE, INSTALL_FETCHED, PROTECT, assert_has_numbers, fetch_packages};
-use super::{install_database_and_web_server, run_inside};
+use super::{install_database_and_web_server, read_manual_commands, run_inside};
 use std::path::Path;
 use std::sync::Arc;
+use tests::browser::{Browser, ENTER};
+use tests::engine::poll_until_some;
 use tests::lab::Lab;
 
 const STORAGE: &str = "/var/lib/understudy-systems/box";
@@ -33,7 +36,7 @@ fn server_moves_under_load_and_feels_like_one_server() {
     run_with_image("system-move", IMAGE, |lab, image| {
         let mut pair = set_up(lab, image);
         let client = Client::start(&pair.hub);
-        pair.nodes[0].run_shell_command(&format!("{PROTECT} --set size=1500MiB"));
+        move_during_logins(&pair.nodes[0]);
         let repeated = pair.nodes[0].run_shell_command(PROTECT);
         assert!(repeated.contains("nothing was changed"), "{repeated}");
         client.wait_for_more_acks();
@@ -100,11 +103,51 @@ fn year_of_administration_leaves_no_difference() {
     }
 }
 
+#[test]
+fn console_moves_the_whole_server() {
+    if !SLOW.should_run() {
+        return;
+    }
+    run_with_image("system-console", IMAGE, |lab, image| {
+        let pair = Pair::set_up_without_module(lab, image);
+        pair.nodes[0].run_shell_command(POPULATE);
+        let link = poll_until_some(REACTION_TIMEOUT, || create_login_link(&pair));
+
+        let browser = Browser::open(&pair.hub, &link.expect("a link"));
+        browser.click("//header//a[.='Add application']");
+        browser.click("//*[@id='detected']/button[strong='This whole server']");
+        browser.assert_accessible_and_fits_phone("system-form");
+        browser.fill_field("Virtual IP", &format!("10.0.0.100{ENTER}"));
+        browser.expect_element("//section[h3='Moves into the system'][contains(., 'manual')]");
+        browser.assert_accessible_and_fits_phone("system-plan");
+        browser.confirm("Protect");
+
+        let is_done = || browser.page_text().contains("Setup: Done").then_some(());
+        let done = poll_until_some(3 * REACTION_TIMEOUT, is_done);
+        assert!(done.is_some(), "{}", browser.page_text());
+        let read = "understudy exec system cat /srv/share/file";
+        assert_eq!(pair.nodes[0].run_shell_command(read), "minutes\n");
+    });
+}
+
 fn set_up(lab: &Arc<Lab>, image: &Path) -> Pair {
     let pair = Pair::set_up_without_module(lab, image);
     install_database_and_web_server(&pair.nodes[0]);
     pair.nodes[0].run_shell_command(POPULATE);
     pair
+}
+
+/// A user keeps writing over SSH, which the node's own server would accept throughout the move.
+fn move_during_logins(node: &Machine) {
+    let acknowledged = node.run_shell_command(&format!(
+        "for n in $(seq 2000); do
+             [ ! -e /run/moved ] || break
+             {SSH} anna@10.0.0.1 \"cd /; echo $n >> ~/notes\" && echo $n; sleep 0.3
+         done 2> /dev/null &
+         {PROTECT} --set size=1500MiB >&2; status=$?; touch /run/moved; wait; exit $status"
+    ));
+    assert_ne!(acknowledged, "");
+    assert_eq!(run_inside(node, "cat /home/anna/notes"), acknowledged);
 }
 
 fn assert_node_is_retired(node: &Machine) {
@@ -153,6 +196,13 @@ fn refuse_and_undo(pair: &Pair) {
     expect_failure(one, PROTECT, "postgres in the system and stranger on node2");
     two.run_shell_command("userdel stranger");
 
+    let output = one.run_shell_command(&format!(
+        "(until [ -e /run/understudy-server/box.trial ]; do sleep 0.02; done
+          echo late > /srv/share/late) > /dev/null 2>&1 &
+         ! {PROTECT} 2>&1"
+    ));
+    assert!(output.contains("has changed after its copy"), "{output}");
+
     one.run_shell_command(
         "printf '[Service]\\nType=oneshot\\nRemainAfterExit=yes\\nExecStart=test -d /etc/understudy
 [Install]\\nWantedBy=multi-user.target\\n' > /etc/systemd/system/picky.service
@@ -174,6 +224,8 @@ fn refuse_and_undo(pair: &Pair) {
 /// None of this may count as a failure of the module.
 fn administer_system(pair: &Pair) {
     let node = &pair.nodes[0];
+    let count_starts = "understudy log box --lines 500 | grep -cF '[starting_application]'";
+    let starts = node.run_shell_command(count_starts);
     fetch_packages(node, "postgresql nginx-light redis-server");
     node.run_shell_command("tar -c /packages | understudy exec box tar -x -C /; rm -r /packages");
     run_inside(
@@ -189,9 +241,7 @@ fn administer_system(pair: &Pair) {
     );
 
     pair.wait_in_sync(0);
-    let log = node.run_shell_command("understudy log box --lines 500");
-    let starts = log.matches("[starting_application]").count();
-    assert_eq!(starts, 2, "{log}");
+    assert_eq!(node.run_shell_command(count_starts), starts);
 }
 
 fn report_failures(pair: &Pair) {
@@ -263,12 +313,7 @@ fn discard_old_data(node: &Machine) {
 
 /// Runs the commands of the manual.
 fn return_to_single_server(node: &Machine) {
-    let manual = include_str!("../../../../docs/systems.md");
-    let (_, section) = manual.split_once("## Returning to a single").unwrap();
-    let commands = section.split("```").nth(1).unwrap();
-    let commands = commands.replace("office", "box");
-    node.run_shell_command(&format!("set -e\n{commands}"));
-
+    node.run_shell_command(&read_manual_commands("Returning to a single server"));
     node.run_shell_command("apt-get remove -y understudy");
     node.reboot();
 }
