@@ -43,25 +43,42 @@ import_source() {
 
 install_debian() {
     require_command debootstrap "install debootstrap, or set SOURCE to a directory or an archive"
-    # The nodes assign IDs upwards from 100 and 1000, and downwards from 999.
-    mkdir -p "$NEW_ROOT/etc/sysusers.d"
-    print_line 'r - 500-899' > "$NEW_ROOT/etc/sysusers.d/00-understudy.conf"
-    printf '%s\n' FIRST_SYSTEM_UID=500 FIRST_SYSTEM_GID=500 FIRST_UID=2000 FIRST_GID=2000 > "$NEW_ROOT/etc/adduser.conf"
-
-    # The mount namespace removes debootstrap's mounts even if it is killed.
-    debootstrap_output=$(unshare --mount debootstrap --variant=minbase --include="$DEBIAN_PACKAGES" \
-        "$SOURCE" "$NEW_ROOT" ${DEBIAN_MIRROR:+"$DEBIAN_MIRROR"} 2>&1) ||
-        fail "debootstrap has failed: $(print_line "$debootstrap_output" | tail -n 2)"
+    run_debootstrap debootstrap --foreign --variant=minbase --include="$DEBIAN_PACKAGES" \
+        "$SOURCE" "$NEW_ROOT" ${DEBIAN_MIRROR:+"$DEBIAN_MIRROR"}
+    reserve_ids_of_node
+    run_debootstrap chroot "$NEW_ROOT" /debootstrap/debootstrap --second-stage
 
     # shellcheck disable=SC2016 # the inner shell expands the variables
     chroot "$NEW_ROOT" /bin/sh -ec '
         apt-get clean
-        rm /etc/hostname /etc/machine-id
+        rm -f /etc/hostname /etc/machine-id
         sed -i -E "s/^([UG]ID_MIN\s+)1000/\12000/" /etc/login.defs
-        printf "SYS_%s_MIN 500\nSYS_%s_MAX 899\n" UID UID GID GID >> /etc/login.defs
         . /etc/os-release
+        echo "deb ${1:-http://deb.debian.org/debian} $VERSION_CODENAME main" > /etc/apt/sources.list
         [ -n "$1" ] || echo "deb http://security.debian.org/debian-security $VERSION_CODENAME-security main" >> /etc/apt/sources.list
     ' configure "$DEBIAN_MIRROR" || fail "cannot configure the new installation (see above)"
+}
+
+# The mount namespace removes debootstrap's mounts even if it is killed.
+run_debootstrap() {
+    debootstrap_output=$(unshare --mount "$@" 2>&1) ||
+        fail "debootstrap has failed: $(print_line "$debootstrap_output" | tail -n 2)"
+}
+
+# Gives the unpacked installation the system accounts of this node, without passwords and members, so
+# that no package assigns their IDs to others. Later accounts get IDs that a node rarely reaches.
+reserve_ids_of_node() {
+    for account_table in passwd group; do
+        # shellcheck disable=SC2016 # awk and the inner shell expand the variables
+        {
+            chroot "$NEW_ROOT" /bin/cat "/usr/share/base-passwd/$account_table.master"
+            awk -F : -v OFS=: '$3 >= 100 && $3 < 1000 { $2 = "*"; if (NF == 4) $4 = ""; print }' "/etc/$account_table"
+        } | awk -F : '!name[$1]++ && !id[$3]++' | chroot "$NEW_ROOT" /bin/sh -c 'cat > "/etc/$0"' "$account_table" ||
+            fail "cannot write /etc/$account_table of the new installation"
+    done
+
+    printf '%s\n' FIRST_SYSTEM_UID=500 FIRST_SYSTEM_GID=500 FIRST_UID=2000 FIRST_GID=2000 |
+        chroot "$NEW_ROOT" /bin/sh -c 'cat > /etc/adduser.conf' || fail "cannot write /etc/adduser.conf of the new installation"
 }
 
 # A user of the node could control the processes that have its ID.

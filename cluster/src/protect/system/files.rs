@@ -2,6 +2,7 @@
 
 use super::units::{ObservedUnit, is_named_by};
 use cluster_api::hosts::is_below_any;
+use cluster_config::accounts::FIRST_ORDINARY_ID;
 use fsrepl::engine::mount::mountinfo::Mount;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -178,6 +179,10 @@ pub(super) fn has_custom_jobs(crontab: &str) -> bool {
     jobs.any(|line| !line.contains("run-parts"))
 }
 
+pub(super) fn is_unusable_shell(shell: &str) -> bool {
+    shell.ends_with("/nologin") || shell.ends_with("/false")
+}
+
 pub(super) fn is_system_directory(path: &Path) -> bool {
     let is_listed = SYSTEM_DIRECTORIES.iter().any(|it| path == Path::new(it));
     is_listed || path.ends_with("lost+found")
@@ -187,7 +192,7 @@ pub(super) fn is_system_directory(path: &Path) -> bool {
 #[derive(Clone, Debug, Default)]
 pub struct Candidate {
     pub path: PathBuf,
-    /// False if it is in one of the [`MIXED_PARENTS`], and thus needs evidence.
+    /// False if it needs evidence, because it is in one of the [`MIXED_PARENTS`] and is no home.
     pub is_data_by_place: bool,
     /// The owners of the directory and of its first entries.
     pub owner_ids: BTreeSet<u32>,
@@ -197,11 +202,11 @@ pub struct Candidate {
 /// The evidence with which a set of units claims directories.
 #[derive(Debug, Default)]
 pub struct Claims {
-    pub user_ids: BTreeSet<u32>,
-    pub names: BTreeSet<String>,
+    user_ids: BTreeSet<u32>,
+    names: BTreeSet<String>,
     /// The state directories and the programs.
-    pub paths: BTreeSet<PathBuf>,
-    pub packages: BTreeSet<String>,
+    paths: BTreeSet<PathBuf>,
+    packages: BTreeSet<String>,
 }
 
 impl Claims {
@@ -211,12 +216,19 @@ impl Claims {
             let name = unit.stem().split('@').next().unwrap_or_default();
             claims.names.insert(name.to_owned());
             claims.user_ids.extend(&unit.user_ids);
+            claims.packages.extend(unit.packages.iter().cloned());
             claims.paths.extend(unit.properties.state_directories());
             let programs = unit.properties.list_programs();
             claims.paths.extend(programs.map(Path::to_owned));
         }
         claims.user_ids.remove(&0);
         claims
+    }
+
+    /// Every login has processes in a shared unit, which is no claim of the node to its files.
+    pub(super) fn without_people(mut self) -> Claims {
+        self.user_ids.retain(|id| *id < FIRST_ORDINARY_ID);
+        self
     }
 
     pub(super) fn covers(&self, candidate: &Candidate) -> bool {

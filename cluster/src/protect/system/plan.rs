@@ -231,21 +231,23 @@ impl Planner<'_> {
     }
 
     fn add_old_data(&self, server: &mut ServerMove) {
-        let mut moved = Claims::collect(self.select(Placement::System));
-        moved.packages.clone_from(&self.survey.moved_packages);
+        let moved = Claims::collect(self.select(Placement::System));
         let staying = self.select(Placement::Node);
-        let mut staying = Claims::collect(staying.chain(self.select(Placement::Both)));
-        // Every login has processes in a shared unit.
-        let people = cluster_config::accounts::FIRST_ORDINARY_ID..;
-        staying.user_ids.retain(|id| !people.contains(id));
+        let staying = Claims::collect(staying.chain(self.select(Placement::Both))).without_people();
 
         for candidate in &self.survey.candidates {
-            if !files::is_old_data(candidate, &moved, &staying) {
+            let is_covered = is_below_any(&candidate.path, &server.old_data);
+            if is_covered || !files::is_old_data(candidate, &moved, &staying) {
                 continue;
             }
             server.old_data.insert(candidate.path.clone());
+
+            let units = self.select(Placement::System);
+            let users = units.filter(|unit| Claims::collect([*unit]).covers(candidate));
+            let packages = users.flat_map(|unit| &unit.packages);
             if self.survey.uses_dpkg {
-                server.packages.extend(candidate.packages.iter().cloned());
+                let packages = packages.chain(&candidate.packages);
+                server.packages.extend(packages.cloned());
             }
         }
     }
@@ -270,7 +272,7 @@ impl Planner<'_> {
             ("Only there", running(Placement::Node)),
             ("Also in the system", running(Placement::Both)),
             ("Jobs", join_paths(&other_jobs)),
-            ("Logins with their home directories", administrators),
+            ("Logins, which the system has too", administrators),
             ("Not copied, besides the kernel and understudy", chosen),
         ];
         let retired = [

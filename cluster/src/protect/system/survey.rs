@@ -62,8 +62,6 @@ pub struct Exceptions {
 #[derive(Debug, Default)]
 pub struct Survey {
     pub units: Vec<(Placement, ObservedUnit)>,
-    /// The packages that have the files of the units which move.
-    pub moved_packages: BTreeSet<String>,
     pub mounts: MountChoices,
     pub excluded: BTreeSet<PathBuf>,
     pub bytes: u64,
@@ -71,6 +69,7 @@ pub struct Survey {
     pub crontab: String,
     /// The users that can become root, each with its home directory.
     pub administrators: BTreeMap<String, PathBuf>,
+    /// A directory precedes those inside it.
     pub candidates: Vec<Candidate>,
     /// A process outside the units that move, for each candidate that has one.
     pub other_users: BTreeMap<PathBuf, Holder>,
@@ -103,7 +102,7 @@ pub fn survey_server(
         survey.jobs.extend(entries.filter(|path| is_job(path)));
     }
 
-    survey.candidates = list_candidates(&survey)?;
+    survey.candidates = list_candidates(&survey, inventory)?;
     for Candidate { path, .. } in &survey.candidates {
         let user = find_other_users(path, &moved_pids).into_iter().next();
         survey.other_users.extend(user.map(|it| (path.clone(), it)));
@@ -155,7 +154,7 @@ fn survey_units(
     let mut moved_pids = Vec::new();
     for properties in &all {
         let members = processes.remove(properties.name()).unwrap_or_default();
-        let unit = observe_unit(properties, &members)?;
+        let mut unit = observe_unit(properties, &members)?;
         let placement = unit.place(&exceptions.units, &lingering);
         if placement == Placement::System {
             moved_pids.extend(members.iter().map(|process| process.pid));
@@ -163,8 +162,7 @@ fn survey_units(
                 "" => properties.get_property("FragmentPath"),
                 script => script,
             };
-            let packages = list_packages_containing(Path::new(file));
-            survey.moved_packages.extend(packages);
+            unit.packages = list_packages_containing(Path::new(file));
         }
         survey.units.push((placement, unit));
     }
@@ -295,7 +293,25 @@ fn list_administrators(inventory: &Inventory) -> Result<BTreeMap<String, PathBuf
     Ok(administrators)
 }
 
-fn list_candidates(survey: &Survey) -> Result<Vec<Candidate>, SurveyError> {
+/// Returns the home directories of the accounts that can log in, as that of a Git server does.
+fn list_homes(inventory: &Inventory) -> Result<BTreeSet<PathBuf>, SurveyError> {
+    let mut homes = BTreeSet::new();
+    for user in inventory.users.values().filter(|user| user.id != 0) {
+        let home = Path::new(&user.login.home);
+        if !home.is_absolute() || files::is_unusable_shell(&user.login.shell) {
+            continue;
+        }
+        let Some(real) = none_if_missing(home.canonicalize()).map_err(reading(home))? else {
+            continue;
+        };
+        if real.metadata().map_err(reading(home))?.uid() == user.id {
+            homes.insert(real);
+        }
+    }
+    Ok(homes)
+}
+
+fn list_candidates(survey: &Survey, inventory: &Inventory) -> Result<Vec<Candidate>, SurveyError> {
     let mut kept = survey.excluded.clone();
     kept.extend(survey.administrators.values().cloned());
     kept.remove(Path::new("/"));
@@ -309,9 +325,14 @@ fn list_candidates(survey: &Survey) -> Result<Vec<Candidate>, SurveyError> {
         }
     }
 
+    // These are visited first.
+    open.extend(list_homes(inventory)?.into_iter().map(|home| (home, true)));
+
     let mut candidates = Vec::new();
+    let mut visited = BTreeSet::new();
     while let Some((path, is_data_by_place)) = open.pop() {
-        if is_below_any(&path, &kept) || files::is_system_directory(&path) {
+        let is_new = visited.insert(path.clone());
+        if !is_new || is_below_any(&path, &kept) || files::is_system_directory(&path) {
             continue;
         }
         let found = none_if_missing(path.symlink_metadata()).map_err(reading(&path))?;
@@ -324,7 +345,7 @@ fn list_candidates(survey: &Survey) -> Result<Vec<Candidate>, SurveyError> {
         let mut fixed = kept.iter().chain(&survey.mounts.copied);
         if fixed.any(|other| *other != path && other.starts_with(&path)) {
             open.extend(entries.into_iter().map(|entry| (entry, is_data_by_place)));
-        } else if !entries.is_empty() {
+        } else if !entries.is_empty() || found.uid() != 0 {
             let samples = entries.iter().take(MAX_SAMPLED_ENTRIES);
             let owners = samples.filter_map(|entry| Some(entry.symlink_metadata().ok()?.uid()));
             candidates.push(Candidate {
@@ -338,6 +359,7 @@ fn list_candidates(survey: &Survey) -> Result<Vec<Candidate>, SurveyError> {
             });
         }
     }
+    candidates.sort_by(|one, other| one.path.cmp(&other.path));
     Ok(candidates)
 }
 

@@ -184,27 +184,45 @@ fn only_data_that_the_node_does_not_need_is_set_aside() {
         packages: package.split_whitespace().map(str::to_owned).collect(),
     };
     let survey = Survey {
-        moved_packages: BTreeSet::from(["krb5-kdc".into()]),
         uses_dpkg: true,
         candidates: vec![
             candidate("/srv/share", 0, ""),
             candidate("/opt/agent", 0, ""),
             candidate("/var/lib/redmine", 33, "redmine"),
             candidate("/var/lib/krb5kdc", 0, "krb5-kdc"),
+            candidate("/var/lib/mysql", 105, ""),
             candidate("/var/lib/misc", 0, "base-files krb5-kdc"),
             candidate("/var/lib/apt", 0, "apt"),
         ],
         ..Survey::default()
     };
-    let mut web = build_unit("apache2.service", "");
-    web.user_ids = BTreeSet::from([0, 33]);
-    let agent = build_unit("agent@x.service", "ExecStart={ path=/opt/agent/run ; }");
+    let mut units = vec![build_unit(
+        "agent@x.service",
+        "ExecStart={ path=/opt/agent/run ; }",
+    )];
+    for (package, user) in [
+        ("apache2", 33),
+        ("krb5-kdc", 0),
+        ("mariadb-server", 105),
+        ("rsync", 0),
+    ] {
+        let mut unit = build_unit(&format!("{package}.service"), "");
+        unit.user_ids = BTreeSet::from([0, user]);
+        unit.packages = BTreeSet::from([package.into()]);
+        units.push(unit);
+    }
 
-    let plan = build_plan(survey, vec![web, agent], TrialReport::default());
+    let plan = build_plan(survey, units, TrialReport::default());
     let server = plan.task.server.unwrap();
-    let expected = ["/srv/share", "/var/lib/krb5kdc", "/var/lib/redmine"];
+    let expected = [
+        "/srv/share",
+        "/var/lib/krb5kdc",
+        "/var/lib/mysql",
+        "/var/lib/redmine",
+    ];
     assert!(server.old_data.iter().eq(expected.map(Path::new)));
-    assert!(server.packages.iter().eq(["krb5-kdc", "redmine"]));
+    let held = ["apache2", "krb5-kdc", "mariadb-server", "redmine"];
+    assert!(server.packages.iter().eq(held));
 }
 
 #[test]

@@ -122,6 +122,8 @@ pub struct ObservedUnit {
     /// The open files below `/dev`, relative to it.
     pub devices: BTreeSet<PathBuf>,
     pub ports: BTreeSet<Port>,
+    /// The packages that have its file. They are determined only for a unit that moves.
+    pub packages: BTreeSet<String>,
 }
 
 /// Where a unit runs after the move.

@@ -16,13 +16,13 @@ use tests::lab::Lab;
 const STORAGE: &str = "/var/lib/understudy-systems/box";
 const SSH: &str = "ssh -i /root/.ssh/key -o StrictHostKeyChecking=no -o BatchMode=yes";
 
-/// Adds an administrator, a user, a share, a job, a service that was started by hand, and a link
-/// that means something else on the node.
+/// Adds an administrator, a user, a Git account, a share, a job, a service that was started by hand,
+/// and a link that means something else on the node.
 const POPULATE: &str = r#"set -e
 ssh-keygen -q -t ed25519 -N '' -f /root/.ssh/key
-for user in admin anna; do
-    useradd -m -p '*' $user
-    install -D -o $user -m 644 /root/.ssh/key.pub /home/$user/.ssh/authorized_keys
+for home in /home/admin /home/anna /var/lib/git; do
+    useradd -m -d $home -p '*' ${home##*/}
+    install -D -o ${home##*/} -m 644 /root/.ssh/key.pub $home/.ssh/authorized_keys
 done
 usermod -aG sudo admin
 mkdir /srv/share; echo minutes > /srv/share/file; ln -s /etc/understudy /srv/share/escape
@@ -161,6 +161,7 @@ fn assert_node_is_retired(node: &Machine) {
         [ ! -e /srv/share/file ]; [ ! -e /var/lib/postgresql/15 ]
         [ $(cat /srv/share/.understudy-superseded/file) = minutes ]
         if touch /srv/share/new || {SSH} anna@10.0.0.1 true; then exit 1; fi
+        if {SSH} git@10.0.0.1 true; then exit 1; fi
         {SSH} admin@10.0.0.1 '! ls {STORAGE} && ! ls /srv/share/.understudy-superseded'"
     ));
 }

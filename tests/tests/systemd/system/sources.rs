@@ -1,6 +1,5 @@
 //! Creates systems with the template, from each kind of source.
 
-use super::super::protect::expect_failure;
 use super::super::{Machine, Pair, SLOW, run_with_image};
 use super::{IMAGE, SCRIPTS, install, read_manual_commands, run_inside};
 use std::path::Path;
@@ -40,12 +39,13 @@ fn install_debian(lab: &Arc<Lab>, image: &Path, release: &str, versions: [&str; 
     server.args(["-m", "http.server", "8000", "--directory"]);
     let mut server = server.arg(&files).stderr(Stdio::null()).spawn().unwrap();
     let node = &pair.nodes[0];
-    install(node, "debootstrap debian-archive-keyring");
+    install(node, "debootstrap debian-archive-keyring xz-utils");
     node.wait_for_shell_command(&format!("curl -f {MIRROR}/dists/{release}/InRelease"));
 
     let options = format!("source={release} --set mirror={MIRROR} --set size=1GiB");
     let commands = read_manual_commands("Creating a new system");
-    node.run_shell_command(&commands.replace("source=trixie", &options));
+    let commands = commands.replace("source=trixie", &options);
+    node.run_shell_command(&format!("trap 'understudy log box' EXIT; {commands}"));
     server.kill().unwrap();
     server.wait().unwrap();
 
@@ -91,8 +91,12 @@ fn directory_and_archive_are_imported() {
         node.run_shell_command(&format!(
             "{create} --set source=/root/box.tar --set volume=no && understudy config apply --yes"
         ));
-        let promote = "understudy promote box --accept first";
-        expect_failure(node, promote, "4242 (inner in the system, outer here)");
+        let promote = "! understudy promote box --accept first && understudy log box";
+        let log = node.run_shell_command(promote);
+        assert!(
+            log.contains("4242 (inner in the system, outer here)"),
+            "{log}"
+        );
         node.run_shell_command("userdel outer; understudy reset box");
         node.wait_for_shell_command("understudy status box | grep -F 'OK [in_sync]'");
         assert_system_follows(lab, &mut pair);
