@@ -57,6 +57,8 @@ enter_as_administrator() {
     [ -n "$entered_init" ] || fail "the system is not running, or is rebooting: see 'understudy status $MODULE'"
     unset UNDERSTUDY_MODULE UNDERSTUDY_TEMPLATE_DIR
     if [ $# = 0 ]; then
+        # A moved server and its node have the same host name. Debian's prompt shows this variable.
+        export debian_chroot="$MODULE"
         # shellcheck disable=SC2016 # the inner shell expands the variable
         set -- sh -c 'cd; SHELL=$(getent passwd 0 | cut -d : -f 7); exec "${SHELL:-/bin/sh}" -l'
     fi
@@ -77,6 +79,11 @@ list_failed_units() {
 
 check_services() {
     [ ! -e "$IDLE_FILE" ] || fail "the server has not moved in: if 'understudy protect --system' has ended, repeat it"
+    system_state=$(run_inside "$CHECK_SECONDS" systemctl is-system-running)
+    case $system_state in
+        initializing | maintenance | starting | stopping) fail "the system's state is '$system_state': see 'understudy exec $MODULE systemctl list-jobs'" ;;
+    esac
+
     failed_units=$(list_failed_units) || fail "the system's systemd does not respond"
     [ -z "$failed_units" ] || fail "failed in the system: $failed_units (see 'understudy exec $MODULE systemctl --failed')"
 }

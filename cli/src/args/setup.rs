@@ -211,8 +211,11 @@ pub struct ProtectArgs {
     /// With --system, leave this unit on the node; may be repeated
     #[arg(long, value_name = "UNIT", conflicts_with = "units")]
     pub keep: Vec<String>,
+    /// With --system, move this unit although it seems unsuitable; may be repeated
+    #[arg(long = "move", value_name = "UNIT", conflicts_with = "units")]
+    pub moved: Vec<String>,
     /// With --system, delete the old data that the move has left on this node
-    #[arg(long, conflicts_with_all = ["units", "address", "keep", "local", "set"])]
+    #[arg(long, conflicts_with_all = ["units", "address", "keep", "moved", "local", "set"])]
     pub discard: bool,
     /// Unused address that moves with the application
     #[arg(long, value_name = "IP[/LENGTH]")]

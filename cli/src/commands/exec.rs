@@ -5,10 +5,12 @@ use crate::args::{ExecArgs, Global};
 use crate::node;
 use cluster::module::hostname::Hostname;
 use cluster::module::shipped_scripts;
+use cluster_config::load::MODULES_DIR;
 use cluster_config::{Module, Problem, SYSTEM_TEMPLATE, load_cluster, load_module};
 use fsrepl::engine::options::EngineResult;
 use fsrepl_types::report::{Failure, FailureKind};
 use std::ffi::OsString;
+use std::io::ErrorKind;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
@@ -19,6 +21,16 @@ pub fn run_exec(args: &ExecArgs, global: &Global) -> EngineResult {
         None => format!("cannot open a shell in {}", args.module),
     };
     cluster_config::create::validate_module_name(&args.module)?;
+    let directory = global.config.join(MODULES_DIR).join(&args.module);
+    if let Err(err) = directory.metadata() {
+        return Err(match err.kind() {
+            ErrorKind::NotFound => {
+                let reason = format!("this node has no module {}", args.module);
+                usage_error(&title, &reason, "see `understudy status`")
+            }
+            _ => Failure::from_io(title, &err, "run the command as root"),
+        });
+    }
     let module = load_cluster(&global.config)
         .and_then(|cluster| load_module(&global.config, &args.module, &cluster))
         .map_err(|problems| {
@@ -41,6 +53,15 @@ fn enter_system(
     title: &str,
     global: &Global,
 ) -> Result<Command, Failure> {
+    if !rustix::process::geteuid().is_root() {
+        let reason = "only root can enter a system";
+        return Err(Failure::new(
+            FailureKind::Refused,
+            title,
+            reason,
+            "use sudo",
+        ));
+    }
     require_local_primary(&module.name, title, global)?;
 
     let scripts = shipped_scripts::locate(&global.run, SYSTEM_TEMPLATE);

@@ -44,6 +44,7 @@ pub fn run_protect(args: &ProtectArgs, global: &Global) -> EngineResult {
         units: args.units.clone(),
         is_system: args.system,
         kept_units: args.keep.clone(),
+        moved_units: args.moved.clone(),
         name: args.name.clone(),
         peer: args.peer.clone(),
         address: args.address.clone(),

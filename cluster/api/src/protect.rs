@@ -22,6 +22,8 @@ pub struct ProtectRequest {
     pub is_system: bool,
     /// The further units that stay on the node if the whole server moves.
     pub kept_units: Vec<String>,
+    /// The units that move with the whole server although they seem unsuitable.
+    pub moved_units: Vec<String>,
     /// The name of the module. The default is that of the first unit, or `system`.
     pub name: Option<String>,
     /// The other node. It is needed only in a cluster of more than two nodes.

@@ -40,6 +40,8 @@ pub struct Options {
     pub local_paths: Vec<PathBuf>,
     /// The names of the further units that stay on the node if the whole server moves.
     pub kept_units: Vec<String>,
+    /// The names of those that move although they seem unsuitable.
+    pub moved_units: Vec<String>,
     /// A host name, or [`NO_HOSTNAME`]. If absent, the data decides.
     pub hostname: Option<String>,
     /// The values of the template's keys.
@@ -75,6 +77,10 @@ pub enum Refusal {
     InvalidTestUrl,
     #[error("--test-command is empty")]
     EmptyTestCommand,
+    #[error("the name {0:?} is not valid UTF-8")]
+    InvalidName(PathBuf),
+    #[error("{} is a place for temporary files", .0.display())]
+    TransientDirectory(PathBuf),
     #[error("the move decides the value of `{0}`")]
     DerivedKey(String),
     #[error(transparent)]
@@ -103,6 +109,8 @@ impl Refusal {
                     .into()
             }
             Refusal::NoTemplate | Refusal::DerivedKey(_) => "omit it".into(),
+            Refusal::InvalidName(_) => "rename it; the names inside it may stay".into(),
+            Refusal::TransientDirectory(_) => "choose one in /srv or /var/lib".into(),
             Refusal::ClientWithoutAddress => "add --address".into(),
             Refusal::InvalidTestUrl => "write it like http://shop.example.com/login".into(),
             Refusal::EmptyTestCommand => "name a command that fails if the application does".into(),

@@ -1,5 +1,6 @@
 //! Decides which files of a server are copied, and which directories hold its old data.
 
+use super::scripts;
 use super::units::{ObservedUnit, is_named_by};
 use cluster_api::hosts::is_below_any;
 use cluster_config::accounts::FIRST_ORDINARY_ID;
@@ -216,6 +217,7 @@ impl Claims {
             let name = unit.stem().split('@').next().unwrap_or_default();
             claims.names.insert(name.to_owned());
             claims.user_ids.extend(&unit.user_ids);
+            claims.names.extend(unit.packages.iter().cloned());
             claims.packages.extend(unit.packages.iter().cloned());
             claims.paths.extend(unit.properties.state_directories());
             let programs = unit.properties.list_programs();
@@ -223,6 +225,18 @@ impl Claims {
         }
         claims.user_ids.remove(&0);
         claims
+    }
+
+    /// Adds the files that `units` have open, or that their commands name.
+    pub(super) fn with_files_of<'a>(
+        mut self,
+        units: impl IntoIterator<Item = &'a ObservedUnit>,
+    ) -> Claims {
+        for unit in units {
+            self.paths.extend(unit.files.iter().cloned());
+            self.paths.extend(scripts::list_paths(&unit.commands));
+        }
+        self
     }
 
     /// Every login has processes in a shared unit, which is no claim of the node to its files.
@@ -241,10 +255,4 @@ impl Claims {
             || self.paths.iter().any(is_inside)
             || (!packages.is_empty() && packages.is_subset(&self.packages))
     }
-}
-
-/// Returns true if the content of `candidate` is set aside. In doubt it stays, because the node
-/// could need it, whereas nothing runs on a visible copy.
-pub(super) fn is_old_data(candidate: &Candidate, moved: &Claims, staying: &Claims) -> bool {
-    (candidate.is_data_by_place || moved.covers(candidate)) && !staying.covers(candidate)
 }

@@ -5,6 +5,7 @@
 
 mod files;
 pub mod plan;
+mod scripts;
 pub mod survey;
 #[cfg(test)]
 mod tests;

@@ -2,10 +2,10 @@
 
 use super::files::{self, Claims};
 use super::survey::{Exceptions, Survey};
-use super::units::{ObservedUnit, Placement};
+use super::units::{ObservedUnit, Placement, is_named_by};
 use crate::hosts::places::{is_own_file, is_sensitive};
 use crate::hosts::system_users::find_shared_ids;
-use crate::protect::plan::{Options, Refusal, add_clients, add_findings, add_problem};
+use crate::protect::plan::{NO_HOSTNAME, Options, Refusal, add_clients, add_findings, add_problem};
 use cluster_api::hosts::is_below_any;
 use cluster_api::protect::{
     DirectoryAccess, PlanProblem, PlanSection, ProtectTask, ProtectionPlan, ServerMove, TrialReport,
@@ -34,6 +34,9 @@ const DERIVED_KEYS: &[&str] = &[
     "nodes",
     "source",
 ];
+const UNFLUSHED_DATA: &str = "Like a power cut, a failover loses the files that programs have \
+                              not flushed, for about 30 s. With --set volume=no, it loses none.";
+const TRANSIENT_DIRECTORIES: &[&str] = &["/dev", "/run", "/tmp", "/var/run", "/var/tmp"];
 /// The number of files that a warning names.
 const MAX_NAMED_FILES: usize = 8;
 
@@ -63,13 +66,25 @@ pub fn render_module(options: &Options, defaults: Values) -> Result<String, Refu
         return Err(Refusal::DerivedKey(key.clone()));
     }
 
+    if options.address.is_some() && options.values.contains_key("address") {
+        return Err(Refusal::DerivedKey("address".into()));
+    }
+    let storage = locate_storage(options);
+    if TRANSIENT_DIRECTORIES
+        .iter()
+        .any(|it| storage.starts_with(it))
+    {
+        return Err(Refusal::TransientDirectory(storage));
+    }
+
     let mut values = defaults;
-    let storage = locate_storage(options).display().to_string();
+    let storage = storage.display().to_string();
     values.insert("directory".into(), storage);
     values.insert("nodes".into(), options.nodes.join(","));
     values.insert("source".into(), "none".into());
     values.extend(options.address.clone().map(|it| ("address".into(), it)));
-    values.extend(options.hostname.clone().map(|it| ("hostname".into(), it)));
+    let hostname = options.hostname.clone().filter(|it| it != NO_HOSTNAME);
+    values.extend(hostname.map(|it| ("hostname".into(), it)));
     values.extend(options.values.clone());
 
     let files = render_template(find_template(SYSTEM_TEMPLATE)?, &values)?;
@@ -105,7 +120,16 @@ fn overlaps((protocol, one): &Port, (other_protocol, other): &Port) -> bool {
 impl Planner<'_> {
     pub fn build_plan(&self) -> Result<ProtectionPlan, Refusal> {
         let Options { name, nodes, .. } = self.options;
-        let server = self.describe_move();
+        let (server, shared_data) = self.describe_move();
+        let mut paths = server
+            .excluded
+            .iter()
+            .chain(&server.jobs)
+            .chain(&server.old_data);
+        if let Some(path) = paths.find(|path| path.to_str().is_none()) {
+            return Err(Refusal::InvalidName(path.clone()));
+        }
+
         let mut plan = ProtectionPlan {
             schema: cluster_api::SCHEMA,
             changed: true,
@@ -129,7 +153,18 @@ impl Planner<'_> {
         let open = open.map(|(_, address)| address.port()).collect();
         add_clients(&mut plan, &open, self.options)?;
 
+        if !shared_data.is_empty() {
+            plan.warnings.push(format!(
+                "Units that stay on the node use {}. The node and the system each get a copy, and \
+                 the copies then diverge.",
+                join_paths(&shared_data)
+            ));
+        }
+        if self.has_volume() {
+            plan.notes.push(UNFLUSHED_DATA.into());
+        }
         add_findings(&mut plan, self.trials);
+        self.assess_choices(&mut plan);
         self.assess_units(&mut plan);
         self.assess_files(&mut plan, &server);
         self.assess_space(&mut plan);
@@ -173,7 +208,7 @@ impl Planner<'_> {
     }
 
     fn list_default_values(&self) -> Values {
-        let kept = Vec::from_iter(self.exceptions.units.iter().cloned());
+        let kept = Vec::from_iter(self.exceptions.units.kept.iter().cloned());
         let addresses = Vec::from_iter(self.survey.addresses.iter().map(ToString::to_string));
         let mut values = Values::from([
             (
@@ -188,8 +223,7 @@ impl Planner<'_> {
             values.insert("node_resolver".into(), "no".into());
         }
 
-        let is_ssh = |unit: &&ObservedUnit| matches!(unit.stem(), "ssh" | "sshd");
-        let ports = self.select(Placement::Both).filter(is_ssh);
+        let ports = self.select(Placement::Both).filter(|it| it.is_ssh());
         let mut ports = ports.flat_map(|unit| &unit.ports).map(|(_, it)| it);
         if let Some(address) = ports.find(|address| !address.ip().is_loopback()) {
             values.insert("ssh_port".into(), address.port().to_string());
@@ -197,7 +231,8 @@ impl Planner<'_> {
         values
     }
 
-    fn describe_move(&self) -> ServerMove {
+    /// Also returns the result of [`Self::add_old_data`].
+    fn describe_move(&self) -> (ServerMove, Vec<PathBuf>) {
         let survey = self.survey;
         let mut server = ServerMove {
             storage: locate_storage(self.options),
@@ -222,22 +257,31 @@ impl Planner<'_> {
         }
 
         let moves = |job: &&PathBuf| {
-            !files::is_job_of_node(job, &self.exceptions.units)
+            !files::is_job_of_node(job, &self.exceptions.units.kept)
                 && !is_below_any(job, &survey.excluded)
         };
         server.jobs = survey.jobs.iter().filter(moves).cloned().collect();
-        self.add_old_data(&mut server);
-        server
+        let shared_data = self.add_old_data(&mut server);
+        (server, shared_data)
     }
 
-    fn add_old_data(&self, server: &mut ServerMove) {
+    /// Adds the directories whose content is set aside. One that the node may need stays, and is
+    /// returned.
+    fn add_old_data(&self, server: &mut ServerMove) -> Vec<PathBuf> {
         let moved = Claims::collect(self.select(Placement::System));
         let staying = self.select(Placement::Node);
-        let staying = Claims::collect(staying.chain(self.select(Placement::Both))).without_people();
+        let staying = Claims::collect(staying.chain(self.select(Placement::Both)))
+            .with_files_of(self.select(Placement::Node))
+            .without_people();
 
+        let mut shared_data = Vec::new();
         for candidate in &self.survey.candidates {
-            let is_covered = is_below_any(&candidate.path, &server.old_data);
-            if is_covered || !files::is_old_data(candidate, &moved, &staying) {
+            let is_data = candidate.is_data_by_place || moved.covers(candidate);
+            if !is_data || is_below_any(&candidate.path, &server.old_data) {
+                continue;
+            }
+            if staying.covers(candidate) {
+                shared_data.push(candidate.path.clone());
                 continue;
             }
             server.old_data.insert(candidate.path.clone());
@@ -250,6 +294,7 @@ impl Planner<'_> {
                 server.packages.extend(packages.cloned());
             }
         }
+        shared_data
     }
 
     fn list_sections(&self, server: &ServerMove) -> Vec<PlanSection> {
@@ -333,10 +378,12 @@ impl Planner<'_> {
         for unit in self.select(Placement::System) {
             let name = unit.name();
             let keep = format!("--keep {}", shell_quote(unit.stem()));
-            let text = if let Some(obstacle) = unit.find_obstacle() {
+            let text = if unit.is_among(&self.exceptions.units.moved) {
+                continue;
+            } else if let Some(obstacle) = unit.find_obstacle() {
                 format!(
                     "{name} cannot work in a system, because it {obstacle}. Leave it on the node \
-                     with {keep}, or stop and disable it."
+                     with {keep}, or disable it. If it works without that, use --move instead."
                 )
             } else if unit.has_failed() {
                 format!(
@@ -362,11 +409,45 @@ impl Planner<'_> {
             ));
         }
 
-        for kept in &self.options.kept_units {
-            let mut names = self.survey.units.iter().map(|(_, unit)| unit.stem());
-            if !names.any(|name| super::units::is_named_by(name, kept)) {
-                let text = format!("--keep {kept} names no unit; see `systemctl list-units`.");
+        for unit in self.select(Placement::Both).filter(|it| it.is_scheduler()) {
+            if let Some(job) = &unit.lasting_child {
+                let text = format!(
+                    "The job {job} would keep running on the node. Wait until it has ended, or \
+                     run it as a unit instead."
+                );
                 add_problem(plan, text);
+            }
+        }
+    }
+
+    fn assess_choices(&self, plan: &mut ProtectionPlan) {
+        let Options {
+            kept_units,
+            moved_units,
+            ..
+        } = self.options;
+        let all = || self.survey.units.iter().map(|(_, unit)| unit);
+        for name in kept_units.iter().chain(moved_units) {
+            let text = match all().find(|unit| is_named_by(unit.stem(), name)) {
+                None => format!("There is no unit {name}; see `systemctl list-units`."),
+                Some(unit) if unit.is_shared() && !unit.is_ssh() => format!(
+                    "The node and the system each need {name}. To keep one of its jobs on the \
+                     node, name that file with --local."
+                ),
+                Some(unit) if moved_units.contains(name) && unit.has_name_of_node_unit() => {
+                    format!("{name} cannot move, because a system runs no unit of that name.")
+                }
+                Some(_) => continue,
+            };
+            add_problem(plan, text);
+        }
+
+        let custom = self.select(Placement::Node).filter(|unit| unit.is_custom());
+        for unit in custom.filter(|unit| !unit.is_among(&self.exceptions.units.kept)) {
+            let name = unit.name();
+            if !name.starts_with("understudy") {
+                let text = format!("{name} stays on the node because of its name.");
+                plan.warnings.push(text + " To move it, rename it.");
             }
         }
     }
@@ -392,7 +473,8 @@ impl Planner<'_> {
         let users = survey.other_users.iter();
         for (path, user) in users.filter(|(path, _)| server.old_data.contains(*path)) {
             let text = format!(
-                "{} is used by {user}, which would not stop for the copy. End that process.",
+                "{} is used by {user}, which would not stop for the copy. End that process, or \
+                 leave the directory on the node with --local.",
                 path.display()
             );
             add_problem(plan, text);

@@ -1,12 +1,15 @@
 //! Examines a server for its move, without changing it.
 
 use super::files::{self, Candidate, MountChoices};
-use super::units::{self, ObservedUnit, Placement};
+use super::scripts;
+use super::units::{self, ObservedUnit, Placement, UnitChoices};
+use crate::hosts::places::is_packaged;
 use crate::module::limits::{MAX_UNIT_PROPERTIES_BYTES, SYSTEMD_TIMEOUT};
 use crate::module::process::{CommandError, CommandSpec};
 use crate::module::systemd::{Systemd, SystemdError};
 use crate::module::unit_properties::Unit;
 use crate::protect::inspect::{find_unit_of_process, list_packages_containing};
+use crate::trace::writes::is_local;
 use cluster_api::hosts::{Inventory, is_below_any};
 use cluster_config::jobs::{is_job, list_job_directories};
 use cluster_config::lookup::none_if_missing;
@@ -15,7 +18,8 @@ use fsrepl::engine::mount::holders::{Holder, find_other_users};
 use fsrepl::engine::mount::mountinfo::{list_mounts, unescape_path};
 use fsrepl::objects::trees::measure_tree_usage;
 use fsrepl::os::process::{ProcessStat, all_processes};
-use procfs::process::{FDTarget, Process};
+use procfs::process::{FDTarget, Process, Stat};
+use rustix::time::{ClockId, clock_gettime};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
@@ -29,6 +33,9 @@ const MEASUREMENT_TIME: Duration = Duration::from_secs(60);
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(20);
 /// The number of a directory's entries whose owners count.
 const MAX_SAMPLED_ENTRIES: usize = 50;
+/// A job that has run for this long is not expected to end by itself.
+const LONG_JOB: Duration = Duration::from_secs(30);
+const MAX_SCRIPT_BYTES: u64 = 256 << 10;
 const LINGER_DIRECTORY: &str = "/var/lib/systemd/linger";
 const ADMINISTRATOR_GROUPS: &[&str] = &["admin", "root", "sudo", "wheel"];
 const PROGRAMS_FOR_BECOMING_ROOT: &[&str] = &["doas", "su", "sudo"];
@@ -50,11 +57,10 @@ fn reading(path: impl AsRef<Path>) -> impl FnOnce(io::Error) -> SurveyError {
     }
 }
 
-/// What stays on the node by choice, or because another module has it.
+/// The operator's choices, and the parts of the node that other modules have.
 #[derive(Debug, Default)]
 pub struct Exceptions {
-    /// The names of units, without their type.
-    pub units: BTreeSet<String>,
+    pub units: UnitChoices,
     pub paths: BTreeSet<PathBuf>,
     pub virtual_ips: BTreeSet<IpAddr>,
 }
@@ -194,6 +200,7 @@ fn query_all_units(systemd: &Systemd) -> Result<Vec<Unit>, SurveyError> {
 fn observe_unit(properties: &Unit, members: &[ProcessStat]) -> Result<ObservedUnit, SurveyError> {
     let mut unit = ObservedUnit {
         properties: properties.clone(),
+        commands: read_commands(properties)?,
         ..ObservedUnit::default()
     };
     if properties.is_running() {
@@ -208,15 +215,58 @@ fn observe_unit(properties: &Unit, members: &[ProcessStat]) -> Result<ObservedUn
     let processes = members.iter().map(|it| Process::new(it.pid.cast_signed()));
     for process in processes.flatten() {
         unit.user_ids.extend(process.status().map(|it| it.euid));
+        unit.files.extend(process.cwd());
         for descriptor in process.fd().into_iter().flatten().flatten() {
-            if let FDTarget::Path(path) = descriptor.target
-                && let Ok(device) = path.strip_prefix("/dev")
-            {
-                unit.devices.insert(device.to_owned());
-            }
+            let FDTarget::Path(path) = descriptor.target else {
+                continue;
+            };
+            match path.strip_prefix("/dev") {
+                Ok(device) => unit.devices.insert(device.to_owned()),
+                Err(_) => unit.files.insert(path),
+            };
+        }
+
+        let is_child = process.pid.to_string() != properties.get_property("MainPID");
+        if let Ok(stat) = process.stat()
+            && is_child
+            && has_run_for_long(&stat)
+        {
+            unit.lasting_child = Some(format!("{} (pid {})", stat.comm, stat.pid));
         }
     }
     Ok(unit)
+}
+
+fn has_run_for_long(stat: &Stat) -> bool {
+    let now = clock_gettime(ClockId::Boottime).tv_sec.unsigned_abs();
+    now.saturating_sub(stat.starttime / procfs::ticks_per_second()) >= LONG_JOB.as_secs()
+}
+
+/// Returns the value of [`ObservedUnit::commands`].
+fn read_commands(properties: &Unit) -> Result<String, SurveyError> {
+    let lines = properties
+        .list_commands()
+        .into_iter()
+        .map(|it| it.join(" "));
+    let mut text = Vec::from_iter(lines).join("\n");
+    let preparations = properties.get_property("ExecStartPre").split(" ; ");
+    text.extend(preparations.filter_map(|it| Some(format!("\n{}", it.strip_prefix("argv[]=")?))));
+
+    let mounts = list_mounts().map_err(reading("the mount table"))?;
+    for path in scripts::list_paths(&text) {
+        if is_packaged(&path) || !is_local(&mounts, &path) {
+            continue;
+        }
+        let found = none_if_missing(path.metadata()).map_err(reading(&path))?;
+        let may_be_script = found.is_some_and(|it| it.is_file() && it.len() <= MAX_SCRIPT_BYTES);
+        if may_be_script && list_packages_containing(&path).is_empty() {
+            let content = read_text(&path)?;
+            if content.starts_with("#!") || path.extension().is_some_and(|it| it == "sh") {
+                text = text + "\n" + &content;
+            }
+        }
+    }
+    Ok(text)
 }
 
 fn survey_file_systems(exceptions: &Exceptions, survey: &mut Survey) -> Result<(), SurveyError> {
@@ -345,7 +395,7 @@ fn list_candidates(survey: &Survey, inventory: &Inventory) -> Result<Vec<Candida
         let mut fixed = kept.iter().chain(&survey.mounts.copied);
         if fixed.any(|other| *other != path && other.starts_with(&path)) {
             open.extend(entries.into_iter().map(|entry| (entry, is_data_by_place)));
-        } else if !entries.is_empty() || found.uid() != 0 {
+        } else if !entries.is_empty() || !survey.mounts.copied.contains(&path) {
             let samples = entries.iter().take(MAX_SAMPLED_ENTRIES);
             let owners = samples.filter_map(|entry| Some(entry.symlink_metadata().ok()?.uid()));
             candidates.push(Candidate {

@@ -1,7 +1,7 @@
 use super::files::{self, Candidate};
 use super::plan::{Planner, choose_size};
 use super::survey::{Exceptions, Survey};
-use super::units::{ObservedUnit, Placement, parse_listen_property};
+use super::units::{ObservedUnit, Placement, UnitChoices, parse_listen_property};
 use crate::module::unit_properties::Unit;
 use crate::protect::plan::Options;
 use cluster_api::hosts::User;
@@ -22,13 +22,18 @@ fn build_unit(name: &str, properties: &str) -> ObservedUnit {
     let properties = Unit::parse(&text);
     ObservedUnit {
         ports: parse_listen_property(properties.get_property("Listen")),
+        commands: properties.get_property("Commands").to_owned(),
         properties,
         ..ObservedUnit::default()
     }
 }
 
 fn place(unit: &ObservedUnit) -> Placement {
-    unit.place(&BTreeSet::from(["agent@".into()]), &BTreeSet::from([1001]))
+    let choices = UnitChoices {
+        kept: BTreeSet::from(["agent@".into()]),
+        moved: BTreeSet::from(["forced".into()]),
+    };
+    unit.place(&choices, &BTreeSet::from([1001]))
 }
 
 fn build_plan(mut survey: Survey, units: Vec<ObservedUnit>, peer: TrialReport) -> ProtectionPlan {
@@ -77,6 +82,14 @@ fn unit_moves_unless_it_is_known_to_be_the_nodes() {
         ("agent.service", "", System),
         ("cron.service", "", Both),
         ("kmod.service", "DefaultDependencies=no", Both),
+        (
+            "own.service",
+            "DefaultDependencies=no|FragmentPath=/etc/own",
+            System,
+        ),
+        ("forced.service", "DefaultDependencies=no", System),
+        ("apt-cacher-ng.service", "", System),
+        ("cloud-backup.timer", "", System),
         ("rsyslog.service", "", Both),
         ("rsyslog.service", "Listen=0.0.0.0:514 (Datagram)", System),
         ("user@1000.service", "", Both),
@@ -102,9 +115,14 @@ fn unit_that_cannot_work_inside_is_refused_with_the_reason() {
             "in the kernel",
         ),
         (
-            build_unit("a.service", "ExecStartPre={ path=/sbin/modprobe ; }"),
-            "kernel module",
+            build_unit("a.service", "Commands=/sbin/modprobe tun"),
+            "kernel with `modprobe`",
         ),
+        (
+            build_unit("a.service", "Commands=ip route add x"),
+            "with `ip`",
+        ),
+        (build_unit("a.service", "Commands=ip route show # nft"), ""),
         (build_unit("a.service", "Transient=yes"), "no unit file"),
         (
             build_unit("a.service", "ActiveState=failed|WantedBy=b"),
@@ -188,6 +206,8 @@ fn only_data_that_the_node_does_not_need_is_set_aside() {
         candidates: vec![
             candidate("/srv/share", 0, ""),
             candidate("/opt/agent", 0, ""),
+            candidate("/srv/agent", 0, ""),
+            candidate("/var/lib/samba", 0, "samba samba-common"),
             candidate("/var/lib/redmine", 33, "redmine"),
             candidate("/var/lib/krb5kdc", 0, "krb5-kdc"),
             candidate("/var/lib/mysql", 105, ""),
@@ -196,15 +216,14 @@ fn only_data_that_the_node_does_not_need_is_set_aside() {
         ],
         ..Survey::default()
     };
-    let mut units = vec![build_unit(
-        "agent@x.service",
-        "ExecStart={ path=/opt/agent/run ; }",
-    )];
+    let agent = "ExecStart={ path=/opt/agent/run ; }|Commands=echo >>/srv/agent/out";
+    let mut units = vec![build_unit("agent@x.service", agent)];
     for (package, user) in [
         ("apache2", 33),
         ("krb5-kdc", 0),
         ("mariadb-server", 105),
         ("rsync", 0),
+        ("samba", 0),
     ] {
         let mut unit = build_unit(&format!("{package}.service"), "");
         unit.user_ids = BTreeSet::from([0, user]);
@@ -219,9 +238,18 @@ fn only_data_that_the_node_does_not_need_is_set_aside() {
         "/var/lib/krb5kdc",
         "/var/lib/mysql",
         "/var/lib/redmine",
+        "/var/lib/samba",
     ];
     assert!(server.old_data.iter().eq(expected.map(Path::new)));
-    let held = ["apache2", "krb5-kdc", "mariadb-server", "redmine"];
+    let held = [
+        "apache2",
+        "krb5-kdc",
+        "mariadb-server",
+        "redmine",
+        "samba",
+        "samba-common",
+    ];
+    assert!(plan.warnings[0].contains("use /opt/agent, /srv/agent."));
     assert!(server.packages.iter().eq(held));
 }
 

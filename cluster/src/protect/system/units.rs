@@ -1,16 +1,17 @@
 //! Decides where each unit of a server runs after its move.
 
+use super::scripts::find_node_tool;
 use crate::module::unit_properties::{Unit, matches_any_pattern};
 use cluster_config::ports::{Port, Protocol};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// The properties that the decisions need.
 pub(super) const PROPERTIES: &str = "\
     Id,LoadState,ActiveState,SubState,Type,DefaultDependencies,Transient,FragmentPath,SourcePath,\
-    ControlGroup,WantedBy,RequiredBy,TriggeredBy,Listen,DynamicUser,StateDirectory,ExecStart,\
-    ExecStartPre";
+    MainPID,ControlGroup,WantedBy,RequiredBy,TriggeredBy,Listen,DynamicUser,StateDirectory,\
+    ExecStart,ExecStartPre";
 
 /// The template keeps these units from starting in a system.
 const NODE_UNITS: &str = include_str!("../../../../modules/system/node-units.txt");
@@ -20,7 +21,8 @@ const NODE_UNITS: &str = include_str!("../../../../modules/system/node-units.txt
 const SHARED_UNITS: &[&str] = &[
     "accounts-daemon",
     "anacron",
-    "apt-*",
+    "apt-daily*",
+    "apt-listchanges",
     "console-getty",
     "container-getty@*",
     "cron",
@@ -122,8 +124,23 @@ pub struct ObservedUnit {
     /// The open files below `/dev`, relative to it.
     pub devices: BTreeSet<PathBuf>,
     pub ports: BTreeSet<Port>,
+    /// The working directories and the other open files.
+    pub files: BTreeSet<PathBuf>,
+    /// Its commands, and the scripts among them that no package has installed.
+    pub commands: String,
+    /// The name of a process that has run for long, and is not the unit's main process.
+    pub lasting_child: Option<String>,
     /// The packages that have its file. They are determined only for a unit that moves.
     pub packages: BTreeSet<String>,
+}
+
+/// The names of the units whose place is decided, without their type.
+#[derive(Debug, Default)]
+pub struct UnitChoices {
+    /// These stay on the node.
+    pub kept: BTreeSet<String>,
+    /// These move, even if they seem unsuitable.
+    pub moved: BTreeSet<String>,
 }
 
 /// Where a unit runs after the move.
@@ -168,34 +185,50 @@ impl ObservedUnit {
         self.properties.get_property(property)
     }
 
-    /// `kept` names further units of the node, and `lingering` the IDs of the users whose own
-    /// services start at boot.
-    pub(super) fn place(&self, kept: &BTreeSet<String>, lingering: &BTreeSet<u32>) -> Placement {
+    /// `lingering` has the IDs of the users whose own services start at boot.
+    pub(super) fn place(&self, choices: &UnitChoices, lingering: &BTreeSet<u32>) -> Placement {
         let stem = self.stem();
-        let lines = NODE_UNITS.lines().filter(|line| !line.starts_with('#'));
-        let mut entries = lines
-            .flat_map(str::split_whitespace)
-            .chain(kept.iter().map(String::as_str));
         let has_cause = ["WantedBy", "RequiredBy", "TriggeredBy"]
             .iter()
             .any(|property| !self.get(property).is_empty());
-        let is_application = (LOG_SERVERS.contains(&stem) && !self.ports.is_empty())
+        let is_early = self.get("DefaultDependencies") == "no";
+        let is_application = self.is_among(&choices.moved)
+            || (LOG_SERVERS.contains(&stem) && !self.ports.is_empty())
             || lingering.iter().any(|id| stem == format!("user@{id}"));
 
         if self.get("LoadState") != "loaded" || !(has_cause || self.properties.is_in_use()) {
             Placement::Nowhere
-        } else if entries.any(|entry| is_named_by(stem, entry)) {
+        } else if self.has_name_of_node_unit() || self.is_among(&choices.kept) {
             Placement::Node
         } else if is_application || (self.properties.is_in_use() && self.find_kind().is_some()) {
             Placement::System
-        } else if matches_any(stem, SHARED_UNITS) {
+        } else if self.is_shared() {
             Placement::Both
-        } else if self.get("DefaultDependencies") == "no" && self.ports.is_empty() {
-            // Such a unit belongs to the early boot.
+        } else if is_early && self.ports.is_empty() && !self.is_custom() {
             Placement::Both
         } else {
             Placement::System
         }
+    }
+
+    pub(super) fn is_among(&self, names: &BTreeSet<String>) -> bool {
+        names.iter().any(|entry| is_named_by(self.stem(), entry))
+    }
+
+    pub(super) fn has_name_of_node_unit(&self) -> bool {
+        let lines = NODE_UNITS.lines().filter(|line| !line.starts_with('#'));
+        let mut entries = lines.flat_map(str::split_whitespace);
+        entries.any(|entry| is_named_by(self.stem(), entry))
+    }
+
+    pub(super) fn is_shared(&self) -> bool {
+        matches_any(self.stem(), SHARED_UNITS)
+    }
+
+    /// Returns true if an administrator has written the unit.
+    pub(super) fn is_custom(&self) -> bool {
+        let file = Path::new(self.get("FragmentPath"));
+        file.starts_with("/etc") || file.starts_with("/usr/local")
     }
 
     fn find_kind(&self) -> Option<&'static str> {
@@ -207,18 +240,15 @@ impl ObservedUnit {
     /// Returns the reason why the unit cannot work in a system, as a predicate.
     pub(super) fn find_obstacle(&self) -> Option<String> {
         let is_common = |device: &&PathBuf| COMMON_DEVICES.iter().any(|it| device.starts_with(it));
-        let loads_module = ["ExecStartPre", "ExecStart"]
-            .iter()
-            .any(|property| self.get(property).contains("/modprobe "));
 
-        if !self.properties.is_in_use() {
+        if let Some(tool) = find_node_tool(&self.commands) {
+            Some(format!("changes the network or the kernel with `{tool}`"))
+        } else if !self.properties.is_in_use() {
             None
         } else if let Some(reason) = self.find_kind() {
             Some(reason.to_owned())
         } else if let Some(device) = self.devices.iter().find(|device| !is_common(device)) {
             Some(format!("needs the device /dev/{}", device.display()))
-        } else if loads_module {
-            Some("loads a kernel module".to_owned())
         } else if self.get("Transient") == "yes" {
             Some("has no unit file, so no boot would start it".to_owned())
         } else {
@@ -239,6 +269,10 @@ impl ObservedUnit {
 
     pub(super) fn has_failed(&self) -> bool {
         self.get("ActiveState") == "failed"
+    }
+
+    pub(super) fn is_ssh(&self) -> bool {
+        matches!(self.stem(), "ssh" | "sshd")
     }
 
     pub(super) fn is_scheduler(&self) -> bool {

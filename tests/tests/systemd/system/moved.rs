@@ -192,6 +192,29 @@ fn refuse_and_undo(pair: &Pair) {
     expect_failure(one, PROTECT, "because it needs the device /dev/fuse");
     one.run_shell_command("systemctl stop tunnel");
 
+    one.run_shell_command(
+        "printf '#!/bin/sh\\nip route add 10.9.0.0/16 via 10.0.0.9\\nexit 0\\n' > /etc/rc.local
+         chmod +x /etc/rc.local; systemctl start rc-local",
+    );
+    expect_failure(one, PROTECT, "changes the network or the kernel with `ip`");
+    let plan = one.run_shell_command(&format!("{PROTECT} --dry-run --move rc-local"));
+    assert!(plan.contains("rc-local.service"), "{plan}");
+    one.run_shell_command("systemctl stop rc-local; rm /etc/rc.local; systemctl daemon-reload");
+
+    one.run_shell_command("mkdir /srv/$(printf 'caf\\351')");
+    expect_failure(one, PROTECT, "is not valid UTF-8");
+    one.run_shell_command("rmdir /srv/caf*");
+    expect_failure(one, &format!("{PROTECT} --keep cron"), "each need cron");
+
+    one.run_shell_command(
+        "echo '@reboot root exec sleep 7777' > /etc/cron.d/daemon
+         rm /run/crond.reboot; systemctl restart cron",
+    );
+    let job = one.wait_for_shell_command("pgrep -fx 'sleep 7777'");
+    let output = one.run_shell_command(&format!("! {PROTECT} 2>&1"));
+    assert!(output.contains(" job "), "{output}");
+    one.run_shell_command(&format!("rm /etc/cron.d/daemon; kill {job}"));
+
     let id = one.run_shell_command("id -u postgres");
     two.run_shell_command(&format!("useradd -r -u {} stranger", id.trim()));
     expect_failure(one, PROTECT, "postgres in the system and stranger on node2");
@@ -259,11 +282,13 @@ fn report_failures(pair: &Pair) {
         two.wait_for_shell_command(&format!("understudy status box --json | grep -F '{text}'"));
     }
 
-    run_inside(one, "systemctl start manual");
+    one.run_shell_command("understudy exec box systemctl rescue");
+    two.wait_for_shell_command("understudy status box --json | grep -F \"state is 'maintenance'\"");
+    run_inside(one, "systemctl default; systemctl start manual");
     two.run_shell_command("userdel outer");
     two.wait_for_shell_command(
         "understudy status box --json > /run/status
-        ! grep -E 'manual.service|shared_user_id' /run/status",
+        ! grep -E 'manual.service|shared_user_id|state is' /run/status",
     );
     pair.wait_in_sync(0);
 }

@@ -231,6 +231,9 @@ impl Mover<'_> {
 
     /// Gives a job or a session that uses the data a short time to end.
     fn assess_other_users(&self) -> Progress {
+        if let Some(job) = services::find_running_job(&self.record) {
+            return Progress::Settling(format!("the job {job} has not ended"));
+        }
         for path in self.list_data_directories() {
             let users = find_processes_using_dir(path);
             if !users.is_empty() {

@@ -4,8 +4,9 @@ use super::record::{self, MoveRecord, Stage};
 use super::tool::run_tool;
 use cluster_config::jobs::set_active;
 use cluster_config::lookup::{may_exist, none_if_missing};
-use fsrepl::objects::trees::{list_names, open_directory, remove_tree};
+use fsrepl::objects::trees::{list_names, open_directory, open_file_or_dir, remove_tree};
 use fsrepl::os::resolved_dir::open_configured_dir;
+use rustix::fd::{AsFd, OwnedFd};
 use rustix::fs::{IFlags, Mode, RenameFlags};
 use rustix::fs::{fstat, fsync, ioctl_getflags, ioctl_setflags, mkdirat, renameat_with};
 use rustix::io::Errno;
@@ -79,12 +80,25 @@ fn set_aside(path: &Path) -> io::Result<()> {
 
     for name in list_names(&dir)? {
         if *name != *ASIDE_NAME {
-            renameat_with(&dir, &name, &aside, &name, RenameFlags::NOREPLACE)?;
+            move_entry(&dir, &aside, &name)?;
         }
     }
     set_immutable(&dir, true)?;
     fsync(&aside)?;
     dir.sync_all()
+}
+
+fn move_entry(from: &File, to: &OwnedFd, name: &CStr) -> io::Result<()> {
+    let rename = || renameat_with(from, name, to, name, RenameFlags::NOREPLACE);
+    match rename() {
+        Err(Errno::PERM) => {
+            let entry = open_file_or_dir(from.as_fd(), name)?.ok_or(Errno::PERM)?;
+            let locking = IFlags::IMMUTABLE | IFlags::APPEND;
+            ioctl_setflags(&entry, ioctl_getflags(&entry)? - locking)?;
+            Ok(rename()?)
+        }
+        result => Ok(result?),
+    }
 }
 
 fn set_immutable(dir: &File, is_immutable: bool) -> io::Result<()> {
@@ -130,6 +144,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("orders");
         fs::write(&file, "tea").unwrap();
+        set_immutable(&File::open(&file).unwrap(), true).unwrap();
 
         set_aside(dir.path()).unwrap();
         set_aside(dir.path()).unwrap();

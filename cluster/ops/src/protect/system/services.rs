@@ -5,6 +5,7 @@ use super::tool::run_tool;
 use cluster_config::lookup::none_if_missing;
 use cluster_config::ports::Protocol;
 use fsrepl::os::durable::replace_file_with_mode;
+use fsrepl::os::process::{ProcessStat, all_processes};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
@@ -76,6 +77,22 @@ pub(super) fn list_busy_units(record: &MoveRecord) -> io::Result<Vec<String>> {
     let listing = control(&verb, &patterns)?;
     let names = listing.lines().filter_map(|line| line.split(' ').next());
     Ok(names.map(str::to_owned).collect())
+}
+
+/// Returns the name of a process that a paused unit has left behind, such as a job of cron.
+pub(super) fn find_running_job(record: &MoveRecord) -> Option<String> {
+    let paused = &record.server.running - &record.server.units;
+    let is_job = |process: &ProcessStat| {
+        // The process may have ended.
+        let groups = fs::read_to_string(format!("/proc/{}/cgroup", process.pid));
+        let is_paused = |line: &str| {
+            let unit = line.strip_prefix("0::/system.slice/");
+            unit.is_some_and(|unit| paused.contains(unit))
+        };
+        groups.is_ok_and(|groups| groups.lines().any(is_paused))
+    };
+    let job = all_processes().find(is_job)?;
+    Some(format!("{:?} (pid {})", job.name, job.pid))
 }
 
 fn list_stopped_units(record: &MoveRecord) -> BTreeSet<String> {

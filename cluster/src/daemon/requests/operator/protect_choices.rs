@@ -128,12 +128,8 @@ fn build_options(
         address,
         directories: resolve_directories(request, title)?,
         local_paths: request.local_paths.clone(),
-        kept_units: Vec::from_iter(
-            request
-                .kept_units
-                .iter()
-                .map(|it| strip_unit_type(it).into()),
-        ),
+        kept_units: strip_unit_types(&request.kept_units),
+        moved_units: strip_unit_types(&request.moved_units),
         hostname: request.hostname.clone(),
         values: request.values.clone(),
         replaces_peer: request.replace.is_some(),
@@ -141,6 +137,11 @@ fn build_options(
         test_url: request.test_url.clone(),
         test_command: request.test_command.clone(),
     })
+}
+
+fn strip_unit_types(units: &[String]) -> Vec<String> {
+    let names = units.iter().map(|unit| strip_unit_type(unit.trim()));
+    names.map(str::to_owned).collect()
 }
 
 /// Returns the real paths of the named directories. Only root's symbolic links are followed.

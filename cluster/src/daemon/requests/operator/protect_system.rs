@@ -139,7 +139,8 @@ fn validate_request(node: &Node, request: &ProtectRequest) -> Result<Systemd, Fa
 
 fn list_exceptions(node: &Node, options: &Options) -> Result<Exceptions, Failure> {
     let mut exceptions = Exceptions::default();
-    exceptions.units.extend(options.kept_units.iter().cloned());
+    exceptions.units.kept.extend(options.kept_units.clone());
+    exceptions.units.moved.extend(options.moved_units.clone());
     for path in &options.local_paths {
         let real = path.canonicalize().map_err(|err| {
             let operation = format!("cannot leave out {}", path.display());
@@ -151,7 +152,7 @@ fn list_exceptions(node: &Node, options: &Options) -> Result<Exceptions, Failure
     for module in node.modules.list().iter().map(|handle| &handle.module) {
         let units = list_services_of_module(module)?;
         let names = units.iter().map(|unit| strip_unit_type(unit).to_owned());
-        exceptions.units.extend(names);
+        exceptions.units.kept.extend(names);
 
         let paths = &mut exceptions.paths;
         paths.extend(module.application_directories());
