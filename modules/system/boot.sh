@@ -56,6 +56,7 @@ launch_system() {
 
     # Without that variable, /tmp would be a tmpfs. The network cannot be reconfigured, because a
     # system that shares it does not get CAP_NET_ADMIN.
+    # shellcheck disable=SC2034 # read by launch
     LAUNCH_PROPERTIES="Delegate=yes TasksMax=infinity RestartForceExitStatus=$REBOOT_STATUS SuccessExitStatus=$REBOOT_STATUS"
     launch system root env SYSTEMD_NSPAWN_TMPFS_TMP=0 systemd-nspawn --boot --directory="$ROOT" \
         --machine="$machine" --quiet --register=no --keep-unit --settings=no --console=read-only \
@@ -86,16 +87,20 @@ try_moved_server() {
     boot_system
 
     while IFS= read -r wanted_unit; do
-        run_inside "$CHECK_SECONDS" systemctl is-active --quiet -- "$wanted_unit" && continue
-        # The unit may have been started by hand.
-        run_inside "$CHECK_SECONDS" systemctl add-wants --quiet -- multi-user.target "$wanted_unit" &&
-            run_inside "$BOOT_SECONDS" systemctl start -- "$wanted_unit" &&
-            run_inside "$CHECK_SECONDS" systemctl is-active --quiet -- "$wanted_unit" ||
-            reject_unit "$wanted_unit"
+        is_active "$wanted_unit" || adopt_unit "$wanted_unit" || reject_unit "$wanted_unit"
     done < "$TRIAL_FILE"
 
     failed_units=$(list_failed_units) || fail "the system's systemd does not respond"
     [ -z "$failed_units" ] || reject_unit "${failed_units%% *}"
+}
+
+is_active() { run_inside "$CHECK_SECONDS" systemctl is-active --quiet -- "$1"; }
+
+# Starts a unit that ran only because someone had started it, now and at every boot.
+adopt_unit() {
+    run_inside "$CHECK_SECONDS" systemctl add-wants --quiet -- multi-user.target "$1" &&
+        run_inside "$BOOT_SECONDS" systemctl start -- "$1" &&
+        is_active "$1"
 }
 
 reject_unit() {

@@ -1,5 +1,7 @@
 # Creates the system from SOURCE. An interrupted creation begins again.
 # shellcheck shell=sh
+STORAGE=${SYSTEM_DIRECTORY:-}
+ROOT=$STORAGE/root
 SOURCE=${SOURCE:-none}
 DEBIAN_MIRROR=${DEBIAN_MIRROR:-}
 # Exists once ROOT is a whole system, which is then never created again.

@@ -2,8 +2,6 @@
 #
 # The system's users control its symbolic links, so only programs inside it may access its files.
 # shellcheck shell=sh
-STORAGE=${SYSTEM_DIRECTORY:-}
-ROOT=$STORAGE/root
 SYSTEM_UNIT=$(launched_unit system)
 CHECK_SECONDS=${CHECK_SECONDS:-8}
 # Exists while the start has booted nothing, because the server has yet to move in.
@@ -26,8 +24,11 @@ find_init() {
     init_parent=$(pid_of_launched system)
     [ -n "$init_parent" ] || return 0
     grep -lsx "PPid:[[:space:]]*$init_parent" /proc/[0-9]*/status | while IFS=/ read -r _ _ init_pid _; do
-        # Before it executes systemd, the process still has the node's files.
-        if grep -qsx systemd "/proc/$init_pid/comm"; then print_line "$init_pid"; fi
+        # Before it executes systemd, the process still has the node's files. That creates its
+        # socket only after it has set the host name.
+        if grep -qsx systemd "/proc/$init_pid/comm" && [ -S "/proc/$init_pid/root/run/systemd/private" ]; then
+            print_line "$init_pid"
+        fi
     done
 }
 

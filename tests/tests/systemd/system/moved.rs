@@ -95,6 +95,36 @@ fn system_and_nodes_are_administered_independently() {
 }
 
 #[test]
+fn system_is_fenced_after_a_pulled_cable_and_a_killed_engine() {
+    if !SLOW.should_run() {
+        return;
+    }
+    run_with_image("system-fenced", IMAGE, |lab, image| {
+        let pair = set_up(lab, image);
+        let _witness = pair.add_witness(lab);
+        let [one, two] = &pair.nodes;
+        one.run_shell_command(&format!("{PROTECT} --no-test --set size=1500MiB"));
+        pair.wait_in_sync(0);
+        let client = Client::start(&pair.hub);
+        let has_no_system = "! pgrep -x 'postgres|nginx|systemd-nspawn'";
+
+        client.wait_for_more_acks();
+        one.host.set_link_up(0, false);
+        two.wait_for_shell_command("understudy exec box pg_isready");
+        client.wait_for_more_acks();
+        one.wait_for_shell_command(has_no_system);
+        one.host.set_link_up(0, true);
+        pair.wait_in_sync(1);
+
+        two.run_shell_command("kill -KILL $(pgrep -f ' engine /run/understudy/[b]ox')");
+        pair.wait_in_sync(0);
+        two.run_shell_command(has_no_system);
+        client.wait_for_more_acks();
+        assert_has_numbers(&pair, "10.0.0.100", &client.stop());
+    });
+}
+
+#[test]
 fn year_of_administration_leaves_no_difference() {
     if SLOW.should_run() {
         run_with_timeout("system-year", IMAGE, 3 * SCENARIO_TIMEOUT, |lab, image| {

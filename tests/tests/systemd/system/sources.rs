@@ -1,6 +1,6 @@
 //! Creates systems with the template, from each kind of source.
 
-use super::super::{Machine, Pair, SLOW, run_with_image};
+use super::super::{Pair, SLOW, run_with_image};
 use super::{IMAGE, SCRIPTS, install, read_manual_commands, run_inside};
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -72,16 +72,15 @@ fn directory_and_archive_are_imported() {
     run_with_image("system-import", IMAGE, |lab, image| {
         let mut pair = Pair::set_up_without_module(lab, image);
         for node in &pair.nodes {
-            node.run_shell_command("mkdir /srv/box");
+            node.run_shell_command("mkdir /srv/other");
         }
         let node = &pair.nodes[0];
         // On the node, these links would lead to its own files.
         node.run_shell_command(
-            "set -e; mkdir /srv/source; cd /srv/source; mkdir dev proc run sys root tmp var
-             cp -a /bin /etc /lib* /sbin /usr .; rm -r etc/understudy*
-             echo intact > /root/canary
+            "set -e; mkdir /srv/source; cd /srv/source; mkdir dev proc run sys root tmp
+             cp -a /bin /etc /lib* /sbin /usr /var .; rm -r etc/understudy* var/lib/understudy
              for file in hostname hosts machine-id resolv.conf; do
-                 ln -sf /root/canary etc/$file
+                 echo intact > /root/canary-$file; ln -sf /root/canary-$file etc/$file
              done
              echo 'inner:x:4242:4242:::' >> etc/passwd; useradd -u 4242 outer
              tar -cf /root/box.tar .",
@@ -89,7 +88,7 @@ fn directory_and_archive_are_imported() {
 
         let create = "understudy module create box --from system --set directory=/srv/box";
         node.run_shell_command(&format!(
-            "{create} --set source=/root/box.tar --set volume=no && understudy config apply --yes"
+            "{create} --set source=/root/box.tar --set size=1GiB && understudy config apply --yes"
         ));
         let promote = "! understudy promote box --accept first && understudy log box";
         let log = node.run_shell_command(promote);
@@ -102,20 +101,34 @@ fn directory_and_archive_are_imported() {
         assert_system_follows(lab, &mut pair);
 
         let node = &pair.nodes[0];
-        import_directory(node);
-        assert_eq!(node.run_shell_command("cat /root/canary"), "intact\n");
+        import_directory(&pair);
+        assert_eq!(
+            node.run_shell_command("cat /root/canary-* | uniq"),
+            "intact\n"
+        );
     });
 }
 
-fn import_directory(node: &Machine) {
-    let name = node.run_shell_command(
+fn import_directory(pair: &Pair) {
+    let name = pair.nodes[0].run_shell_command(
         "exec 3>&1 >&2; set -e
          understudy module create other --from system --set directory=/srv/other \
-             --set source=/srv/source --set size=1GiB --set hostname=second
+             --set source=/srv/source --set volume=no --set hostname=second
          understudy config apply --yes; understudy promote other --accept first
          understudy exec other hostname >&3",
     );
     assert_eq!(name, "second\n");
+
+    let [one, two] = &pair.nodes;
+    one.wait_for_shell_command("understudy swap other");
+    assert_eq!(
+        two.run_shell_command("understudy exec other hostname"),
+        name
+    );
+    // Both the mount and the secondary's copy are private.
+    for node in &pair.nodes {
+        node.run_shell_command("! setpriv --reuid=1 --regid=1 --clear-groups ls /srv/other/root");
+    }
 }
 
 /// Checks that a file and the identity survive a switchover, a killed system and a power cut.
