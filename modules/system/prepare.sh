@@ -7,7 +7,11 @@ mkdir -p /boot
 [ -z "$NAME" ] || printf '%s\n' "$NAME" > /etc/hostname
 name=$(sed -n '/^[^#]/{p;q;}' /etc/hostname)
 
-grep -qsx '[0-9a-f]\{32\}' /etc/machine-id || printf '%s\n' "$MACHINE_ID" > /etc/machine-id
+# systemd-nspawn reads this file from outside, where a link would lead to the node's files.
+machine_id=$(grep -sx '[0-9a-f]\{32\}' /etc/machine-id) || machine_id=$MACHINE_ID
+rm -f /etc/machine-id
+printf '%s\n' "$machine_id" > /etc/machine-id
+chmod 444 /etc/machine-id
 
 # The former address of the server is that of only one node.
 [ -s /etc/hosts ] || printf '127.0.0.1 localhost\n::1 localhost\n' > /etc/hosts

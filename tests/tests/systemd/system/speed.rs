@@ -43,7 +43,7 @@ fn report(name: &str, mut samples: Vec<f64>) {
 fn compare_throughput(pair: &Pair) {
     let run_pgbench = |port, options: &[&str]| {
         let server = ["pgbench", "-h", "10.0.0.1", "-U", "postgres", "-p", port];
-        pair.hub.run(server.iter().chain(options).copied())
+        pair.hub.run([&server, options, &["postgres"]].concat())
     };
     let measure_rate = |port| {
         let output = run_pgbench(port, &["-c", "8", "-j", "2", "-T", PGBENCH_SECONDS]);
