@@ -195,9 +195,9 @@ Examples:
     understudy protect --system --name office --address 10.0.0.100
 
 Run this on the node where the application is running; without --system, it must be installed on \
-the other node too. The command finds the application's data, stops and disables its units on both nodes, \
-starts it as a module, copies the data, and tests a switchover. If the application does not \
-start, systemd runs it as before. `understudy unprotect` gives it back later.";
+the other node too. The command finds the application's data, stops and disables its units on \
+both nodes, starts it as a module, copies the data, and tests a switchover. If the application \
+does not start, systemd runs it as before. `understudy unprotect` gives it back later.";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = PROTECT_EXAMPLES)]

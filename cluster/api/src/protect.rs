@@ -157,7 +157,7 @@ pub struct ProtectTask {
     pub clients: Vec<TestClient>,
     /// Set if the whole server moves. There are no `units` and `directories` then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub server: Option<ServerMove>,
+    pub server: Option<Box<ServerMove>>,
 }
 
 /// The move of a whole server into a system. The server also stores it, as a part of its record.

@@ -120,7 +120,10 @@ impl<'a> LiveCopy<'a> {
         match result {
             Ok(()) => self.versions.extend(last_version),
             // A directory was moved or removed during its visit. The last pass copies the rest.
-            Err(CopyError { errno, .. }) if matches!(errno, Errno::NOENT | Errno::STALE) => {}
+            Err(CopyError {
+                errno: Errno::NOENT | Errno::STALE,
+                ..
+            }) => {}
             Err(err) => return Err(err.into()),
         }
         Ok(())

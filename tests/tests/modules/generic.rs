@@ -20,7 +20,8 @@ lives() {
 }
 print_property() {
     case $1 in
-        MainPID) if lives && [ ! -e "$STAND_IN/hide-main-pid" ]; then echo "$pid"; else echo 0; fi ;;
+        MainPID)
+            if lives && [ ! -e "$STAND_IN/hide-main-pid" ]; then echo "$pid"; else echo 0; fi ;;
         SubState) if lives; then echo running; else echo dead; fi ;;
         ControlGroup)
             lives && [ -e "$STAND_IN/hide-main-pid" ] || return 0

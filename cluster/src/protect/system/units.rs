@@ -192,6 +192,7 @@ impl ObservedUnit {
             .iter()
             .any(|property| !self.get(property).is_empty());
         let is_early = self.get("DefaultDependencies") == "no";
+        let is_part_of_boot = is_early && self.ports.is_empty() && !self.is_custom();
         let is_application = self.is_among(&choices.moved)
             || (LOG_SERVERS.contains(&stem) && !self.ports.is_empty())
             || lingering.iter().any(|id| stem == format!("user@{id}"));
@@ -202,9 +203,7 @@ impl ObservedUnit {
             Placement::Node
         } else if is_application || (self.properties.is_in_use() && self.find_kind().is_some()) {
             Placement::System
-        } else if self.is_shared() {
-            Placement::Both
-        } else if is_early && self.ports.is_empty() && !self.is_custom() {
+        } else if self.is_shared() || is_part_of_boot {
             Placement::Both
         } else {
             Placement::System

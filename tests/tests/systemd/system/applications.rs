@@ -110,4 +110,5 @@ macro_rules! define_tests {
     )*};
 }
 
-define_tests!(bacula cvs ejabberd exim fossil freeradius gitea gitolite inn kerberos redmine tryton);
+define_tests!(bacula cvs ejabberd exim fossil freeradius);
+define_tests!(gitea gitolite inn kerberos redmine tryton);

@@ -16,8 +16,8 @@ use tests::lab::Lab;
 const STORAGE: &str = "/var/lib/understudy-systems/box";
 const SSH: &str = "ssh -i /root/.ssh/key -o StrictHostKeyChecking=no -o BatchMode=yes";
 
-/// Adds an administrator, a user, a Git account, a share, a job, a service that was started by hand,
-/// and a link that means something else on the node.
+/// Adds an administrator, a user, a Git account, a share, a job, a service that was started by
+/// hand, and a link that means something else on the node.
 const POPULATE: &str = r#"set -e
 ssh-keygen -q -t ed25519 -N '' -f /root/.ssh/key
 for home in /home/admin /home/anna /var/lib/git; do

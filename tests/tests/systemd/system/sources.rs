@@ -97,6 +97,8 @@ fn directory_and_archive_are_imported() {
             "{log}"
         );
         node.run_shell_command("userdel outer; understudy reset box");
+        // The start has also failed on the other node, which lacks the source.
+        node.wait_for_shell_command("understudy exec box true && understudy reset box");
         node.wait_for_shell_command("understudy status box | grep -F 'OK [in_sync]'");
         assert_system_follows(lab, &mut pair);
 

@@ -37,7 +37,7 @@ fn measure() {
 fn report(name: &str, mut samples: Vec<f64>) {
     samples.sort_by(f64::total_cmp);
     let median = samples[samples.len() / 2];
-    println!("RESULT {name}: median {median:.2} of {samples:.2?}");
+    eprintln!("RESULT {name}: median {median:.2} of {samples:.2?}");
 }
 
 fn compare_throughput(pair: &Pair) {

@@ -162,7 +162,7 @@ impl Planner<'_> {
         self.assess_files(&mut plan, &server);
         self.assess_space(&mut plan);
         self.assess_peer(&mut plan, &server);
-        plan.task.server = Some(server);
+        plan.task.server = Some(Box::new(server));
         Ok(plan)
     }
 
