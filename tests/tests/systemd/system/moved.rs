@@ -167,14 +167,17 @@ fn set_up(lab: &Arc<Lab>, image: &Path) -> Pair {
     pair
 }
 
-/// A user keeps writing over SSH, which the node's own server would accept throughout the move.
+/// A user keeps writing over SSH, which the node's own server would accept throughout the move. A
+/// slow login that began before the services stopped rightly makes the first attempt fail.
 fn move_during_logins(node: &Machine) {
     let acknowledged = node.run_shell_command(&format!(
         "for n in $(seq 2000); do
              [ ! -e /run/moved ] || break
              {SSH} anna@10.0.0.1 \"cd /; echo $n >> ~/notes\" && echo $n; sleep 0.3
          done 2> /dev/null &
-         {PROTECT} --set size=1500MiB >&2; status=$?; touch /run/moved; wait; exit $status"
+         move() {{ {PROTECT} --set size=1500MiB > /run/output 2>&1; }}
+         move || {{ grep -q 'anna/notes.* has changed after its copy' /run/output && move; }}
+         status=$?; cat /run/output >&2; touch /run/moved; wait; exit $status"
     ));
     assert_ne!(acknowledged, "");
     assert_eq!(run_inside(node, "cat /home/anna/notes"), acknowledged);
