@@ -8,9 +8,9 @@ mkdir -p /boot
 name=$(sed -n '/^[^#]/{p;q;}' /etc/hostname)
 
 # systemd-nspawn reads this file from outside, where a link would lead to the node's files.
-machine_id=$(grep -sx '[0-9a-f]\{32\}' /etc/machine-id) || machine_id=$MACHINE_ID
+identity=$(grep -sx '[0-9a-f]\{32\}' /etc/machine-id) || identity=$MACHINE_ID
 rm -f /etc/machine-id
-printf '%s\n' "$machine_id" > /etc/machine-id
+printf '%s\n' "$identity" > /etc/machine-id
 chmod 444 /etc/machine-id
 
 # The former address of the server is that of only one node.
