@@ -8,7 +8,7 @@ use std::process::Command;
 use tests::lab::understudy_binary;
 
 /// For each proven template, a file in `tests/tests` that runs it with the real application.
-const TESTED: [(&str, &str); 14] = [
+const TESTED: [(&str, &str); 15] = [
     ("apache", "modules/web.rs"),
     ("docker", "systemd/templates.rs"),
     ("farm", "modules/generic.rs"),
@@ -23,6 +23,7 @@ const TESTED: [(&str, &str); 14] = [
     ("postgresql", "modules/postgresql.rs"),
     ("samba", "systemd/templates.rs"),
     ("service", "modules/generic.rs"),
+    ("system", "systemd/system/sources.rs"),
 ];
 
 fn read(path: &str) -> String {
