@@ -176,6 +176,25 @@ fn usage_error_of_the_monitoring_plugin_is_unknown() {
     assert_eq!(code(&["status", "--warning", "5"]), Some(2));
 }
 
+/// Regression test: with `/*`, a pair was in sync although it replicated nothing.
+#[test]
+fn mount_refuses_misleading_exclude_patterns() {
+    let run = tempfile::tempdir().unwrap();
+    let data = tempfile::tempdir().unwrap();
+    let dir = data.path().to_str().unwrap();
+    for (pattern, expected) in [
+        ("/*", "excludes either everything or nothing"),
+        ("/**", "excludes either everything or nothing"),
+        ("/cache/", "write \"/cache\""),
+        (&format!("{dir}/cache"), "repeats the path of the directory"),
+    ] {
+        let mount = ["mount", dir, "--to", "127.0.0.1:1", "--insecure"];
+        let args = [&mount[..], &["--exclude", pattern]].concat();
+        assert_command_fails(run.path(), &args, 2, expected);
+    }
+    assert_eq!(std::fs::read_dir(dir).unwrap().count(), 0);
+}
+
 #[test]
 fn months_are_not_taken_for_minutes() {
     let run = tempfile::tempdir().unwrap();

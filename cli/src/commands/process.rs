@@ -2,12 +2,14 @@
 //! directory without a cluster, `engine` (started by the daemon for a module), `daemon` and
 //! `witness`. Also `keygen`, which creates the shared key of a pair.
 
+use super::module::usage_error;
 use crate::args::{
     DaemonArgs, EngineArgs, Global, KeygenArgs, MountArgs, ReceiveArgs, WitnessArgs,
 };
 use crate::{engine, output, replica, stream};
 use cluster::daemon::{self, AfterExit, Options};
 use cluster::witness::WitnessServer;
+use cluster_config::exclude::find_exclude_mistake;
 use cluster_console::WebConsole;
 use fsrepl::engine::options::{
     DirectoryOptions, EngineResult, Listen, MountOptions, ReceiveOptions,
@@ -36,6 +38,13 @@ pub fn run_mount(args: &MountArgs, global: &Global) -> EngineResult {
 fn build_mount_options(args: &MountArgs, global: &Global) -> Result<MountOptions, Failure> {
     let dir = replica::canonicalize_directory(&args.dir)?;
     let name = replica::replica_name(args.name.as_deref(), &dir);
+    for pattern in &args.exclude {
+        if let Some(mistake) = find_exclude_mistake(pattern, Some(&dir)) {
+            let reason = format!("{pattern:?} {}", mistake.text);
+            return Err(usage_error("invalid --exclude", &reason, &mistake.hint));
+        }
+    }
+
     Ok(MountOptions {
         directories: vec![DirectoryOptions {
             volume: super::volume::build_standalone_options(&args.block, &name)?,

@@ -77,7 +77,11 @@ pub fn detect_template_values(
 ) -> Result<Vec<String>, ValuesError> {
     normalize_values(template, values);
     let mut found = detect_instance(template, values)?;
-    found.extend(complete_addresses(template, values)?);
+    found.extend(complete_addresses(
+        template,
+        values,
+        find_local_prefix_length,
+    )?);
     values.extend(found.iter().cloned());
     for key in template
         .keys
@@ -119,6 +123,7 @@ fn normalize_values(template: &Template, values: &mut Values) {
 fn complete_addresses(
     template: &Template,
     values: &Values,
+    find_prefix_length: impl Fn(IpAddr) -> Option<u8>,
 ) -> Result<Vec<(String, String)>, ValuesError> {
     let mut completed = Vec::new();
     for key in template
@@ -129,7 +134,7 @@ fn complete_addresses(
         let Some(Ok(ip)) = values.get(&key.name).map(|it| it.trim().parse::<IpAddr>()) else {
             continue;
         };
-        let length = find_local_prefix_length(ip).ok_or_else(|| ValuesError::Value {
+        let length = find_prefix_length(ip).ok_or_else(|| ValuesError::Value {
             key: key.name.clone(),
             reason: format!("{ip} is in no network of this machine"),
             advice: "correct it, or add its prefix length".into(),
@@ -376,6 +381,20 @@ mod tests {
     use super::*;
     use crate::templates::find_template;
     use std::os::unix::fs::PermissionsExt;
+
+    #[test]
+    fn address_without_a_prefix_gets_that_of_the_local_network() {
+        let template = find_template("postgresql").unwrap();
+        let complete = |address: &str, local_length: Option<u8>| {
+            let values = Values::from([("address".to_owned(), address.to_owned())]);
+            complete_addresses(template, &values, |_| local_length).ok()
+        };
+
+        let completed = ("address".to_owned(), "10.0.0.9/22".to_owned());
+        assert_eq!(complete(" 10.0.0.9", Some(22)), Some(vec![completed]));
+        assert_eq!(complete("10.0.0.9/24", Some(22)), Some(Vec::new()));
+        assert_eq!(complete("10.0.0.9", None), None);
+    }
 
     #[test]
     fn module_is_created_atomically_and_never_replaced() {

@@ -19,12 +19,14 @@ pub mod create;
 pub mod disks;
 pub mod edit;
 pub mod environment;
+pub mod exclude;
 pub mod import;
 pub mod jobs;
 pub mod limits;
 pub mod load;
 pub mod lookup;
 mod module;
+pub mod notification;
 mod parse;
 pub mod ports;
 pub mod push;
@@ -58,11 +60,6 @@ pub use parse::{
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::path::{Path, PathBuf};
-
-/// The names that a notification supplies to a program and to `webhook_body`.
-pub const NOTIFICATION_VARIABLES: [&str; 10] = [
-    "cluster", "node", "id", "module", "event", "level", "code", "action", "title", "text",
-];
 
 /// An error in a configuration file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -75,14 +75,20 @@ pub fn parse_unlimited_duration(text: &str) -> Option<Duration> {
     }
 }
 
+/// Parses `ADDRESS[/PREFIX]`. As for `ip address`, the default is the length of a single host. The
+/// length of a local network would make the meaning of a file depend on the state of an interface.
+pub(super) fn parse_cidr(text: &str) -> Option<(IpAddr, u8)> {
+    let mut parts = text.trim().splitn(2, '/');
+    let address: IpAddr = parts.next()?.parse().ok()?;
+    let longest = if address.is_ipv4() { 32 } else { 128 };
+    let prefix = parts.next().map_or(Ok(longest), str::parse).ok()?;
+    (1..=longest).contains(&prefix).then_some((address, prefix))
+}
+
 /// Parses the address of a host. A prefix length, as `ip address` prints it, is ignored.
 pub fn parse_host_address(text: &str) -> Option<IpAddr> {
-    let (address, prefix) = text.trim().split_once('/').unwrap_or((text.trim(), "0"));
-    let address: IpAddr = address.parse().ok()?;
-    let longest = if address.is_ipv4() { 32 } else { 128 };
-    let prefix: u8 = prefix.parse().ok()?;
-    (prefix <= longest && (prefix == 0 || !is_network_or_broadcast(address, prefix)))
-        .then_some(address)
+    let (address, prefix) = parse_cidr(text)?;
+    (!is_network_or_broadcast(address, prefix)).then_some(address)
 }
 
 /// IPv6 and the two smallest sizes of IPv4 subnets have no such addresses.

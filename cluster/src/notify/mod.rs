@@ -671,7 +671,7 @@ mod tests {
         let names = sample_notification("")
             .template_variables()
             .map(|(name, _)| name);
-        assert_eq!(names, cluster_config::NOTIFICATION_VARIABLES);
+        assert_eq!(names, cluster_config::notification::VARIABLES);
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use super::{DeliveryError, Notification};
 use crate::module::limits;
+use cluster_config::notification::substitute;
 use serde_json::json;
 use std::sync::Arc;
 use ureq::http::StatusCode;
@@ -94,23 +95,14 @@ fn defuse_chat_markup(text: &str) -> String {
 
 /// Replaces each `{name}` in `template`, but none in a value. Values are escaped if `is_json`.
 fn fill_template(template: &str, is_json: bool, variables: &[(&str, String)]) -> String {
-    let mut pieces = template.split('{');
-    let mut body = pieces.next().unwrap_or_default().to_owned();
-    for piece in pieces {
-        let found = piece.split_once('}').and_then(|(name, rest)| {
-            let (_, value) = variables.iter().find(|(known, _)| *known == name)?;
-            Some((value, rest))
-        });
-        match found {
-            Some((value, rest)) if is_json => {
-                let quoted = json!(value).to_string();
-                body.extend([&quoted[1..quoted.len() - 1], rest]);
-            }
-            Some((value, rest)) => body.extend([value.as_str(), rest]),
-            None => body.extend(["{", piece]),
+    substitute(template, |name| {
+        let (_, value) = variables.iter().find(|(known, _)| *known == name)?;
+        if !is_json {
+            return Some(value.clone());
         }
-    }
-    body
+        let quoted = json!(value).to_string();
+        Some(quoted[1..quoted.len() - 1].to_owned())
+    })
 }
 
 #[cfg(test)]

@@ -33,7 +33,7 @@ fn read_virtual_ip(
     });
     let expected = "an address with a prefix length, such as \"10.0.0.100/24\"";
     let address = section.require("address", expected).and_then(|value| {
-        let (address, prefix) = value.parse_with(expected, parse_cidr)?;
+        let (address, prefix) = value.parse_with(expected, parse_virtual_ip)?;
         let nodes = context.cluster.nodes.iter();
         let owners = nodes.filter(|node| {
             node.networks
@@ -138,15 +138,8 @@ fn read_virtual_ip(
     })
 }
 
-/// Parses `ADDRESS[/PREFIX]`. As for `ip address`, the default is the length of a single host. The
-/// length of a local network would make the meaning of a file depend on the state of an interface.
-fn parse_cidr(text: &str) -> Option<(IpAddr, u8)> {
-    let mut parts = text.trim().splitn(2, '/');
-    let address: IpAddr = parts.next()?.parse().ok()?;
-    let longest = if address.is_ipv4() { 32 } else { 128 };
-    let prefix = parts.next().map_or(Ok(longest), str::parse).ok()?;
-    let usable = !address.is_unspecified() && !address.is_multicast();
-    (usable && (1..=longest).contains(&prefix)).then_some((address, prefix))
+fn parse_virtual_ip(text: &str) -> Option<(IpAddr, u8)> {
+    parse::parse_cidr(text).filter(|(ip, _)| !ip.is_unspecified() && !ip.is_multicast())
 }
 
 pub(super) fn read_farm(

@@ -1,8 +1,8 @@
 //! Parses `cluster.toml`.
 
 use super::{none_if_setting_is_invalid, read_command, read_host_address, read_path};
-use crate::NOTIFICATION_VARIABLES;
 use crate::load;
+use crate::notification::{VARIABLES, substitute};
 use crate::read::{Section, Value};
 use crate::{
     Cluster, ConsoleCertificate, Etcd, Fence, Network, NodeConfig, Notify, Ports, Quorum, Smtp,
@@ -628,21 +628,21 @@ fn read_notify(section: &Section<'_>, dir: &Path) -> Option<Notify> {
 
 fn read_webhook_body(value: &Value<'_>) -> Option<String> {
     let body = value.read_text("a string")?;
-    let is_word = |text: &&str| !text.is_empty() && text.bytes().all(|it| it.is_ascii_alphabetic());
-    let after_braces = body.split('{').skip(1);
-    let mut names = after_braces
-        .filter_map(|rest| Some(rest.split_once('}')?.0))
-        .filter(is_word);
-    let first_name = names.clone().next().unwrap_or_default();
-    let begins_with_name = body.trim_start().starts_with(&format!("{{{first_name}}}"));
+    let mut unknown = None;
+    let filled = substitute(body, |name| {
+        let is_word = !name.is_empty() && name.bytes().all(|it| it.is_ascii_alphabetic());
+        if is_word && !VARIABLES.contains(&name) {
+            unknown.get_or_insert(name.to_owned());
+        }
+        is_word.then(|| name.to_owned())
+    });
 
     if body.trim().is_empty() {
         value.report_mistake_in_secret("the body is empty", "remove the key, or write '{text}'");
-    } else if let Some(unknown) = names.find(|name| !NOTIFICATION_VARIABLES.contains(name)) {
-        let hint = format!("use one of {}", NOTIFICATION_VARIABLES.join(", "));
+    } else if let Some(unknown) = unknown {
+        let hint = format!("use one of {}", VARIABLES.join(", "));
         value.report_mistake_in_secret(&format!("{{{unknown}}} is not substituted"), &hint);
-    } else if body.trim_start().starts_with('{')
-        && !begins_with_name
+    } else if filled.trim_start().starts_with('{')
         && let Err(err) = serde_json::from_str::<serde::de::IgnoredAny>(body)
     {
         let text = format!("the body is not valid JSON ({err}), and is sent as plain text");

@@ -6,6 +6,7 @@ use super::{
 };
 use crate::Threshold;
 use crate::accounts::Account;
+use crate::exclude::find_exclude_mistake;
 use crate::read::{Section, Value};
 use crate::templates::{Template, find_template};
 use crate::{
@@ -816,40 +817,12 @@ fn read_exclude_patterns(value: &Value<'_>, directory: Option<&Path>) -> Vec<Str
                 "",
             ),
             Ok(_) => {
-                check_pattern(&item, text, directory);
+                if let Some(mistake) = find_exclude_mistake(text, directory) {
+                    item.report_mistake(&mistake.text, &mistake.hint);
+                }
                 patterns.push(text.to_owned());
             }
         }
     }
     patterns
-}
-
-/// The pattern is never corrected, because that would stop the replication of existing files.
-fn check_pattern(item: &Value<'_>, pattern: &str, directory: Option<&Path>) {
-    let normalized = PathBuf::from_iter(Path::new(pattern.trim_end()).components());
-    let below = directory.and_then(|directory| normalized.strip_prefix(directory).ok());
-    let intended = below.map_or(normalized.clone(), |below| Path::new("/").join(below));
-    let intended = intended.to_string_lossy();
-    let is_everything = matches!(intended.replace("/**", "").as_str(), "" | "/" | "/*")
-        && !intended.starts_with("/*/");
-
-    let hint = format!("write {intended:?}");
-    if is_everything {
-        let hint = "name only the parts that need no replication, as in \"/cache\"";
-        item.report_mistake("excludes either everything or nothing", hint);
-    } else if pattern.contains(", /") {
-        item.report_mistake(
-            "is a single pattern",
-            "write a list, as in [\"/a\", \"/b\"]",
-        );
-    } else if normalized.iter().any(|part| part == "..") {
-        item.report_mistake("matches nothing", "write the path without `..`");
-    } else if below.is_some() {
-        item.report_mistake(
-            "repeats the path of the directory, below which it is matched",
-            &hint,
-        );
-    } else if intended != pattern {
-        item.report_mistake("does not match the path that it resembles", &hint);
-    }
 }
