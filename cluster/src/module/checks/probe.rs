@@ -82,19 +82,30 @@ pub enum ProbeError {
 }
 
 impl ProbeError {
-    /// Returns false if the error only keeps the status from being OK, and does not count towards
-    /// the check's `fall`.
-    pub fn is_failure(&self) -> bool {
+    /// Returns how the probe counts towards the check's `rise` and `fall`. Every error also keeps
+    /// the status from being OK.
+    pub fn verdict(&self) -> Verdict {
         match self {
-            ProbeError::ListenerStalled { is_failure, .. } => *is_failure,
+            ProbeError::ListenerStalled {
+                is_failure: false, ..
+            } => Verdict::Success,
             // A failed lookup says nothing about the application.
             ProbeError::Http(HttpError::Request {
                 source: ureq::Error::HostNotFound,
                 ..
-            }) => false,
-            _ => true,
+            }) => Verdict::Inconclusive,
+            _ => Verdict::Failure,
         }
     }
+}
+
+/// The meaning of one probe for its check.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    Success,
+    Failure,
+    /// The probe has not reached the application, so it neither continues nor ends a streak.
+    Inconclusive,
 }
 
 /// The reason why a `ping` probe failed.
@@ -294,7 +305,7 @@ fn probe_matching_processes(
     }
 }
 
-/// Reports every failed lookup as such. The default resolver returns a general I/O error.
+/// Reports every failed lookup of a name as such. The default resolver returns a general I/O error.
 #[derive(Debug)]
 struct NameResolver;
 
@@ -306,7 +317,11 @@ impl Resolver for NameResolver {
         timeout: NextTimeout,
     ) -> Result<ResolvedSocketAddrs, ureq::Error> {
         let found = DefaultResolver::default().resolve(uri, config, timeout);
-        found.map_err(|_| ureq::Error::HostNotFound)
+        let host = uri.host().unwrap_or_default();
+        match url::Host::parse(host) {
+            Ok(url::Host::Domain(_)) => found.map_err(|_| ureq::Error::HostNotFound),
+            _ => found,
+        }
     }
 }
 
@@ -652,11 +667,11 @@ mod tests {
 
     #[test]
     fn failed_lookup_does_not_count_as_a_failure() {
-        let is_failure = |url: &str| {
-            ProbeError::from(probe_http(url, None, None, LONG).unwrap_err()).is_failure()
-        };
+        let judge =
+            |url: &str| ProbeError::from(probe_http(url, None, None, LONG).unwrap_err()).verdict();
         // The label is too long for a query, so nothing is sent.
-        assert!(!is_failure(&format!("http://{}.invalid/", "x".repeat(70))));
-        assert!(is_failure("http://127.0.0.1:1/"));
+        let unknown = format!("http://{}.invalid/", "x".repeat(70));
+        assert_eq!(judge(&unknown), Verdict::Inconclusive);
+        assert_eq!(judge("http://127.0.0.1:1/"), Verdict::Failure);
     }
 }

@@ -1,7 +1,7 @@
 //! Schedules the probes and counts consecutive successes and failures to decide when a check passes
 //! or fails.
 
-use super::probe::{ProbeError, ProbeResult, run_probe};
+use super::probe::{ProbeError, ProbeResult, Verdict, run_probe};
 use super::{AcceptHistory, CheckContext, CheckEvent, CheckSink, CheckStatus, SchedulerMessage};
 use crate::module::limits;
 use crate::module::process::summarize_output;
@@ -235,10 +235,17 @@ impl Scheduler {
         let now = self.now();
         let entry = &mut self.entries[index];
         entry.pending_probe = None;
-        let has_failed = outcome.as_ref().is_err_and(ProbeError::is_failure);
-        let change = entry
-            .streaks
-            .record_probe_result(&entry.check.timing, now, !has_failed);
+        let verdict = outcome
+            .as_ref()
+            .map_or_else(ProbeError::verdict, |_| Verdict::Success);
+        let change = match verdict {
+            Verdict::Inconclusive => None,
+            Verdict::Success | Verdict::Failure => {
+                let is_ok = verdict == Verdict::Success;
+                let timing = &entry.check.timing;
+                entry.streaks.record_probe_result(timing, now, is_ok)
+            }
+        };
         let (name, on_failure) = (entry.check.name.clone(), entry.check.on_failure);
         let mut status = self.status.lock();
         let runs = &mut status[index].runs;

@@ -147,6 +147,26 @@ fn check_passes_fails_and_recovers() {
     assert_eq!(next_event(&events), check_passed_event("sql"));
 }
 
+/// Regression test: a failed lookup counted as a success, which could end a `wait`.
+#[test]
+fn failed_lookup_neither_passes_nor_fails_a_check() {
+    let mut fixture = Fixture::new();
+    fixture.add_file_check("web", FailurePolicy::Wait).fall = 1;
+    // The label is too long for a query, so nothing is sent.
+    fixture.checks[0].kind = CheckKind::Http {
+        url: format!("http://{}.invalid/", "x".repeat(70)),
+        status: None,
+        contains: None,
+    };
+    let (checks, events) = fixture.start_checks();
+
+    wait_for("a probe", || !checks.status()[0].output.is_empty());
+    let status = &checks.status()[0];
+    assert_eq!(status.ok, None, "{}", status.output);
+    assert!(status.runs.is_failing_or_hanging(Instant::now()));
+    assert!(events.is_empty());
+}
+
 #[test]
 fn only_checks_with_wait_policy_run_while_application_is_stopped() {
     let mut fixture = Fixture::new();
