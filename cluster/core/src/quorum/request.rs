@@ -440,7 +440,8 @@ impl LeadRequest {
 
     /// Returns true while the witness may still object to the lease. Its silence is no objection.
     fn awaits_lease_check(&self, now: Moment) -> bool {
-        self.is_checking_lease() && now.saturating_sub(self.started_at) < self.objection_timeout()
+        self.is_checking_lease()
+            && now.saturating_sub(self.started_at) < self.profile.witness_timeout
     }
 
     /// Returns how long a permission waits for an objection. It is short unless this node has

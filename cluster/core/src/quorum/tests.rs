@@ -469,7 +469,7 @@ fn lease_holder_needs_witness_confirmation_only_after_reboot() {
 /// Regression test: `start` made a second primary beside one whose promotion had been forced.
 #[test]
 fn stopped_lease_holder_yields_to_a_forced_promotion_that_the_witness_knows() {
-    let decide = |is_peer_forced: bool, is_witness_up: bool, is_forced_here: bool| {
+    let decide = |is_peer_forced: bool, witness_up_at_ms: u64, is_forced_here: bool| {
         let (mut holder, _) = in_sync_pair();
         holder.serving = false;
         holder.replica.lease_holder = LeaseHolder::Here;
@@ -488,7 +488,8 @@ fn stopped_lease_holder_yields_to_a_forced_promotion_that_the_witness_knows() {
         }
 
         let consent = ConsentRequest { from: holder, next };
-        let (start, loss) = (moment_at_ms(0), PeerLoss::default());
+        let start = moment_at_ms(0);
+        let loss = PeerLoss::default();
         let mut request = LeadRequest::new(QuorumKind::Witness, LAN, consent, start, loss);
         let mut replies = Vec::new();
         (0..5_000).step_by(10).find_map(|now| {
@@ -498,7 +499,7 @@ fn stopped_lease_holder_yields_to_a_forced_promotion_that_the_witness_knows() {
             let (messages, decision) = request.handle_event(moment_at_ms(now), event);
             for message in messages {
                 if let ArbitrationMessage::Witness(message) = message
-                    && is_witness_up
+                    && now >= witness_up_at_ms
                 {
                     replies.push(witness.handle_request(MODULE, &message).0);
                 }
@@ -507,10 +508,11 @@ fn stopped_lease_holder_yields_to_a_forced_promotion_that_the_witness_knows() {
         })
     };
 
-    assert_eq!(decide(true, true, false), Some(false));
-    assert_eq!(decide(false, true, false), Some(true));
-    assert_eq!(decide(true, false, false), Some(true));
-    assert_eq!(decide(true, true, true), Some(true));
+    assert_eq!(decide(true, 0, false), Some(false));
+    assert_eq!(decide(true, 2_500, false), Some(false), "a slow witness");
+    assert_eq!(decide(false, 0, false), Some(true));
+    assert_eq!(decide(true, u64::MAX, false), Some(true));
+    assert_eq!(decide(true, 0, true), Some(true));
 }
 
 #[test]
