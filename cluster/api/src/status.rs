@@ -409,6 +409,9 @@ pub struct Service {
     /// True if the node has only mounted the data for a restore, so that the outage continues.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_for_restore: bool,
+    /// True if an operator has forced the promotion. The other node may have served until then.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_forced: bool,
 }
 
 /// The reason why a node has stopped serving a mirror.

@@ -7,7 +7,8 @@ mod tests;
 use crate::Timestamp;
 
 use crate::condition::Level;
-use fsrepl_types::report::OpenEnum;
+use cluster_core::failover::ReasonCode;
+use fsrepl_types::report::{FailureKind, OpenEnum};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -110,7 +111,7 @@ impl Record {
         let (node, summary) = (&self.node, self.summary.trim_end_matches('.'));
         let duration = self.ended.map(|ended| ended.seconds_since(self.began));
         let outcome = match (duration.map(format_seconds), &self.error) {
-            (_, Some(error)) if error == "failed" => error.clone(),
+            (_, Some(error)) if error == FailureKind::Failed.reason_code() => error.clone(),
             (_, Some(error)) => format!("failed: {error}"),
             _ if self.user.is_some() && self.end_unknown => "no result".into(),
             _ if self.user.is_some() => "ok".into(),
@@ -144,7 +145,13 @@ impl Record {
         }];
         let label = |name, seconds| format!("{name}: {}.", format_seconds(seconds));
         parts.extend((!cause.is_empty()).then(|| format!("Cause: {cause}.")));
-        parts.extend(self.outage_seconds.map(|time| label("Outage", time)));
+        // A primary that was only cut off has continued to serve.
+        let outage = if self.code.as_deref() == Some(ReasonCode::Accepted.into()) {
+            "Outage at most"
+        } else {
+            "Outage"
+        };
+        parts.extend(self.outage_seconds.map(|time| label(outage, time)));
         parts.extend(self.single_copy_seconds.map(|time| label("One copy", time)));
         parts.extend(self.possible_loss.clone());
         parts.join(" ")

@@ -183,6 +183,19 @@ fn forced_promotion_after_a_reboot_states_the_possible_loss() {
     assert!(texts[0].contains("Changes may be missing"), "{texts:?}");
 }
 
+/// Regression test: the record said that the peer was lost, and stated the outage as a fact.
+#[test]
+fn forced_promotion_is_named_and_has_only_an_upper_limit_of_the_outage() {
+    let mut status = build_mirror_status("a", false, true);
+    let service = status.modules[0].nodes[0].service.as_mut().unwrap();
+    service.is_forced = true;
+    service.downtime_seconds = Some(30.0);
+
+    let texts = describe_statuses(&[status]);
+    let expected = "Cause: the promotion was forced while b was silent. Outage at most: 30.0 s.";
+    assert!(texts[0].contains(expected), "{texts:?}");
+}
+
 /// Regression test: a stop with a later start on the other node counted as a switchover.
 #[test]
 fn start_is_named_after_the_end_of_the_previous_service() {

@@ -110,6 +110,10 @@ fn build_start_record(
         }
         Some(cause) if cause.reason_code == Swap => (Swap.into(), "a swap was requested".into()),
         Some(cause) => (cause.reason_code, cause.reason),
+        None if service.has_moved && service.is_forced => (
+            ReasonCode::Accepted.into(),
+            format!("the promotion was forced while {} was silent", peer.node),
+        ),
         None if service.has_moved => (ReasonCode::PeerLost.into(), peer.node.clone() + " was lost"),
         None => (ReasonCode::Starting.into(), String::new()),
     };

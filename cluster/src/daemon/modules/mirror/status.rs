@@ -42,6 +42,7 @@ impl Mirror {
         );
         if let Some(service) = &mut snapshot.service {
             service.had_all_acked_writes = controller.has_all_acked_writes();
+            service.is_forced = self.disk.replica_state().is_forced;
             let is_cache_lost = controller.has_rebooted_alone();
             service.guarantee = Some(WriteGuarantee::for_module(&ctx.module, is_cache_lost).into());
         }

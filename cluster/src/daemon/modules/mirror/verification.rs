@@ -26,8 +26,6 @@ const RETRY_DELAY: Duration = Duration::from_secs(3600);
 const RESULT_LIFETIME: Duration = Duration::from_secs(60);
 /// The module's thread must not wait long for an engine that hangs.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(200);
-/// The year 10000, from which RFC 3339 cannot express a time.
-const MAX_TIME_MS: u64 = 253_402_300_800_000;
 
 pub(super) struct Verification {
     record: VerifyRecord,
@@ -303,10 +301,7 @@ impl Verification {
         let to_time = |ms| Timestamp::from(UNIX_EPOCH + Duration::from_millis(ms));
         let verify = VerifyState {
             running: view.verifying || view.verifying_automatically,
-            verified_at: record
-                .verified_at_ms()
-                .filter(|ms| *ms < MAX_TIME_MS)
-                .map(to_time),
+            verified_at: record.verified_at_ms().map(to_time),
         };
         status.verify = Some(verify).filter(|verify| *verify != VerifyState::default());
     }
