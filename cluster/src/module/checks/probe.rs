@@ -467,7 +467,9 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let history = AcceptHistory::default();
-        assert!(!probe_tcp(address, LONG, &history).is_err_and(|err| err.is_failure()));
+        assert!(
+            !probe_tcp(address, LONG, &history).is_err_and(|err| err.verdict() == Verdict::Failure)
+        );
         // Closing the listener is not enough: a child that another test has just forked holds a
         // copy of the descriptor until its `exec`.
         let socket = TcpStream::from(std::os::fd::OwnedFd::from(listener));
@@ -488,7 +490,7 @@ mod tests {
         let history = AcceptHistory::default();
         let err = probe_tcp(address, LONG, &history).unwrap_err();
         assert!(matches!(err, ProbeError::ListenerStalled { .. }), "{err}");
-        assert!(!err.is_failure());
+        assert!(err.verdict() == Verdict::Success);
         let _first = listener.accept().unwrap();
         let server = std::thread::spawn(move || listener.accept().map(drop));
         probe_tcp(address, LONG, &history).unwrap();
@@ -524,7 +526,8 @@ mod tests {
         };
         let history = AcceptHistory::default();
         let passes_while_running = holds_soon(&|| probe_process(&name, 1).is_ok())
-            && !probe_tcp(address, LONG, &history).is_err_and(|err| err.is_failure());
+            && !probe_tcp(address, LONG, &history)
+                .is_err_and(|err| err.verdict() == Verdict::Failure);
         kill_process(Pid::from_child(&child), Signal::STOP).unwrap();
         let fails_process_probe = holds_soon(&|| probe_process(&name, 1).is_err());
         let fails_tcp_probe = holds_soon(&|| {
