@@ -1,6 +1,7 @@
 //! The direct writes of a session, which complete in another thread.
 
-use super::{Applier, Session, SessionEnd, build_ack_header};
+use super::applier::Applier;
+use super::{Session, SessionEnd, build_ack_header};
 use crate::activity_log::LogPosition;
 use crate::apply::remote::{Incoming, with_context};
 use crate::faults::{block_while_held, delay_flush, inject_disk_fault_at};
