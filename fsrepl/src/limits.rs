@@ -709,6 +709,14 @@ pub const VIEW_RESERVE_DIVISOR: u64 = 20;
 pub const VIEW_MAX_RESERVE: u64 = 1 << 30;
 /// The interval at which the engine and the reader check that a view is still valid and needed.
 pub const VIEW_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The least time between two periodic recovery points.
+pub const POINT_INTERVAL: Duration = Duration::from_secs(60);
+/// The interval at which the engine checks the free space, and whether a point is due.
+pub const POINT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval at which old points are given up.
+pub const POINT_COMPACTION_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a new point waits for the changes in progress, and thus delays all others.
+pub const POINT_PAUSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long the start of a view waits for a point between two operations.
 pub const VIEW_START_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an operation that lacks disk space waits for an abandoned view to be deleted.

@@ -367,7 +367,9 @@ impl ReplicatedDir {
             if mode & libc::FALLOC_FL_INSERT_RANGE != 0 {
                 self.peer_limits.check_file_size(touched)?;
             }
-            tracked.mark_extent_dirty(id, offset, length.max(touched.saturating_sub(offset)))?;
+            let extent = length.max(touched.saturating_sub(offset));
+            let erased = compute_range_erased_by_fallocate(mode, offset, length);
+            tracked.mark_extent_dirty(id, offset, extent, erased)?;
             let had_set_id = caller.uid != 0 && file.has_set_id_bits();
             let allocate = || {
                 self.objects
@@ -515,6 +517,18 @@ pub(super) fn build_write_op(id: ObjectId, offset: u64, payload: &[u8], plan: Wr
 /// Returns true if fallocate(2) in this mode shifts all data after its offset.
 fn fallocate_shifts_data(mode: i32) -> bool {
     mode & (libc::FALLOC_FL_COLLAPSE_RANGE | libc::FALLOC_FL_INSERT_RANGE) != 0
+}
+
+/// Returns the range whose content fallocate(2) changes.
+pub(super) fn compute_range_erased_by_fallocate(mode: i32, offset: u64, length: u64) -> Range<u64> {
+    if fallocate_shifts_data(mode) {
+        offset..u64::MAX
+    } else if mode & !libc::FALLOC_FL_KEEP_SIZE == 0 {
+        // An allocation changes no data, although its range may cover the whole file.
+        offset..offset
+    } else {
+        offset..offset.saturating_add(length)
+    }
 }
 
 /// Returns true if a fallocate(2) call that failed with `err` may have zeroed part of its range.

@@ -179,7 +179,8 @@ impl ReplicatedDir {
             if size > old {
                 self.peer_limits.check_file_size(size)?;
             }
-            tracked.mark_extent_dirty(id, old.min(size), old.abs_diff(size).max(1))?;
+            let erased = old.min(size)..old;
+            tracked.mark_extent_dirty(id, erased.start, old.abs_diff(size).max(1), erased)?;
             // The new last page is repaired first. A truncation that fails on it may already have
             // changed the size, so that the secondary's file no longer matches.
             let edge = old.min(size);

@@ -84,7 +84,7 @@ impl ReplicatedDir {
         let id =
             self.objects
                 .find_or_assign_id_with_hook(dir.as_fd(), parent, path, &stat, || {
-                    tracked.mark_entries_dirty(parent).map(|()| is_excluded)
+                    tracked.mark_discovery(parent).map(|()| is_excluded)
                 })?;
         if is_excluded {
             self.record_link_at_excluded_path(&(id, stat), (parent, name));
@@ -210,7 +210,7 @@ impl ReplicatedDir {
         let dir = self.objects.get_or_open(new.parent)?;
         let path = to_cstring(new.name)?;
         self.peer_limits.check_name(new.name, new.target)?;
-        tracked.mark_entries_dirty(new.parent)?;
+        tracked.mark_entry_dirty(new.parent, &path)?;
         let fd = self.objects.retry_on_no_space(|| {
             create_as_caller(caller, &dir, new, || create_inode(&dir, &path, new))
         })?;
@@ -233,6 +233,7 @@ impl ReplicatedDir {
     ) -> Sys<(ObjectStat, bool)> {
         let stat = rustix::fs::statat(fd, c"", AtFlags::EMPTY_PATH)?;
         remove_acl_of_whiteout(fd, &stat);
+        self.objects.record_created(stat.st_ino);
         let mut entry = Entry::new(sys::name_to_handle(fd.as_fd(), c"")?, &stat, parent);
         entry.local = self.has_exclusions() && self.is_name_excluded(parent, dir.as_fd(), name);
         let is_excluded = entry.local;
@@ -312,19 +313,14 @@ impl ReplicatedDir {
         );
         let is_excluded = self.is_excluded_entry((parent, name))?;
         self.peer_limits.check_new_link(object.as_fd())?;
-        self.objects.check_ctime(&*object)?;
-        tracked.mark_entries_dirty(parent)?;
+        let path = to_cstring(name)?;
+        self.objects.snapshot_before_link(&*object)?;
+        tracked.mark_entry_dirty(parent, &path)?;
         if !is_excluded && self.objects.table.is_excluded(id) {
             tracked.mark_regions_dirty(&self.plan_transfer_of_formerly_excluded_file(id)?.0)?;
         }
         credentials::switch_to_root();
-        rustix::fs::linkat(
-            &*object,
-            c"",
-            &*dir,
-            &*to_cstring(name)?,
-            AtFlags::EMPTY_PATH,
-        )?;
+        rustix::fs::linkat(&*object, c"", &*dir, &*path, AtFlags::EMPTY_PATH)?;
         dir.discard_buffered_dir_entries();
         if is_excluded {
             self.objects.excluded_names.insert(id, parent, name);
@@ -408,7 +404,7 @@ impl ReplicatedDir {
         let dir = self.objects.get_or_open(parent)?;
         let path = to_cstring(name)?;
         self.objects.check_ctime_by_id(id)?;
-        tracked.mark_entries_dirty(parent)?;
+        tracked.mark_entry_dirty(parent, &path)?;
         credentials::switch_to_root();
         let pin = open_path_fd(&dir, &path)?;
         let stat = rustix::fs::statat(&pin, c"", AtFlags::EMPTY_PATH)?;
@@ -421,7 +417,9 @@ impl ReplicatedDir {
             self.objects
                 .pin_inode_with_hard_link_if_low_on_fds(id, &pin)?;
         }
-        rustix::fs::unlinkat(&*dir, &*path, flags)
+        let unlink = || rustix::fs::unlinkat(&*dir, &*path, flags);
+        self.objects
+            .remove_name(dir.as_fd(), &path, Some(&stat), unlink)
             .inspect_err(|_| self.objects.unpin_inode_after_failed_unlink(id))?;
         dir.discard_buffered_dir_entries();
         let was_last_link = directory || stat.st_nlink <= 1;
@@ -592,8 +590,8 @@ impl ReplicatedDir {
         self.objects
             .check_entry_ctime(from_dir.as_fd(), &old_name)?;
         self.objects.check_entry_ctime(to_dir.as_fd(), &new_name)?;
-        tracked.mark_entries_dirty(from.0)?;
-        tracked.mark_entries_dirty(to.0)?;
+        tracked.mark_entry_dirty(from.0, &old_name)?;
+        tracked.mark_entry_dirty(to.0, &new_name)?;
         crossing.map_or(Ok(()), |crossing| {
             tracked.mark_regions_dirty(&crossing.dirty_keys)
         })?;
@@ -622,13 +620,13 @@ impl ReplicatedDir {
             self.objects
                 .pin_inode_with_hard_link_if_low_on_fds(*id, pin)?;
         }
-        let renamed = rustix::fs::renameat_with(
-            &*from_dir,
-            &*old_name,
-            &*to_dir,
-            &*new_name,
-            RenameFlags::from_bits_retain(flags),
-        );
+        let removed = overwritten.as_ref().map(|(_, stat, _)| stat);
+        let renamed = self
+            .objects
+            .remove_name(to_dir.as_fd(), &new_name, removed, || {
+                let flags = RenameFlags::from_bits_retain(flags);
+                rustix::fs::renameat_with(&*from_dir, &*old_name, &*to_dir, &*new_name, flags)
+            });
         if let (Err(_), Some((id, _, _))) = (renamed, &overwritten) {
             self.objects.unpin_inode_after_failed_unlink(*id);
         }

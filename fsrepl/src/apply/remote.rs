@@ -4,6 +4,7 @@
 //! an error, and the replica is then no longer in sync.
 
 use super::META_DIR;
+use super::data::compute_range_erased_by_fallocate;
 use super::meta::{replace_xattr, update_owner_and_mode};
 use super::names::{NewObject, create_inode, open_path_fd, remove_acl_of_whiteout};
 use crate::id::{ObjectId, Timestamp};
@@ -215,21 +216,10 @@ fn apply_fallocate(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, App
     let length = decode_body::<Fallocate>(op)?.length;
     let open_object = with_context("fallocate", objects.get_or_open(op.object))?;
     let fd = with_context("fallocate", open_object.writable_fd())?;
-    // Collapsing or inserting a range shifts all data after it.
-    let shifts =
-        op.aux as i32 & (libc::FALLOC_FL_COLLAPSE_RANGE | libc::FALLOC_FL_INSERT_RANGE) != 0;
-    let only_allocates = op.aux as i32 & !libc::FALLOC_FL_KEEP_SIZE == 0;
-    let to = if shifts {
-        u64::MAX
-    } else if only_allocates {
-        // An allocation changes no data, although the range may cover the whole file.
-        op.offset
-    } else {
-        op.offset.saturating_add(length)
-    };
+    let erased = compute_range_erased_by_fallocate(op.aux as i32, op.offset, length);
     with_context(
         "saving overwritten data",
-        objects.snapshot_before_content_change(&*open_object, op.offset, to),
+        objects.snapshot_before_content_change(&*open_object, erased.start, erased.end),
     )?;
     with_range_context(
         "fallocate",
@@ -387,7 +377,9 @@ fn apply_unlink(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyE
         "unlink",
         rustix::fs::statat(&*dir, &*path, AtFlags::SYMLINK_NOFOLLOW),
     )?;
-    remove_entry(objects, &dir, &path, &stat, directory)?;
+    objects.remove_name(dir.as_fd(), &path, Some(&stat), || {
+        remove_entry(objects, &dir, &path, &stat, directory)
+    })?;
     if directory || stat.st_nlink <= 1 {
         objects.record_removal(op.object, stat.st_ino);
     }
@@ -481,32 +473,23 @@ fn apply_rename(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyE
     });
     let flags = RenameFlags::from_bits_retain(rename.flags & 7);
     let replaces = !flags.intersects(RenameFlags::NOREPLACE | RenameFlags::EXCHANGE);
-    snapshot_before_rename(
-        objects,
-        (&from, &old),
-        (&to, &new),
-        replaced.as_ref().map(|(stat, _)| stat).filter(|_| replaces),
-    )?;
-    let try_rename = || rustix::fs::renameat_with(&*from, &*old, &*to, &*new, flags);
-    match try_rename() {
-        Err(Errno::NOTEMPTY | Errno::EXIST) if replaces => {
-            with_context(
-                "rename",
-                objects.remove_dir_with_excluded_entries(&*to, &new),
-            )?;
-            with_context("rename", try_rename())?;
-        }
-        // A directory with a project quota accepts only files of its own project.
-        Err(Errno::XDEV) if rename.from.parent == ObjectId::STAGING => {
-            let file = with_context("rename", objects.get_or_open(op.object))?;
-            with_context(
-                "rename",
-                inode_flags::inherit_project_id(file.as_fd(), to.as_fd()),
-            )?;
-            with_context("rename", try_rename())?;
-        }
-        other => with_context("rename", other)?,
-    }
+    let removed = replaced.as_ref().map(|(stat, _)| stat).filter(|_| replaces);
+    objects.remove_name(to.as_fd(), &new, removed, || {
+        snapshot_before_rename(objects, (&from, &old), (&to, &new), removed)?;
+        let try_rename = || rustix::fs::renameat_with(&*from, &*old, &*to, &*new, flags);
+        let result = match try_rename() {
+            Err(Errno::NOTEMPTY | Errno::EXIST) if replaces => objects
+                .remove_dir_with_excluded_entries(&*to, &new)
+                .and_then(|()| try_rename()),
+            // A directory with a project quota accepts only files of its own project.
+            Err(Errno::XDEV) if rename.from.parent == ObjectId::STAGING => objects
+                .get_or_open(op.object)
+                .and_then(|file| inode_flags::inherit_project_id(file.as_fd(), to.as_fd()))
+                .and_then(|()| try_rename()),
+            other => other,
+        };
+        with_context("rename", result)
+    })?;
     if let Some((replaced, Ok(Some(id)))) =
         replaced.filter(|_| rename.flags & libc::RENAME_EXCHANGE == 0)
         && (replaced.st_nlink <= 1 || Kind::from_mode(replaced.st_mode) == Kind::Directory)

@@ -7,7 +7,7 @@ use super::{ChangeTracker, Exclude, META_DIR};
 use crate::activity_log::{self, ActivityLog, RegionKey};
 use crate::id::{IdSet, ObjectId, Seq};
 use crate::io::direct::WriteCounter;
-use crate::objects::{Kind, Objects};
+use crate::objects::{Change, Kind, Objects};
 use crate::op::{Op, QueryRequest, QueryResult};
 use crate::os::sys::{self, Sys};
 use fsrepl_types::report::EngineReason;
@@ -16,7 +16,7 @@ use rustix::fd::{AsFd, BorrowedFd};
 use rustix::fs::{AtFlags, Mode, OFlags, Stat};
 use rustix::io::Errno;
 use std::cell::Cell;
-use std::ffi::OsStr;
+use std::ffi::{CStr, OsStr};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -126,7 +126,7 @@ pub struct ReplicatedDir {
 /// cannot be cleared until the operation has its sequence number.
 ///
 /// Marking an object also checks whether it was modified while replication was stopped, because the
-/// new change would hide that.
+/// new change would hide that. It then saves the old state for the recovery points.
 pub(super) struct TrackedOp<'a> {
     logged: Option<activity_log::LoggedOp<'a>>,
     objects: &'a Objects,
@@ -156,19 +156,37 @@ impl TrackedOp<'_> {
         })
     }
 
-    pub(super) fn mark_extent_dirty(&self, id: ObjectId, offset: u64, length: u64) -> Sys<()> {
-        self.objects.check_ctime_by_id(id)?;
+    /// `erased` is the part of the extent whose content changes.
+    pub(super) fn mark_extent_dirty(
+        &self,
+        id: ObjectId,
+        offset: u64,
+        length: u64,
+        erased: Range<u64>,
+    ) -> Sys<()> {
+        self.prepare_change(id, Change::Content(erased.start, erased.end))?;
         self.mark_dirty_with(|op| op.mark_extent_dirty(id, offset, length))
     }
 
     pub(super) fn mark_write(&self, id: ObjectId, range: Range<u64>, ahead: u64) -> Sys<()> {
-        self.objects.check_ctime_by_id(id)?;
+        self.prepare_change(id, Change::Content(range.start, range.end))?;
         self.mark_dirty_with(|op| op.mark_write(id, range, ahead))
     }
 
-    pub(super) fn mark_entries_dirty(&self, directory: ObjectId) -> Sys<()> {
+    pub(super) fn mark_entry_dirty(&self, directory: ObjectId, name: &CStr) -> Sys<()> {
+        self.prepare_change(directory, Change::Entry(name))?;
+        self.mark_dirty_with(|op| op.mark_entries_dirty(directory))
+    }
+
+    /// Marks a directory, which does not change, before one of its entries gets an ID.
+    pub(super) fn mark_discovery(&self, directory: ObjectId) -> Sys<()> {
         self.objects.check_ctime_by_id(directory)?;
         self.mark_dirty_with(|op| op.mark_entries_dirty(directory))
+    }
+
+    fn prepare_change(&self, id: ObjectId, change: Change<'_>) -> Sys<()> {
+        self.objects.check_ctime_by_id(id)?;
+        self.objects.save_for_points_by_id(id, change)
     }
 
     pub(super) fn mark_regions_dirty(&self, keys: &[RegionKey]) -> Sys<()> {
@@ -180,7 +198,7 @@ impl TrackedOp<'_> {
     }
 
     pub(super) fn mark_attrs_dirty(&self, id: ObjectId) -> Sys<()> {
-        self.objects.check_ctime_by_id(id)?;
+        self.prepare_change(id, Change::Attributes)?;
         self.mark_dirty_with(|op| op.mark_attrs_dirty(id))
     }
 

@@ -160,7 +160,7 @@ impl ReplicatedDir {
             self.objects.get_or_open(parent)?,
         );
         let (path, is_excluded) = (to_cstring(name)?, self.is_excluded_entry((parent, name))?);
-        tracked.mark_entries_dirty(parent)?;
+        tracked.mark_entry_dirty(parent, &path)?;
         if !is_excluded {
             tracked.mark_regions_dirty(&self.plan_transfer_of_formerly_excluded_file(id)?.0)?;
         }

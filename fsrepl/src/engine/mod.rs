@@ -32,10 +32,11 @@
 //!            flush          a pool; when it is full, it blocks the session, and so the primary
 //!            checkpoint     flush all directories
 //!            times          write deferred mtimes and the object table
-//!            view           check the free space during a backup, and delete its view afterwards
 //! both       pulse          send keepalives and detect timeouts
 //!            direct         complete the direct reads and writes of one volume
 //!            disk-probe     write and flush a small file; may block for as long as a disk hangs
+//!            points         make recovery points, and check their space and their reader
+//!            points-merge   give up old points, and merge or delete their segments
 //!            mounts          watch the mount table
 //!            ctime-scan     scan for out-of-band changes
 //!            control        serve the control socket, with one more thread per client
@@ -54,6 +55,7 @@ pub mod offline;
 pub mod offline_edits;
 pub mod options;
 pub mod out_of_band;
+pub mod points;
 mod preconditions;
 pub mod primary;
 pub mod privilege;

@@ -184,6 +184,8 @@ pub struct MountOptions {
     pub low_latency: bool,
     /// Whether the writeback throttling stays even while it holds back the application's flushes.
     pub keeps_throttling: bool,
+    /// Whether the replica has recovery points.
+    pub keeps_points: bool,
     /// The preferred transport for the replication stream.
     pub transport: Transport,
     /// Whether idmapped mounts of the directory are allowed.
@@ -270,6 +272,8 @@ pub struct ReceiveOptions {
     pub snapshot_budget: Option<u64>,
     /// Whether the writeback throttling stays even while it holds back the application's flushes.
     pub keeps_throttling: bool,
+    /// Whether the replica has recovery points.
+    pub keeps_points: bool,
     /// The state and run directories.
     pub dirs: RuntimeDirs,
     /// The cluster's current settings, if a cluster started this engine.

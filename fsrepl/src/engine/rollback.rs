@@ -309,6 +309,7 @@ fn roll_back_directory(
 ) -> io::Result<RollbackReport> {
     objects.write_pending_mtimes(0);
     objects.set_snapshot_writer(None);
+    objects.discard_points("the pre-resync snapshot was restored");
     objects.suspend_image_copies();
     let report = snapshot::roll_back(objects.root(), meta_dir)?;
     if let Err(err) = crate::preserve::conflict_copy::release_restored_files(meta_dir) {

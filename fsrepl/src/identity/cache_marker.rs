@@ -56,6 +56,6 @@ pub(super) fn is_missing(root: BorrowedFd<'_>) -> bool {
 }
 
 /// Returns true if the marker of `root` has not been set since the file system was mounted.
-pub(super) fn was_never_set(root: BorrowedFd<'_>) -> bool {
+pub(crate) fn was_never_set(root: BorrowedFd<'_>) -> bool {
     sys::get_write_hint(root) == Ok(ABSENT)
 }

@@ -1,6 +1,7 @@
 //! Copy-before-write hooks that run before the secondary's tree is modified. Applied operations
 //! update a [snapshot](crate::preserve::snapshot) only through these hooks. They also run the
-//! checks for out-of-band modifications ([`super::ctime_check`]).
+//! hooks of the recovery points ([`super::point_hooks`]), and the checks for
+//! out-of-band modifications ([`super::ctime_check`]).
 //!
 //! Most of the time there is no snapshot and the checks are off, and each hook only reads atomic
 //! flags.
@@ -9,14 +10,17 @@ use super::image::{open_image, stat_image};
 use super::trees::{open_file_or_dir, walk_tree};
 use super::{Kind, Objects};
 use crate::image_copy::{ImageChange, Subject};
-use crate::os::inode_flags::retry_with_immutable_and_append_cleared;
+use crate::limits::VIEW_MAX_SAVE_TIME;
+use crate::os::inode_flags::{
+    clear_immutable_and_append_flags, retry_with_immutable_and_append_cleared,
+};
 use crate::os::sys::{Sys, to_errno};
 use rustix::fd::{AsFd, BorrowedFd};
 use rustix::fs::{AtFlags, OFlags, Stat, fstat, statat, unlinkat};
 use std::ffi::{CStr, CString};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering::{Acquire, Release};
+use std::time::Instant;
 
 /// The part of an object that an operation will change.
 #[derive(Clone, Copy)]
@@ -26,6 +30,15 @@ pub enum Change<'a> {
     Content(u64, u64),
     /// An entry of a directory.
     Entry(&'a CStr),
+}
+
+/// The result of [`SnapshotWriter::retain`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Retention {
+    Unnecessary,
+    Linked,
+    /// The file may not be linked. It is probably immutable, so that it cannot be removed either.
+    Refused,
 }
 
 /// Preserves the previous state of objects in a snapshot.
@@ -44,8 +57,6 @@ pub trait SnapshotWriter: Send + Sync {
     fn needs_content(&self, file: BorrowedFd<'_>, from: u64, to: u64) -> bool;
     /// Saves the attributes of an object before they change.
     fn save_attributes(&self, object: BorrowedFd<'_>) -> Sys<()>;
-    /// Saves the link count of an object before it gets another name.
-    fn save_link_count(&self, object: BorrowedFd<'_>) -> Sys<()>;
     /// Saves the bytes `from..to` of a file before they change.
     fn save_content(&self, file: BorrowedFd<'_>, from: u64, to: u64) -> Sys<()>;
     /// Saves the given entries of `dir` before they change, with one flush for all of them.
@@ -58,14 +69,8 @@ pub trait SnapshotWriter: Send + Sync {
     /// that `stat` describes, the object gets another link in the snapshot.
     fn save_before_last_unlink(&self, dir: BorrowedFd<'_>, name: &CStr, stat: &Stat) -> Sys<()>;
     /// Moves the directory `name` in `dir` into the snapshot instead of removing it, if it is
-    /// empty. Returns false if the caller must remove it. With `has_exclusions`, the directory may
-    /// hold entries that are not replicated.
-    fn move_empty_dir_into_snapshot(
-        &self,
-        dir: BorrowedFd<'_>,
-        name: &CStr,
-        has_exclusions: bool,
-    ) -> Sys<bool>;
+    /// empty. Returns false if the caller must remove it.
+    fn move_empty_dir_into_snapshot(&self, dir: BorrowedFd<'_>, name: &CStr) -> Sys<bool>;
     /// Moves `name` in `dir`, with its whole subtree, into the snapshot instead of removing it.
     /// Returns a name to pass to [`SnapshotWriter::count_trees_against_space_limit`], or `None` if
     /// the caller must remove the tree.
@@ -75,9 +80,13 @@ pub trait SnapshotWriter: Send + Sync {
     fn count_trees_against_space_limit(&self, trees: &[CString], stop: &AtomicBool) -> Sys<()>;
     /// Excludes a directory from the snapshot because it is not part of the replicated tree.
     fn exclude_from_snapshot(&self, dir: BorrowedFd<'_>) -> Sys<()>;
-    /// Abandons the snapshot to release its space, because the file system is full. Fails unless
-    /// the snapshot is expendable.
-    fn abandon_to_free_space(&self) -> Sys<()>;
+    /// Records in a segment that `name` in `dir` is about to be removed or replaced. If it is the
+    /// last link to the file that `stat` describes, the file gets another link in the segment.
+    fn retain(&self, dir: BorrowedFd<'_>, name: &CStr, stat: &Stat) -> Retention;
+    /// Removes the link that [`SnapshotWriter::retain`] has made, after the removal has failed.
+    fn release(&self, stat: &Stat);
+    /// Ends the points to which a segment belongs.
+    fn give_up(&self, reason: &str);
     /// Returns the reason why the snapshot refuses all further changes, if it does.
     fn failure(&self) -> Option<String>;
     /// Lets the snapshot be abandoned instead of refusing a change. Returns false if it has already
@@ -90,24 +99,12 @@ pub trait SnapshotWriter: Send + Sync {
 impl Objects {
     /// Starts saving changes to the given snapshot, or stops if it is `None`.
     pub fn set_snapshot_writer(&self, writer: Option<Arc<dyn SnapshotWriter>>) {
-        let mut slot = self.snapshot.write();
-        self.has_snapshot.store(writer.is_some(), Release);
-        *slot = writer;
-    }
-
-    /// Stops saving changes to `writer`, unless another snapshot has replaced it.
-    pub fn remove_snapshot_writer(&self, writer: &Arc<dyn SnapshotWriter>) {
-        let mut slot = self.snapshot.write();
-        slot.take_if(|current| Arc::ptr_eq(current, writer));
-        self.has_snapshot.store(slot.is_some(), Release);
+        self.snapshot.set(writer);
     }
 
     /// Returns the writer of the active snapshot, if there is one.
     pub fn snapshot_writer(&self) -> Option<Arc<dyn SnapshotWriter>> {
-        if !self.has_snapshot.load(Acquire) {
-            return None;
-        }
-        self.snapshot.read().clone()
+        self.snapshot.get()
     }
 
     pub(super) fn with_snapshot<T: Default>(
@@ -120,7 +117,7 @@ impl Objects {
 
     /// Records that an object has just been created, so the snapshot need not save its old state.
     pub fn record_created(&self, inode: u64) {
-        if let Some(writer) = self.snapshot_writer() {
+        for writer in self.snapshot.get().into_iter().chain(self.points.get()) {
             writer.record_created(inode);
         }
     }
@@ -128,13 +125,16 @@ impl Objects {
     /// Must be called before the attributes of an object change.
     pub fn snapshot_before_attribute_change(&self, object: impl AsFd) -> Sys<()> {
         self.check_ctime(&object)?;
+        self.save_for_points(object.as_fd(), Change::Attributes);
         self.with_snapshot(|writer| writer.save_attributes(object.as_fd()))
     }
 
     /// Must be called before an object gets another name.
     pub fn snapshot_before_link(&self, object: impl AsFd) -> Sys<()> {
         self.check_ctime(&object)?;
-        self.with_snapshot(|writer| writer.save_link_count(object.as_fd()))
+        // A rollback restores the link count by restoring the names.
+        self.save_for_points(object.as_fd(), Change::Attributes);
+        Ok(())
     }
 
     /// Must be called before `data` is written to a file at `offset`.
@@ -142,6 +142,7 @@ impl Objects {
         self.check_ctime(&file)?;
         self.save_image_blocks(file.as_fd(), ImageChange::Write { offset, data })?;
         let end = offset.saturating_add(data.len() as u64);
+        self.save_for_points(file.as_fd(), Change::Content(offset, end));
         self.with_snapshot(|writer| writer.save_content(file.as_fd(), offset, end))
     }
 
@@ -150,9 +151,10 @@ impl Objects {
         let is_tracked = |subject| self.image_trackers.is_tracked(subject);
         self.list_image_subjects(file.as_fd())
             .is_ok_and(|subjects| subjects.into_iter().any(is_tracked))
-            || self
-                .snapshot_writer()
-                .is_some_and(|writer| writer.needs_content(file.as_fd(), from, to))
+            || [self.snapshot.get(), self.points.get()]
+                .iter()
+                .flatten()
+                .any(|writer| writer.needs_content(file.as_fd(), from, to))
     }
 
     /// Returns the names under which conflict copies may track `file`.
@@ -187,40 +189,70 @@ impl Objects {
             .try_for_each(|subject| self.image_trackers.save_in_advance(subject, file, writes))
     }
 
-    /// Must be called before a resync deletes the entries of `parked`, except those in `skipped`.
-    /// Conflict copies take over the large files that have no other name.
-    pub fn retain_large_files(&self, parked: BorrowedFd<'_>, skipped: &[CString]) -> Sys<()> {
+    /// Must be called before the entries of `tree`, except those in `skipped`, are deleted without
+    /// further hooks. Conflict copies take over the large files that have no other name, and the
+    /// points save everything.
+    pub fn save_before_tree_removal(&self, tree: BorrowedFd<'_>, skipped: &[CString]) -> Sys<()> {
         let protected = self.image_trackers.list_protected_files();
-        if protected.is_empty() {
+        if protected.is_empty() && !self.points.is_set() {
             return Ok(());
         }
-        walk_tree(parked, |dir, name, path| {
-            if skipped
-                .iter()
-                .any(|entry| entry.as_bytes() == path.as_os_str().as_encoded_bytes())
-            {
+
+        let began = Instant::now();
+        let walked = walk_tree(tree, |dir, name, path| {
+            let path = path.as_os_str().as_encoded_bytes();
+            if skipped.iter().any(|entry| entry.as_bytes() == path) {
                 return Ok(false);
             }
-            let stat = statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
-            if !protected.contains(&stat.st_ino) || self.image_trackers.is_retained(stat.st_ino) {
-                return Ok(Kind::from_mode(stat.st_mode) == Kind::Directory);
+            if began.elapsed() > VIEW_MAX_SAVE_TIME {
+                self.discard_points("saving the files that a resync deletes took too long");
             }
-            let file = open_file_or_dir(dir, name)?;
-            let fds: Vec<_> = file.iter().map(AsFd::as_fd).chain([dir]).collect();
-            self.snapshot_before_clearing_inode_flags(fds.iter().copied())?;
-            if stat.st_nlink > 1 {
-                // A name that awaits its deletion would hide the removal of the last other one.
-                self.snapshot_before_name_change(dir, name)?;
-                retry_with_immutable_and_append_cleared(&fds, || {
-                    unlinkat(dir, name, AtFlags::empty())
-                })?;
-            } else {
-                self.image_trackers.retain_file(dir, stat.st_ino)?;
-                self.forget_retained_file(stat.st_ino);
+
+            let stat = statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
+            if Kind::from_mode(stat.st_mode) == Kind::Directory {
+                return self.remove_name(dir, name, Some(&stat), || Ok(true));
+            }
+            let is_protected = protected.contains(&stat.st_ino);
+            if is_protected || self.points.is_set() {
+                self.save_doomed_file(dir, name, stat, is_protected)?;
             }
             Ok(false)
-        })
-        .map_err(|err| to_errno(&err))
+        });
+
+        // The files that the points have linked may now return to the tree.
+        walked
+            .inspect_err(|err| self.discard_points(&format!("a resync has failed: {err}")))
+            .map_err(|err| to_errno(&err))
+    }
+
+    fn save_doomed_file(
+        &self,
+        dir: BorrowedFd<'_>,
+        name: &CStr,
+        mut stat: Stat,
+        is_protected: bool,
+    ) -> Sys<()> {
+        let file = open_file_or_dir(dir, name)?;
+        let fds: Vec<_> = file.iter().map(AsFd::as_fd).chain([dir]).collect();
+        self.snapshot_before_clearing_inode_flags(fds.iter().copied())?;
+
+        if is_protected && self.image_trackers.is_retained(stat.st_ino) {
+            // Its other link is in a conflict copy, which may be removed at any time.
+            stat.st_nlink = 1;
+        } else if stat.st_nlink > 1 {
+            // A name that awaits its deletion would hide the removal of the last other one.
+            self.snapshot_before_name_change(dir, name)?;
+            return retry_with_immutable_and_append_cleared(&fds, || {
+                unlinkat(dir, name, AtFlags::empty())
+            });
+        } else if is_protected {
+            self.image_trackers.retain_file(dir, stat.st_ino)?;
+            self.forget_retained_file(stat.st_ino);
+        }
+
+        self.save_for_points(dir, Change::Entry(name));
+        let _unlocked = clear_immutable_and_append_flags(&fds)?;
+        self.remove_name(dir, name, Some(&stat), || Ok(()))
     }
 
     /// Removes the ID of a file that a conflict copy has taken over, so that no resync links it
@@ -255,6 +287,7 @@ impl Objects {
     pub fn snapshot_before_content_change(&self, file: impl AsFd, from: u64, to: u64) -> Sys<()> {
         self.check_ctime(&file)?;
         self.save_image_blocks(file.as_fd(), ImageChange::Erase((from, to)))?;
+        self.save_for_points(file.as_fd(), Change::Content(from, to));
         self.with_snapshot(|writer| writer.save_content(file.as_fd(), from, to))
     }
 
@@ -278,6 +311,9 @@ impl Objects {
         names
             .clone()
             .try_for_each(|name| self.check_entry_ctime(dir.as_fd(), name))?;
+        for name in names.clone() {
+            self.save_for_points(dir.as_fd(), Change::Entry(name));
+        }
         let mut names = names;
         self.with_snapshot(|writer| writer.save_directory_entries(dir.as_fd(), &mut names))
     }
@@ -286,6 +322,7 @@ impl Objects {
     pub fn snapshot_before_removal(&self, dir: impl AsFd, name: &CStr, stat: &Stat) -> Sys<()> {
         self.check_ctime(&dir)?;
         self.check_entry_ctime(dir.as_fd(), name)?;
+        self.save_for_points(dir.as_fd(), Change::Entry(name));
         if self.image_trackers.is_active() && stat.st_nlink <= 1 {
             self.image_trackers.retain_file(dir.as_fd(), stat.st_ino)?;
         }
@@ -297,10 +334,7 @@ impl Objects {
     pub fn move_directory_to_snapshot(&self, dir: impl AsFd, name: &CStr) -> Sys<bool> {
         self.check_ctime(&dir)?;
         self.check_entry_ctime(dir.as_fd(), name)?;
-        let has_exclusions = self.has_leftovers.load(Acquire);
-        self.with_snapshot(|writer| {
-            writer.move_empty_dir_into_snapshot(dir.as_fd(), name, has_exclusions)
-        })
+        self.with_snapshot(|writer| writer.move_empty_dir_into_snapshot(dir.as_fd(), name))
     }
 
     /// Moves a whole tree into the snapshot instead of removing it. Returns a name for

@@ -11,7 +11,6 @@ use crate::os::sys::aio::Transfer;
 use rustix::fd::{AsFd, BorrowedFd};
 use rustix::io::Errno;
 use std::ops::Range;
-use std::sync::atomic::Ordering::Acquire;
 
 /// An image that may use direct I/O for one transfer.
 pub struct DirectImage<'a> {
@@ -61,7 +60,8 @@ impl Objects {
     ) -> Option<DirectImage<'a>> {
         // Snapshots, conflict copies and the recovery from a failed flush use the page cache.
         if file.kind != Kind::File
-            || self.has_snapshot.load(Acquire)
+            || self.snapshot.is_set()
+            || self.points.is_set()
             || self.image_trackers.is_active()
             || self.disk_errors.has_failed_flush()
         {

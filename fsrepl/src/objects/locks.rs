@@ -17,6 +17,7 @@ use crate::limits::LOCK_SHARDS;
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, OnceLock};
+use std::time::Instant;
 
 /// The table of object locks.
 pub struct Locks {
@@ -123,6 +124,14 @@ impl Locks {
     fn try_lock_one(&self, id: ObjectId) -> Option<LockGuard<'_>> {
         let guard = self.shards[Self::shard_index(id)].try_lock()?;
         Some(LockGuard::for_change([Some(guard), None, None, None]))
+    }
+
+    /// Locks all objects, and waits for their direct writes. Returns `None` if `deadline` passes.
+    pub(super) fn try_lock_all(&self, deadline: Instant) -> Option<Vec<MutexGuard<'_, u64>>> {
+        let guards = self.shards.iter().map(|it| it.try_lock_until(deadline));
+        let guards = guards.collect::<Option<_>>()?;
+        self.wait_for_direct_writes();
+        Some(guards)
     }
 
     /// Locks up to four objects. IDs may repeat.

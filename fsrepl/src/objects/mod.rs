@@ -15,15 +15,17 @@ mod flush;
 mod flush_state;
 pub mod image;
 mod locks;
+mod point_hooks;
 mod rewrite;
 mod store;
 mod table;
 mod times;
 pub mod trees;
 mod unnamed;
+mod writer_slot;
 
 pub use cached_zeros::CachedZeros;
-pub use copy_before_write::{Change, SnapshotWriter};
+pub use copy_before_write::{Change, Retention, SnapshotWriter};
 pub use ctime_check::MODIFIED_OUT_OF_BAND;
 pub use direct::DirectImage;
 pub use disk_errors::DiskErrorLog;
@@ -36,6 +38,7 @@ pub use locks::{LockGuard, Locks};
 pub use rewrite::RewriteTarget;
 pub use table::Table;
 pub use times::{Housekeeper, Times, now as times_now};
+pub use writer_slot::WriterSlot;
 
 use crate::activity_log::{Aspect, DirtySet, RegionKey};
 use crate::id::{ObjectId, Timestamp};
@@ -82,9 +85,10 @@ pub struct Objects {
     pub has_leftovers: AtomicBool,
     descriptors: fd_cache::DescriptorCache,
     unnamed: unnamed::Unnamed,
-    /// The pre-resync snapshot or the view of a backup, while this node has one.
-    snapshot: RwLock<Option<Arc<dyn SnapshotWriter>>>,
-    has_snapshot: AtomicBool,
+    /// The pre-resync snapshot, while this node has one.
+    snapshot: WriterSlot,
+    /// The open segment, while this node has recovery points or a backup is running.
+    pub points: Arc<WriterSlot>,
     ctime_checks: ctime_check::CtimeChecks,
     /// Set if the replica is a block volume.
     volume: RwLock<Option<image::VolumeLayout>>,
@@ -156,8 +160,8 @@ impl Objects {
             has_leftovers: AtomicBool::new(false),
             descriptors: fd_cache::DescriptorCache::default(),
             unnamed: Default::default(),
-            snapshot: RwLock::default(),
-            has_snapshot: AtomicBool::new(false),
+            snapshot: WriterSlot::default(),
+            points: Arc::default(),
             ctime_checks: Default::default(),
             volume: RwLock::default(),
             image_trackers: ImageTrackers::default(),
@@ -433,7 +437,8 @@ impl Objects {
         self.times.apply_pending_mtime(id, stat);
         self.remove_padding(id, stat);
         self.cached_zeros.adjust_block_count(id, stat);
-        if self.unnamed.contains(id) {
+        // A deleted file may have a link in the metadata directory.
+        if self.unnamed.contains(id) || stat.st_nlink > 0 && self.descriptors.is_orphan(id) {
             stat.st_nlink = 0;
         }
         if id == ObjectId::ROOT && stat.st_nlink > 2 {
@@ -569,11 +574,14 @@ impl Objects {
     /// with it. Fails with `ENOTEMPTY` if no exclusions are configured, because the trees have then
     /// diverged.
     pub fn remove_dir_with_excluded_entries(&self, dir: impl AsFd, name: &CStr) -> Sys<()> {
-        if self.has_leftovers.load(SeqCst) {
-            self.unnamed.remove_in_background(dir, name)
-        } else {
-            Err(Errno::NOTEMPTY)
+        if !self.has_leftovers.load(SeqCst) {
+            return Err(Errno::NOTEMPTY);
         }
+        // A file may have been replicated at the time of a point.
+        if self.points.is_set() {
+            self.save_before_tree_removal(trees::open_directory(&dir, name)?.as_fd(), &[])?;
+        }
+        self.unnamed.remove_in_background(dir, name)
     }
 
     /// If descriptors are scarce, links a file into the metadata directory, which keeps it alive
@@ -661,9 +669,10 @@ impl Objects {
         Ok(())
     }
 
-    /// Runs `operation`, retrying on `ENOSPC` or `EDQUOT` while a recently unlinked file may still
-    /// free space.
+    /// Runs `operation`, retrying on `ENOSPC` or `EDQUOT` while a recently unlinked file or the
+    /// recovery points may still free space.
     pub fn retry_on_no_space<T>(&self, mut operation: impl FnMut() -> Sys<T>) -> Sys<T> {
+        let mut deadline = None;
         loop {
             // Check before running the operation: if space is freed while it runs, it must be
             // retried.
@@ -671,6 +680,11 @@ impl Objects {
             match operation() {
                 Err(Errno::NOSPC | Errno::DQUOT) if may_free_space => {
                     std::thread::sleep(std::time::Duration::from_millis(1))
+                }
+                Err(err @ (Errno::NOSPC | Errno::DQUOT)) => {
+                    if !self.free_space_of_points(&mut deadline) {
+                        return Err(err);
+                    }
                 }
                 other => return other,
             }

@@ -4,6 +4,9 @@ use crate::limits::FULL_DISK_BYTES;
 use rustix::fd::AsFd;
 use rustix::fs::{StatVfs, fstatvfs};
 
+/// The reason that is reported if a snapshot lacks disk space.
+pub const DISK_FULL: &str = "the file system is full";
+
 /// Returns the bytes that an unprivileged process can still store.
 pub fn count_free_bytes(usage: &StatVfs) -> u64 {
     usage.f_bavail.saturating_mul(usage.f_frsize)

@@ -11,7 +11,7 @@ use std::ffi::CString;
 /// The owner, mode, times and extended attributes of an object, which include its ACLs.
 pub struct Attributes {
     pub stat: Stat,
-    xattrs: Vec<(Bytes, Bytes)>,
+    pub xattrs: Vec<(Bytes, Bytes)>,
 }
 
 /// Returns true if an extended attribute is part of the data. The others, such as an SELinux label

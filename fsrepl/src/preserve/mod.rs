@@ -1,7 +1,8 @@
 //! Saves data before it is overwritten.
 //!
 //! A [`conflict_copy`] may be the only good copy, so a lack of space blocks the resync. A
-//! [`snapshot`] can be abandoned instead. [`copy`] is the tree copier, which restores and new
+//! [`snapshot`] can be abandoned instead, and so can the recovery [`points`].
+//! [`copy`] is the tree copier, which restores and new
 //! volumes also use, and [`live_copy`] applies it to a tree that is in use. The blocks of large
 //! files are saved by [`crate::image_copy`], which is in a lower layer because every write
 //! consults it.
@@ -11,6 +12,7 @@ pub mod conflict_copy;
 pub mod copy;
 mod hard_links;
 pub mod live_copy;
+pub mod points;
 pub mod snapshot;
 
 use crate::limits::NEWEST_PATH_CHARS;

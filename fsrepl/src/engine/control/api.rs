@@ -8,6 +8,7 @@
 use crate::engine::options::{Ack, DirectoryOptions};
 use crate::op::{PreserveFailure, Preserved};
 use crate::preserve::conflict_copy::{MoveStage, NewestFile};
+use crate::preserve::points::{PinnedChain, PointCause, PointLoss};
 use crate::preserve::snapshot::{RollbackReport, SnapshotStatus};
 use crate::resync::PeerVersion;
 use crate::verify::{Difference, Side};
@@ -123,6 +124,16 @@ pub enum Request {
     /// Fails if the storage would keep a primary from continuing alone, or a secondary from being
     /// promoted. Changes nothing, and returns [`Confirmed`].
     CheckStorage {},
+    /// Returns the [`PointList`](crate::preserve::points::PointList) of this node.
+    ListPoints {},
+    /// Makes a recovery point, and returns the [`Point`](crate::preserve::points::Point).
+    MakePoint {
+        cause: PointCause,
+    },
+    /// Like `Freeze`, for a recovery point and in either role.
+    FreezePoint {
+        id: Uuid,
+    },
     /// Makes an in-sync secondary preserve its current state for a backup, and returns a
     /// [`FreezeResponse`]. The caller must hold the
     /// [`BackupLock`](crate::engine::backup_lock::BackupLock), and the view ends when that
@@ -164,12 +175,21 @@ pub struct UnreadableRange {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct FreezeResponse {
     pub schema: u32,
-    /// The name of the view in each directory's `.understudy/views`.
-    pub id: Uuid,
+    /// The segments in each directory's `.understudy/views`.
+    #[serde(flatten)]
+    pub chain: PinnedChain,
     /// The time whose state the view shows (RFC 3339).
     pub time: String,
     /// The directories, with their canonical paths and the primary's exclude patterns.
     pub directories: Vec<DirectoryOptions>,
+}
+
+/// The part of a node's recovery points that the status shows.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PointSummary {
+    /// The time of the oldest point, in milliseconds since the epoch.
+    pub oldest_ms: Option<u64>,
+    pub loss: Option<PointLoss>,
 }
 
 /// The arguments of [`Request::Grow`].
@@ -431,6 +451,9 @@ pub struct EngineView {
     /// The state of each directory, for display, if there are several.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub directories: Vec<Directory>,
+    /// The recovery points, if the module keeps any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub points: Option<PointSummary>,
 }
 
 /// The key in [`Status::counters`] that counts the replication sessions which the secondary ended

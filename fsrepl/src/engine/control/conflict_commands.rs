@@ -15,6 +15,7 @@ use crate::os::free_space::measure_free_bytes;
 use crate::os::resolved_dir::open_configured_dir;
 use crate::preserve::conflict_copy::{self, ExportTarget, Manifest, MoveStage, SET_ASIDE_PREFIX};
 use crate::preserve::copy;
+use crate::preserve::points;
 use fsrepl_types::identity::Identity;
 use fsrepl_types::report::{Failure, FailureKind, hint_for_io_error};
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -392,6 +393,18 @@ pub fn handle_offline_request(
             with_conflict_copy_dirs_offline(directories, meta_dirs, |locations| {
                 encode_response(export_copy(locations, id, to)?)
             })
+        }
+        Request::ListPoints {} => {
+            let mut meta_dirs = Vec::new();
+            for directory in directories {
+                meta_dirs.extend(open_meta_dir(&directory.path)?);
+            }
+            let list = match meta_dirs.len() == directories.len() {
+                true => points::list_stored_points(&meta_dirs),
+                false => Ok(points::PointList::default()),
+            };
+            let fail = |err| Failure::from_io("cannot list the recovery points", &err, "");
+            encode_response(list.map_err(fail)?)
         }
         _ => Err(Failure::new(
             FailureKind::Unreachable,

@@ -129,7 +129,7 @@ impl DetachedView {
     }
 }
 
-/// Opens the former replicated directory `dir` for reading, even if a volume is mounted over it.
+/// Opens the files of the present or former replica `dir` for reading, whatever is mounted over it.
 /// Returns `None` if its metadata is not found, as when its disk is not mounted.
 pub fn open_superseded_directory(dir: &Path) -> Option<OwnedFd> {
     open_below_mounts(dir, super::has_identity_file)

@@ -349,6 +349,10 @@ impl Scan<'_> {
     /// # Errors
     /// A directory cannot be read.
     pub(crate) fn run(&self, mut report: impl FnMut(Finding)) -> Sys<ScanResult> {
+        let mut report = |finding| {
+            self.objects.discard_points(super::BYPASSED_POINTS);
+            report(finding);
+        };
         crate::faults::sleep_if_env_set("UNDERSTUDY_TEST_SCAN_DELAY");
         credentials::switch_to_root();
         let mut result = ScanResult::default();

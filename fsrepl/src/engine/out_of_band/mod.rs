@@ -36,6 +36,9 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 
+/// The reason for which an out-of-band modification ends the recovery points.
+pub(super) const BYPASSED_POINTS: &str = "files were changed without replication";
+
 /// The reason why the secondary has not confirmed a requested conflict copy.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CopyRequestError {
@@ -134,6 +137,7 @@ impl OutOfBand {
                 if !ctime_scan::is_ctime_in_periods(&spans, stat) {
                     return Ok(());
                 }
+                objects.discard_points(BYPASSED_POINTS);
                 let id = objects.table.find_by_inode(stat.st_ino);
                 state.durably_mark_modified_out_of_band(&spans, id, Kind::from_mode(stat.st_mode))
             });

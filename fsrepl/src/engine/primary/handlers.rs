@@ -17,6 +17,7 @@ use crate::engine::control::responses::{
     clamp_watch_timeout, list_directory_states, list_status_by_directory, measure_free_space,
 };
 use crate::engine::options::{FenceEvent, select_directories};
+use crate::engine::points;
 use crate::engine::preconditions::{OpenDirectory, check_directory};
 use crate::engine::volume::Volume;
 use crate::replica::primary::Mode;
@@ -182,6 +183,9 @@ pub(crate) fn handle_primary_request(
             schema: SCHEMA,
             stopped: shared.verify.request_stop(),
         }),
+        Request::ListPoints {} => encode_response(shared.points.list()),
+        Request::MakePoint { cause } => encode_response(points::make_point(&**shared, cause)?),
+        Request::FreezePoint { id } => encode_response(points::freeze(&**shared, Some(id), None)?),
         Request::Quiesce {} | Request::RestoreSnapshot { .. } | Request::Freeze { .. } => {
             Err(Failure::new(
                 FailureKind::Refused,
@@ -264,6 +268,7 @@ fn wait_for_status_change(shared: &Arc<PrimaryShared>, seen: u64, timeout: Durat
             seconds: age.as_secs_f64(),
         }),
         flush_failed: shared.has_failed_flush(),
+        points: points::summarize(&shared.points),
         disk_errors: BTreeMap::from_iter(shared.directories.iter().filter_map(|directory| {
             Some((
                 directory.options.name.clone(),

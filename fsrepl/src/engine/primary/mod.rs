@@ -3,6 +3,7 @@
 mod connect;
 mod flush;
 mod handlers;
+mod points;
 mod supervise;
 mod verify;
 mod verify_job;
@@ -164,6 +165,8 @@ fn run_replicated(
         .enumerate()
         .map(open)
         .collect::<Result<_, _>>()?;
+    let points = points::open_store(options, &directories, &identity)
+        .map_err(|err| replication_failure(options.first_path(), err))?;
     let waiting = StateLine {
         state: State::Wait,
         data: DataState::Uptodate,
@@ -174,6 +177,7 @@ fn run_replicated(
     let shared = Arc::new(PrimaryShared {
         options: options.clone(),
         directories,
+        points,
         primary,
         identity: Mutex::new(identity),
         identity_store,
@@ -243,6 +247,8 @@ fn run_replicated(
     let probes = DiskProbes::new(probed)
         .and_then(|disks| write_probe::WriteProbe::start(shared.clone(), disks))
         .map_err(|err| replication_failure(options.first_path(), err))?;
+    super::points::spawn_threads(&shared)
+        .map_err(|err| replication_failure(options.first_path(), err))?;
     let control_shared = shared.clone();
     let control =
         control::ControlServer::start(&options.dirs.run, &options.name, move |request| {
@@ -269,6 +275,8 @@ fn run_replicated(
             .map_err(|err| replication_failure(trees[index].path(), err))?;
     }
     let served = serve_until_stopped(&shared, trees, stop, &report, losses);
+    // A change that an aborted mount still completes after this discards the points.
+    shared.points.close();
     let mut outcome = served.clone();
     for (directory, tree) in shared.directories.iter().zip(trees) {
         let has_served = shared.serving.load(SeqCst);
@@ -356,7 +364,6 @@ fn open_directory(
         };
         objects.set_volume(&meta_dir, Some(provisioning.into()));
     }
-    crate::preserve::snapshot::view::delete_leftovers_in_background(&meta_dir);
     objects
         .init_unlinked_files_dir(&meta_dir)
         .map_err(|err| replication_failure(&directory.path, err))?;

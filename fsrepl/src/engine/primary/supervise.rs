@@ -249,6 +249,7 @@ pub(crate) struct PrimaryShared {
     pub options: MountOptions,
     /// The directories, in the order of `options.directories`.
     pub directories: Vec<PrimaryDirectory>,
+    pub points: crate::preserve::points::PointStore,
     pub primary: Arc<Primary>,
     /// The replica's generation and sync state. Change it only through `identity_store`, with this
     /// lock held.

@@ -16,6 +16,7 @@ use super::mount::guard::{MountGuard, ReadOnlyCover};
 use super::mount::{cover_backing_dirs, load_replica_metadata, open_backing_dirs};
 use super::options::{EngineResult, Listen, ReceiveOptions, select_directories};
 use super::out_of_band::ctime_scan;
+use super::points;
 use super::preconditions::check_reopening;
 use super::records::registry::Registry;
 use super::startup_probe;
@@ -81,7 +82,9 @@ pub fn run(options: ReceiveOptions, report: Reporter) -> EngineResult {
         identity,
         registry,
         report.clone(),
-    );
+    )
+    .and_then(|secondary| points::spawn_threads(&secondary).map(|()| secondary))
+    .map_err(|err| build_receive_failure(trees[0].path(), err))?;
     for (directory, guard) in secondary.directories.iter().zip(&guards) {
         directory
             .disk_errors
@@ -210,6 +213,7 @@ fn serve_until_stopped(
     secondary.stop();
     listening.stop();
     secondary.prepare_for_exit();
+    secondary.close_points();
     match wake {
         StopReason::Terminate => Ok(()),
         StopReason::Fatal(failure) => Err(failure),
@@ -328,7 +332,14 @@ fn handle_request(
         Request::FreeSpace {} => encode_response(responses::measure_free_space(
             &secondary.directories[selected[0]].meta_dir,
         )?),
-        Request::Freeze { max_bytes } => encode_response(secondary.start_view(max_bytes)?),
+        Request::ListPoints {} => encode_response(secondary.points.list()),
+        Request::MakePoint { cause } => encode_response(points::make_point(&**secondary, cause)?),
+        Request::FreezePoint { id } => {
+            encode_response(points::freeze(&**secondary, Some(id), None)?)
+        }
+        Request::Freeze { max_bytes } => {
+            encode_response(points::freeze(&**secondary, None, max_bytes)?)
+        }
         Request::Grow(_) => {
             primary_only("cannot grow the volume", "run the command on the primary")
         }
@@ -476,6 +487,7 @@ fn wait_for_status_change(secondary: &Arc<Secondary>, seen: u64, timeout: Durati
         notices: secondary.status.notices(),
         conflict_copies: conflict_commands::summarize_newest_copies(copies),
         identity: secondary.identity(),
+        points: points::summarize(&secondary.points),
         ..responses::build_role_independent_engine_view(version, line, since)
     };
     view.directories = responses::list_directory_states(&view, &secondary.options.directories);

@@ -7,6 +7,7 @@ mod directory;
 mod error;
 mod image;
 mod keepalive;
+mod points;
 mod preserve;
 mod queries;
 mod quiesce;
@@ -16,7 +17,6 @@ mod snapshot_commands;
 mod space;
 mod stream;
 mod untracked;
-mod view;
 
 pub(crate) use directory::SecondaryDirectory;
 
@@ -25,6 +25,7 @@ use crate::activity_log::DirtySet;
 use crate::apply::Exclude;
 use crate::engine::admission::UnusedSession;
 use crate::engine::options::ReceiveOptions;
+use crate::engine::points::open_store;
 use crate::engine::records::registry::Registry;
 use crate::engine::status::StatusCell;
 use crate::id::{ObjectId, Seq};
@@ -32,6 +33,7 @@ use crate::identity::IdentityStore;
 use crate::limits::HANDSHAKE_TIMEOUT;
 use crate::objects::image::VolumeLayout;
 use crate::op;
+use crate::preserve::points::PointStore;
 use crate::replica::secondary::{RecordError, Session};
 use crate::replica::{Compare, Hello, Refusal};
 use crate::resync::space::Space;
@@ -41,6 +43,7 @@ use fsrepl_net::wire::{self, Channel, HandshakeError};
 use fsrepl_types::identity::{Identity, IdentityChange};
 use fsrepl_types::report::{DataState, EngineReason, Reporter, State, StateLine};
 use parking_lot::Mutex;
+use std::io;
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
@@ -121,8 +124,7 @@ pub(crate) struct Secondary {
     /// True once [`Secondary::quiesce_replication`] has flushed the tree, which cannot have changed
     /// since.
     flushed_on_close: AtomicBool,
-    /// The latest view for a backup. The lock is held while a view becomes active.
-    view: Mutex<Option<Arc<view::View>>>,
+    pub points: PointStore,
 }
 
 impl Secondary {
@@ -133,7 +135,11 @@ impl Secondary {
         identity: Option<Identity>,
         registry: Registry,
         report: Reporter,
-    ) -> Arc<Secondary> {
+    ) -> io::Result<Arc<Secondary>> {
+        let described = directories.iter().map(|it| it.describe_for_points());
+        let described = described.collect::<io::Result<_>>()?;
+        let points = open_store(described, identity.as_ref(), options.keeps_points)?;
+
         let data = identity
             .as_ref()
             .map_or(DataState::Inconsistent, Identity::data_state);
@@ -147,7 +153,7 @@ impl Secondary {
         let is_first_use_since_boot = identity
             .as_ref()
             .is_some_and(|identity| identity_store.is_unused_since_reboot(identity));
-        Arc::new(Secondary {
+        Ok(Arc::new(Secondary {
             sessions_since_boot: is_first_use_since_boot.then(AtomicU64::default),
             options,
             directories,
@@ -171,8 +177,8 @@ impl Secondary {
             restoring: AtomicBool::new(false),
             quiesced: AtomicBool::new(false),
             flushed_on_close: AtomicBool::new(false),
-            view: Mutex::default(),
-        })
+            points,
+        }))
     }
 
     /// Changes the replica's identity (generation and sync state) at the cluster's request. A

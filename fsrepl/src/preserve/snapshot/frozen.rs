@@ -1,34 +1,37 @@
-//! Reads the state that a [view](super::view) preserves, from outside the engine.
+//! Reads the state at a pinned [recovery point](crate::preserve::points), from outside the engine.
 //!
 //! The reader takes no lock that the engine needs. Every query has three steps:
 //!
 //! 1. Read the live tree.
-//! 2. Read the new records of the undo log. Saved state replaces the result of step 1. The engine
+//! 2. Read the new records of the undo logs. Saved state replaces the result of step 1. The engine
 //!    writes a record before the change that it covers, so a result without a record is unchanged.
 //! 3. Check that the engine still holds its lock on the log. It releases the lock before the first
 //!    change that it does not save, and the kernel does so if the engine dies.
 //!
-//! Objects are identified by inode number. The engine keeps every object of the view alive, so none
-//! of these numbers is reused.
+//! Objects are identified by inode number. The engine keeps every file of the view alive, so none
+//! of these numbers is reused. A deleted directory is read from the logs alone.
 
-use super::log::{Attributes, LogReader, ObjectRef, UndoRecord};
-use super::view::open_view_dir;
+use super::chain::ChainReader;
+use super::index::{RecordLocation, SavedRange};
+use super::log::{Attributes, ObjectRef, UndoRecord};
+use super::segment::{open_segment_dir, open_segment_log};
 use crate::apply::read_xattrs;
-use crate::limits::VIEW_RECORD_TIMEOUT;
 use crate::objects::META_DIR;
 use crate::objects::RESTORE_DIR;
 use crate::op::Bytes;
 use crate::os::sys::{self, Handle};
+use crate::preserve::points::{PinnedChain, REASON_FILE};
+use crate::ranges::RangeSet;
 use parking_lot::{Mutex, MutexGuard};
-use rustc_hash::FxHashMap;
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
-use rustix::fs::{AtFlags, FileType, Mode, OFlags, Stat, fstat, openat, statat};
+use rustix::fs::{
+    AtFlags, FileType, FlockOperation, Mode, OFlags, Stat, flock, fstat, openat, statat,
+};
 use rustix::io::Errno;
 use std::collections::BTreeMap;
 use std::ffi::{CStr, CString};
+use std::fs::File;
 use std::io;
-use std::time::{Duration, Instant};
-use uuid::Uuid;
 
 /// The reason why a view cannot be read. No error is specific to one object: each of them makes
 /// the backup incomplete.
@@ -76,86 +79,32 @@ pub struct FrozenEntry {
     pub kind: FileType,
 }
 
-/// A saved range of a file.
-#[derive(Clone, Copy)]
-struct SavedRange {
-    end: u64,
-    /// The offset of the record with the data, or `None` for a hole.
-    record: Option<u64>,
-}
-
-/// The records that have been read so far.
-#[derive(Default)]
-struct Index {
-    /// The offset of the next record.
-    next: u64,
-    /// The offset of the record with each object's attributes.
-    attributes: FxHashMap<u64, u64>,
-    /// The changed entries of each directory. `None` stands for a name that did not exist.
-    entries: FxHashMap<u64, BTreeMap<Vec<u8>, Option<ObjectRef>>>,
-    /// The saved ranges by inode number and start. The engine saves each byte only once.
-    ranges: BTreeMap<(u64, u64), SavedRange>,
-}
-
-impl Index {
-    fn add_record(&mut self, record: UndoRecord, payload_length: u64) {
-        let at = self.next;
-        let mut add_range = |inode, start: u64, length, record| {
-            let end = start.saturating_add(length);
-            self.ranges
-                .insert((inode, start), SavedRange { end, record });
-        };
-        match record {
-            UndoRecord::Data { inode, offset } => {
-                add_range(inode, offset, payload_length, Some(at))
-            }
-            UndoRecord::Hole {
-                inode,
-                offset,
-                length,
-            } => add_range(inode, offset, length, None),
-            UndoRecord::Attributes(attributes) => {
-                self.attributes.insert(attributes.object.inode, at);
-            }
-            UndoRecord::Name { dir, name, was } => {
-                let entries = self.entries.entry(dir.inode).or_default();
-                entries.insert(name.into_vec(), was.map(|(object, _)| object));
-            }
-            UndoRecord::Flushed(_) | UndoRecord::Clone { .. } => {}
-        }
-    }
-
-    /// Returns the saved ranges of a file that end after `offset`, each with its start.
-    fn ranges_from(&self, inode: u64, offset: u64) -> impl Iterator<Item = (u64, SavedRange)> {
-        let before = self.ranges.range((inode, 0)..(inode, offset)).next_back();
-        before
-            .into_iter()
-            .chain(self.ranges.range((inode, offset)..=(inode, u64::MAX)))
-            .map(|(&(_, start), &range)| (start, range))
-            .filter(move |(_, range)| range.end > offset)
-    }
-}
-
-/// One replicated directory, as it was when a view began.
+/// One replicated directory, as it was at a point.
 pub struct FrozenTree {
     root_dir: OwnedFd,
     root: FrozenObject,
-    log: LogReader,
-    index: Mutex<Index>,
+    /// The segment that was open when the point was pinned, and its log, which the engine locks.
+    pinned_dir: OwnedFd,
+    pinned_log: File,
+    chain: Mutex<ChainReader>,
 }
 
 impl FrozenTree {
-    /// Opens view `id` of the backing directory `root_dir`, which must be open for reading.
-    pub fn open(root_dir: OwnedFd, id: Uuid) -> io::Result<FrozenTree> {
+    /// Opens the directory with position `index` in its replica. `root_dir` is the backing
+    /// directory, which must be open for reading.
+    pub fn open(root_dir: OwnedFd, pinned: &PinnedChain, index: usize) -> io::Result<FrozenTree> {
         let meta_dir = crate::identity::open_meta_dir(&root_dir)?;
+        let mut closed = Vec::new();
+        for segment in &pinned.closed {
+            closed.push((segment.id, *segment.lengths.get(index).ok_or(Errno::INVAL)?));
+        }
+
         Ok(FrozenTree {
-            log: LogReader::open(&open_view_dir(meta_dir, id)?)?,
             root: identify(root_dir.as_fd())?,
             root_dir,
-            index: Mutex::new(Index {
-                next: LogReader::START,
-                ..Index::default()
-            }),
+            pinned_dir: open_segment_dir(&meta_dir, pinned.id)?,
+            pinned_log: open_segment_log(&meta_dir, pinned.id)?,
+            chain: Mutex::new(ChainReader::open(meta_dir, &closed, pinned.id)?),
         })
     }
 
@@ -170,13 +119,21 @@ impl FrozenTree {
 
     /// Fails if the engine no longer preserves the view.
     pub fn ensure_valid(&self) -> Result<(), ViewError> {
-        if self.log.is_recording()? {
+        if self.is_pinned()? {
             return Ok(());
         }
-        let reason = self.log.read_abandon_reason();
-        Err(ViewError::Lost(
-            reason.unwrap_or_else(|| "the replication engine exited".into()),
-        ))
+        let reason = std::fs::read_to_string(sys::fd_path(&self.pinned_dir).join(REASON_FILE));
+        Err(ViewError::Lost(reason.unwrap_or_else(|_| {
+            "the replication engine has exited or lacks space".into()
+        })))
+    }
+
+    fn is_pinned(&self) -> io::Result<bool> {
+        match flock(&self.pinned_log, FlockOperation::NonBlockingLockShared) {
+            Ok(()) => Ok(false),
+            Err(Errno::WOULDBLOCK) => Ok(true),
+            Err(err) => Err(err.into()),
+        }
     }
 
     /// Runs steps 1 and 2 of a query, and then step 3. The loss of the view takes precedence over
@@ -187,28 +144,51 @@ impl FrozenTree {
         result
     }
 
-    /// Returns the index with every record that the engine has begun to write so far.
-    fn update_index(&self) -> Result<MutexGuard<'_, Index>, ViewError> {
-        let required = self.log.length()?;
-        let mut index = self.index.lock();
-        let (mut length, mut waiting_since) = (required, None);
-        while index.next < required {
-            if let Some((record, payload_length, next)) =
-                self.log.read_record(index.next, length)?
+    /// Returns the chain with every record that the engine has begun to write so far.
+    fn catch_up(&self) -> io::Result<MutexGuard<'_, ChainReader>> {
+        let mut chain = self.chain.lock();
+        chain.catch_up(|| self.is_pinned())?;
+        Ok(chain)
+    }
+
+    fn read_record(&self, at: RecordLocation) -> io::Result<(UndoRecord, Vec<u8>)> {
+        let log = self.chain.lock().open_log(at.segment)?;
+        log.read_record_and_payload(at.offset)
+    }
+
+    /// Returns `None` instead of an error that means that `object` was deleted after the point.
+    fn allow_removal<T>(
+        &self,
+        object: &FrozenObject,
+        live: Result<T, Errno>,
+    ) -> Result<Option<T>, ViewError> {
+        match live {
+            // An unreadable inode gives the same error, so the record is required.
+            Err(Errno::STALE | Errno::NOENT)
+                if self.catch_up()?.index.removed.contains(&object.inode) =>
             {
-                index.add_record(record, payload_length);
-                index.next = next;
-                continue;
+                Ok(None)
             }
-            // Wait instead of skipping the record, because a damaged one would hide all later ones.
-            self.ensure_valid()?;
-            if waiting_since.get_or_insert_with(Instant::now).elapsed() > VIEW_RECORD_TIMEOUT {
-                return Err(io::Error::other("a record of the undo log is incomplete").into());
-            }
-            std::thread::sleep(Duration::from_micros(200));
-            length = self.log.length()?;
+            other => Ok(Some(other?)),
         }
-        Ok(index)
+    }
+
+    /// Returns false if nothing of the object with this inode number has changed since the point.
+    pub fn may_have_changed(&self, inode: u64) -> Result<bool, ViewError> {
+        Ok(self.catch_up()?.index.attributes.contains_key(&inode))
+    }
+
+    /// Returns the ranges of `file` whose content may have changed since the point.
+    pub fn list_changed_ranges(&self, file: &FrozenFile) -> Result<RangeSet, ViewError> {
+        self.query(|| {
+            let mut changed = RangeSet::default();
+            for (start, range) in self.catch_up()?.index.ranges_from(file.inode, 0) {
+                if start < file.size {
+                    changed.add(start, range.end.min(file.size));
+                }
+            }
+            Ok(changed)
+        })
     }
 
     fn open_live(&self, object: &FrozenObject, flags: libc::c_int) -> Result<OwnedFd, Errno> {
@@ -220,10 +200,10 @@ impl FrozenTree {
     }
 
     fn read_saved_attributes(&self, inode: u64) -> Result<Option<Attributes>, ViewError> {
-        let Some(at) = self.update_index()?.attributes.get(&inode).copied() else {
+        let Some(at) = self.catch_up()?.index.attributes.get(&inode).copied() else {
             return Ok(None);
         };
-        match self.log.read_record_and_payload(at)? {
+        match self.read_record(at)? {
             (UndoRecord::Attributes(attributes), _) => Ok(Some(attributes)),
             _ => Err(Errno::IO.into()),
         }
@@ -239,8 +219,15 @@ impl FrozenTree {
     /// Returns the attributes of `object`. Only the access time is that of the live object.
     pub fn stat(&self, object: &FrozenObject) -> Result<Stat, ViewError> {
         self.query(|| {
-            let mut stat = fstat(self.open_live(object, libc::O_PATH)?)?;
-            if let Some(saved) = self.read_saved_attributes(object.inode)? {
+            let live = self.open_live(object, libc::O_PATH).and_then(fstat);
+            let saved = self.read_saved_attributes(object.inode)?;
+            let mut stat = match (self.allow_removal(object, live)?, &saved) {
+                (Some(stat), _) => stat,
+                (None, Some(_)) => fstat(&self.root_dir)?,
+                (None, None) => return Err(Errno::STALE.into()),
+            };
+            if let Some(saved) = saved {
+                stat.st_ino = object.inode;
                 apply_saved_attributes(&mut stat, &saved);
             }
             if object.inode == self.root.inode && stat.st_nlink > 2 {
@@ -254,7 +241,8 @@ impl FrozenTree {
     /// Returns the names and values of the extended attributes of `object`.
     pub fn read_xattrs(&self, object: &FrozenObject) -> Result<Vec<(Bytes, Bytes)>, ViewError> {
         self.query(|| {
-            let live = read_xattrs(self.open_live(object, libc::O_PATH)?.as_fd());
+            let live = self.open_live(object, libc::O_PATH);
+            let live = live.and_then(|object| read_xattrs(object.as_fd()));
             match self.read_saved_attributes(object.inode)? {
                 Some(saved) => Ok(saved.xattrs),
                 None => Ok(live?),
@@ -281,22 +269,19 @@ impl FrozenTree {
         }
         self.query(|| {
             let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-            let live = openat(
-                self.open_live(dir, libc::O_PATH)?,
-                name,
-                flags,
-                Mode::empty(),
-            )
-            .and_then(|entry| identify(entry.as_fd()));
-            let index = self.update_index()?;
-            let saved = index
-                .entries
-                .get(&dir.inode)
-                .and_then(|names| names.get(name.to_bytes()));
-            match (saved, live) {
-                (Some(saved), _) => Ok(saved.as_ref().map(to_frozen_object).transpose()?),
-                (None, Err(Errno::NOENT | Errno::NAMETOOLONG)) => Ok(None),
-                (None, live) => Ok(Some(live?)),
+            let open_entry = |dir| match openat(dir, name, flags, Mode::empty()) {
+                Err(Errno::NOENT | Errno::NAMETOOLONG) => Ok(None),
+                entry => identify(entry?.as_fd()).map(Some),
+            };
+            let live = self.open_live(dir, libc::O_PATH).and_then(open_entry);
+
+            let chain = self.catch_up()?;
+            let names = chain.index.entries.get(&dir.handle);
+            let saved = names.and_then(|names| names.get(name.to_bytes())).cloned();
+            drop(chain);
+            match saved {
+                Some(saved) => Ok(saved.map(|(it, _)| to_frozen_object(&it)).transpose()?),
+                None => Ok(self.allow_removal(dir, live)?.flatten()),
             }
         })
     }
@@ -304,33 +289,25 @@ impl FrozenTree {
     /// Returns the entries of `dir` except `.` and `..`, sorted by name.
     pub fn list(&self, dir: &FrozenObject) -> Result<Vec<FrozenEntry>, ViewError> {
         self.query(|| {
-            let live_dir = self.open_live(dir, libc::O_RDONLY | libc::O_DIRECTORY)?;
-            crate::objects::trees::ensure_listable(&live_dir)?;
-            // POSIX guarantees that a listing contains every entry that does not change during it.
-            let mut entries = BTreeMap::new();
-            for entry in rustix::fs::Dir::read_from(&live_dir)? {
-                let entry = entry?;
-                let kind = match entry.file_type() {
-                    FileType::Unknown => {
-                        statat(&live_dir, entry.file_name(), AtFlags::SYMLINK_NOFOLLOW)
-                            .map(|stat| FileType::from_raw_mode(stat.st_mode))
-                    }
-                    kind => Ok(kind),
-                };
-                entries.insert(entry.file_name().to_bytes().to_vec(), (entry.ino(), kind));
-            }
-            let saved = self.update_index()?.entries.get(&dir.inode).cloned();
-            for (name, object) in saved.unwrap_or_default() {
-                let Some(object) = object else {
+            let live = self.open_live(dir, libc::O_RDONLY | libc::O_DIRECTORY);
+            let live = live.and_then(|dir| list_live(&dir));
+            let mut entries = self.allow_removal(dir, live)?.unwrap_or_default();
+
+            let saved = self.catch_up()?.index.entries.get(&dir.handle).cloned();
+            for (name, entry) in saved.unwrap_or_default() {
+                let Some((object, is_directory)) = entry else {
                     entries.remove(&name);
                     continue;
                 };
-                let stat = fstat(self.open_live(&to_frozen_object(&object)?, libc::O_PATH)?)?;
-                entries.insert(
-                    name,
-                    (object.inode, Ok(FileType::from_raw_mode(stat.st_mode))),
-                );
+                let kind = if is_directory {
+                    FileType::Directory
+                } else {
+                    let file = self.open_live(&to_frozen_object(&object)?, libc::O_PATH)?;
+                    FileType::from_raw_mode(fstat(file)?.st_mode)
+                };
+                entries.insert(name, (object.inode, Ok(kind)));
             }
+
             entries
                 .into_iter()
                 .filter(|(name, _)| name != b"." && name != b".." && !self.is_hidden(dir, name))
@@ -373,17 +350,18 @@ impl FrozenTree {
             // After a failed writeback, the disk returns older data.
             sys::take_writeback_error(&file.live)?;
             let saved: Vec<_> = self
-                .update_index()?
+                .catch_up()?
+                .index
                 .ranges_from(file.inode, offset)
                 .take_while(|(start, _)| *start < end)
                 .collect();
             for (start, range) in saved {
                 let (from, to) = (start.max(offset), range.end.min(end));
                 let target = &mut data[(from - offset) as usize..(to - offset) as usize];
-                match range.record {
+                match range.data {
                     None => target.fill(0),
-                    Some(at) => {
-                        let (_, payload) = self.log.read_record_and_payload(at)?;
+                    Some((at, start)) => {
+                        let (_, payload) = self.read_record(at)?;
                         let part = payload.get((from - start) as usize..(to - start) as usize);
                         target.copy_from_slice(part.ok_or(Errno::IO)?);
                     }
@@ -405,9 +383,10 @@ impl FrozenTree {
         self.query(|| {
             let live = sys::find_next_data(&file.live, offset)?;
             let saved = self
-                .update_index()?
+                .catch_up()?
+                .index
                 .ranges_from(file.inode, offset)
-                .find(|(_, range)| range.record.is_some())
+                .find(|(_, range)| range.data.is_some())
                 .map(|(start, _)| start.max(offset));
             Ok(live
                 .into_iter()
@@ -430,20 +409,41 @@ impl FrozenTree {
                         Err(Errno::INVAL) => file.size,
                         Err(err) => return Err(err.into()),
                     };
-                match self.update_index()?.ranges_from(file.inode, offset).next() {
-                    Some((
-                        start,
-                        SavedRange {
-                            end,
-                            record: Some(_),
-                        },
-                    )) if start <= offset => offset = end,
+                match self
+                    .catch_up()?
+                    .index
+                    .ranges_from(file.inode, offset)
+                    .next()
+                {
+                    Some((start, SavedRange { end, data: Some(_) })) if start <= offset => {
+                        offset = end
+                    }
                     _ => break,
                 }
             }
             Ok(offset.min(file.size))
         })
     }
+}
+
+/// The inode number and the type of each name. The type of a name that has just been removed may be
+/// an error.
+type LiveEntries = BTreeMap<Vec<u8>, (u64, Result<FileType, Errno>)>;
+
+/// POSIX guarantees that a listing contains every entry that does not change during it.
+fn list_live(dir: &OwnedFd) -> Result<LiveEntries, Errno> {
+    crate::objects::trees::ensure_listable(dir)?;
+    let mut entries = BTreeMap::new();
+    for entry in rustix::fs::Dir::read_from(dir)? {
+        let entry = entry?;
+        let kind = match entry.file_type() {
+            FileType::Unknown => statat(dir, entry.file_name(), AtFlags::SYMLINK_NOFOLLOW)
+                .map(|stat| FileType::from_raw_mode(stat.st_mode)),
+            kind => Ok(kind),
+        };
+        entries.insert(entry.file_name().to_bytes().to_vec(), (entry.ino(), kind));
+    }
+    Ok(entries)
 }
 
 fn identify(object: BorrowedFd<'_>) -> Result<FrozenObject, Errno> {

@@ -12,7 +12,7 @@ use crate::limits::{SNAPSHOT_BATCH_BYTES, SNAPSHOT_MAX_TORN_TAIL, SNAPSHOT_RECOR
 use crate::op::{self, Bytes};
 use crate::os::sys::Handle;
 use rustix::fd::OwnedFd;
-use rustix::fs::{FlockOperation, Mode, OFlags, Stat, flock, openat};
+use rustix::fs::{Mode, OFlags, Stat, openat};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use std::ffi::CStr;
@@ -150,6 +150,18 @@ pub enum UndoRecord {
     Clone {
         inode: u64,
     },
+    /// A new object. This and the following records occur only in a segment.
+    Created {
+        inode: u64,
+    },
+    /// An object is about to lose its last name. A file then has a link next to the log.
+    Removal {
+        dir: ObjectRef,
+        name: Bytes,
+        inode: u64,
+    },
+    /// The end of a segment, with the ID of the next one.
+    Next(Uuid),
 }
 
 /// The saved metadata of an object, excluding its content and names.
@@ -171,12 +183,12 @@ pub struct Attributes {
     pub xattrs: Vec<(Bytes, Bytes)>,
     /// The inode flags, if any.
     pub flags: Option<u32>,
-    /// Present only in the log of a view.
+    /// Present only in the log of a segment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub status: Option<InodeStatus>,
 }
 
-/// The attributes that a view must show, but that a rollback cannot set.
+/// The attributes that a point must show, but that a rollback cannot set.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InodeStatus {
     /// The size in bytes, for objects of any type.
@@ -245,15 +257,19 @@ impl UndoLog {
         UndoLog::create_for(Purpose::Rollback, snapshot_dir, header)
     }
 
-    /// Creates the log of a view, and locks it. The view is valid for as long as the lock is held,
-    /// so it also ends if this process dies.
-    pub fn create_for_view(snapshot_dir: &OwnedFd, header: UndoHeader) -> io::Result<UndoLog> {
-        let log = UndoLog::create_for(Purpose::View, snapshot_dir, header)?;
-        flock(&log.file, FlockOperation::NonBlockingLockExclusive)?;
-        Ok(log)
+    /// Opens the log of a closed segment for more records after its first `length` bytes.
+    pub fn reopen_segment(segment_dir: &OwnedFd, length: u64) -> io::Result<UndoLog> {
+        let flags = OFlags::RDWR | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let file = File::from(openat(segment_dir, FILE, flags, Mode::empty())?);
+        let header = read_header(&file)?;
+        file.set_len(length)?;
+        Ok(UndoLog {
+            end: length,
+            ..UndoLog::new(file, Purpose::Segment, header)
+        })
     }
 
-    fn create_for(
+    pub(super) fn create_for(
         purpose: Purpose,
         snapshot_dir: &OwnedFd,
         header: UndoHeader,
@@ -302,11 +318,6 @@ impl UndoLog {
         self.purpose
     }
 
-    /// Releases the lock of a view's log, which invalidates the view for its reader.
-    pub fn unlock(&self) -> Result<(), Errno> {
-        flock(&self.file, FlockOperation::Unlock)
-    }
-
     /// Returns the length of the log in bytes.
     pub fn length(&self) -> u64 {
         self.end
@@ -346,7 +357,7 @@ impl UndoLog {
         self.file.write_all_at(&block, 0)?;
         match self.purpose {
             Purpose::Rollback => self.file.sync_all(),
-            Purpose::View => Ok(()),
+            Purpose::Segment => Ok(()),
         }
     }
 
@@ -403,7 +414,7 @@ impl UndoLog {
         ])
     }
 
-    /// Makes all appended records durable, unless the log belongs to a view.
+    /// Makes all appended records durable, unless the log belongs to a segment.
     pub fn flush(&mut self) -> io::Result<()> {
         if self.unflushed_bytes > 0 && self.purpose == Purpose::Rollback {
             inject_disk_fault_at("snapshot-flush")?;
@@ -543,7 +554,45 @@ impl UndoLog {
     }
 }
 
-/// Read access to the log of a view, while the engine appends to it.
+pub fn open_file(snapshot_dir: &OwnedFd) -> Result<File, Errno> {
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    Ok(File::from(openat(
+        snapshot_dir,
+        FILE,
+        flags,
+        Mode::empty(),
+    )?))
+}
+
+/// Visits the complete records of a segment whose engine was killed, and returns their end. The
+/// change that an incomplete last record precedes was never made.
+pub fn recover_segment(
+    segment_dir: &OwnedFd,
+    mut visit: impl FnMut(UndoRecord),
+) -> io::Result<u64> {
+    let reader = LogReader::open(segment_dir)?;
+    let length = reader.length()?;
+    let mut at = LogReader::START;
+    while let Some((record, _, next)) = reader.read_record(at, length)? {
+        visit(record);
+        at = next;
+    }
+
+    // A write is interrupted only between two pages, so the lengths in a whole head are right.
+    if length - at >= HEAD as u64 {
+        let (mut body, mut payload) = ([0; 4], [0; 8]);
+        reader.0.file.read_exact_at(&mut body, at)?;
+        reader.0.file.read_exact_at(&mut payload, at + 4)?;
+        let body = u64::from(u32::from_le_bytes(body));
+        let size = u64::from_le_bytes(payload).saturating_add(HEAD as u64 + body);
+        if size <= length - at || size > 2 * SNAPSHOT_RECORD_BYTES as u64 {
+            return Err(corrupt_log_error("a record is invalid"));
+        }
+    }
+    Ok(at)
+}
+
+/// Read access to the log of a segment, while the engine appends to it.
 pub struct LogReader(UndoLog);
 
 impl LogReader {
@@ -551,10 +600,9 @@ impl LogReader {
     pub const START: u64 = BLOCK as u64;
 
     pub fn open(snapshot_dir: &OwnedFd) -> io::Result<LogReader> {
-        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let file = File::from(openat(snapshot_dir, FILE, flags, Mode::empty())?);
+        let file = open_file(snapshot_dir)?;
         let header = read_header(&file)?;
-        Ok(LogReader(UndoLog::new(file, Purpose::View, header)))
+        Ok(LogReader(UndoLog::new(file, Purpose::Segment, header)))
     }
 
     /// Returns the current length in bytes. The last record may be incomplete.
@@ -562,21 +610,22 @@ impl LogReader {
         Ok(self.0.file.metadata()?.len())
     }
 
-    /// Returns true if the engine still saves every change.
-    pub fn is_recording(&self) -> io::Result<bool> {
-        match flock(&self.0.file, FlockOperation::NonBlockingLockShared) {
-            Ok(()) => Ok(false),
-            Err(Errno::WOULDBLOCK) => Ok(true),
-            Err(err) => Err(err.into()),
+    /// Calls `visit` with the offset, the record and the payload length of each record in the first
+    /// `length` bytes, all of which must be valid.
+    pub fn visit_records(
+        &self,
+        length: u64,
+        mut visit: impl FnMut(u64, UndoRecord, u64) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let mut at = LogReader::START;
+        while at < length {
+            let (record, payload_length, next) = self
+                .read_record(at, length)?
+                .ok_or_else(|| corrupt_log_error("a record is invalid"))?;
+            visit(at, record, payload_length)?;
+            at = next;
         }
-    }
-
-    /// Returns the reason why the engine has abandoned the view, if it has recorded one.
-    pub fn read_abandon_reason(&self) -> Option<String> {
-        match read_header(&self.0.file).ok()?.stage {
-            Stage::Abandoned(reason) => Some(reason),
-            Stage::Prepared | Stage::Recording => None,
-        }
+        Ok(())
     }
 
     /// Returns the record at offset `at`, the length of its payload, and the offset of the next
@@ -604,7 +653,7 @@ impl LogReader {
     }
 }
 
-/// Frees the records of an abandoned view's log, in steps of `step` bytes. It begins with the
+/// Frees the records of an abandoned segment's log, in steps of `step` bytes. It begins with the
 /// newest ones, whose dirty pages would otherwise delay the next flush of the file system.
 pub fn truncate_in_steps(snapshot_dir: &OwnedFd, step: u64) -> io::Result<()> {
     let flags = OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;

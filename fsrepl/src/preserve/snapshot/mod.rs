@@ -3,31 +3,33 @@
 //! Before an operation from the primary changes the tree, it calls a hook of
 //! [`crate::objects::SnapshotWriter`] (implemented in [`save`]). When the hook returns, the old
 //! data is in the undo log ([`log`]). Objects that would be deleted are moved into the snapshot
-//! instead. A snapshot has one of two purposes, which never overlap in time:
+//! instead. A snapshot has one of two purposes:
 //!
 //! - The *pre-resync snapshot* in `.understudy/consistent` preserves the last consistent state
 //!   while a resync changes the tree. Its log is flushed before each change; the changes of a batch
 //!   are staged first, and share that flush. [`rollback`] restores everything in the log. The
 //!   records describe the target state rather than the steps to reach it, so an interrupted
 //!   rollback can be restarted.
-//! - A *view* ([`view`]) preserves one state of an in-sync secondary for a backup. Its log is never
-//!   flushed. Another process combines it with the live tree ([`frozen`]).
+//! - A [`segment`] preserves the state at a [recovery point](super::points), in either role. Its
+//!   log is never flushed. Another process combines it with the live tree ([`frozen`]).
 //!
-//! The size of a snapshot is limited. When the limit is reached or something cannot be saved, a
-//! view is abandoned before the change is made. A pre-resync snapshot refuses the change instead,
+//! The size of a snapshot is limited. When the limit is reached or something cannot be saved, the
+//! points are abandoned before the change is made. A pre-resync snapshot refuses it instead,
 //! because it may be the last consistent copy. The engine then decides whether to call
 //! [`abandon_snapshot`].
 
+mod chain;
 pub mod frozen;
+mod index;
 mod log;
+pub(super) mod merge;
 mod rollback;
 mod save;
+pub(super) mod segment;
 #[cfg(test)]
-mod tests;
-pub mod view;
-#[cfg(test)]
-mod view_tests;
+pub(super) mod tests;
 
+pub use crate::os::free_space::DISK_FULL;
 pub use log::{Consistency, Stage, UndoHeader};
 pub use rollback::{RollbackReport, roll_back};
 
@@ -38,6 +40,7 @@ use crate::objects::Kind;
 use crate::objects::trees::{list_names, open_directory, open_file_or_dir, remove_tree};
 use crate::os::free_space::measure_free_bytes;
 use crate::os::sys::{self, Sys};
+use crate::preserve::points::Validity;
 use crate::ranges::RangeSet;
 use crate::resync::secondary::PARKED;
 use crate::resync::space::Space;
@@ -53,9 +56,9 @@ use std::ffi::{CStr, CString};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, OnceLock};
 use uuid::Uuid;
 
 const SNAPSHOT_DIR: &CStr = c"consistent";
@@ -69,8 +72,6 @@ const CLONES_DIR: &CStr = c"clones";
 const DISPLACED_DIR: &CStr = c"aside";
 /// The file that holds [`SNAPSHOT_RESERVE_BYTES`] for a rollback.
 const RESERVE_FILE: &CStr = c"reserve";
-/// The reason that is reported if a snapshot lacks disk space.
-pub const DISK_FULL: &str = "the file system is full";
 
 /// The original size and the saved ranges of a file in the snapshot.
 #[derive(Default)]
@@ -120,17 +121,17 @@ struct Inner {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Purpose {
     Rollback,
-    View,
+    Segment,
 }
 
 /// An open snapshot, which saves old data before the tree is changed.
 pub struct Snapshot {
     purpose: Purpose,
-    /// The reason why the snapshot is to be abandoned. It interrupts a save that is in progress.
-    cancellation: OnceLock<String>,
+    /// The validity of the points, if this is one of their segments.
+    validity: Option<Arc<Validity>>,
     snapshot_dir: OwnedFd,
     removed_dir: OwnedFd,
-    /// `None` for a view, which uses no reflinks: cloning a file writes its dirty pages, and that
+    /// `None` for a segment, which uses no reflinks: cloning a file writes its dirty pages, and that
     /// can be neither bounded nor interrupted.
     clones_dir: Option<OwnedFd>,
     inner: Mutex<Inner>,
@@ -391,6 +392,7 @@ struct ReplayedState {
     names: FxHashSet<u128>,
     objects: IdSet,
     files: FxHashMap<u64, OriginalFile>,
+    created: IdSet,
     records: usize,
     used_bytes: u64,
 }
@@ -427,6 +429,10 @@ impl ReplayedState {
                 .saved
                 .add(*offset, offset.saturating_add(*length)),
             UndoRecord::Clone { inode } => self.files.entry(*inode).or_default().cloned = true,
+            UndoRecord::Created { inode } => {
+                self.created.insert(crate::id::ObjectId(*inode));
+            }
+            UndoRecord::Removal { .. } | UndoRecord::Next(_) => {}
         }
     }
 }
@@ -505,20 +511,20 @@ impl Snapshot {
             inner.external_dirs.insert(rustix::fs::fstat(dir)?.st_ino);
         }
         Ok(Some(Snapshot::new(
-            Purpose::Rollback,
+            None,
             (snapshot_dir, removed_dir, Some(clones_dir)),
             inner,
         )))
     }
 
     fn new(
-        purpose: Purpose,
+        validity: Option<Arc<Validity>>,
         (snapshot_dir, removed_dir, clones_dir): (OwnedFd, OwnedFd, Option<OwnedFd>),
         inner: Inner,
     ) -> Arc<Snapshot> {
         Arc::new(Snapshot {
-            purpose,
-            cancellation: OnceLock::new(),
+            purpose: inner.log.purpose(),
+            validity,
             snapshot_dir,
             removed_dir,
             clones_dir,
@@ -532,7 +538,7 @@ impl Snapshot {
 
     /// Returns true while changes are being saved.
     pub fn is_active(&self) -> bool {
-        self.active.load(SeqCst)
+        self.active.load(SeqCst) && !self.validity.as_ref().is_some_and(|it| it.is_revoked())
     }
 
     /// Abandons the snapshot: nothing more is saved, and it can no longer be restored.
@@ -544,8 +550,10 @@ impl Snapshot {
         if !self.is_active() {
             return Ok(());
         }
-        if self.purpose == Purpose::View {
-            return self.abandon_view(inner, reason);
+        if let Some(validity) = &self.validity {
+            validity.revoke(reason);
+            inner.clear_index();
+            return Ok(());
         }
         inner.failure = Some(reason.to_owned());
         if !inner.is_expendable {

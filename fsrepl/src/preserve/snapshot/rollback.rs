@@ -93,7 +93,10 @@ impl SavedState {
     fn add_record(&mut self, record: UndoRecord, (at, length): (u64, u64)) {
         let mut chunk = |inode, chunk| self.content.entry(inode).or_default().push(chunk);
         match record {
-            UndoRecord::Flushed(_) => {}
+            UndoRecord::Flushed(_)
+            | UndoRecord::Created { .. }
+            | UndoRecord::Removal { .. }
+            | UndoRecord::Next(_) => {}
             UndoRecord::Attributes(attributes) => self.attributes.push(attributes),
             UndoRecord::Name { dir, name, was } => {
                 if let Ok(name) = CString::new(name.into_vec()) {
@@ -152,6 +155,7 @@ pub fn roll_back(root: BorrowedFd<'_>, meta_dir: &OwnedFd) -> io::Result<Rollbac
         }
     }
     saved.deduplicate_directories();
+    crate::preserve::points::delete_stored_points(meta_dir)?;
     let displaced_dir = create_or_open_dir(&snapshot_dir, DISPLACED_DIR)?;
     let number = list_names(&displaced_dir)?
         .iter()

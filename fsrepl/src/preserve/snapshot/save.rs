@@ -4,7 +4,8 @@
 //! abandoned. Only an expendable snapshot is abandoned; otherwise the hook fails.
 
 use super::log::{Attributes, InodeStatus, ObjectRef, UndoRecord};
-use super::{DISK_FULL, Inner, OriginalFile, Purpose, Snapshot, hash_directory_entry};
+use super::segment::format_name;
+use super::{Inner, OriginalFile, Purpose, Snapshot, hash_directory_entry};
 use crate::apply::read_xattrs;
 use crate::faults::inject_disk_fault_at;
 use crate::id::ObjectId;
@@ -13,7 +14,7 @@ use crate::limits::{
     VIEW_MIN_SPARSE_RANGE,
 };
 use crate::objects::trees::{list_names, open_directory, open_file_or_dir};
-use crate::objects::{Change, Kind, SnapshotWriter};
+use crate::objects::{Change, Kind, Retention, SnapshotWriter};
 use crate::op::Bytes;
 use crate::os::inode_flags;
 use crate::os::inode_flags::retry_with_immutable_and_append_cleared;
@@ -69,7 +70,7 @@ impl Inner {
         self.records += 1;
         let max_records = match self.log.purpose() {
             Purpose::Rollback => SNAPSHOT_MAX_RECORDS,
-            Purpose::View => VIEW_MAX_RECORDS,
+            Purpose::Segment => VIEW_MAX_RECORDS,
         };
         if self.records > max_records {
             return Err(SaveError::Records(max_records));
@@ -160,7 +161,7 @@ impl Snapshot {
             flags: (self.purpose == Purpose::Rollback)
                 .then(|| read_inode_flags(object, &stat))
                 .flatten(),
-            status: (self.purpose == Purpose::View).then(|| InodeStatus::from_stat(&stat)),
+            status: (self.purpose == Purpose::Segment).then(|| InodeStatus::from_stat(&stat)),
         };
         inner.append_undo_record(&UndoRecord::Attributes(attributes), &[])?;
         Ok(Some(stat.st_ino))
@@ -194,7 +195,7 @@ impl Snapshot {
             }
         };
         inner.names.insert(key);
-        if self.purpose == Purpose::View && was.is_some() {
+        if self.purpose == Purpose::Segment && was.is_some() {
             // The object's link count and ctime change too.
             let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
             self.save_attributes(inner, openat(dir, name, flags, Mode::empty())?.as_fd())?;
@@ -261,12 +262,12 @@ impl Snapshot {
         Ok(())
     }
 
-    /// Fails if the snapshot was cancelled, or if a view has delayed an operation for too long.
+    /// Fails if the snapshot was cancelled, or if a segment has delayed an operation for too long.
     fn ensure_save_may_continue(&self, began: Instant) -> SaveResult {
-        if let Some(reason) = self.cancellation.get() {
-            return Err(SaveError::Cancelled(reason.clone()));
+        if let Some(reason) = self.validity.as_ref().and_then(|it| it.reason()) {
+            return Err(SaveError::Cancelled(reason.to_owned()));
         }
-        if self.purpose == Purpose::View && began.elapsed() > VIEW_MAX_SAVE_TIME {
+        if self.purpose == Purpose::Segment && began.elapsed() > VIEW_MAX_SAVE_TIME {
             return Err(SaveError::TooSlow);
         }
         Ok(())
@@ -307,7 +308,13 @@ impl Snapshot {
 
 impl SnapshotWriter for Snapshot {
     fn record_created(&self, inode: u64) {
-        if self.is_active() {
+        if self.purpose == Purpose::Segment {
+            // A merge drops the later records about the object.
+            let _ = self.update_or_abandon(|inner| {
+                inner.created.insert(ObjectId(inode));
+                inner.append_undo_record(&UndoRecord::Created { inode }, &[])
+            });
+        } else if self.is_active() {
             self.inner.lock().created.insert(ObjectId(inode));
         }
     }
@@ -340,14 +347,6 @@ impl SnapshotWriter for Snapshot {
         self.save_or_abandon_snapshot(|inner| self.save_attributes(inner, object).map(drop))
     }
 
-    fn save_link_count(&self, object: BorrowedFd<'_>) -> Sys<()> {
-        match self.purpose {
-            // A rollback restores the link count by restoring the names.
-            Purpose::Rollback => Ok(()),
-            Purpose::View => SnapshotWriter::save_attributes(self, object),
-        }
-    }
-
     fn save_before_last_unlink(&self, dir: BorrowedFd<'_>, name: &CStr, stat: &Stat) -> Sys<()> {
         self.save_or_abandon_snapshot(|inner| {
             self.save_directory_entry(inner, dir, name)?;
@@ -370,12 +369,7 @@ impl SnapshotWriter for Snapshot {
         })
     }
 
-    fn move_empty_dir_into_snapshot(
-        &self,
-        dir: BorrowedFd<'_>,
-        name: &CStr,
-        has_exclusions: bool,
-    ) -> Sys<bool> {
+    fn move_empty_dir_into_snapshot(&self, dir: BorrowedFd<'_>, name: &CStr) -> Sys<bool> {
         let mut moved = Ok(false);
         self.save_or_abandon_snapshot(|inner| {
             self.save_directory_entry(inner, dir, name)?;
@@ -389,10 +383,7 @@ impl SnapshotWriter for Snapshot {
                 return Ok(());
             }
             let inside = open_directory(dir, name)?;
-            // An in-sync secondary can have only excluded entries in a directory that the primary
-            // removes. During a resync, the entries may still be needed.
-            let ignores_entries = has_exclusions && self.purpose == Purpose::View;
-            if !ignores_entries && !list_names(&inside)?.is_empty() {
+            if !list_names(&inside)?.is_empty() {
                 moved = Err(Errno::NOTEMPTY);
                 return Ok(());
             }
@@ -483,8 +474,57 @@ impl SnapshotWriter for Snapshot {
         Ok(())
     }
 
-    fn abandon_to_free_space(&self) -> Sys<()> {
-        self.abandon(&mut self.inner.lock(), DISK_FULL)
+    fn retain(&self, dir: BorrowedFd<'_>, name: &CStr, stat: &Stat) -> Retention {
+        let mut retention = Retention::Unnecessary;
+        let _ = self.update_or_abandon(|inner| {
+            self.save_directory_entry(inner, dir, name)?;
+            let is_directory = Kind::from_mode(stat.st_mode) == Kind::Directory;
+            if !is_directory && stat.st_nlink > 1
+                || inner.is_newly_created(stat.st_ino)
+                || self.should_skip_save_for_fault_injection()
+            {
+                return Ok(());
+            }
+
+            let dir_inode = rustix::fs::fstat(dir)?.st_ino;
+            let removal = UndoRecord::Removal {
+                dir: ObjectRef::new(dir_inode, &sys::name_to_handle(dir, c"")?),
+                name: Bytes::from(name.to_bytes().to_vec()),
+                inode: stat.st_ino,
+            };
+            inner.append_undo_record(&removal, &[])?;
+            if is_directory {
+                return Ok(());
+            }
+
+            let link = format_name(stat.st_ino);
+            match rustix::fs::linkat(dir, name, &self.removed_dir, &*link, AtFlags::empty()) {
+                Err(Errno::PERM) => retention = Retention::Refused,
+                other => {
+                    other?;
+                    retention = Retention::Linked;
+                    inner.consume_space_budget(stat.st_blocks as u64 * 512)?;
+                }
+            }
+            Ok(())
+        });
+        retention
+    }
+
+    fn release(&self, stat: &Stat) {
+        // Even if the points have ended, the link must not falsify the file's link count.
+        let link = format_name(stat.st_ino);
+        let removed = rustix::fs::unlinkat(&self.removed_dir, &*link, AtFlags::empty());
+        let _ = self.update_or_abandon(|inner| {
+            inner.used_bytes = inner.used_bytes.saturating_sub(stat.st_blocks as u64 * 512);
+            Ok(removed?)
+        });
+    }
+
+    fn give_up(&self, reason: &str) {
+        if let Some(validity) = &self.validity {
+            validity.revoke(reason);
+        }
     }
 
     fn failure(&self) -> Option<String> {

@@ -69,7 +69,7 @@ fn copy_tree_to_temp_dir(root: &Path) -> tempfile::TempDir {
     temp
 }
 
-pub(super) fn select_seeds(default_count: u64) -> Vec<u64> {
+pub fn select_seeds(default_count: u64) -> Vec<u64> {
     let number = |name: &str| {
         std::env::var(name)
             .ok()

@@ -11,7 +11,7 @@ use crate::id::{ObjectId, Seq, Timestamp};
 use crate::latency::Stopwatch;
 use crate::limits::{
     FUSE_MAX_WRITE, POOL_JOBS, PREPARATION_TIME, PREPARED_FRAMES, RECEIVE_BUFFER, RESYNC_BATCH,
-    RESYNC_WRITEBACK_BYTES, SLOW_BATCH, VIEW_RELEASE_TIMEOUT,
+    RESYNC_WRITEBACK_BYTES, SLOW_BATCH,
 };
 use crate::objects::{FlushKind, FlushTarget, Objects};
 use crate::op::{self, kind};
@@ -160,9 +160,9 @@ impl Session {
         ended
     }
 
-    /// Applies an operation while the pair is in sync. If the disk is full, the view of a backup is
+    /// Applies an operation while the pair is in sync. If the disk is full, the recovery points are
     /// given up to make space, because replication is more important.
-    fn apply_in_sync(&self, objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
+    fn apply_in_sync(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
         let lacks_space = |result: &Result<FlushSet, ApplyError>| {
             matches!(
                 result,
@@ -174,22 +174,7 @@ impl Session {
         };
         let mut result = apply_incoming_op(objects, op);
         let mut deadline = None;
-        while lacks_space(&result) {
-            // A view remains the snapshot of its directory until its space has been freed.
-            let views: Vec<_> = self
-                .directories
-                .iter()
-                .filter_map(|directory| directory.objects.snapshot_writer())
-                .collect();
-            let is_first_failure = deadline.is_none();
-            let deadline = *deadline.get_or_insert_with(|| Instant::now() + VIEW_RELEASE_TIMEOUT);
-            if views.is_empty() && is_first_failure || Instant::now() >= deadline {
-                break;
-            }
-            for view in views {
-                with_context("abandoning the view", view.abandon_to_free_space())?;
-            }
-            std::thread::sleep(Duration::from_millis(10));
+        while lacks_space(&result) && objects.free_space_of_points(&mut deadline) {
             result = apply_incoming_op(objects, op);
         }
         result
@@ -526,9 +511,7 @@ impl Applier<'_> {
             }
             _ => match target {
                 Some(target) => target.apply_application_op(objects, op)?,
-                None if self.session.has_been_in_sync() => {
-                    self.session.apply_in_sync(objects, op)?
-                }
+                None if self.session.has_been_in_sync() => Session::apply_in_sync(objects, op)?,
                 None => apply_incoming_op(objects, op)?,
             },
         };

@@ -1,5 +1,5 @@
-use super::frame::{validate_object_and_offset, validate_sequence_number};
 use super::RecordError;
+use super::frame::{validate_object_and_offset, validate_sequence_number};
 use crate::id::ObjectId;
 use crate::op;
 use fsrepl_types::report::{Failure, FailureKind};

@@ -594,7 +594,7 @@ impl ResyncTarget {
             )?;
             with_context(
                 "moving or linking a file or directory",
-                objects.check_ctime(&*object),
+                objects.snapshot_before_link(&*object),
             )?;
             with_context(
                 "updating the pre-resync snapshot",
@@ -897,7 +897,7 @@ impl ResyncTarget {
     fn delete_set_aside_objects(&mut self, objects: &Objects) -> Result<(), ApplyError> {
         with_context(
             "saving overwritten data",
-            objects.retain_large_files(self.parked.as_fd(), &self.purger.in_progress),
+            objects.save_before_tree_removal(self.parked.as_fd(), &self.purger.in_progress),
         )?;
         let mut names = with_context("deleting outdated files", list_names(&self.parked))?;
         names.retain(|name| !self.purger.in_progress.contains(name));

@@ -605,9 +605,9 @@ impl Pair {
 
     fn restart_secondary(&mut self, activity_log: Arc<ActivityLog>) {
         // As after a restart, only the state in the object table survives.
-        let objects =
-            Objects::new(rustix::io::dup(self.secondary.objects.root()).unwrap()).unwrap();
         let old = &self.secondary.objects;
+        let mut objects = Objects::new(rustix::io::dup(old.root()).unwrap()).unwrap();
+        objects.points = old.points.clone();
         old.write_pending_mtimes(0);
         for (id, _) in old
             .table

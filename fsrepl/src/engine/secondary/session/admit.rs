@@ -623,6 +623,11 @@ impl Secondary {
         directory: &Arc<SecondaryDirectory>,
         exclude: &Exclude,
     ) -> Result<(), ResyncBlocked> {
+        let copies = conflict_copy::list_copies(&directory.meta_dir);
+        let copies = copies.map_err(ResyncBlocked::MoveContent)?;
+        if copies.iter().any(|copy| copy.moving.is_some()) {
+            self.discard_points("this node's data was replaced");
+        }
         conflict_copy::move_into_conflict_copy(
             directory.root.as_fd(),
             &directory.meta_dir,

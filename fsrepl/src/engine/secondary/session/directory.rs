@@ -15,10 +15,11 @@ use crate::engine::{out_of_band, rollback};
 use crate::id::{ObjectId, Timestamp};
 use crate::identity::create_meta_dir;
 use crate::limits::RESYNC_MARKS;
-use crate::objects::{DiskErrorLog, Objects};
+use crate::objects::{DiskErrorLog, Objects, WriterSlot};
 use crate::op::QueryResult;
 use crate::os::fs_limits::FsLimits;
 use crate::preserve::conflict_copy;
+use crate::preserve::points::PointDirectory;
 use crate::replica::Compare;
 use fsrepl_types::identity::Identity;
 use parking_lot::Mutex;
@@ -56,6 +57,8 @@ pub(crate) struct SecondaryDirectory {
     pub meta_dir: OwnedFd,
     /// Shared with `objects`, once those are open.
     pub disk_errors: Arc<DiskErrorLog>,
+    /// The open segment of the recovery points. It is shared in the same way.
+    pub(super) points: Arc<WriterSlot>,
     pub(super) root: OwnedFd,
     /// The limits of the backing file system, or `None` if they could not be determined.
     pub(super) limits: Option<FsLimits>,
@@ -106,13 +109,13 @@ impl SecondaryDirectory {
         }
         conflict_copy::remove_unfinished_copies(&meta_dir)?;
         rollback::remove_stale_snapshot(&meta_dir, identity);
-        crate::preserve::snapshot::view::delete_leftovers_in_background(&meta_dir);
         Ok(SecondaryDirectory {
             index,
             options: all[index].clone(),
             path: tree.path().to_owned(),
             limits: FsLimits::measure(&meta_dir),
             disk_errors: Arc::new(DiskErrorLog::new(root.as_fd())),
+            points: Arc::default(),
             meta_dir,
             root,
             count: all.len(),
@@ -126,6 +129,17 @@ impl SecondaryDirectory {
         })
     }
 
+    /// Returns what the store of the recovery points needs, including the metadata directory.
+    pub(super) fn describe_for_points(&self) -> io::Result<(PointDirectory, OwnedFd)> {
+        let directory = PointDirectory {
+            name: self.options.name.clone(),
+            root: self.root.try_clone()?,
+            slot: self.points.clone(),
+            disk_errors: self.disk_errors.clone(),
+        };
+        Ok((directory, self.meta_dir.try_clone()?))
+    }
+
     pub(super) fn get_or_open_objects(&self) -> io::Result<Arc<Objects>> {
         let mut cached = self.objects.lock();
         if let Some(objects) = &*cached {
@@ -133,6 +147,7 @@ impl SecondaryDirectory {
         }
         let mut objects = Objects::open(self.root.try_clone()?, &self.meta_dir)?;
         objects.disk_errors = self.disk_errors.clone();
+        objects.points = self.points.clone();
         let objects = Arc::new(objects.with_share_of_open_file_limit(self.count));
         // On a secondary, this only removes the unlinked files that a killed primary engine left
         // behind.

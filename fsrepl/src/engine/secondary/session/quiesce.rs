@@ -22,7 +22,8 @@ impl Secondary {
     /// session still sends is dropped.
     pub(super) fn close_session_permanently(&self) -> Result<(), QuiesceError> {
         self.quiesced.store(true, SeqCst);
-        self.cancel_view("this node stopped being the secondary");
+        self.points
+            .interrupt_backup("this node stopped being the secondary");
         // Wait for any admission in progress, so that its primary is visible in `current` below.
         drop(self.admission_lock.lock());
         let deadline = Instant::now() + SESSION_CLOSE_TIMEOUT;

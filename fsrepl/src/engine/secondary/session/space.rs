@@ -75,6 +75,10 @@ impl Secondary {
             .directories()
             .iter()
             .find_map(|directory| directory.objects.snapshot_writer()?.failure());
+        // The points make room first, and the next attempt shows whether that is enough.
+        if is_out_of_space && self.discard_points(snapshot::DISK_FULL) {
+            return;
+        }
         match failure {
             Some(reason) => self.record_snapshot_failure(reason),
             None if !is_out_of_space => {}

@@ -119,7 +119,8 @@ impl Secondary {
                 session.decline_session(reader, &reason)
             }
         };
-        self.end_view("replication from the primary was interrupted");
+        self.points
+            .unpin("replication from the primary was interrupted");
         let _ = keepalive_thread.join();
         let _ = mtime_thread.join();
         for directory in session.directories() {

@@ -88,6 +88,7 @@ impl TestReplica {
             peer_timeout: Duration::from_secs(1),
             snapshot_budget: None,
             keeps_throttling: true,
+            keeps_points: false,
             dirs,
             clustered: None,
         };
@@ -100,6 +101,7 @@ impl TestReplica {
             registry,
             Arc::new(|_| ()),
         )
+        .unwrap()
     }
 }
 
