@@ -197,6 +197,8 @@ pub enum Command {
     Shutdown(ShutdownArgs),
     /// Restore the files of a module from a backup, or undo that
     Restore(RestoreArgs),
+    /// List the recovery points of a module, or return its data to one
+    Rewind(RewindArgs),
     /// Make a node primary when it is not promoted automatically
     Promote(PromoteArgs),
     /// Reset the failure counters of a module

@@ -43,6 +43,7 @@ fn build_record(mut command: &clap::Command, mut matches: &ArgMatches) -> Option
         "join" => false,
         "reload" | "invite" => true,
         "verify" => has(&["--repair", "--stop"]),
+        "rewind" => has(&["--to", "--mark"]),
         "conflicts" => has(&["remove", "restore", "waive"]),
         _ => command.get_arguments().any(|one| one.get_id() == "dry_run"),
     };
@@ -101,6 +102,11 @@ mod tests {
             ),
             ("swap db --dry-run", None),
             ("resync db --estimate", None),
+            (
+                "rewind db --to 2h --path /a",
+                Some("rewind db --to 2h --path *"),
+            ),
+            ("rewind db", None),
             ("verify db", None),
             ("conflicts db", None),
             ("status", None),

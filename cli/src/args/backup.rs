@@ -1,9 +1,11 @@
-//! The arguments of `backup` and `restore`.
+//! The arguments of `backup`, `restore` and `rewind`.
 
+use super::time::parse_past_time;
 use super::{parse_duration, parse_size_limit};
 use clap::{ArgGroup, Args};
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
+use uuid::Uuid;
 
 const BACKUP_EXAMPLES: &str = "\
 Examples:
@@ -13,6 +15,8 @@ Examples:
     understudy backup db -- tar -c /var/lib/postgresql > db.tar
   Run the command of [backup]:
     understudy backup db
+  Fetch a file from a recovery point:
+    understudy backup share --at 14:02 -- cp /srv/share/report.odt /root/
 
 The command runs on the secondary, with your environment and working directory. It sees the \
 module's directories and volumes at their usual paths, read-only and frozen at one instant. Its \
@@ -31,6 +35,13 @@ pub struct BackupArgs {
     /// Space for the data that is overwritten during the backup [default: half of the free space]
     #[arg(long, value_name = "SIZE", value_parser = parse_size_limit)]
     pub max_size: Option<u64>,
+    /// Show the last recovery point up to this time; the command runs on the node that has it
+    #[arg(long, value_name = "TIME", value_parser = parse_past_time, allow_hyphen_values = true)]
+    #[arg(requires = "command", conflicts_with_all = ["max_size", "here"])]
+    pub at: Option<SystemTime>,
+    /// Show the recovery point with this ID (used by the daemon)
+    #[arg(long, hide = true, requires = "here")]
+    pub point: Option<Uuid>,
     /// Fail unless this node is the secondary; the command may be in the environment (used by the
     /// daemon)
     #[arg(long, hide = true)]
@@ -93,6 +104,39 @@ pub struct RestoreArgs {
     /// Delete the preserved files, after which no restore can be undone
     #[arg(long)]
     pub discard: bool,
+    #[command(flatten)]
+    pub options: super::ApplyOptions,
+}
+
+const REWIND_EXAMPLES: &str = "\
+Examples:
+  List the recovery points:
+    understudy rewind db
+  Make one before a risky change:
+    understudy rewind db --mark
+  Return to the last point up to a time:
+    understudy rewind db --to 14:02
+  Return only one directory:
+    understudy rewind share --to '2h ago' --path /srv/share/sales
+
+The module needs `recovery_points = true`. Run a rewind on the node that has the point. The \
+application is stopped meanwhile, and that node becomes primary.";
+
+#[derive(Clone, Debug, Args)]
+#[command(after_help = REWIND_EXAMPLES)]
+pub struct RewindArgs {
+    /// Name of the module, as shown by `understudy status`
+    #[arg(value_name = "MODULE")]
+    pub module: String,
+    /// Return to the last recovery point up to this time, such as 14:02 or "2h ago"
+    #[arg(long, value_name = "TIME", value_parser = parse_past_time, allow_hyphen_values = true)]
+    pub to: Option<SystemTime>,
+    /// Rewind only this file or directory, given by its full path (repeatable)
+    #[arg(long, value_name = "PATH", requires = "to")]
+    pub path: Vec<PathBuf>,
+    /// Make a recovery point now
+    #[arg(long, conflicts_with = "to")]
+    pub mark: bool,
     #[command(flatten)]
     pub options: super::ApplyOptions,
 }

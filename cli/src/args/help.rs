@@ -56,6 +56,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         "Recover",
         &[
             "restore",
+            "rewind",
             "promote",
             "reset",
             "resync",
@@ -100,6 +101,7 @@ const EVERYDAY_COMMANDS: &[&str] = &[
     "maintenance",
     "backup",
     "restore",
+    "rewind",
     "promote",
 ];
 

@@ -1,5 +1,6 @@
 //! `understudy backup`: runs a command against a frozen view of the secondary.
 
+use super::rewind::{LocatedPoint, find_point, format_local_time};
 use crate::args::{BackupArgs, Global};
 use crate::backup_output::OutputClient;
 use crate::{node, stream};
@@ -22,7 +23,7 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, mpsc};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 use uuid::Uuid;
 
 /// The interval between polls while the standard output is blocked.
@@ -35,6 +36,13 @@ const DIRECT_POLL_TIMEOUT: Duration = Duration::from_secs(12);
 const STATUS_DELAY: Duration = Duration::from_secs(3);
 
 pub fn run_backup_command(args: &BackupArgs, global: &Global) -> Result<ExitCode, Failure> {
+    if let Some(time) = args.at {
+        return run_at_point(args, time, global);
+    }
+    if args.point.is_some() {
+        return run_locally(args, global, "");
+    }
+
     let client = Client { args, global };
     let has_command = args.here || !args.command.is_empty();
     let location = match client.send::<BackupLocation>(None, BackupStep::Locate) {
@@ -80,6 +88,30 @@ pub fn run_backup_command(args: &BackupArgs, global: &Global) -> Result<ExitCode
     }
 }
 
+/// Runs the command on the node that has the last point up to `time`.
+fn run_at_point(args: &BackupArgs, time: SystemTime, global: &Global) -> Result<ExitCode, Failure> {
+    let module = node::fetch_module_status(global, &args.module)?;
+    let operation = format!("cannot back up {} as of that time", module.name);
+    let LocatedPoint { node, point } = find_point(&module, time, &operation, global)?;
+    if !global.json {
+        stream::write_log_line(&format!(
+            "understudy: the command runs on {node}, and sees the point {}",
+            format_local_time(point.time())
+        ));
+        stream::flush_log();
+    }
+
+    let args = &BackupArgs {
+        point: Some(point.id),
+        ..args.clone()
+    };
+    if node == module.node {
+        run_locally(args, global, &node)
+    } else {
+        Client { args, global }.run_through_daemon(&node)
+    }
+}
+
 fn run_locally(args: &BackupArgs, global: &Global, node: &str) -> Result<ExitCode, Failure> {
     let name = &args.module;
     let fail = |err| {
@@ -104,6 +136,7 @@ fn run_locally(args: &BackupArgs, global: &Global, node: &str) -> Result<ExitCod
         dirs: global.runtime_dirs(),
         command,
         max_bytes: args.max_size,
+        point: args.point,
         timeout: args.timeout,
     };
     let result = run_backup(&options, &lock);
@@ -162,6 +195,7 @@ impl Client<'_> {
         let mut job = BackupJob {
             max_bytes: self.args.max_size,
             timeout: self.args.timeout,
+            point: self.args.point,
             ..BackupJob::default()
         };
         if !self.args.command.is_empty() {

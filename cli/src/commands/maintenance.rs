@@ -1,6 +1,7 @@
 //! `understudy maintenance`, and the hook that dpkg calls.
 
 use super::lifecycle::{check_all_nodes_accepted, print_dry_run};
+use super::rewind::mark_event;
 use crate::args::{Global, MaintenanceArgs, OperationOptions, PackageHookArgs, Switch};
 use crate::{node, output};
 use cluster_api::maintenance::{
@@ -11,6 +12,7 @@ use cluster_api::{CommandResponse, ModuleCommand, Request};
 use cluster_core::failover::State;
 use cluster_ops::wait::{Progress, Wait};
 use fsrepl::engine::options::EngineResult;
+use fsrepl::preserve::points::PointCause;
 use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -19,6 +21,9 @@ use std::time::Duration;
 const HOOK_TIMEOUT: Duration = Duration::from_secs(25);
 
 pub fn run_maintenance(args: &MaintenanceArgs, global: &Global) -> EngineResult {
+    if args.to == Switch::On && !args.pace.dry_run && args.node.is_none() {
+        mark_event(args.module.as_deref(), PointCause::Maintenance, global);
+    }
     match &args.module {
         Some(module) => switch_module(module, args, global),
         None => switch_node(args, global),
@@ -27,6 +32,9 @@ pub fn run_maintenance(args: &MaintenanceArgs, global: &Global) -> EngineResult 
 
 /// Notifies the daemon, if one is running.
 pub fn run_package_hook(args: &PackageHookArgs, global: &Global) -> EngineResult {
+    if !args.finished {
+        mark_event(None, PointCause::Packages, global);
+    }
     let request = Request::PackageRun {
         pid: args.pid,
         is_finished: args.finished,

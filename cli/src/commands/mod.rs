@@ -26,6 +26,7 @@ mod protect;
 mod released_volumes;
 mod replica;
 mod restore;
+mod rewind;
 mod setup;
 mod status;
 mod support;
@@ -66,6 +67,7 @@ pub fn dispatch_command(cli: &Cli) -> Result<ExitCode, Failure> {
         Command::PackageHook(args) => maintenance::run_package_hook(args, global),
         Command::Backup(args) => return backup::run_backup_command(args, global),
         Command::Restore(args) => restore::run_restore(args, global),
+        Command::Rewind(args) => rewind::run_rewind(args, global),
         Command::Cancel(args) => operation::cancel_operation(args, global),
         Command::OperationWorker(args) => operation::run_worker(args, global),
         Command::Acknowledge(args) => acknowledge::acknowledge_warnings(args, global),

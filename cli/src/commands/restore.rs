@@ -5,10 +5,12 @@ use super::apply::confirm;
 use super::operation;
 use crate::args::{ApplyOptions, Global, RestoreArgs, VolumeCheckArgs};
 use crate::{node, output};
+use cluster_api::Timestamp;
 use cluster_api::backup::{BackupSelection, RestoreAction, RestoreTask};
 use cluster_api::operation::{Intent, Task};
-use cluster_ops::restore::{Outcome, format_title};
+use cluster_ops::restore::{Outcome, RewindOutcome, format_title};
 use fsrepl::engine::options::EngineResult;
+use fsrepl_tools::restore::rewind::Version;
 use fsrepl_types::report::Failure;
 use serde_json::json;
 
@@ -45,7 +47,7 @@ pub fn check_volume(args: &VolumeCheckArgs, global: &Global) -> EngineResult {
 }
 
 /// Plans, confirms and performs `action`. Returns `None` after a dry run.
-fn perform(
+pub(super) fn perform(
     name: &str,
     action: RestoreAction,
     options: &ApplyOptions,
@@ -130,12 +132,16 @@ fn print_discard(name: &str, outcome: &Outcome, global: &Global) {
     }
 }
 
-fn print_outcome(name: &str, outcome: &Outcome, global: &Global) {
+pub(super) fn print_outcome(name: &str, outcome: &Outcome, global: &Global) {
     if global.json {
-        return output::print_json(&json!({
+        let mut object = json!({
             "event": "done", "module": name, "changed": outcome.is_changed,
             "preserved": outcome.preserved, "in_sync": outcome.is_in_sync,
-        }));
+        });
+        if let Some(previous) = outcome.rewind.and_then(|rewind| rewind.previous) {
+            object["previous_point"] = json!(Timestamp::from(previous.time()));
+        }
+        return output::print_json(&object);
     }
     for path in &outcome.preserved {
         output::print_line(&format!("the replaced files are in {}", path.display()));
@@ -144,6 +150,9 @@ fn print_outcome(name: &str, outcome: &Outcome, global: &Global) {
         true => "on both nodes",
         false => "on this node; no secondary is in sync yet",
     };
+    if let Some(rewind) = outcome.rewind {
+        return output::print_line(&describe_rewind(name, rewind, location));
+    }
     output::print_line(&match &outcome.last {
         Some(last) if outcome.is_changed && last.is_undo => {
             format!("the restore of {name} is undone {location}. To reverse this, use --redo")
@@ -155,4 +164,15 @@ fn print_outcome(name: &str, outcome: &Outcome, global: &Global) {
         None if outcome.is_changed => format!("{name} is restored {location}"),
         _ => outcome.describe_unchanged(name),
     });
+}
+
+fn describe_rewind(name: &str, rewind: RewindOutcome, location: &str) -> String {
+    match (rewind.version, rewind.previous) {
+        (Version::Original, _) => format!("the rewind of {name} is undone {location}"),
+        (Version::Rewound, None) => format!("{name} is rewound {location}"),
+        (Version::Rewound, Some(previous)) => format!(
+            "{name} is rewound {location}. To undo this, run `understudy rewind {name} --to {}`",
+            super::rewind::format_local_time(previous.time())
+        ),
+    }
 }

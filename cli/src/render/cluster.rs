@@ -404,6 +404,7 @@ fn render_detail_lines(module: &ModuleStatus, now: SystemTime) -> Vec<String> {
             .as_ref()
             .map(|backup| format_backup(backup, now)),
     );
+    lines.extend(format_points(module, now));
     for address in &module.virtual_ips {
         let interface = address
             .interface
@@ -520,6 +521,18 @@ fn format_health_check_result(check: &crate::model::CheckStatus) -> String {
         },
         None => format!("{} has not run{location}", check.name),
     }
+}
+
+fn format_points(module: &ModuleStatus, now: SystemTime) -> Option<String> {
+    let reachable = module.nodes.iter().filter(|node| node.reachable);
+    let points = Vec::from_iter(reachable.filter_map(|node| node.recovery_points.as_ref()));
+    if points.is_empty() {
+        return None;
+    }
+    Some(match points.iter().filter_map(|it| it.oldest).min() {
+        Some(oldest) => format!("  rewind    up to {} back", format_age_since(oldest, now)),
+        None => "  rewind    no recovery point yet".to_owned(),
+    })
 }
 
 fn format_backup(backup: &BackupStatus, now: SystemTime) -> String {

@@ -285,6 +285,9 @@ pub struct ModuleState {
     /// True if the `ack` mode, a crash or a forced promotion may have cost acknowledged writes.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub may_lack_writes: bool,
+    /// Present while the engine runs, if the module keeps recovery points.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub recovery_points: Option<crate::backup::RecoveryPoints>,
     /// When and how the service started on this node.
     pub service: Option<Service>,
     /// The last time at which a mirror's application was known to run on this node (RFC 3339).

@@ -200,6 +200,7 @@ pub fn list_module_changes(old: &Module, new: &Module) -> Vec<KeyChange> {
         snapshot_budget,
         low_latency,
         keep_throttling,
+        recovery_points,
         transport,
         idmap,
         start_after_power_cut,
@@ -280,6 +281,12 @@ pub fn list_module_changes(old: &Module, new: &Module) -> Vec<KeyChange> {
         "keep_throttling",
         keep_throttling,
         &new.keep_throttling,
+        Switchover,
+    );
+    found.compare(
+        "recovery_points",
+        recovery_points,
+        &new.recovery_points,
         Switchover,
     );
     found.compare("transport", transport, &new.transport, Switchover);

@@ -68,6 +68,8 @@ pub struct Module {
     pub low_latency: bool,
     /// Whether the disks' writeback throttling stays as it is when it delays the application.
     pub keep_throttling: bool,
+    /// If true, the nodes keep earlier states of the data for `understudy rewind`.
+    pub recovery_points: bool,
     /// The preferred transport for the replication stream.
     pub transport: fsrepl_net::transport::Transport,
     /// Whether idmapped mounts of the directories are allowed.

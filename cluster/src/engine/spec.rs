@@ -55,6 +55,9 @@ pub struct EngineSpec {
     /// If true, the writeback throttling is not relaxed for the application's flushes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keeps_throttling: bool,
+    /// If true, the engine keeps recovery points.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_points: bool,
     /// The preferred transport for the replication stream.
     pub transport: fsrepl_net::transport::Transport,
     pub idmap: bool,
@@ -129,6 +132,7 @@ impl EngineSpec {
             ack: module.ack,
             low_latency: module.low_latency,
             keeps_throttling: module.keep_throttling,
+            keeps_points: module.recovery_points,
             transport: module.transport,
             idmap: module.idmap,
             resync_max_rate: module.resync_max_rate,

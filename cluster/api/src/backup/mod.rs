@@ -4,6 +4,7 @@ mod history;
 
 use crate::Timestamp;
 pub use cluster_core::hold::RestoreState;
+use fsrepl::preserve::points::Point;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
@@ -52,6 +53,9 @@ pub struct BackupJob {
     pub working_dir: PathBuf,
     pub max_bytes: Option<u64>,
     pub timeout: Option<Duration>,
+    /// The recovery point that the command sees instead of the present state.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub point: Option<Uuid>,
 }
 
 /// The response to [`BackupStep::Locate`].
@@ -146,6 +150,24 @@ pub enum RestoreAction {
     Redo,
     /// Deletes the preserved files.
     Discard,
+    Rewind(RewindSelection),
+}
+
+/// The part of a module's data that returns to a recovery point.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RewindSelection {
+    /// A point of the node that performs the operation.
+    pub point: Point,
+    /// The paths to rewind. If there are none, it is all directories and volumes.
+    pub paths: Vec<PathBuf>,
+}
+
+/// The recovery points of a module on one node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct RecoveryPoints {
+    /// The time of the oldest point (RFC 3339), or null if this node has none.
+    pub oldest: Option<Timestamp>,
 }
 
 /// The part of a backup that replaces a module's data.

@@ -229,6 +229,12 @@ conditions! {
         "The last scheduled backup has [left out](backup.md#when-a-backup-fails) a directory or \
          volume.",
         "Add the path to the command of `[backup]`, and run `understudy backup {module}`.";
+    RecoveryPointsLost: Advisory, Prompt,
+        "recovery points were lost",
+        "A node has [given up recovery points](rewind.md#when-points-are-lost) within the last day, \
+         before their time.",
+        "Remove the cause, such as a lack of space. `understudy rewind {module}` lists the \
+         remaining points.";
     StrayWrites: Advisory, Prompt,
         "files were written outside the replica",
         "A program has written files to a [scratch layer](maintenance.md#scratch-layers), to a \

@@ -39,7 +39,7 @@ const COMMON_KEYS: [&str; 12] = [
 ];
 
 /// The keys that are valid only for a mirror.
-const MIRROR_KEYS: [&str; 19] = [
+const MIRROR_KEYS: [&str; 20] = [
     "backup",
     "hostname",
     "owners",
@@ -56,6 +56,7 @@ const MIRROR_KEYS: [&str; 19] = [
     "snapshot_budget",
     "low_latency",
     "keep_throttling",
+    "recovery_points",
     "transport",
     "idmap",
     "start_after_power_cut",
@@ -163,6 +164,7 @@ pub(super) fn read_module(
         snapshot_budget: mirror.snapshot_budget,
         low_latency: mirror.low_latency,
         keep_throttling: mirror.keep_throttling,
+        recovery_points: mirror.recovery_points,
         idmap: mirror.idmap,
         transport: mirror.transport,
         start_after_power_cut: mirror.start_after_power_cut,
@@ -270,6 +272,7 @@ struct MirrorKeys {
     snapshot_budget: Option<u64>,
     low_latency: bool,
     keep_throttling: bool,
+    recovery_points: bool,
     idmap: bool,
     transport: Transport,
     start_after_power_cut: bool,
@@ -320,6 +323,7 @@ fn read_mirror_settings(
             snapshot_budget: None,
             low_latency: false,
             keep_throttling: false,
+            recovery_points: false,
             idmap: false,
             transport: Transport::default(),
             start_after_power_cut: false,
@@ -402,6 +406,7 @@ fn read_mirror_settings(
         flag("start_after_power_cut"),
     );
     let keep_throttling = flag("keep_throttling");
+    let recovery_points = flag("recovery_points");
     Some(MirrorKeys {
         preferred: preferred?,
         failback: failback?,
@@ -418,6 +423,7 @@ fn read_mirror_settings(
         snapshot_budget: snapshot_budget.unwrap_or_default(),
         low_latency: low_latency?,
         keep_throttling: keep_throttling?,
+        recovery_points: recovery_points?,
         idmap: idmap?,
         transport: transport?,
         start_after_power_cut: start_after_power_cut?,

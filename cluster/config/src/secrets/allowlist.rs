@@ -14,6 +14,7 @@ const PUBLIC_KEYS: [(&str, &str); 16] = [
         "",
         "schema name key_file profile kind nodes boot audit depends_on preferred_node failback \
          ack resync_max_rate snapshot_budget transport idmap low_latency start_after_power_cut \
+         recovery_points \
          keep_throttling verify_interval space_warning inode_warning local_paths template \
          hostname owners jobs",
     ),

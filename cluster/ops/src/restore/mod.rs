@@ -6,7 +6,10 @@
 mod module;
 mod plan;
 mod raw;
+mod rewind;
 mod volume;
+
+pub use rewind::RewindOutcome;
 
 use crate::operation::{Daemon, Directories, Operation};
 use cluster_api::backup::{BackupSelection, RestoreAction, RestoreState, RestoreTask};
@@ -21,10 +24,11 @@ use fsrepl_tools::restore::{
 use fsrepl_types::report::{Failure, FailureKind};
 use module::{IRREVERSIBLE, ModuleControl, VolumeWork};
 use plan::Plan;
+use rewind::Attempt;
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use std::cell::Cell;
+use std::cell::RefCell;
 use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -51,6 +55,9 @@ pub struct Outcome {
     /// The directories into which this operation has moved the replaced files.
     pub preserved: Vec<PathBuf>,
     pub is_in_sync: bool,
+    /// Set if the operation was a rewind, or has completed or undone an interrupted one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rewind: Option<RewindOutcome>,
 }
 
 impl Outcome {
@@ -69,6 +76,7 @@ pub fn format_title(module: &str, action: &RestoreAction) -> String {
     match action {
         RestoreAction::Discard => format!("cannot delete the preserved files of {module}"),
         RestoreAction::Check { volume } => format!("cannot check volume {volume} of {module}"),
+        RestoreAction::Rewind(_) => format!("cannot rewind {module}"),
         _ => format!("cannot restore {module}"),
     }
 }
@@ -149,6 +157,8 @@ fn plan_changes(
             return Ok((Some(plan), changes));
         }
         RestoreAction::Check { volume } => vec![Volume::find(control, volume)?.describe_repair()],
+        RestoreAction::Rewind(_) if is_pending => return Err(unfinished()),
+        RestoreAction::Rewind(selection) => rewind::describe(control, &status.node, selection)?,
         RestoreAction::Discard if is_in_progress => return Err(unfinished()),
         RestoreAction::Discard
             if status
@@ -215,6 +225,7 @@ pub(crate) fn execute(
         total_bytes: 0,
         is_changed: false,
         has_cancelled_copy: false,
+        rewind: None,
     };
     let result = if control.has_begun() {
         run.conclude()
@@ -250,13 +261,23 @@ pub(crate) fn execute(
     operation.ignore_interruption();
     let mut preserved = Vec::from_iter(exchange.iter().flat_map(Exchange::list_preserved_paths));
     preserved.retain(|path| may_exist(path));
-    let is_changed = exchange.is_some() || run.is_changed;
+    let is_changed = exchange.is_some() || run.is_changed || run.rewind.is_some();
     let last = exchange.or_else(|| control.peek_journal()?.find_last_completed().cloned());
     control.set_state(match last {
         Some(_) => RestoreState::Undoable,
         None => RestoreState::None,
     })?;
-    let is_in_sync = control.wait_until_serving().map_err(|failure| {
+    let serving = control.wait_until_serving();
+    let rewind = match run.rewind {
+        Some(Attempt::Abandoned(failure)) => {
+            let hint = [&failure.hint, "no file was changed"].join("; ");
+            let hint = hint.trim_start_matches("; ").to_owned();
+            return Err(Failure { hint, ..failure });
+        }
+        Some(Attempt::Complete(outcome)) => Some(outcome),
+        None => None,
+    };
+    let is_in_sync = serving.map_err(|failure| {
         let name = &task.module;
         let mut hint = format!("see `understudy log {name}`");
         if !preserved.is_empty() {
@@ -277,6 +298,7 @@ pub(crate) fn execute(
         last,
         preserved,
         is_in_sync,
+        rewind,
     };
     let needs_change = match task.action {
         RestoreAction::Undo => !run.has_cancelled_copy,
@@ -369,6 +391,8 @@ struct Run<'a> {
     is_changed: bool,
     /// True if the incomplete copy of an earlier restore was deleted, which undoes that restore.
     has_cancelled_copy: bool,
+    /// The result of the rewind that is, or that ends, the requested change.
+    rewind: Option<Attempt>,
 }
 
 impl Host for Run<'_> {
@@ -397,32 +421,55 @@ impl Run<'_> {
         interruption.unwrap_or_else(|| operation.fail(FailureKind::Failed, err.to_string(), hint))
     }
 
-    /// Makes the files accessible here, after any repair or format of a volume.
+    /// Makes the files accessible here, after any repair, format or rewind of a volume.
     fn mount(&mut self, before: &ModuleStatus, plan: Option<&Plan>) -> EngineResult {
-        let (control, is_repaired) = (self.control, Cell::new(false));
+        let control = self.control;
+        let action = self.action;
+        let has_volumes = !control.module.volume_devices().is_empty();
+        let state = match action {
+            RestoreAction::Check { .. } => Some(RestoreState::Unmounted),
+            RestoreAction::From(BackupSelection {
+                reformat: Some(_), ..
+            }) => Some(RestoreState::Formatting),
+            RestoreAction::Rewind(_) if has_volumes => Some(RestoreState::Unmounted),
+            // An image that is partly rewound must not be mounted.
+            _ => Some(control.initial_state).filter(|state| state.is_unmounted()),
+        };
+
+        let this = RefCell::new(self);
         let check = &|| plan.map_or(Ok(()), |plan| plan.check_source_is_complete(control));
-        let work = match self.action {
-            RestoreAction::Check { volume } => Some(VolumeWork {
-                state: RestoreState::Unmounted,
-                check,
-                run: &|| {
-                    Volume::find(control, volume)?
-                        .repair()
-                        .map(|found| is_repaired.set(found))
-                },
-            }),
+        let run = &|| this.borrow_mut().change_unmounted_volumes();
+        let work = state.map(|state| VolumeWork { state, check, run });
+        control.mount_without_application(before, work)
+    }
+
+    fn change_unmounted_volumes(&mut self) -> EngineResult {
+        let control = self.control;
+        self.settle_rewind(self.action)?;
+        match self.action {
+            RestoreAction::Check { volume } => {
+                self.is_changed = Volume::find(control, volume)?.repair()?;
+            }
             RestoreAction::From(BackupSelection {
                 reformat: Some(volume),
                 ..
-            }) => Some(VolumeWork {
-                state: RestoreState::Formatting,
-                check,
-                run: &|| Volume::find(control, volume)?.format(),
-            }),
-            _ => None,
-        };
-        control.mount_without_application(before, work)?;
-        self.is_changed = is_repaired.get();
+            }) => Volume::find(control, volume)?.format()?,
+            // The stop of the application was the commit point.
+            RestoreAction::Rewind(selection) => {
+                self.rewind = Some(rewind::perform(control, selection, || Ok(()))?);
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Ends an interrupted rewind, which is all that `--resume` or `--undo` then does.
+    fn settle_rewind(&mut self, action: &RestoreAction) -> EngineResult {
+        if let Some(outcome) = rewind::settle(self.control, action)?
+            && matches!(action, RestoreAction::Resume | RestoreAction::Undo)
+        {
+            self.rewind = Some(Attempt::Complete(outcome));
+        }
         Ok(())
     }
 
@@ -453,6 +500,16 @@ impl Run<'_> {
         {
             return Err(cause);
         }
+        // The worker may have been undoing a rewind, also before another action.
+        let is_rewind = matches!(self.action, RestoreAction::Rewind(_));
+        self.settle_rewind(match is_rewind {
+            true => &RestoreAction::Resume,
+            false => self.action,
+        })?;
+        if self.rewind.is_some() {
+            return Ok(None);
+        }
+
         let mut restorer = self.open_restorer()?;
         restorer.cancel_copy(self).map_err(|err| self.fail(&err))?;
         if restorer.journal().pending.is_some() {
@@ -490,7 +547,14 @@ impl Run<'_> {
         if matches!(self.action, RestoreAction::Check { .. }) {
             return self.conclude_check().map(|()| None);
         }
+        if self.rewind.is_none() {
+            self.settle_rewind(self.action)?;
+        }
+        if let (RestoreAction::Rewind(selection), None) = (self.action, &self.rewind) {
+            self.rewind = Some(rewind::perform(control, selection, || control.commit())?);
+        }
         match plan {
+            _ if self.rewind.is_some() => Ok(None),
             Some(plan) if plan.no_preserve => self.overwrite(&plan).map(|()| None),
             // Only a restore that has changed nothing can be resumed without files.
             None if control.roots.is_empty() => Ok(None),

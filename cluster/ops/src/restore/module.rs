@@ -39,7 +39,7 @@ pub struct VolumeWork<'a> {
 /// The module that is being restored.
 pub struct ModuleControl<'a> {
     pub operation: &'a Operation<'a>,
-    run: &'a Path,
+    pub run: &'a Path,
     pub module: Module,
     /// The directories of the application. There are none if the module has only raw volumes.
     pub roots: Vec<PathBuf>,

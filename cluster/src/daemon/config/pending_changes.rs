@@ -270,6 +270,7 @@ fn compare_engine(found: &mut KeyChanges, node: &Node, files: &Files, module: &M
         ack,
         low_latency,
         keeps_throttling,
+        keeps_points,
         transport,
         idmap,
         resync_max_rate,
@@ -309,6 +310,12 @@ fn compare_engine(found: &mut KeyChanges, node: &Node, files: &Files, module: &M
         "keep_throttling",
         keeps_throttling,
         &new.keeps_throttling,
+        Switchover,
+    );
+    found.compare(
+        "recovery_points",
+        keeps_points,
+        &new.keeps_points,
         Switchover,
     );
     found.compare("transport", transport, &new.transport, Switchover);

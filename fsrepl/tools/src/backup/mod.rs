@@ -24,7 +24,7 @@ use fsrepl::engine::backup_command;
 use fsrepl::engine::backup_lock::BackupLock;
 use fsrepl::engine::control::api::{FreezeResponse, Request};
 use fsrepl::engine::control::call_engine;
-use fsrepl::engine::mount::private::DetachedView;
+use fsrepl::engine::mount::private::{DetachedView, open_superseded_directory};
 use fsrepl::engine::options::{DirectoryOptions, RuntimeDirs};
 use fsrepl::event_flag::EventFlag;
 use fsrepl::limits::{BACKUP_STOP_TIMEOUT, VIEW_CHECK_INTERVAL, VIEW_START_TIMEOUT};
@@ -33,7 +33,7 @@ use fsrepl::preserve::snapshot::frozen::{FrozenTree, ViewError};
 use fsrepl_types::report::{Failure, FailureKind};
 use fsrepl_types::volume::device_path;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::fd::AsFd;
+use rustix::fd::{AsFd, OwnedFd};
 use rustix::io::Errno;
 use scratch::Scratch;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
@@ -47,6 +47,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
+use uuid::Uuid;
 
 /// The reason code of a backup whose view ended before the command did.
 pub const VIEW_LOST: &str = "backup_view_lost";
@@ -63,6 +64,8 @@ pub struct BackupOptions {
     pub command: Vec<OsString>,
     /// The space that the view may use on each file system. The default is half of the free space.
     pub max_bytes: Option<u64>,
+    /// The recovery point to show instead of the present state. The engine may then be a primary.
+    pub point: Option<Uuid>,
     /// The time after which the command is terminated.
     pub timeout: Option<Duration>,
 }
@@ -121,8 +124,11 @@ pub fn run_backup(options: &BackupOptions, _lock: &BackupLock) -> Result<BackupO
     let operation = format!("cannot back up {}", options.name);
     let io_failure = |err: io::Error| Failure::from_io(&operation, &err, "");
     let signals = Signals::install().map_err(io_failure)?;
-    let request = Request::Freeze {
-        max_bytes: options.max_bytes,
+    let request = match options.point {
+        Some(id) => Request::FreezePoint { id },
+        None => Request::Freeze {
+            max_bytes: options.max_bytes,
+        },
     };
     let view: FreezeResponse = call_engine(
         &options.dirs.run,
@@ -301,6 +307,17 @@ fn spawn_helper(
     command.stdin(channel.0).spawn()
 }
 
+/// Opens the files below the mounts of an engine.
+fn open_backing_directory(path: &Path) -> io::Result<OwnedFd> {
+    match DetachedView::open(path) {
+        // This node is the primary.
+        Err(err) if err.kind() == io::ErrorKind::ResourceBusy => {
+            open_superseded_directory(path).ok_or(err)
+        }
+        view => view?.open_root(),
+    }
+}
+
 /// Serves every directory, passes the mounts to the helper, and lets it start the command.
 fn provide_view(
     options: &BackupOptions,
@@ -314,11 +331,10 @@ fn provide_view(
         handler_link.terminate_command(Abort::View(err));
         handler_link.exited.wait(VIEW_CHECK_INTERVAL * 5);
     });
-    let provide = |directory: &DirectoryOptions| -> io::Result<_> {
-        let backing = DetachedView::open(&directory.path)?;
-        let root = backing.open_root()?;
+    let provide = |(index, directory): (usize, &DirectoryOptions)| -> io::Result<_> {
+        let root = open_backing_directory(&directory.path)?;
         let label = Label::read(&root);
-        let tree = Arc::new(FrozenTree::open(root, view.id)?);
+        let tree = Arc::new(FrozenTree::open(root, &view.chain, index)?);
         let serve = |scratch, usage| {
             let exclude = Exclude::new(&directory.exclude).map_err(io::Error::other)?;
             ViewFilesystem::new(tree.clone(), exclude, scratch, on_error.clone(), usage)
@@ -355,6 +371,7 @@ fn provide_view(
     let provided = (view
         .directories
         .iter()
+        .enumerate()
         .map(provide)
         .collect::<io::Result<Vec<_>>>())
     .and_then(|served| {

@@ -18,6 +18,7 @@
 mod files;
 mod journal;
 mod obstacles;
+pub mod rewind;
 mod source;
 #[cfg(test)]
 mod tests;

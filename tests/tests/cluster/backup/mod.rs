@@ -6,6 +6,7 @@ mod host_jobs;
 mod offline_edits;
 mod postgresql;
 mod restore;
+mod rewind;
 mod schedule;
 mod view;
 

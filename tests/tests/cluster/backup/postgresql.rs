@@ -97,3 +97,47 @@ fn backups_under_pgbench_recover_with_correct_balances() {
         super::assert_succeeds(load);
     });
 }
+
+#[test]
+fn recovery_points_under_pgbench_have_correct_balances() {
+    run_scenario("c-points-pg", Duration::from_secs(2400), |lab| {
+        let setup = Setup {
+            directories: 2,
+            ..Setup::DEFAULT
+        };
+        let site = super::rewind::start_with_points(lab, setup);
+        let [a, b] = &site.nodes;
+        let initdb = find_postgresql_program("initdb");
+        let with_functions = |script: &str| format!("BIN=$(dirname {initdb}){FUNCTIONS}{script}");
+
+        run(
+            a,
+            &with_functions(
+                "install -d -m 700 -o postgres pg $DATA/pg $SECOND/pg
+                pg initdb --data-checksums --no-sync -A trust -D $DATA/pg --waldir $SECOND/pg
+                start $DATA/pg 5432 ''; pg pgbench --initialize --quiet --scale 1",
+            ),
+        );
+        let load = "while [ ! -e finished ]; do
+                pg pgbench -n -c 4 -T 2 > /dev/null; pg psql -qc CHECKPOINT
+            done
+            pg pg_ctl stop -D $DATA/pg";
+        let load = spawn(a, &with_functions(load));
+        super::wait_until(
+            a,
+            &with_functions("pg psql -Atc 'TABLE pgbench_history LIMIT 1' | grep ."),
+        );
+        run(
+            a,
+            "for _ in $(seq 100); do understudy rewind ledger --mark; done > points; touch finished",
+        );
+        super::assert_succeeds(load);
+
+        let checks = "for time in $(awk '{ print $NF }' points); do
+                rm -rf restore; mkdir restore
+                understudy backup ledger --at $time -- cp -a --parents $DATA/pg $SECOND/pg restore
+                rm restore$DATA/pg/postmaster.pid; check
+            done";
+        run(b, &with_functions(checks));
+    });
+}

@@ -7,6 +7,8 @@ use super::context::ModuleContext;
 use super::data::LocalReplica;
 use super::readiness::{add_dependencies_to_status, assess_failover_readiness};
 use crate::daemon::mailbox::ModuleSnapshot;
+use cluster_api::Timestamp;
+use cluster_api::backup::RecoveryPoints;
 use cluster_api::codes::FailoverReason;
 use cluster_api::health::{Condition, ConditionCode};
 use cluster_api::status::{CanFailOver, ModuleState, Service, WriteGuarantee};
@@ -15,6 +17,7 @@ use cluster_core::controller::Controller;
 use cluster_core::failover::{FailedComponent, Machine, Phase, Readiness, ReasonCode, State};
 use cluster_core::heartbeat::Presence;
 use fsrepl::engine::control::api::EngineView;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 impl Mirror {
     pub(super) fn publish_status(&mut self) {
@@ -90,10 +93,37 @@ impl Mirror {
             );
             found.push(ctx.build_condition(ConditionCode::FlushFailed, text));
         }
+        found.extend(self.engine.view().and_then(|it| find_lost_points(ctx, it)));
         found.extend(self.maintenance.find_unfinished_upgrade());
         found.extend(self.engine.find_incomplete_upgrade(ctx));
         found
     }
+}
+
+fn to_timestamp(ms: u64) -> Timestamp {
+    Timestamp::from(UNIX_EPOCH + Duration::from_millis(ms))
+}
+
+fn describe_points(view: &EngineView) -> Option<RecoveryPoints> {
+    Some(RecoveryPoints {
+        oldest: view.points.as_ref()?.oldest_ms.map(to_timestamp),
+    })
+}
+
+fn find_lost_points(ctx: &ModuleContext, view: &EngineView) -> Option<Condition> {
+    const WARNING_TIME: Duration = Duration::from_secs(24 * 3600);
+    let loss = view.points.as_ref()?.loss.as_ref()?;
+    if to_timestamp(loss.time_ms).age(SystemTime::now()) > WARNING_TIME {
+        return None;
+    }
+
+    let name = &ctx.module.name;
+    let node = ctx.node.name();
+    let text = format!(
+        "{node} has lost recovery points of {name}, because {}.",
+        loss.reason
+    );
+    Some(ctx.build_condition(ConditionCode::RecoveryPointsLost, text))
 }
 
 /// Names the reason why this node of an in-sync pair cannot use the quorum, if there is one.
@@ -178,6 +208,7 @@ fn build_module_status(
         congestion: view.and_then(|view| view.congestion),
         flush_failed: view.is_some_and(|view| view.flush_failed),
         resync_failure: view.and_then(|view| view.resync_failure.clone()),
+        recovery_points: view.and_then(describe_points),
         health: health.worst().clone(),
         service: serves.then(Service::default),
         engine_version: view.map_or_else(String::new, |view| view.program_version.clone()),

@@ -13,7 +13,7 @@ use std::path::Path;
 use std::time::Duration;
 
 /// Sends `request` to the engine of `module` on this node. `only` selects one directory by name or
-/// path. Conflict copies can be accessed without a running engine.
+/// path. Conflict copies and the list of points need no running engine.
 pub fn forward_to_engine(
     config: &LocalConfig,
     module: &Module,
@@ -32,10 +32,12 @@ pub fn forward_to_engine(
     let selected = select_directories(&module.name, &directories, only)?;
     let works_offline = match request {
         Request::ListConflictCopies {}
+        | Request::ListPoints {}
         | Request::RemoveConflictCopy { .. }
         | Request::ExportConflictCopy { .. } => true,
         Request::Status {}
         | Request::Sync {}
+        | Request::MakePoint { .. }
         | Request::Grow(_)
         | Request::FreeSpace {}
         | Request::Estimate {}
@@ -55,6 +57,7 @@ pub fn forward_to_engine(
         | Request::Quiesce {}
         | Request::ConnectNow {}
         | Request::Freeze { .. }
+        | Request::FreezePoint { .. }
         | Request::RestoreSnapshot { .. } => {
             return Err(build_usage_failure(
                 "cannot send this request to the replication engine",

@@ -102,6 +102,12 @@ pub(super) const SUITE: Suite = Suite {
             },
         },
         Case {
+            keys: "module.recovery_points",
+            class: Swap,
+            change: |rig| rig.set_module("recovery_points = true"),
+            observe: |rig| drop(rig.run_on(0, "understudy rewind ledger --mark")),
+        },
+        Case {
             keys: "module.idmap",
             class: Swap,
             change: |rig| rig.set_module("idmap = true"),

@@ -150,6 +150,7 @@ fn build_command(node: &Node, module: &Module, job: &BackupJob) -> Result<Comman
             working_dir: module.dir.clone(),
             max_bytes: job.max_bytes.or(backup.max_bytes),
             timeout: job.timeout.or(Some(backup.timeout)),
+            point: None,
         };
     }
     if !job.working_dir.is_dir() {
@@ -168,6 +169,7 @@ fn build_command(node: &Node, module: &Module, job: &BackupJob) -> Result<Comman
     let options = [
         is_configured.then(|| "--record".to_owned()),
         job.max_bytes.map(|bytes| format!("--max-size={bytes}")),
+        job.point.map(|id| format!("--point={id}")),
         job.timeout
             .map(|timeout| format!("--timeout={}ms", timeout.as_millis())),
     ];

@@ -1,0 +1,292 @@
+//! The procedures of `docs/rewind.md`.
+
+use super::{run, spawn, wait_until, with_witness};
+use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
+use std::sync::Arc;
+use tests::cluster::{Node, REACTION_TIMEOUT, Setup, Site};
+use tests::lab::{Lab, run_scenario};
+
+/// Defines `mark NAME`, which makes a point, and stores its time in the file `NAME.time` and the
+/// state of the files in `NAME`, and `equals NAME`, which requires that state.
+const FUNCTIONS: &str = r#"
+state() { listing $DATA/tree; getfattr -Rhd $DATA/tree 2> /dev/null | sort; listing $SECOND/tree; }
+mark() {
+    understudy rewind ledger --mark | awk '{ print $NF }' > $LAB/$1.time
+    understudy sync ledger; state > $LAB/$1
+}
+equals() { state | diff $LAB/$1 -; }
+export DATA SECOND; export -f listing state
+"#;
+
+const CREATE: &str = r#"
+mkdir -p $DATA/tree/{sales/2026,empty} $SECOND/tree; cd $DATA/tree
+head -c 3M /dev/urandom > large; truncate -s 20M sparse; echo end >> sparse
+echo secret > private; chmod 600 private; echo report > sales/report; ln sales/report link
+echo old > sales/2026/$'caf\xe9 1'; ln -s large symlink; mkfifo fifo; echo kept > kept
+setfattr -n user.colour -v red large; echo log > $SECOND/tree/log; cd $LAB
+"#;
+
+const DAMAGE: &str = r#"
+cd $DATA/tree; dd if=/dev/urandom of=large bs=4k seek=9 count=99 conv=notrunc status=none
+setfattr -x user.colour large; echo more >> large; : > sparse; chmod 644 private; chown 7 private
+echo encrypted > sales/report; mv sales/2026 moved; rm symlink fifo; rmdir empty; echo file > empty
+echo ransom > README; mv private private.locked; rm $SECOND/tree/log; mkdir $SECOND/tree/log; cd $LAB
+"#;
+
+pub(super) fn start_with_points(lab: &Arc<Lab>, setup: Setup) -> Site {
+    let mut site = Site::create_without_starting(lab, setup);
+    site.keep_config_at_boot();
+    for node in &site.nodes {
+        node.edit_module(|text| format!("recovery_points = true\n{text}"));
+    }
+    site.perform_first_start();
+    site
+}
+
+fn run_steps(node: &Node, steps: &[&str]) -> String {
+    run(node, &format!("{FUNCTIONS}{}", steps.join("\n")))
+}
+
+#[test]
+fn one_command_undoes_an_attack_after_a_switchover_and_a_failover() {
+    run_scenario("c-rewind", SCENARIO_TIMEOUT, |lab| {
+        let setup = Setup {
+            directories: 2,
+            ..with_witness()
+        };
+        let mut site = start_with_points(lab, setup);
+        let [a, b] = &site.nodes;
+        run_steps(
+            a,
+            &[
+                CREATE,
+                "mark good",
+                DAMAGE,
+                r#"understudy rewind ledger | grep "$(cat good.time)  b  on request"
+                understudy status | grep 'rewind  *up to'
+                understudy backup ledger --at $(cat good.time) -- bash -c state | diff good -
+                fails 3 'run the command on b' understudy rewind ledger --to $(cat good.time) -y
+                fails 3 'its oldest point is' understudy rewind ledger --to yesterday -y
+                understudy swap ledger"#,
+            ],
+        );
+
+        // The node with the point is now the primary, and then misses changes.
+        site.wait_in_sync_with_primary(1);
+        run_steps(
+            b,
+            &[r#"rm $DATA/tree/kept; echo again > $DATA/tree/large
+            understudy backup ledger --at $(cat good.time) -- bash -c state | diff good -
+            understudy swap ledger; understudy stop ledger --node b"#],
+        );
+        run_steps(
+            a,
+            &[r#"rm -r $DATA/tree/moved; echo later > $DATA/tree/link
+            understudy rewind ledger | grep "$(cat good.time)  b"
+            understudy start ledger --node b"#],
+        );
+        site.wait_in_sync_with_primary(0);
+        run(a, "understudy sync ledger");
+        site.power_off(0);
+        site.nodes[1].wait_phase("Alone", REACTION_TIMEOUT);
+        site.power_on(0);
+        site.wait_in_sync_with_primary(1);
+
+        run_steps(
+            &site.nodes[1],
+            &[r#"state > bad; time=$(cat good.time)
+            fails 3 'neither now nor' understudy rewind ledger --to $time --path $DATA/typo -y
+            fails 2 'not in a directory' understudy rewind ledger --to $time --path /etc -y
+            understudy rewind ledger --to $time --dry-run | grep 'no package is downgraded'
+            equals bad
+
+            understudy rewind ledger --to $time --path $DATA/tree/sales/2026 -y > output
+            [ "$(cat $DATA/tree/sales/2026/*)" = old ]; [ -e $DATA/tree/README ]
+            understudy rewind ledger --to $time -y; equals good
+            [ ! -e $DATA/.understudy-restore ]; understudy verify ledger
+
+            eval "$(grep -o 'understudy rewind[^`]*' output) -y"; equals bad
+            understudy verify ledger"#],
+        );
+        assert!(site.nodes[1].application_pid().is_some());
+    });
+}
+
+/// Starts a rewind on `node`, and returns when it has reached `step`, with that much replicated.
+fn begin_rewind(node: &Node, step: &str) -> std::process::Child {
+    let hold = node.path_of_file_that_blocks_flushes(step);
+    let hold = hold.display();
+    run(node, &format!("touch {hold}"));
+    let rewind = spawn(node, "understudy rewind ledger --to $(cat good.time) -y");
+    wait_until(node, &format!("[ -s {hold} ]"));
+    run(
+        node,
+        &format!("kill -STOP $(worker); rm {hold}; understudy sync ledger"),
+    );
+    rewind
+}
+
+/// Cuts the power of the node with the point during a rewind, and runs `script` on the other.
+fn interrupt_rewind(site: &mut Site, step: &str, script: &str) {
+    let mut rewind = begin_rewind(&site.nodes[1], step);
+    site.wait_in_sync_with_primary(1);
+    site.power_off(1);
+    rewind.wait().expect("wait for the rewind");
+
+    let survivor = &site.nodes[0];
+    survivor.wait_phase("Alone", REACTION_TIMEOUT);
+    assert_eq!(survivor.application_pid(), None);
+    site.power_on(1);
+    site.wait_in_sync_with_primary(0);
+    run_steps(&site.nodes[0], &[script, "understudy verify ledger"]);
+    assert!(site.nodes[0].application_pid().is_some());
+}
+
+#[test]
+fn interrupted_rewind_is_resumed_on_the_other_node() {
+    run_scenario("c-rewind-resume", SCENARIO_TIMEOUT, |lab| {
+        let mut site = start_with_points(lab, with_witness());
+        run_steps(&site.nodes[0], &[CREATE, "mark good", DAMAGE]);
+        let script = "fails 3 'only some of its files' understudy maintenance off ledger
+            understudy restore ledger --resume -y | grep 'is rewound'; equals good
+            understudy rewind ledger > points; ! grep -F $(cat good.time) points || exit 1";
+        interrupt_rewind(&mut site, "rewind-names", script);
+    });
+}
+
+#[test]
+fn volume_is_rewound_and_an_interrupted_rewind_is_undone() {
+    run_scenario("c-rewind-volume", SCENARIO_TIMEOUT * 2, |lab| {
+        let mut site = start_with_points(lab, with_witness());
+        site.move_directory_into_volume("--size 64MiB");
+        run_steps(
+            &site.nodes[0],
+            &[CREATE, "mark good", DAMAGE, "state > bad"],
+        );
+        run_steps(
+            &site.nodes[1],
+            &[r#"time=$(cat good.time)
+            understudy backup ledger --at $time -- bash -c state | diff good -
+            fails 2 'only as a whole' understudy rewind ledger --to $time --path $DATA/tree -y
+            understudy rewind ledger --to $time -y > output; equals good
+            understudy backup ledger --at $time -- bash -c state | diff good -
+            eval "$(grep -o 'understudy rewind[^`]*' output) -y"; equals bad
+            understudy verify ledger"#],
+        );
+        let script = "understudy restore ledger --undo -y | grep 'is undone'; equals bad";
+        interrupt_rewind(&mut site, "rewind-content", script);
+    });
+}
+
+#[test]
+fn events_make_points_that_end_with_a_change_behind_the_engine() {
+    run_scenario("c-rewind-events", SCENARIO_TIMEOUT, |lab| {
+        let site = start_with_points(lab, Setup::DEFAULT);
+        let [a, b] = &site.nodes;
+        wait_until(a, "understudy rewind ledger | grep 'b  periodic'");
+        run_steps(
+            a,
+            &[
+                CREATE,
+                "mark good
+                understudy maintenance on ledger; understudy maintenance off ledger
+                understudy package-hook $$; understudy package-hook $$ --finished
+                understudy rewind ledger > points
+                grep 'before maintenance' points; grep 'before packages' points
+                understudy stop ledger --node b",
+            ],
+        );
+        run(
+            b,
+            "understudy unguard ledger; echo edited > $DATA/tree/kept; understudy guard ledger
+            understudy start ledger --node b",
+        );
+        wait_until(
+            b,
+            "understudy status > status || true; grep 'changed without replication' status",
+        );
+        run(
+            b,
+            "fails 3 'point' understudy backup ledger --at $(cat good.time) -- ls $DATA",
+        );
+    });
+}
+
+#[test]
+fn points_are_given_up_before_the_replica_sees_a_full_disk() {
+    run_scenario("c-rewind-space", SCENARIO_TIMEOUT, |lab| {
+        let setup = Setup {
+            small_disk: Some((1, 96)),
+            ..Setup::DEFAULT
+        };
+        let site = start_with_points(lab, setup);
+        let [a, b] = &site.nodes;
+        run_steps(
+            a,
+            &[
+                "mkdir $DATA/tree; head -c 40M /dev/urandom > $DATA/tree/large; mark good
+            dd if=/dev/urandom of=$DATA/tree/large bs=1M count=12 conv=notrunc,fsync; state > bad",
+            ],
+        );
+        run_steps(
+            b,
+            &[
+                "fails 3 'free some space' understudy rewind ledger --to $(cat good.time) -y
+            equals bad",
+            ],
+        );
+        site.wait_in_sync_with_primary(1);
+
+        // That node is now the primary, and its points are in the way of the application.
+        let generation = b.module_status()["generation"].clone();
+        run(b, "head -c 28M /dev/urandom > $DATA/tree/second");
+        wait_until(
+            b,
+            "understudy status > status || true; grep 'b has lost recovery points' status",
+        );
+        b.wait_phase("Prim", WORK_TIMEOUT);
+        assert_eq!(b.module_status()["generation"], generation);
+        run(b, "understudy verify ledger");
+    });
+}
+
+/// Defines `churn COUNT`, which makes random changes to a few names, many of which fail.
+const CHURN: &str = r#"
+pick() {
+    local names=(a b c); path=$DATA/tree/${names[RANDOM % 3]}
+    while ((RANDOM % 2)); do path+=/${names[RANDOM % 3]}; done
+}
+churn() {
+    for _ in $(seq $1); do
+        pick; other=$path; pick; size=$((RANDOM * 11)); block=$((RANDOM % 90))
+        case $((RANDOM % 12)) in
+            0 | 1) mkdir -p $path ;;
+            2 | 3) [ -L $path ] || head -c $size /dev/urandom > $path ;;
+            4) [ -L $path ] || dd if=/dev/urandom of=$path bs=3k seek=$block count=2 conv=notrunc ;;
+            5) [ -L $path ] || truncate -s $size $path ;;
+            6 | 7) mv -T $other $path ;;
+            8) ln -PfT $other $path ;;
+            9) rm -r $path ;;
+            10) ln -sT nowhere$size $path ;;
+            11) chown -h $block $path && setfattr -h -n user.size -v $size $path ;;
+        esac 2> /dev/null || true
+    done
+}
+"#;
+
+#[test]
+fn rewinds_reach_every_point_of_a_random_history_in_any_order() {
+    run_scenario("c-rewind-random", SCENARIO_TIMEOUT * 2, |lab| {
+        let site = start_with_points(lab, Setup::DEFAULT);
+        let seed = std::env::var("UNDERSTUDY_SEED").unwrap_or_else(|_| "1".into());
+        let seed = &format!("RANDOM={seed}");
+        let history = "mkdir $DATA/tree; for n in 1 2 3 4; do churn 60 || true; mark $n; done";
+        run_steps(&site.nodes[0], &[CHURN, seed, history]);
+
+        let rewinds = "for n in 2 4 1 3; do
+                understudy rewind ledger --to $(cat $n.time) -y; equals $n; churn 20 || true
+            done
+            understudy verify ledger";
+        run_steps(&site.nodes[1], &[CHURN, seed, rewinds]);
+    });
+}
