@@ -247,16 +247,16 @@ impl Objects {
             });
         } else if is_protected {
             self.image_trackers.retain_file(dir, stat.st_ino)?;
-            self.forget_retained_file(stat.st_ino);
         }
 
+        self.forget_retained_file(stat.st_ino);
         self.save_for_points(dir, Change::Entry(name));
         let _unlocked = clear_immutable_and_append_flags(&fds)?;
         self.remove_name(dir, name, Some(&stat), || Ok(()))
     }
 
-    /// Removes the ID of a file that a conflict copy has taken over, so that no resync links it
-    /// into the tree again.
+    /// Removes the ID of a file that a conflict copy or a point keeps alive, so that no resync
+    /// links it into the tree again.
     pub fn forget_retained_file(&self, inode: u64) {
         if let Some(id) = self.table.find_by_inode(inode) {
             self.record_removal(id, inode);

@@ -635,6 +635,7 @@ impl Objects {
             ..Entry::new(sys::name_to_handle(file.as_fd(), c"")?, &stat, parent)
         })?;
         credentials::switch_to_root();
+        self.record_created(stat.st_ino);
         self.pin_inode_with_hard_link_if_low_on_fds(id, &file)
             .inspect_err(|_| self.record_removal(id, stat.st_ino))?;
         self.mark_orphan(id, stat.st_ino, file);

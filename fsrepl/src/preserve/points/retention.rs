@@ -38,7 +38,7 @@ pub(super) fn list_expired(periods: &[Period], now_ms: u64) -> Vec<usize> {
         } else {
             // The point that is current at the end of an hour stands for it. All others of that
             // hour expire together, so that one merge serves them.
-            let is_last_of_hour = period.ended_ms / HOUR_MS != hour;
+            let is_last_of_hour = period.ended_ms / HOUR_MS != hour || index + 1 == periods.len();
             !is_last_of_hour && now_ms / HOUR_MS >= hour + 2
         };
         if is_expired {
@@ -95,11 +95,13 @@ impl Pressure {
 
 /// Returns the positions of the points to give up next for lack of space.
 pub(super) fn select_for_space(periods: &[Period], pressure: Pressure) -> std::ops::Range<usize> {
+    let is_of_rewind = |period: &Period| period.cause == PointCause::Rewind;
     match (pressure, find_point_before_burst(periods)) {
         (Pressure::None, _) => 0..0,
         (_, Some(0)) => 1..periods.len(),
         // A single point may precede a mass overwrite, and deleted files take no additional space.
-        (Pressure::OverBudget, _) if periods.len() == 1 => 0..0,
+        // The point that a rewind makes first must not displace the one that it needs.
+        (Pressure::OverBudget, _) if periods.iter().skip(1).all(is_of_rewind) => 0..0,
         _ => 0..periods.len().min(1),
     }
 }

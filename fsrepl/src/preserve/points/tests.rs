@@ -184,6 +184,8 @@ impl Node {
                 segment.point = None;
                 self.models.remove(&segment.id);
             }
+            let boot = Some(&*self.store.boot);
+            self.store.store_manifest(chain, boot, false).unwrap();
         }
         self.store.compact(true);
     }
@@ -216,7 +218,10 @@ impl Node {
 fn compare(tree: &FrozenTree, model: &Model) -> Result<bool, String> {
     let mut seen = Model::new();
     match read_view(tree, tree.root(), "".as_ref(), &mut seen) {
-        Err(ViewError::Lost(_)) => return Ok(true),
+        Err(ViewError::Lost(reason)) => {
+            println!("lost, because {reason}");
+            return Ok(true);
+        }
         other => other.map_err(|err| err.to_string())?,
     }
 

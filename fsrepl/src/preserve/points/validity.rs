@@ -2,18 +2,20 @@
 
 use super::manifest;
 use crate::event_flag::EventFlag;
+use crate::os::sys::fd_path;
 use crate::preserve::snapshot::segment::{open_segment_dir, open_segment_log};
 use parking_lot::Mutex;
 use rustix::fd::OwnedFd;
 use rustix::fs::{AtFlags, FlockOperation, flock, unlinkat};
 use std::fs::File;
-use std::io;
+use std::io::{self, Write};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, OnceLock};
 use uuid::Uuid;
 
-/// The file beside a locked log that tells its reader why the lock was released.
+/// The file beside a locked log that tells its reader why the lock was released. The reader keeps
+/// it open, because it is then deleted.
 pub const REASON_FILE: &str = "reason";
 
 /// The evidence that the points of one chain are valid: the manifests for the next engine, and the
@@ -23,9 +25,9 @@ pub struct Validity {
     /// Set when the points are to end, which interrupts a save.
     reason: OnceLock<String>,
     is_revoked: AtomicBool,
-    /// The directory and the locked log of a segment, in each replicated directory. The mutex is
+    /// The reason file and the locked log of a segment, in each replicated directory. The mutex is
     /// also held while the manifests change. It is a leaf lock.
-    reader_locks: Mutex<Vec<(OwnedFd, File)>>,
+    reader_locks: Mutex<Vec<(File, File)>>,
     /// Wakes the threads that delete the data.
     wakeup: Arc<Wakeup>,
 }
@@ -109,14 +111,15 @@ impl Validity {
         let mut locks = self.reader_locks.lock();
         self.ensure_valid()?;
 
-        let lock = |meta_dir: &OwnedFd| -> io::Result<(OwnedFd, File)> {
+        let lock = |meta_dir: &OwnedFd| -> io::Result<(File, File)> {
             let segment_dir = open_segment_dir(meta_dir, id)?;
             // It may have the reason of an earlier reader.
             let _ = unlinkat(&segment_dir, REASON_FILE, AtFlags::empty());
+            let reason_file = File::create_new(fd_path(&segment_dir).join(REASON_FILE))?;
 
             let log = open_segment_log(meta_dir, id)?;
             flock(&log, FlockOperation::NonBlockingLockExclusive)?;
-            Ok((segment_dir, log))
+            Ok((reason_file, log))
         };
         *locks = self.meta_dirs.iter().map(lock).collect::<io::Result<_>>()?;
         Ok(())
@@ -127,11 +130,10 @@ impl Validity {
     }
 }
 
-fn release(locks: &mut Vec<(OwnedFd, File)>, reason: &str) {
-    for (segment_dir, log) in locks.drain(..) {
+fn release(locks: &mut Vec<(File, File)>, reason: &str) {
+    for (mut reason_file, log) in locks.drain(..) {
         // The reason is only for the reader's message. The lock decides whether it may read.
-        let path = crate::os::sys::fd_path(&segment_dir).join(REASON_FILE);
-        let _ = std::fs::write(path, reason);
+        let _ = reason_file.write_all(reason.as_bytes());
 
         // A child process may share the descriptor for an instant, so closing it is not enough.
         flock(&log, FlockOperation::Unlock).expect("an open file should be unlockable");

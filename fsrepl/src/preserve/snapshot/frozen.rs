@@ -83,9 +83,10 @@ pub struct FrozenEntry {
 pub struct FrozenTree {
     root_dir: OwnedFd,
     root: FrozenObject,
-    /// The segment that was open when the point was pinned, and its log, which the engine locks.
-    pinned_dir: OwnedFd,
+    /// The log of the segment that was open when the point was pinned. The engine locks it.
     pinned_log: File,
+    /// An engine of 0.1.0 creates this file too late.
+    reason_file: Option<File>,
     chain: Mutex<ChainReader>,
 }
 
@@ -99,10 +100,11 @@ impl FrozenTree {
             closed.push((segment.id, *segment.lengths.get(index).ok_or(Errno::INVAL)?));
         }
 
+        let segment_dir = open_segment_dir(&meta_dir, pinned.id)?;
         Ok(FrozenTree {
             root: identify(root_dir.as_fd())?,
             root_dir,
-            pinned_dir: open_segment_dir(&meta_dir, pinned.id)?,
+            reason_file: File::open(sys::fd_path(&segment_dir).join(REASON_FILE)).ok(),
             pinned_log: open_segment_log(&meta_dir, pinned.id)?,
             chain: Mutex::new(ChainReader::open(meta_dir, &closed, pinned.id)?),
         })
@@ -122,8 +124,10 @@ impl FrozenTree {
         if self.is_pinned()? {
             return Ok(());
         }
-        let reason = std::fs::read_to_string(sys::fd_path(&self.pinned_dir).join(REASON_FILE));
-        Err(ViewError::Lost(reason.unwrap_or_else(|_| {
+        let read = |file| std::fs::read_to_string(sys::fd_path(file)).ok();
+        let reason = self.reason_file.as_ref().and_then(read);
+        let reason = reason.filter(|reason| !reason.is_empty());
+        Err(ViewError::Lost(reason.unwrap_or_else(|| {
             "the replication engine has exited or lacks space".into()
         })))
     }

@@ -63,7 +63,7 @@ fn one_command_undoes_an_attack_after_a_switchover_and_a_failover() {
                 "mark good",
                 DAMAGE,
                 r#"understudy rewind ledger | grep "$(cat good.time)  b  on request"
-                understudy status | grep 'rewind  *up to'
+                understudy status ledger | grep 'rewind  *up to'
                 understudy backup ledger --at $(cat good.time) -- bash -c state | diff good -
                 fails 3 'run the command on b' understudy rewind ledger --to $(cat good.time) -y
                 fails 3 'its oldest point is' understudy rewind ledger --to yesterday -y
@@ -117,7 +117,9 @@ fn begin_rewind(node: &Node, step: &str) -> std::process::Child {
     let hold = node.path_of_file_that_blocks_flushes(step);
     let hold = hold.display();
     run(node, &format!("touch {hold}"));
-    let rewind = spawn(node, "understudy rewind ledger --to $(cat good.time) -y");
+    let script = "export UNDERSTUDY_TEST_FLUSH_HOLD=$CONFIG/../flush-hold
+        understudy rewind ledger --to $(cat good.time) -y";
+    let rewind = spawn(node, script);
     wait_until(node, &format!("[ -s {hold} ]"));
     run(
         node,
@@ -193,17 +195,16 @@ fn events_make_points_that_end_with_a_change_behind_the_engine() {
                 understudy package-hook $$; understudy package-hook $$ --finished
                 understudy rewind ledger > points
                 grep 'before maintenance' points; grep 'before packages' points
-                understudy stop ledger --node b",
+                understudy stop ledger",
             ],
         );
         run(
             b,
-            "understudy unguard ledger; echo edited > $DATA/tree/kept; understudy guard ledger
-            understudy start ledger --node b",
+            "understudy unguard ledger; echo edited > $DATA/tree/kept; understudy start ledger",
         );
         wait_until(
             b,
-            "understudy status > status || true; grep 'changed without replication' status",
+            "understudy status ledger > status || true; grep 'changed without replication' status",
         );
         run(
             b,
@@ -242,7 +243,7 @@ fn points_are_given_up_before_the_replica_sees_a_full_disk() {
         run(b, "head -c 28M /dev/urandom > $DATA/tree/second");
         wait_until(
             b,
-            "understudy status > status || true; grep 'b has lost recovery points' status",
+            "understudy status ledger > status || true; grep 'b has lost recovery points' status",
         );
         b.wait_phase("Prim", WORK_TIMEOUT);
         assert_eq!(b.module_status()["generation"], generation);
