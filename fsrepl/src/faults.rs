@@ -162,11 +162,14 @@ pub fn delay_flush(directory: &str) {
     }
 }
 
+/// The environment variable of [`block_while_held`].
+pub const HOLD_VARIABLE: &str = "UNDERSTUDY_TEST_FLUSH_HOLD";
+
 /// With `UNDERSTUDY_TEST_FLUSH_HOLD=PREFIX`, blocks while the file `PREFIX-NAME` exists. It first
 /// writes to that file, to show that it is blocked.
 pub fn block_while_held(name: &str) {
     static HOLD: OnceLock<Option<String>> = OnceLock::new();
-    if let Some(prefix) = HOLD.get_or_init(|| read_test_variable("UNDERSTUDY_TEST_FLUSH_HOLD")) {
+    if let Some(prefix) = HOLD.get_or_init(|| read_test_variable(HOLD_VARIABLE)) {
         let path = format!("{prefix}-{name}");
         if let Ok(mut file) = std::fs::File::options().write(true).open(&path) {
             tracing::warn!(name, "fault injection: held");

@@ -95,14 +95,23 @@ impl Pressure {
 
 /// Returns the positions of the points to give up next for lack of space.
 pub(super) fn select_for_space(periods: &[Period], pressure: Pressure) -> std::ops::Range<usize> {
-    let is_of_rewind = |period: &Period| period.cause == PointCause::Rewind;
-    match (pressure, find_point_before_burst(periods)) {
-        (Pressure::None, _) => 0..0,
-        (_, Some(0)) => 1..periods.len(),
+    // The point that a rewind makes first must neither be given up, nor displace the one it needs.
+    let last = periods
+        .iter()
+        .rposition(|it| it.cause != PointCause::Rewind);
+    let periods = match pressure {
+        Pressure::None => return 0..0,
+        Pressure::OverBudget => &periods[..last.map_or(0, |last| last + 1)],
+        Pressure::Severe => periods,
+    };
+
+    match (pressure, find_point_before_burst(periods), periods.len()) {
+        // The point at which the burst was first seen costs nothing more, and may be the last good.
+        (_, Some(0), count @ 3..) => 2..count,
         // A single point may precede a mass overwrite, and deleted files take no additional space.
-        // The point that a rewind makes first must not displace the one that it needs.
-        (Pressure::OverBudget, _) if periods.iter().skip(1).all(is_of_rewind) => 0..0,
-        _ => 0..periods.len().min(1),
+        (Pressure::OverBudget, Some(0), _) | (Pressure::OverBudget, _, 1) => 0..0,
+        (_, Some(0), count) => 1..count,
+        (.., count) => 0..count.min(1),
     }
 }
 
@@ -172,9 +181,18 @@ mod tests {
         let survivors = |pressure, steps| list_survivors(periods.clone(), pressure, steps);
 
         assert_eq!(survivors(Pressure::OverBudget, 2), [120, 121, 122, 123]);
-        assert_eq!(survivors(Pressure::OverBudget, 100), [120]);
-        assert_eq!(survivors(Pressure::Severe, 3), [120]);
-        assert!(survivors(Pressure::Severe, 4).is_empty());
+        assert_eq!(survivors(Pressure::OverBudget, 100), [120, 121]);
+        assert_eq!(survivors(Pressure::Severe, 4), [120]);
+        assert!(survivors(Pressure::Severe, 5).is_empty());
+    }
+
+    #[test]
+    fn point_of_a_rewind_displaces_no_other() {
+        for history in [&[(1, 900), (1, 0)][..], &[(1, 0), (1, 900), (1, 0)]] {
+            let mut periods = build_periods(history.iter().copied());
+            periods.last_mut().unwrap().cause = PointCause::Rewind;
+            assert!(select_for_space(&periods, Pressure::OverBudget).is_empty());
+        }
     }
 
     #[test]

@@ -117,9 +117,7 @@ fn begin_rewind(node: &Node, step: &str) -> std::process::Child {
     let hold = node.path_of_file_that_blocks_flushes(step);
     let hold = hold.display();
     run(node, &format!("touch {hold}"));
-    let script = "export UNDERSTUDY_TEST_FLUSH_HOLD=$CONFIG/../flush-hold
-        understudy rewind ledger --to $(cat good.time) -y";
-    let rewind = spawn(node, script);
+    let rewind = spawn(node, "understudy rewind ledger --to $(cat good.time) -y");
     wait_until(node, &format!("[ -s {hold} ]"));
     run(
         node,

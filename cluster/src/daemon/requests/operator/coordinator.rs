@@ -10,6 +10,7 @@ use cluster_ops::journal::{Event, Journal, locate_directory};
 use cluster_ops::wait::{Progress, Wait};
 use cluster_ops::worker::locate_intent;
 use cluster_ops::{Daemon, Operation};
+use fsrepl::faults::HOLD_VARIABLE;
 use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::{Value, json};
 use std::fs::{self, File};
@@ -106,7 +107,12 @@ pub(super) fn run_to_completion(node: &Node, intent: &Intent) -> Result<(), Fail
 fn spawn_worker(node: &Node, id: Uuid, output: &File) -> io::Result<Process> {
     let mut command = node.config.build_command_line("operation-worker");
     command.push(id.to_string().into());
-    CommandSpec::new(command).spawn(output)
+
+    let mut spec = CommandSpec::new(command);
+    let hold = fsrepl_net::faults::read_test_variable(HOLD_VARIABLE);
+    spec.environment
+        .extend(hold.map(|prefix| (HOLD_VARIABLE.into(), prefix.into())));
+    spec.spawn(output)
 }
 
 fn remove_old_journals(node: &Node) -> io::Result<()> {
