@@ -515,6 +515,12 @@ fn format_row(label: &str, value: &str) -> String {
     format!("  {label:<LABEL_WIDTH$}{value}")
 }
 
+/// Formats a time for people, in their own zone. `--to` accepts the result.
+pub fn format_local_time(time: SystemTime) -> String {
+    let local = chrono::DateTime::<chrono::Local>::from(time);
+    local.to_rfc3339_opts(chrono::SecondsFormat::Millis, true)
+}
+
 fn format_elapsed_since(since: &str, now: SystemTime) -> String {
     let age = humantime::parse_rfc3339(since)
         .ok()

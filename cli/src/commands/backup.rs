@@ -1,8 +1,9 @@
 //! `understudy backup`: runs a command against a frozen view of the secondary.
 
-use super::rewind::{LocatedPoint, find_point, format_local_time};
+use super::rewind::{LocatedPoint, find_point};
 use crate::args::{BackupArgs, Global};
 use crate::backup_output::OutputClient;
+use crate::render::format_local_time;
 use crate::{node, stream};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;

@@ -172,7 +172,7 @@ fn describe_rewind(name: &str, rewind: RewindOutcome, location: &str) -> String 
         (Version::Rewound, None) => format!("{name} is rewound {location}"),
         (Version::Rewound, Some(previous)) => format!(
             "{name} is rewound {location}. To undo this, run `understudy rewind {name} --to {}`",
-            super::rewind::format_local_time(previous.time())
+            crate::render::format_local_time(previous.time())
         ),
     }
 }

@@ -2,6 +2,7 @@
 
 use super::restore;
 use crate::args::{Global, RewindArgs};
+use crate::render::format_local_time;
 use crate::{node, output, stream};
 use cluster_api::backup::{RestoreAction, RewindSelection};
 use cluster_api::status::{ModuleOnNode, ModuleStatus};
@@ -107,12 +108,6 @@ fn survey_points(module: &ModuleStatus, global: &Global) -> Survey {
 fn keeps_points(module: &ModuleStatus) -> bool {
     let mut nodes = module.nodes.iter();
     nodes.any(|node| node.recovery_points.is_some())
-}
-
-/// Formats a time for people, in their own zone. `--to` accepts the result.
-pub(super) fn format_local_time(time: SystemTime) -> String {
-    let local = chrono::DateTime::<chrono::Local>::from(time);
-    local.to_rfc3339_opts(chrono::SecondsFormat::Millis, true)
 }
 
 fn describe_cause(cause: PointCause) -> &'static str {

@@ -8,7 +8,8 @@
 use crate::engine::options::{Ack, DirectoryOptions};
 use crate::op::{PreserveFailure, Preserved};
 use crate::preserve::conflict_copy::{MoveStage, NewestFile};
-use crate::preserve::points::{PinnedChain, PointCause, PointLoss};
+use crate::preserve::points::{PointCause, PointLoss};
+use crate::preserve::snapshot::PinnedChain;
 use crate::preserve::snapshot::{RollbackReport, SnapshotStatus};
 use crate::resync::PeerVersion;
 use crate::verify::{Difference, Side};

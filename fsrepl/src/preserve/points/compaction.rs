@@ -5,7 +5,7 @@
 //! are deleted.
 
 use super::retention::{self, Period, Pressure};
-use super::{Chain, FAILED_FLUSH, PointStore, Segment, State, manifest, read_clock_ms};
+use super::{Chain, FAILED_FLUSH, PointStore, Segment, State, read_clock_ms};
 use crate::limits::{VIEW_MAX_RESERVE, VIEW_RESERVE_DIVISOR};
 use crate::objects::credentials;
 use crate::objects::trees::list_names;
@@ -15,6 +15,7 @@ use crate::preserve::snapshot::merge::SegmentMerger;
 use crate::preserve::snapshot::segment::{
     SegmentSize, delete_segment, format_name, open_views_dir,
 };
+use crate::preserve::snapshot::validity::MANIFEST_FILE;
 use fsrepl_types::report::format_bytes;
 use rustix::fd::{AsFd, OwnedFd};
 use rustix::fs::{fstat, fstatvfs};
@@ -283,7 +284,7 @@ impl PointStore {
         let mut names = list_names(views_dir)?;
         if let Some(chain) = &state.chain {
             let needed = Vec::from_iter(chain.segments.iter().map(|it| format_name(it.id)));
-            names.retain(|name| !needed.contains(name) && *name != format_name(manifest::FILE));
+            names.retain(|name| !needed.contains(name) && *name != format_name(MANIFEST_FILE));
         }
         Ok(names)
     }

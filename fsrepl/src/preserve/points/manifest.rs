@@ -3,16 +3,14 @@
 
 use super::Point;
 use crate::os::durable;
-use crate::os::sys::{Sys, fd_path};
+use crate::os::sys::fd_path;
 use crate::preserve::snapshot::segment::{SegmentSize, open_views_dir};
+use crate::preserve::snapshot::validity::MANIFEST_FILE;
 use rustix::fd::OwnedFd;
-use rustix::fs::{AtFlags, fsync, unlinkat};
-use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use std::io;
 use uuid::Uuid;
 
-pub(super) const FILE: &str = "points.json";
 pub(super) const SCHEMA: u32 = 1;
 const MAX_BYTES: u64 = 64 << 20;
 
@@ -63,9 +61,9 @@ impl Manifest {
         for meta_dir in meta_dirs {
             let views_dir = open_views_dir(meta_dir)?;
             if is_durable {
-                durable::replace_file_at(&views_dir, FILE, &content, 0o600)?;
+                durable::replace_file_at(&views_dir, MANIFEST_FILE, &content, 0o600)?;
             } else {
-                durable::replace_without_flush(&fd_path(&views_dir).join(FILE), &content)?;
+                durable::replace_without_flush(&fd_path(&views_dir).join(MANIFEST_FILE), &content)?;
             }
         }
         Ok(())
@@ -74,29 +72,9 @@ impl Manifest {
 
 fn read(meta_dir: &OwnedFd) -> io::Result<Option<Manifest>> {
     let views_dir = open_views_dir(meta_dir).map_err(io::Error::from);
-    match views_dir.and_then(|views_dir| durable::read_json_at(views_dir, FILE, MAX_BYTES)) {
+    match views_dir.and_then(|views_dir| durable::read_json_at(views_dir, MANIFEST_FILE, MAX_BYTES))
+    {
         Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(None),
         other => other.map(Some),
     }
-}
-
-/// Removes the copy of one directory, if it has one. That need not be durable while an engine runs,
-/// because its manifest is invalid after a reboot anyway.
-pub(super) fn remove(meta_dir: &OwnedFd) -> Sys<bool> {
-    let views_dir = match open_views_dir(meta_dir) {
-        Err(Errno::NOENT) => return Ok(false),
-        other => other?,
-    };
-    // On a read-only file system, even the removal of a missing file fails.
-    if crate::os::sys::stat_if_present(&views_dir, FILE)?.is_none() {
-        return Ok(false);
-    }
-    unlinkat(&views_dir, FILE, AtFlags::empty()).map(|()| true)
-}
-
-pub(super) fn remove_durably(meta_dir: &OwnedFd) -> Sys<()> {
-    if remove(meta_dir)? {
-        fsync(open_views_dir(meta_dir)?)?;
-    }
-    Ok(())
 }

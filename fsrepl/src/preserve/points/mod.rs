@@ -19,17 +19,16 @@ mod retention;
 mod startup;
 #[cfg(test)]
 mod tests;
-mod validity;
 
 pub use compaction::compute_reserve;
-pub use pin::{ClosedSegment, Pinned, PinnedChain};
-pub use startup::{delete_stored_points, list_stored_points};
-pub use validity::{REASON_FILE, Validity, Wakeup};
+pub use pin::Pinned;
+pub use startup::list_stored_points;
 
 use crate::limits::POINT_PAUSE_TIMEOUT;
 use crate::objects::{DiskErrorLog, Objects, WriterSlot, credentials, times_now};
 use crate::preserve::snapshot::Snapshot;
 use crate::preserve::snapshot::segment::SegmentSize;
+use crate::preserve::snapshot::validity::{Validity, Wakeup};
 use manifest::{Manifest, Segment};
 use parking_lot::Mutex;
 use rustix::fd::OwnedFd;

@@ -2,8 +2,7 @@
 
 use super::{Chain, Point, PointCause, PointStore, State};
 use crate::objects::Objects;
-use crate::preserve::snapshot::choose_size_limit;
-use serde::{Deserialize, Serialize};
+use crate::preserve::snapshot::{ClosedSegment, PinnedChain, choose_size_limit};
 use std::io;
 use uuid::Uuid;
 
@@ -12,37 +11,6 @@ pub(super) struct Pin {
     pub point: Uuid,
     /// The space that the changes since the point may use in each directory, if that is limited.
     limits: Vec<u64>,
-}
-
-/// A segment that no longer grows.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ClosedSegment {
-    pub id: Uuid,
-    /// The length of its log in each directory.
-    pub lengths: Vec<u64>,
-}
-
-/// The segments from a pinned point until now.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PinnedChain {
-    /// The segment that was open when the point was pinned. The pin lasts for as long as the engine
-    /// has a lock on its log.
-    pub id: Uuid,
-    /// The segments before that one, oldest first.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub closed: Vec<ClosedSegment>,
-}
-
-impl PinnedChain {
-    /// Returns the chain of a later point, which the same pin protects.
-    pub fn skip_to(&self, point: Uuid) -> Option<PinnedChain> {
-        let ids = self.closed.iter().map(|segment| segment.id);
-        let position = ids.chain([self.id]).position(|id| id == point)?;
-        Some(PinnedChain {
-            id: self.id,
-            closed: self.closed[position..].to_vec(),
-        })
-    }
 }
 
 /// A point that has just been pinned.

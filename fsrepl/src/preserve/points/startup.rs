@@ -1,19 +1,16 @@
 //! Decides whether the points of an earlier engine are still valid, and continues them.
 
-use super::manifest::{self, Manifest, Segment};
+use super::manifest::{Manifest, Segment};
 use super::{
     Chain, Point, PointCause, PointDirectory, PointList, PointStore, State, read_clock_ms,
 };
 use crate::identity::{boot_id, cache_marker};
-use crate::objects::trees::list_names;
-use crate::preserve::snapshot::segment::{
-    delete_segment, open_segment_log, open_views_dir, recover_segment,
-};
+use crate::preserve::snapshot::segment::{open_segment_log, recover_segment};
+use crate::preserve::snapshot::validity::remove_manifest_durably;
 use fsrepl_types::identity::{Cache, Identity};
 use fsrepl_types::report::DataState;
 use parking_lot::Mutex;
 use rustix::fd::{AsFd, OwnedFd};
-use rustix::io::Errno;
 use std::io;
 use uuid::Uuid;
 
@@ -52,7 +49,7 @@ impl PointStore {
             store
                 .meta_dirs
                 .iter()
-                .try_for_each(manifest::remove_durably)?;
+                .try_for_each(remove_manifest_durably)?;
         }
 
         store.publish(&mut state);
@@ -150,21 +147,4 @@ pub fn list_stored_points(meta_dirs: &[OwnedFd]) -> io::Result<PointList> {
         bytes: sizes.map(|size| size.bytes).sum(),
         loss: None,
     })
-}
-
-/// Deletes the points of one directory, before a change that does not save anything.
-pub fn delete_stored_points(meta_dir: &OwnedFd) -> io::Result<()> {
-    manifest::remove_durably(meta_dir)?;
-    let views_dir = match open_views_dir(meta_dir) {
-        Err(Errno::NOENT) => return Ok(()),
-        other => other?,
-    };
-    for name in list_names(&views_dir)? {
-        match delete_segment(&views_dir, &name) {
-            // A running engine deletes them too.
-            Ok(()) | Err(Errno::NOENT) => {}
-            Err(err) => return Err(err.into()),
-        }
-    }
-    Ok(())
 }

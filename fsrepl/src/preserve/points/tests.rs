@@ -1,9 +1,10 @@
 //! Compares every point with a model of the tree at its time, while random operations change both
 //! replicas. The model is read through the standard library.
 
-use super::{PinnedChain, PointCause, PointDirectory, PointStore};
+use super::{PointCause, PointDirectory, PointStore};
 use crate::apply::META_DIR;
 use crate::objects::Objects;
+use crate::preserve::snapshot::PinnedChain;
 use crate::preserve::snapshot::frozen::{FrozenObject, FrozenTree, ViewError};
 use crate::preserve::snapshot::tests::{open_directory, select_seeds};
 use crate::resync::Plan;
@@ -218,10 +219,7 @@ impl Node {
 fn compare(tree: &FrozenTree, model: &Model) -> Result<bool, String> {
     let mut seen = Model::new();
     match read_view(tree, tree.root(), "".as_ref(), &mut seen) {
-        Err(ViewError::Lost(reason)) => {
-            println!("lost, because {reason}");
-            return Ok(true);
-        }
+        Err(ViewError::Lost(_)) => return Ok(true),
         other => other.map_err(|err| err.to_string())?,
     }
 

@@ -5,6 +5,7 @@ use super::log::{LogReader, UndoRecord};
 use super::segment::open_segment_dir;
 use crate::limits::VIEW_RECORD_TIMEOUT;
 use rustix::fd::OwnedFd;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
@@ -13,6 +14,37 @@ use uuid::Uuid;
 
 /// The number of logs that stay open. A chain may have more than a process has descriptors.
 const MAX_OPEN_LOGS: usize = 16;
+
+/// A segment that no longer grows.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClosedSegment {
+    pub id: Uuid,
+    /// The length of its log in each directory.
+    pub lengths: Vec<u64>,
+}
+
+/// The segments from a pinned point until now.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PinnedChain {
+    /// The segment that was open when the point was pinned. The pin lasts for as long as the engine
+    /// has a lock on its log.
+    pub id: Uuid,
+    /// The segments before that one, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub closed: Vec<ClosedSegment>,
+}
+
+impl PinnedChain {
+    /// Returns the chain of a later point, which the same pin protects.
+    pub fn skip_to(&self, point: Uuid) -> Option<PinnedChain> {
+        let ids = self.closed.iter().map(|segment| segment.id);
+        let position = ids.chain([self.id]).position(|id| id == point)?;
+        Some(PinnedChain {
+            id: self.id,
+            closed: self.closed[position..].to_vec(),
+        })
+    }
+}
 
 pub(super) struct ChainReader {
     meta_dir: OwnedFd,

@@ -11,16 +11,17 @@
 //! Objects are identified by inode number. The engine keeps every file of the view alive, so none
 //! of these numbers is reused. A deleted directory is read from the logs alone.
 
+use super::PinnedChain;
 use super::chain::ChainReader;
 use super::index::{RecordLocation, SavedRange};
 use super::log::{Attributes, ObjectRef, UndoRecord};
 use super::segment::{open_segment_dir, open_segment_log};
+use super::validity::REASON_FILE;
 use crate::apply::read_xattrs;
 use crate::objects::META_DIR;
 use crate::objects::RESTORE_DIR;
 use crate::op::Bytes;
 use crate::os::sys::{self, Handle};
-use crate::preserve::points::{PinnedChain, REASON_FILE};
 use crate::ranges::RangeSet;
 use parking_lot::{Mutex, MutexGuard};
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};

@@ -28,10 +28,13 @@ mod save;
 pub(super) mod segment;
 #[cfg(test)]
 pub(super) mod tests;
+pub mod validity;
 
 pub use crate::os::free_space::DISK_FULL;
+pub use chain::{ClosedSegment, PinnedChain};
 pub use log::{Consistency, Stage, UndoHeader};
 pub use rollback::{RollbackReport, roll_back};
+use validity::Validity;
 
 use crate::faults::inject_disk_fault_at;
 use crate::id::IdSet;
@@ -40,7 +43,6 @@ use crate::objects::Kind;
 use crate::objects::trees::{list_names, open_directory, open_file_or_dir, remove_tree};
 use crate::os::free_space::measure_free_bytes;
 use crate::os::sys::{self, Sys};
-use crate::preserve::points::Validity;
 use crate::ranges::RangeSet;
 use crate::resync::secondary::PARKED;
 use crate::resync::space::Space;

@@ -155,7 +155,7 @@ pub fn roll_back(root: BorrowedFd<'_>, meta_dir: &OwnedFd) -> io::Result<Rollbac
         }
     }
     saved.deduplicate_directories();
-    crate::preserve::points::delete_stored_points(meta_dir)?;
+    super::validity::delete_stored_points(meta_dir)?;
     let displaced_dir = create_or_open_dir(&snapshot_dir, DISPLACED_DIR)?;
     let number = list_names(&displaced_dir)?
         .iter()

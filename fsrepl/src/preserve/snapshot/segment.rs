@@ -5,13 +5,13 @@
 //! the logs. Nothing is flushed, and no change is ever refused.
 
 use super::log::{self, ObjectRef, UndoLog, UndoRecord};
+use super::validity::Validity;
 use super::{
     Consistency, Inner, Purpose, REMOVED_DIR, Snapshot, Stage, UndoHeader, create_or_open_dir,
 };
 use crate::limits::VIEW_TRUNCATE_STEP;
 use crate::objects::trees::{open_directory, remove_tree};
 use crate::os::sys::{self, Sys};
-use crate::preserve::points::Validity;
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::{AtFlags, unlinkat};
 use rustix::io::Errno;

@@ -111,7 +111,7 @@ fn spawn_worker(node: &Node, id: Uuid, output: &File) -> io::Result<Process> {
     let mut spec = CommandSpec::new(command);
     let hold = fsrepl_net::faults::read_test_variable(HOLD_VARIABLE);
     spec.environment
-        .extend(hold.map(|prefix| (HOLD_VARIABLE.into(), prefix.into())));
+        .extend(hold.map(|prefix| (HOLD_VARIABLE.into(), prefix)));
     spec.spawn(output)
 }
 

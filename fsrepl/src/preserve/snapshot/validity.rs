@@ -1,12 +1,13 @@
 //! The one place through which all points of a replica end.
 
-use super::manifest;
+use super::segment::{delete_segment, open_segment_dir, open_segment_log, open_views_dir};
 use crate::event_flag::EventFlag;
-use crate::os::sys::fd_path;
-use crate::preserve::snapshot::segment::{open_segment_dir, open_segment_log};
+use crate::objects::trees::list_names;
+use crate::os::sys::{Sys, fd_path, stat_if_present};
 use parking_lot::Mutex;
 use rustix::fd::OwnedFd;
-use rustix::fs::{AtFlags, FlockOperation, flock, unlinkat};
+use rustix::fs::{AtFlags, FlockOperation, flock, fsync, unlinkat};
+use rustix::io::Errno;
 use std::fs::File;
 use std::io::{self, Write};
 use std::sync::atomic::AtomicBool;
@@ -14,6 +15,8 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, OnceLock};
 use uuid::Uuid;
 
+/// The list of the segments, without which a later engine offers no point.
+pub const MANIFEST_FILE: &str = "points.json";
 /// The file beside a locked log that tells its reader why the lock was released. The reader keeps
 /// it open, because it is then deleted.
 pub const REASON_FILE: &str = "reason";
@@ -47,7 +50,7 @@ impl Wakeup {
 }
 
 impl Validity {
-    pub(super) fn new(meta_dirs: Arc<[OwnedFd]>, wakeup: Arc<Wakeup>) -> Validity {
+    pub fn new(meta_dirs: Arc<[OwnedFd]>, wakeup: Arc<Wakeup>) -> Validity {
         Validity {
             meta_dirs,
             reason: OnceLock::new(),
@@ -68,7 +71,7 @@ impl Validity {
     }
 
     /// Makes a long save fail, and the points end soon. This never blocks.
-    pub(super) fn interrupt(&self, reason: &str) {
+    pub fn interrupt(&self, reason: &str) {
         self.reason.get_or_init(|| reason.to_owned());
         self.wakeup.wake_all();
     }
@@ -84,7 +87,7 @@ impl Validity {
         release(&mut locks, reason);
         for meta_dir in self.meta_dirs.iter() {
             // The points are valid only with the manifests of all directories.
-            if let Err(err) = manifest::remove(meta_dir) {
+            if let Err(err) = remove_manifest(meta_dir) {
                 tracing::error!(%err, "failed to remove the list of the recovery points");
             }
         }
@@ -93,13 +96,13 @@ impl Validity {
     }
 
     /// Runs `store`, which writes the manifests, unless the points have ended.
-    pub(super) fn store_if_valid(&self, store: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+    pub fn store_if_valid(&self, store: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         let _locks = self.reader_locks.lock();
         self.ensure_valid()?;
         store()
     }
 
-    pub(super) fn ensure_valid(&self) -> io::Result<()> {
+    pub fn ensure_valid(&self) -> io::Result<()> {
         match self.reason() {
             Some(reason) => Err(io::Error::other(reason)),
             None => Ok(()),
@@ -107,7 +110,7 @@ impl Validity {
     }
 
     /// Admits a reader, who checks the locks on the logs of segment `id`.
-    pub(super) fn admit_reader(&self, id: Uuid) -> io::Result<()> {
+    pub fn admit_reader(&self, id: Uuid) -> io::Result<()> {
         let mut locks = self.reader_locks.lock();
         self.ensure_valid()?;
 
@@ -125,7 +128,7 @@ impl Validity {
         Ok(())
     }
 
-    pub(super) fn dismiss_reader(&self, reason: &str) {
+    pub fn dismiss_reader(&self, reason: &str) {
         release(&mut self.reader_locks.lock(), reason);
     }
 }
@@ -138,4 +141,43 @@ fn release(locks: &mut Vec<(File, File)>, reason: &str) {
         // A child process may share the descriptor for an instant, so closing it is not enough.
         flock(&log, FlockOperation::Unlock).expect("an open file should be unlockable");
     }
+}
+
+/// Removes the manifest of one directory, if it has one. That need not be durable while an engine
+/// runs, because its manifest is invalid after a reboot anyway.
+fn remove_manifest(meta_dir: &OwnedFd) -> Sys<bool> {
+    let views_dir = match open_views_dir(meta_dir) {
+        Err(Errno::NOENT) => return Ok(false),
+        other => other?,
+    };
+    // On a read-only file system, even the removal of a missing file fails.
+    if stat_if_present(&views_dir, MANIFEST_FILE)?.is_none() {
+        return Ok(false);
+    }
+    unlinkat(&views_dir, MANIFEST_FILE, AtFlags::empty()).map(|()| true)
+}
+
+/// Removes the manifest of one directory, so that no later engine offers its points.
+pub fn remove_manifest_durably(meta_dir: &OwnedFd) -> Sys<()> {
+    if remove_manifest(meta_dir)? {
+        fsync(open_views_dir(meta_dir)?)?;
+    }
+    Ok(())
+}
+
+/// Deletes the points of one directory, before a change that does not save anything.
+pub(super) fn delete_stored_points(meta_dir: &OwnedFd) -> io::Result<()> {
+    remove_manifest_durably(meta_dir)?;
+    let views_dir = match open_views_dir(meta_dir) {
+        Err(Errno::NOENT) => return Ok(()),
+        other => other?,
+    };
+    for name in list_names(&views_dir)? {
+        match delete_segment(&views_dir, &name) {
+            // A running engine deletes them too.
+            Ok(()) | Err(Errno::NOENT) => {}
+            Err(err) => return Err(err.into()),
+        }
+    }
+    Ok(())
 }
