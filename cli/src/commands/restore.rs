@@ -12,12 +12,14 @@ use cluster_ops::restore::{Outcome, RewindOutcome, format_title};
 use fsrepl::engine::options::EngineResult;
 use fsrepl_tools::restore::rewind::Version;
 use fsrepl_types::report::Failure;
+use fsrepl_types::report::quote_path;
 use serde_json::json;
+use std::path::PathBuf;
 
 pub fn run_restore(args: &RestoreArgs, global: &Global) -> EngineResult {
     match perform(&args.module, select_action(args), &args.options, global)? {
         Some(outcome) if args.discard => print_discard(&args.module, &outcome, global),
-        Some(outcome) => print_outcome(&args.module, &outcome, global),
+        Some(outcome) => print_outcome(&args.module, &outcome, &[], global),
         None => {}
     }
     Ok(())
@@ -132,7 +134,8 @@ fn print_discard(name: &str, outcome: &Outcome, global: &Global) {
     }
 }
 
-pub(super) fn print_outcome(name: &str, outcome: &Outcome, global: &Global) {
+/// Prints the result. `paths` are those to which a rewind was limited.
+pub(super) fn print_outcome(name: &str, outcome: &Outcome, paths: &[PathBuf], global: &Global) {
     if global.json {
         let mut object = json!({
             "event": "done", "module": name, "changed": outcome.is_changed,
@@ -151,7 +154,7 @@ pub(super) fn print_outcome(name: &str, outcome: &Outcome, global: &Global) {
         false => "on this node; no secondary is in sync yet",
     };
     if let Some(rewind) = outcome.rewind {
-        return output::print_line(&describe_rewind(name, rewind, location));
+        return output::print_line(&describe_rewind(name, rewind, paths, location));
     }
     output::print_line(&match &outcome.last {
         Some(last) if outcome.is_changed && last.is_undo => {
@@ -166,12 +169,14 @@ pub(super) fn print_outcome(name: &str, outcome: &Outcome, global: &Global) {
     });
 }
 
-fn describe_rewind(name: &str, rewind: RewindOutcome, location: &str) -> String {
+fn describe_rewind(name: &str, rewind: RewindOutcome, paths: &[PathBuf], location: &str) -> String {
+    let options = String::from_iter(paths.iter().map(|it| format!(" --path {}", quote_path(it))));
     match (rewind.version, rewind.previous) {
         (Version::Original, _) => format!("the rewind of {name} is undone {location}"),
         (Version::Rewound, None) => format!("{name} is rewound {location}"),
         (Version::Rewound, Some(previous)) => format!(
-            "{name} is rewound {location}. To undo this, run `understudy rewind {name} --to {}`",
+            "{name} is rewound {location}. To undo this, run \
+             `understudy rewind {name} --to {}{options}`",
             crate::render::format_local_time(previous.time())
         ),
     }

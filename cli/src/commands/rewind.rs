@@ -200,7 +200,7 @@ fn rewind(
         paths: args.path.clone(),
     });
     if let Some(outcome) = restore::perform(&module.name, action, &args.options, global)? {
-        restore::print_outcome(&module.name, &outcome, global);
+        restore::print_outcome(&module.name, &outcome, &args.path, global);
     }
     Ok(())
 }

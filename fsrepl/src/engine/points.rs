@@ -153,7 +153,7 @@ pub(super) fn make_point(host: &impl PointHost, cause: PointCause) -> Result<Poi
 
     host.run_on_consistent_data(|(objects, exclude)| store.make_point(cause, objects, exclude))
         .ok_or_else(|| refuse_inconsistent(OPERATION))?
-        .map_err(|err| refuse(&err.to_string(), "check this node's disk, and try again"))
+        .map_err(|err| refuse(&err.to_string(), "see `understudy status`, and try again"))
 }
 
 /// Pins the point `at`, or the present state, whose later changes may then use `max_bytes`.

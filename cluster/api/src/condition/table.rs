@@ -231,8 +231,8 @@ conditions! {
         "Add the path to the command of `[backup]`, and run `understudy backup {module}`.";
     RecoveryPointsLost: Advisory, Prompt,
         "recovery points were lost",
-        "A node has [given up recovery points](rewind.md#when-points-are-lost) within the last day, \
-         before their time.",
+        "A node has [given up recovery points](rewind.md#when-points-are-lost) within the last \
+         day, before their time.",
         "Remove the cause, such as a lack of space. `understudy rewind {module}` lists the \
          remaining points.";
     StrayWrites: Advisory, Prompt,

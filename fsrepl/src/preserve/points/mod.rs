@@ -22,10 +22,11 @@ mod tests;
 
 pub use compaction::compute_reserve;
 pub use pin::Pinned;
+use rustix::fs::{AtFlags, statat};
 pub use startup::list_stored_points;
 
 use crate::limits::POINT_PAUSE_TIMEOUT;
-use crate::objects::{DiskErrorLog, Objects, WriterSlot, credentials, times_now};
+use crate::objects::{DiskErrorLog, Objects, RESTORE_DIR, WriterSlot, credentials, times_now};
 use crate::preserve::snapshot::Snapshot;
 use crate::preserve::snapshot::segment::SegmentSize;
 use crate::preserve::snapshot::validity::{Validity, Wakeup};
@@ -37,6 +38,11 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use uuid::Uuid;
+
+/// The directory of a rewind in [`RESTORE_DIR`].
+pub const REWIND_AREA: &str = "rewind";
+/// The file in it that exists while the application's files may be a mixture of two states.
+pub const REWIND_PENDING: &str = "pending";
 
 /// The reason why a point was made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -240,6 +246,9 @@ impl PointStore {
         let _pauses = pauses
             .collect::<Option<Vec<_>>>()
             .ok_or_else(|| io::Error::other("a write has not completed in time"))?;
+        if cause != PointCause::Backup && self.is_rewind_pending() {
+            return Err(io::Error::other("a rewind is unfinished"));
+        }
 
         let point = Point {
             id: Uuid::new_v4(),
@@ -268,6 +277,12 @@ impl PointStore {
         result.map(|()| point)
     }
 
+    fn is_rewind_pending(&self) -> bool {
+        let path = format!("{RESTORE_DIR}/{REWIND_AREA}/{REWIND_PENDING}");
+        let exists = |root| statat(root, &path, AtFlags::SYMLINK_NOFOLLOW).is_ok();
+        self.directories.iter().any(|it| exists(&it.root))
+    }
+
     fn create_chain(&self, segments: Vec<Segment>) -> Chain {
         Chain {
             segments,
@@ -286,7 +301,7 @@ impl PointStore {
     ) -> io::Result<()> {
         let validity = chain.validity.clone();
         let begin = || {
-            let create = |dir| Snapshot::create_segment(dir, segment.id, validity.clone());
+            let create = |dir| validity.create_segment(dir, segment.id);
             let writers = self.meta_dirs.iter().map(create);
             let writers = writers.collect::<io::Result<Vec<_>>>()?;
 

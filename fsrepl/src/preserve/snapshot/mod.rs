@@ -133,8 +133,8 @@ pub struct Snapshot {
     validity: Option<Arc<Validity>>,
     snapshot_dir: OwnedFd,
     removed_dir: OwnedFd,
-    /// `None` for a segment, which uses no reflinks: cloning a file writes its dirty pages, and that
-    /// can be neither bounded nor interrupted.
+    /// `None` for a segment, which uses no reflinks: cloning a file writes its dirty pages, and
+    /// that can be neither bounded nor interrupted.
     clones_dir: Option<OwnedFd>,
     inner: Mutex<Inner>,
     active: AtomicBool,

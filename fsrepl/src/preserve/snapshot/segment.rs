@@ -4,11 +4,8 @@
 //! every file that was deleted. A deleted directory needs no link, because all its entries are in
 //! the logs. Nothing is flushed, and no change is ever refused.
 
-use super::log::{self, ObjectRef, UndoLog, UndoRecord};
-use super::validity::Validity;
-use super::{
-    Consistency, Inner, Purpose, REMOVED_DIR, Snapshot, Stage, UndoHeader, create_or_open_dir,
-};
+use super::log::{self, ObjectRef, UndoRecord};
+use super::{Inner, REMOVED_DIR, Snapshot, create_or_open_dir};
 use crate::limits::VIEW_TRUNCATE_STEP;
 use crate::objects::trees::{open_directory, remove_tree};
 use crate::os::sys::{self, Sys};
@@ -18,7 +15,6 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use std::ffi::{CStr, CString};
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use uuid::Uuid;
 
@@ -51,6 +47,10 @@ pub fn open_views_dir(meta_dir: impl AsFd) -> Sys<OwnedFd> {
     open_directory(meta_dir, VIEWS_DIR)
 }
 
+pub(super) fn create_segment_dir(meta_dir: impl AsFd, id: Uuid) -> Sys<OwnedFd> {
+    create_or_open_dir(create_or_open_dir(meta_dir, VIEWS_DIR)?, &format_name(id))
+}
+
 pub fn open_segment_dir(meta_dir: impl AsFd, id: Uuid) -> Sys<OwnedFd> {
     open_directory(open_views_dir(meta_dir)?, &format_name(id))
 }
@@ -61,33 +61,6 @@ pub fn open_segment_log(meta_dir: impl AsFd, id: Uuid) -> Sys<std::fs::File> {
 }
 
 impl Snapshot {
-    /// Creates segment `id`, which begins when it becomes the directory's writer. If it cannot save
-    /// a change, it revokes `validity`.
-    pub fn create_segment(
-        meta_dir: impl AsFd,
-        id: Uuid,
-        validity: Arc<Validity>,
-    ) -> io::Result<Arc<Snapshot>> {
-        let views_dir = create_or_open_dir(meta_dir, VIEWS_DIR)?;
-        let segment_dir = create_or_open_dir(views_dir, &format_name(id))?;
-        let removed_dir = create_or_open_dir(&segment_dir, REMOVED_DIR)?;
-        let header = UndoHeader {
-            id,
-            stage: Stage::Recording,
-            generation: Uuid::nil(),
-            source_generation: Uuid::nil(),
-            since: String::new(),
-            boot: String::new(),
-            // The budget is that of all segments together.
-            budget: u64::MAX,
-            consistency: Consistency::Full,
-        };
-        let log = UndoLog::create_for(Purpose::Segment, &segment_dir, header)?;
-
-        let dirs = (segment_dir, removed_dir, None);
-        Ok(Snapshot::new(Some(validity), dirs, Inner::empty(log)))
-    }
-
     pub fn measure_segment(&self) -> SegmentSize {
         self.inner.lock().measure()
     }

@@ -1,11 +1,17 @@
 //! The one place through which all points of a replica end.
 
-use super::segment::{delete_segment, open_segment_dir, open_segment_log, open_views_dir};
+use super::log::UndoLog;
+use super::segment::{
+    create_segment_dir, delete_segment, open_segment_dir, open_segment_log, open_views_dir,
+};
+use super::{
+    Consistency, Inner, Purpose, REMOVED_DIR, Snapshot, Stage, UndoHeader, create_or_open_dir,
+};
 use crate::event_flag::EventFlag;
 use crate::objects::trees::list_names;
 use crate::os::sys::{Sys, fd_path, stat_if_present};
 use parking_lot::Mutex;
-use rustix::fd::OwnedFd;
+use rustix::fd::{AsFd, OwnedFd};
 use rustix::fs::{AtFlags, FlockOperation, flock, fsync, unlinkat};
 use rustix::io::Errno;
 use std::fs::File;
@@ -58,6 +64,32 @@ impl Validity {
             reader_locks: Mutex::default(),
             wakeup,
         }
+    }
+
+    /// Creates segment `id`, which begins when it becomes the directory's writer. If it cannot save
+    /// a change, it revokes these points.
+    pub fn create_segment(
+        self: &Arc<Self>,
+        meta_dir: impl AsFd,
+        id: Uuid,
+    ) -> io::Result<Arc<Snapshot>> {
+        let segment_dir = create_segment_dir(meta_dir, id)?;
+        let removed_dir = create_or_open_dir(&segment_dir, REMOVED_DIR)?;
+        let header = UndoHeader {
+            id,
+            stage: Stage::Recording,
+            generation: Uuid::nil(),
+            source_generation: Uuid::nil(),
+            since: String::new(),
+            boot: String::new(),
+            // The budget is that of all segments together.
+            budget: u64::MAX,
+            consistency: Consistency::Full,
+        };
+        let log = UndoLog::create_for(Purpose::Segment, &segment_dir, header)?;
+
+        let dirs = (segment_dir, removed_dir, None);
+        Ok(Snapshot::new(Some(self.clone()), dirs, Inner::empty(log)))
     }
 
     /// Returns the reason why the points have ended, or are about to.

@@ -165,7 +165,10 @@ pub fn run_backup(options: &BackupOptions, _lock: &BackupLock) -> Result<BackupO
     }
     let (served, report) = result.map_err(io_failure)?;
     match report {
-        Report::Exited { code: 0, volumes } => assess_coverage(options, &served, &volumes),
+        // A look at a recovery point need not read everything, or anything.
+        Report::Exited { code: 0, volumes } if options.point.is_none() => {
+            assess_coverage(options, &served, &volumes)
+        }
         Report::Exited { code, .. } => Ok(BackupOutcome {
             exit_code: code,
             omitted: Vec::new(),

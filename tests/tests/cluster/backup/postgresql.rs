@@ -129,13 +129,14 @@ fn recovery_points_under_pgbench_have_correct_balances() {
         );
         run(
             a,
-            "for _ in $(seq 100); do understudy rewind ledger --mark; done > points; touch finished",
+            "for _ in $(seq 100); do understudy rewind ledger --mark; done > points
+            touch finished",
         );
         super::assert_succeeds(load);
 
         let checks = "for time in $(awk '{ print $NF }' points); do
                 rm -rf restore; mkdir restore
-                understudy backup ledger --at $time -- cp -a --parents $DATA/pg $SECOND/pg restore
+                understudy backup ledger --at $time -- rsync -aR $DATA/pg $SECOND/pg restore
                 rm restore$DATA/pg/postmaster.pid; check
             done";
         run(b, &with_functions(checks));

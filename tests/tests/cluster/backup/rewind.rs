@@ -4,6 +4,7 @@ use super::{run, spawn, wait_until, with_witness};
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use std::sync::Arc;
 use tests::cluster::{Node, REACTION_TIMEOUT, Setup, Site};
+use tests::files::corrupt_file_preserving_mtime;
 use tests::lab::{Lab, run_scenario};
 
 /// Defines `mark NAME`, which makes a point, and stores its time in the file `NAME.time` and the
@@ -30,7 +31,8 @@ const DAMAGE: &str = r#"
 cd $DATA/tree; dd if=/dev/urandom of=large bs=4k seek=9 count=99 conv=notrunc status=none
 setfattr -x user.colour large; echo more >> large; : > sparse; chmod 644 private; chown 7 private
 echo encrypted > sales/report; mv sales/2026 moved; rm symlink fifo; rmdir empty; echo file > empty
-echo ransom > README; mv private private.locked; rm $SECOND/tree/log; mkdir $SECOND/tree/log; cd $LAB
+echo ransom > README; mv private private.locked; rm $SECOND/tree/log; mkdir $SECOND/tree/log
+cd $LAB
 "#;
 
 pub(super) fn start_with_points(lab: &Arc<Lab>, setup: Setup) -> Site {
@@ -65,6 +67,7 @@ fn one_command_undoes_an_attack_after_a_switchover_and_a_failover() {
                 r#"understudy rewind ledger | grep "$(cat good.time)  b  on request"
                 understudy status ledger | grep 'rewind  *up to'
                 understudy backup ledger --at $(cat good.time) -- bash -c state | diff good -
+                understudy backup ledger --at $(cat good.time) -- test -e $DATA/tree/empty
                 fails 3 'run the command on b' understudy rewind ledger --to $(cat good.time) -y
                 fails 3 'its oldest point is' understudy rewind ledger --to yesterday -y
                 understudy swap ledger"#,
@@ -102,7 +105,15 @@ fn one_command_undoes_an_attack_after_a_switchover_and_a_failover() {
 
             understudy rewind ledger --to $time --path $DATA/tree/sales/2026 -y > output
             [ "$(cat $DATA/tree/sales/2026/*)" = old ]; [ -e $DATA/tree/README ]
-            understudy rewind ledger --to $time -y; equals good
+            eval "$(grep -o 'understudy rewind[^`]*' output) -y" | grep 'return .*/sales/2026 to'
+            equals bad
+
+            for locked in 'i private.locked' 'a large' 'a sales' 'i README'; do
+                chattr +${locked% *} $DATA/tree/${locked#* }
+                fails 1 "${locked#* } is immutable" understudy rewind ledger --to $time -y
+                chattr -ia $DATA/tree/${locked#* }; equals bad
+            done
+            understudy rewind ledger --to $time -y > output; equals good
             [ ! -e $DATA/.understudy-restore ]; understudy verify ledger
 
             eval "$(grep -o 'understudy rewind[^`]*' output) -y"; equals bad
@@ -148,6 +159,7 @@ fn interrupted_rewind_is_resumed_on_the_other_node() {
         let mut site = start_with_points(lab, with_witness());
         run_steps(&site.nodes[0], &[CREATE, "mark good", DAMAGE]);
         let script = "fails 3 'only some of its files' understudy maintenance off ledger
+            fails 3 'a rewind is unfinished' understudy rewind ledger --mark
             understudy restore ledger --resume -y | grep 'is rewound'; equals good
             understudy rewind ledger > points; ! grep -F $(cat good.time) points || exit 1";
         interrupt_rewind(&mut site, "rewind-names", script);
@@ -207,6 +219,26 @@ fn events_make_points_that_end_with_a_change_behind_the_engine() {
         run(
             b,
             "fails 3 'point' understudy backup ledger --at $(cat good.time) -- ls $DATA",
+        );
+    });
+}
+
+#[test]
+fn rewind_cannot_bring_back_damage_that_was_repaired() {
+    run_scenario("c-rewind-repair", SCENARIO_TIMEOUT, |lab| {
+        let site = start_with_points(lab, Setup::DEFAULT);
+        let [a, b] = &site.nodes;
+        run_steps(a, &[CREATE, "mark good"]);
+        corrupt_file_preserving_mtime(&b.backing_dir().join("tree/large"), 5000);
+
+        run(a, "fails 5 'repaired 1' understudy verify ledger --repair");
+        wait_until(
+            b,
+            "understudy status ledger --json > status || true; grep 'is repaired' status",
+        );
+        run(
+            b,
+            "fails 3 'point' understudy rewind ledger --to $(cat good.time) -y",
         );
     });
 }

@@ -54,6 +54,7 @@ impl Secondary {
         let Some(known) = differences::load(meta_dir) else {
             return Ok(());
         };
+        directory.discard_points_before_repair();
 
         self.attempt_conflict_copy(directory, || {
             // The record describes data that this directory does not have.
@@ -107,9 +108,20 @@ impl Secondary {
 }
 
 impl SecondaryDirectory {
+    /// The points would save the damaged data as the old version, and a rewind would spread it.
+    fn discard_points_before_repair(&self) {
+        if let Some(points) = self.points.get() {
+            points.give_up("this node's data has differed from the primary's, and is repaired");
+        }
+    }
+
     /// Replaces the record with the result of a complete verify.
     pub(super) fn replace_differences(&self, known: Option<KnownDifferences>) -> io::Result<()> {
         let _guard = self.differences_lock.lock();
+        // A repair begins by removing the record.
+        if known.is_none() && differences::load(&self.meta_dir).is_some() {
+            self.discard_points_before_repair();
+        }
         differences::store(&self.meta_dir, known)
     }
 

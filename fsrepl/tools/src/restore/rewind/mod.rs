@@ -19,6 +19,7 @@ mod patch;
 mod stage;
 
 pub use compare::{Difference, Trees};
+use fsrepl::preserve::points::{REWIND_AREA, REWIND_PENDING};
 
 use super::files::{add_path_to_error, create_work_area, open_work_area, remove_if_present};
 use super::{Host, RESTORE_DIR};
@@ -31,9 +32,6 @@ use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
-
-const AREA: &str = "rewind";
-const PENDING: &str = "pending";
 
 /// One of the two states between which a rewind changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,7 +50,7 @@ pub struct Rewinder {
 
 /// Opens the rewind's part of the work area of `root`, if it has one.
 fn open_area(root: &File) -> io::Result<Option<File>> {
-    let area = open_work_area(root).and_then(|work| File::open(fd_path(&work).join(AREA)));
+    let area = open_work_area(root).and_then(|work| File::open(fd_path(&work).join(REWIND_AREA)));
     match area {
         Err(err) if err.kind() == ErrorKind::NotFound => Ok(None),
         other => other.map(Some),
@@ -84,7 +82,7 @@ impl Rewinder {
     /// Returns true if the application's files may be a mixture of both versions.
     pub fn is_pending(&self) -> io::Result<bool> {
         for (_, _, area) in self.list_areas()? {
-            if fd_path(&area).join(PENDING).try_exists()? {
+            if fd_path(&area).join(REWIND_PENDING).try_exists()? {
                 return Ok(true);
             }
         }
@@ -101,7 +99,7 @@ impl Rewinder {
         let (path, root) = &self.roots[index];
         let mut stage = || {
             let work = create_work_area(root)?;
-            let area = fd_path(&work).join(AREA);
+            let area = fd_path(&work).join(REWIND_AREA);
             fs::create_dir(&area)?;
             stage::store_versions(root, &File::open(area)?, difference, host)
         };
@@ -112,7 +110,7 @@ impl Rewinder {
     pub fn begin(&self, host: &mut dyn Host) -> io::Result<()> {
         host.flush()?;
         for (_, _, area) in self.list_areas()? {
-            File::create(fd_path(&area).join(PENDING))?;
+            File::create(fd_path(&area).join(REWIND_PENDING))?;
         }
         host.flush()
     }
@@ -129,7 +127,7 @@ impl Rewinder {
         host.flush()?;
 
         for (_, _, area) in &areas {
-            remove_if_present(&fd_path(area).join(PENDING))?;
+            remove_if_present(&fd_path(area).join(REWIND_PENDING))?;
         }
         host.flush()?;
         self.discard(host)
@@ -140,7 +138,7 @@ impl Rewinder {
         let areas = self.list_areas()?;
         for (_, root, _) in &areas {
             let work = open_work_area(root)?;
-            remove_if_present(&fd_path(&work).join(AREA))?;
+            remove_if_present(&fd_path(&work).join(REWIND_AREA))?;
             match unlinkat(root, RESTORE_DIR, AtFlags::REMOVEDIR) {
                 // It holds the files that a restore has preserved.
                 Ok(()) | Err(Errno::NOTEMPTY) => {}

@@ -6,11 +6,14 @@ use super::patch::{
 };
 use crate::restore::Host;
 use crate::restore::files::{add_path_to_error, open_parent};
-use fsrepl::os::sys::{fd_path, open_entry};
+use fsrepl::objects::trees::open_file_or_dir;
+use fsrepl::os::inode_flags::{LOCKING, get_flags};
+use fsrepl::os::sys::{fd_path, open_entry, to_cstring};
 use fsrepl::preserve::snapshot::frozen::{FrozenFile, FrozenObject, FrozenTree};
 use fsrepl::ranges::{Range, RangeSet, split_range};
 use rustix::fd::AsFd;
 use rustix::fs::{AtFlags, FileType, Mode, linkat, mknodat, symlinkat};
+use rustix::io::Errno;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::FileExt;
@@ -60,6 +63,13 @@ pub(super) fn store_versions(
             }
         }
     }
+    for (path, _) in &difference.names {
+        require_unlocked(root, path)?;
+        require_unlocked(root, path.parent().unwrap_or(path))?;
+    }
+    for (path, _) in &difference.directories {
+        require_unlocked(root, path)?;
+    }
     for (inode, file) in &difference.files {
         let path = file.path.as_deref().unwrap_or(Path::new("a deleted file"));
         stager
@@ -67,8 +77,38 @@ pub(super) fn store_versions(
             .map_err(add_path_to_error("preserve", path))?;
     }
 
+    for file in &states[0].files {
+        if let Place::Path(path) = &file.place {
+            require_unlocked(root, path.as_ref())?;
+        }
+    }
+
     stager.data.flush()?;
     Patch::new(states).store(area)
+}
+
+/// Fails if `path` is immutable or append-only. Neither version could then be applied completely.
+fn require_unlocked(root: &File, path: &Path) -> io::Result<()> {
+    let read_flags = || -> io::Result<Option<u32>> {
+        if path.file_name().is_none() {
+            return Ok(get_flags(root));
+        }
+        let (dir, name) = open_parent(root, path)?;
+        Ok(open_file_or_dir(dir.as_fd(), &to_cstring(name)?)?.and_then(get_flags))
+    };
+
+    match read_flags() {
+        Ok(Some(flags)) if flags & LOCKING != 0 => Err(io::Error::other(format!(
+            "{} is immutable or append-only; run `chattr -ia` on it first",
+            Path::new(".").join(path).display()
+        ))),
+        Ok(_) => Ok(()),
+        // Only the rewound version has the path. A parent may now be another kind of object.
+        Err(err) => match Errno::from_io_error(&err) {
+            Some(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => Ok(()),
+            _ => Err(add_path_to_error("inspect", path)(err)),
+        },
+    }
 }
 
 fn describe(node: &Option<Node>) -> Entry {
