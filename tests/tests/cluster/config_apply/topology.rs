@@ -99,6 +99,8 @@ fn status_warns_until_the_keys_of_a_removed_node_are_replaced() {
         let is_rejected = || (connect().code() == Some(60)).then_some(());
         poll_until_some(REACTION_TIMEOUT, is_rejected).expect("the console has a new authority");
 
+        // The command replaces the keys again for as long as this node has the warning.
+        wait_for_rotation_warning(a, false);
         let keys = read_keys(a);
         a.run_cli(["node", "remove", "c"]);
         assert_eq!(read_keys(a), keys);
