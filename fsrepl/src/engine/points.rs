@@ -49,6 +49,7 @@ pub(super) fn open_store(
     directories: Vec<(PointDirectory, OwnedFd)>,
     identity: Option<&Identity>,
     is_enabled: bool,
+    (name, dirs): (&str, &RuntimeDirs),
 ) -> io::Result<PointStore> {
     let mut is_modified = false;
     for (_, meta_dir) in &directories {
@@ -57,7 +58,8 @@ pub(super) fn open_store(
     let slot = directories.first().map(|(first, _)| first.slot.clone());
 
     let (directories, meta_dirs) = directories.into_iter().unzip();
-    let store = PointStore::open(directories, meta_dirs, identity, is_enabled)?;
+    let loss_file = dirs.run.join(format!("{name}.points-lost"));
+    let store = PointStore::open(directories, meta_dirs, identity, is_enabled, loss_file)?;
     if is_modified && let Some(writer) = slot.and_then(|slot| slot.get()) {
         writer.give_up(super::out_of_band::BYPASSED_POINTS);
     }

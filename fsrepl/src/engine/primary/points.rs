@@ -29,7 +29,8 @@ pub(super) fn open_store(
         };
         described.push((description, directory.meta_dir.try_clone()?));
     }
-    points::open_store(described, Some(identity), options.keeps_points)
+    let replica = (&*options.name, &options.dirs);
+    points::open_store(described, Some(identity), options.keeps_points, replica)
 }
 
 impl PointHost for PrimaryShared {

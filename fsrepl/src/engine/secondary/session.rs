@@ -138,7 +138,8 @@ impl Secondary {
     ) -> io::Result<Arc<Secondary>> {
         let described = directories.iter().map(|it| it.describe_for_points());
         let described = described.collect::<io::Result<_>>()?;
-        let points = open_store(described, identity.as_ref(), options.keeps_points)?;
+        let replica = (&*options.name, &options.dirs);
+        let points = open_store(described, identity.as_ref(), options.keeps_points, replica)?;
 
         let data = identity
             .as_ref()

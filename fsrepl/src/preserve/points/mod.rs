@@ -20,10 +20,12 @@ mod startup;
 #[cfg(test)]
 mod tests;
 
+use crate::os::durable::replace_without_flush;
 pub use compaction::compute_reserve;
 pub use pin::Pinned;
 use rustix::fs::{AtFlags, statat};
 pub use startup::list_stored_points;
+use std::path::PathBuf;
 
 use crate::limits::POINT_PAUSE_TIMEOUT;
 use crate::objects::{DiskErrorLog, Objects, RESTORE_DIR, WriterSlot, credentials, times_now};
@@ -87,7 +89,7 @@ pub struct PointList {
     pub points: Vec<Point>,
     /// The disk space that they occupied at the last check.
     pub bytes: u64,
-    /// The latest loss since the engine started.
+    /// The latest loss since the host started.
     pub loss: Option<PointLoss>,
 }
 
@@ -108,6 +110,8 @@ pub struct PointStore {
     /// False if the only points are those of running backups.
     is_enabled: bool,
     boot: String,
+    /// The file in the run directory that passes the latest loss on to the next engine.
+    loss_file: PathBuf,
     /// Taken before the object locks.
     state: Mutex<State>,
     /// A copy of the state for those who must not wait for a disk. This is a leaf lock.
@@ -366,7 +370,14 @@ impl PointStore {
             bytes: chain.map_or(0, |chain| chain.measure_from(0).iter().sum()),
             loss: state.loss.clone(),
         };
-        *self.list.lock() = list;
+        let previous = std::mem::replace(&mut *self.list.lock(), list);
+
+        if let Some(loss) = state.loss.as_ref().filter(|_| previous.loss != state.loss) {
+            let content = serde_json::to_vec(loss).map_err(io::Error::from);
+            if let Err(err) = content.and_then(|it| replace_without_flush(&self.loss_file, &it)) {
+                tracing::warn!(%err, "failed to record the loss of the recovery points");
+            }
+        }
     }
 
     /// Prepares the points for the next engine, which may follow a reboot. Call it after the last
@@ -374,6 +385,7 @@ impl PointStore {
     pub fn close(&self) {
         let mut state = self.state.lock();
         state.is_closed = true;
+        self.publish(&mut state);
         self.wakeup.wake_all();
         let Some(chain) = state.chain.as_mut().filter(|_| self.is_enabled) else {
             return;
@@ -393,6 +405,7 @@ impl PointStore {
         if let Err(err) = close() {
             tracing::warn!(%err, "failed to store the recovery points, which are lost");
             chain.validity.revoke(&err.to_string());
+            self.publish(&mut state);
         }
     }
 

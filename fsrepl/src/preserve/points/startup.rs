@@ -12,6 +12,7 @@ use fsrepl_types::report::DataState;
 use parking_lot::Mutex;
 use rustix::fd::{AsFd, OwnedFd};
 use std::io;
+use std::path::PathBuf;
 use uuid::Uuid;
 
 const LOST_CACHE: &str = "this node has lost power, or its disk has failed";
@@ -27,12 +28,14 @@ impl PointStore {
         meta_dirs: Vec<OwnedFd>,
         identity: Option<&Identity>,
         is_enabled: bool,
+        loss_file: PathBuf,
     ) -> io::Result<PointStore> {
         let store = PointStore {
             directories,
             meta_dirs: meta_dirs.into(),
             is_enabled,
             boot: boot_id()?,
+            loss_file,
             state: Mutex::default(),
             list: Mutex::default(),
             wakeup: Default::default(),
@@ -40,6 +43,10 @@ impl PointStore {
 
         let mut state = State::default();
         if is_enabled {
+            // The file only prolongs a warning, so one that cannot be read is ignored.
+            let content = std::fs::read(&store.loss_file).ok();
+            state.loss = content.and_then(|content| serde_json::from_slice(&content).ok());
+
             match store.resume_chain(identity) {
                 Ok(chain) => state.chain = chain,
                 Err(err) => state.record_loss(&err.to_string()),

@@ -148,7 +148,8 @@ fn open_store(root: &Path, objects: &Objects) -> PointStore {
         disk_errors: objects.disk_errors.clone(),
     };
     let meta_dir = open_directory(&root.join(META_DIR));
-    PointStore::open(vec![directory], vec![meta_dir], None, true).unwrap()
+    let loss_file = root.with_extension("points-lost");
+    PointStore::open(vec![directory], vec![meta_dir], None, true, loss_file).unwrap()
 }
 
 impl Node {
