@@ -21,9 +21,10 @@ mod startup;
 mod tests;
 
 use crate::os::durable::replace_without_flush;
+use crate::os::sys::stat_if_present;
 pub use compaction::compute_reserve;
 pub use pin::Pinned;
-use rustix::fs::{AtFlags, statat};
+use rustix::io::Errno;
 pub use startup::list_stored_points;
 use std::path::PathBuf;
 
@@ -250,7 +251,7 @@ impl PointStore {
         let _pauses = pauses
             .collect::<Option<Vec<_>>>()
             .ok_or_else(|| io::Error::other("a write has not completed in time"))?;
-        if cause != PointCause::Backup && self.is_rewind_pending() {
+        if cause != PointCause::Backup && self.is_rewind_pending()? {
             return Err(io::Error::other("a rewind is unfinished"));
         }
 
@@ -281,10 +282,16 @@ impl PointStore {
         result.map(|()| point)
     }
 
-    fn is_rewind_pending(&self) -> bool {
+    fn is_rewind_pending(&self) -> io::Result<bool> {
         let path = format!("{RESTORE_DIR}/{REWIND_AREA}/{REWIND_PENDING}");
-        let exists = |root| statat(root, &path, AtFlags::SYMLINK_NOFOLLOW).is_ok();
-        self.directories.iter().any(|it| exists(&it.root))
+        for directory in &self.directories {
+            match stat_if_present(&directory.root, &path) {
+                Ok(None) | Err(Errno::NOTDIR) => {}
+                Ok(Some(_)) => return Ok(true),
+                Err(err) => return Err(err.into()),
+            }
+        }
+        Ok(false)
     }
 
     fn create_chain(&self, segments: Vec<Segment>) -> Chain {
