@@ -11,8 +11,7 @@ use cluster_api::operation::{Intent, Task};
 use cluster_ops::restore::{Outcome, RewindOutcome, format_title};
 use fsrepl::engine::options::EngineResult;
 use fsrepl_tools::restore::rewind::Version;
-use fsrepl_types::report::Failure;
-use fsrepl_types::report::quote_path;
+use fsrepl_types::report::{Failure, quote_path};
 use serde_json::json;
 use std::path::PathBuf;
 

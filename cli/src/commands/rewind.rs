@@ -10,14 +10,12 @@ use cluster_api::{EngineRequest, EngineResponse, Request, Timestamp};
 use cluster_core::failover::State;
 use fsrepl::engine::control::api as engine;
 use fsrepl::engine::options::EngineResult;
+use fsrepl::engine::points::ENABLING_HINT;
 use fsrepl::preserve::points::{Point, PointCause, PointList};
 use fsrepl_types::report::{Failure, FailureKind, format_bytes};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use std::time::SystemTime;
-
-const ENABLING_HINT: &str =
-    "set `recovery_points = true` in module.toml, and run `understudy config apply`";
 
 /// A point, and the node that has it.
 pub(super) struct LocatedPoint {

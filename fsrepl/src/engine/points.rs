@@ -23,6 +23,9 @@ use uuid::Uuid;
 
 /// The reason code of a point that cannot be read until the engine has checked its data.
 pub const POINTS_UNCHECKED: &str = "points_unchecked";
+/// The next step for a module that keeps no points.
+pub const ENABLING_HINT: &str =
+    "set `recovery_points = true` in module.toml, and run `understudy config apply`";
 /// The wait of a thread that has nothing to do until it is woken.
 const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
 
@@ -149,8 +152,7 @@ pub(super) fn make_point(host: &impl PointHost, cause: PointCause) -> Result<Poi
     let refuse = |reason: &str, hint| Failure::new(FailureKind::Refused, OPERATION, reason, hint);
     let store = host.points();
     if !store.is_enabled() || cause == PointCause::Backup {
-        let hint = "set `recovery_points = true` in module.toml, and run `understudy config apply`";
-        return Err(refuse("the module keeps none", hint));
+        return Err(refuse("the module keeps none", ENABLING_HINT));
     }
 
     host.run_on_consistent_data(|(objects, exclude)| store.make_point(cause, objects, exclude))

@@ -53,7 +53,7 @@ pub(super) struct Node {
     pub is_directory: bool,
 }
 
-/// What one path is in each version.
+/// The object at one path in each version.
 pub(super) type Nodes = [Option<Node>; 2];
 
 /// An object other than a directory.

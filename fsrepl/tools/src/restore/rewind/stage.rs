@@ -14,6 +14,7 @@ use fsrepl::ranges::{Range, RangeSet, split_range};
 use rustix::fd::AsFd;
 use rustix::fs::{AtFlags, FileType, Mode, linkat, mknodat, symlinkat};
 use rustix::io::Errno;
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::FileExt;
@@ -63,13 +64,18 @@ pub(super) fn store_versions(
             }
         }
     }
+
+    // Many names share a parent, and each check is a request to the mount.
+    let mut changed = BTreeSet::new();
     for (path, _) in &difference.names {
-        require_unlocked(root, path)?;
-        require_unlocked(root, path.parent().unwrap_or(path))?;
+        changed.insert(path.as_path());
+        changed.extend(path.parent());
     }
-    for (path, _) in &difference.directories {
+    changed.extend(difference.directories.iter().map(|(path, _)| &**path));
+    for path in changed {
         require_unlocked(root, path)?;
     }
+
     for (inode, file) in &difference.files {
         let path = file.path.as_deref().unwrap_or(Path::new("a deleted file"));
         stager
