@@ -8,6 +8,7 @@ pub(crate) mod cache_marker;
 mod checkpoint_file;
 mod file;
 mod location;
+mod owner;
 mod store;
 
 pub use crate::objects::META_DIR;
@@ -15,6 +16,7 @@ pub use checkpoint_file::CheckpointRecord;
 pub(crate) use file::{FILE, parse_directory_id, parse_identity, read_identity_file};
 pub use file::{Record, create_meta_dir, open_meta_dir};
 pub use location::Location;
+pub use owner::IdentityOwner;
 pub use store::IdentityStore;
 
 use std::io;

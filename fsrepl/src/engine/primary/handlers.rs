@@ -91,7 +91,7 @@ pub(crate) fn handle_primary_request(
             // The identity's lock may be held by a thread that is blocked on a disk.
             encode_response(RecordResponse {
                 schema: SCHEMA,
-                identity: shared.identity_store.last_stored(),
+                identity: shared.identity.last_stored(),
             })
         }
         Request::Health { delay_ms } => {
@@ -327,12 +327,11 @@ fn record_identity_change(
         ));
     }
     let mut identity = shared.identity.lock();
-    if !change.applies_to(&identity) {
+    if !identity.apply(change)? {
         return Err(build_metadata_update_error(
             "the update is obsolete, because the connection or the data generation has changed",
         ));
     }
-    shared.identity_store.store_change(&mut identity, change)?;
     shared.status.notify_watchers();
     Ok(RecordResponse {
         schema: SCHEMA,

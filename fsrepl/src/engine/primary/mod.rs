@@ -28,7 +28,7 @@ use super::stop::{StopReason, StopSignal};
 use super::volume::{Volume, VolumeEvent};
 use super::{control, privilege, startup_probe};
 use crate::activity_log::{self, ActivityLog, DirtySet};
-use crate::identity::{IdentityStore, boot_id, cache_marker};
+use crate::identity::{IdentityOwner, IdentityStore, boot_id, cache_marker};
 use crate::io::throttling::ThrottlingWatch;
 use crate::objects::image::Provisioning;
 use crate::os::resolved_dir::ResolvedDir;
@@ -179,8 +179,7 @@ fn run_replicated(
         directories,
         points,
         primary,
-        identity: Mutex::new(identity),
-        identity_store,
+        identity: IdentityOwner::new(identity_store, identity),
         checkpoint_lock: Mutex::default(),
         arbiter: options.clustered.as_ref().map_or_else(
             || Arc::new(AlwaysConsents) as _,
@@ -1031,7 +1030,7 @@ fn shut_down_cleanly(shared: &Arc<PrimaryShared>, drained: bool) -> EngineResult
             identity.record_clean_close();
         }
     })?;
-    shared.advance_identity_revision();
+    shared.identity.advance_revision();
     crate::faults::inject_fault_at("left-before-journal");
     for ((directory, highest_id), stable) in directories().zip(stable_seqs) {
         close_activity_log(directory, stable, highest_id)?;

@@ -32,7 +32,7 @@ use crate::engine::volume::Volume;
 use crate::event_flag::EventFlag;
 use crate::faults;
 use crate::id::ObjectId;
-use crate::identity::{IdentityStore, boot_id};
+use crate::identity::{IdentityOwner, boot_id};
 use crate::io::activity::LOCAL_FLUSHES;
 use crate::io::flush_file_system;
 use crate::limits::{
@@ -251,10 +251,7 @@ pub(crate) struct PrimaryShared {
     pub directories: Vec<PrimaryDirectory>,
     pub points: crate::preserve::points::PointStore,
     pub primary: Arc<Primary>,
-    /// The replica's generation and sync state. Change it only through `identity_store`, with this
-    /// lock held.
-    pub identity: Mutex<Identity>,
-    pub identity_store: IdentityStore,
+    pub identity: IdentityOwner<Identity>,
     /// Held during a light checkpoint, and while any other checkpoint or a handshake reads the
     /// checkpoint number. It is taken before any other lock.
     pub checkpoint_lock: Mutex<()>,
@@ -326,8 +323,7 @@ impl PrimaryShared {
         mark_failed_flush(&mut next);
         change(&mut next);
         mark_failed_flush(&mut next);
-        self.identity_store.store(&next)?;
-        *identity = next;
+        identity.replace(next)?;
         drop(identity);
         self.status.notify_watchers();
         Ok(())
@@ -410,8 +406,7 @@ impl PrimaryShared {
             .into_iter()
             .collect::<Result<(), _>>()
             .inspect_err(|_| {
-                self.identity_store
-                    .record_failed_flush(&mut self.identity.lock());
+                self.identity.record_failed_flush();
                 self.status.notify_watchers();
             })?;
         self.has_flushed.store(true, SeqCst);
@@ -430,12 +425,6 @@ impl PrimaryShared {
             }
         }
         Ok(())
-    }
-
-    /// Rewrites the identity files, so that a disk that is later restored from an older image is
-    /// detected (see [`IdentityStore::advance_revision`]).
-    pub fn advance_identity_revision(&self) {
-        self.identity_store.advance_revision(&self.identity.lock());
     }
 
     /// Returns the highest object ID that has been assigned in each directory.

@@ -29,7 +29,7 @@ use crate::engine::points::open_store;
 use crate::engine::records::registry::Registry;
 use crate::engine::status::StatusCell;
 use crate::id::{ObjectId, Seq};
-use crate::identity::IdentityStore;
+use crate::identity::{IdentityOwner, IdentityStore};
 use crate::limits::HANDSHAKE_TIMEOUT;
 use crate::objects::image::VolumeLayout;
 use crate::op;
@@ -87,10 +87,7 @@ pub(crate) struct Secondary {
     pub options: ReceiveOptions,
     /// The directories, in the order of `options.directories`.
     pub directories: Vec<Arc<SecondaryDirectory>>,
-    /// The replica's generation and sync state. Change it only through `identity_store`, with this
-    /// lock held.
-    identity: Mutex<Option<Identity>>,
-    identity_store: IdentityStore,
+    identity: IdentityOwner<Option<Identity>>,
     registry: Registry,
     pub status: StatusCell,
     /// Held from the arrival of a primary's handshake message until that primary is stored in
@@ -158,8 +155,7 @@ impl Secondary {
             sessions_since_boot: is_first_use_since_boot.then(AtomicU64::default),
             options,
             directories,
-            identity_store,
-            identity: Mutex::new(identity),
+            identity: IdentityOwner::new(identity_store, identity),
             registry,
             status: StatusCell::new(report, line),
             admission_lock: Mutex::default(),
@@ -212,14 +208,11 @@ impl Secondary {
         &self,
         change: &IdentityChange,
     ) -> Result<(), IdentityChangeError> {
-        let mut identity = self.identity.lock();
-        let identity = identity
-            .as_mut()
-            .filter(|identity| change.applies_to(identity))
-            .ok_or(IdentityChangeError::Obsolete)?;
-        self.identity_store
-            .store_change(identity, change)
-            .map_err(|failure| RecordError::Store(failure).into())
+        match self.identity.lock().apply(change) {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(IdentityChangeError::Obsolete),
+            Err(failure) => Err(RecordError::Store(failure).into()),
+        }
     }
 
     /// Returns true if no primary is admitted any more.
@@ -288,29 +281,13 @@ impl Secondary {
         };
         let mut next = existing.clone();
         change(&mut next);
-        self.identity_store.store(&next)?;
-        *identity = Some(next);
-        Ok(())
-    }
-
-    /// Rewrites the identity files, so that a disk that is later restored from an older image is
-    /// detected (see [`IdentityStore::advance_revision`]).
-    fn advance_identity_revision(&self) {
-        if let Some(identity) = &*self.identity.lock() {
-            self.identity_store.advance_revision(identity);
-        }
+        Ok(identity.replace(next)?)
     }
 
     /// Records that this copy is outdated, after the primary has been notified to continue without
     /// it.
     fn mark_local_data_outdated(&self) {
-        let mut identity = self.identity.lock();
-        let Some(identity) = identity.as_mut() else {
-            return;
-        };
-        // The change stays in memory after a failure, so that no later write undoes it.
-        identity.state = identity.state.mark_outdated();
-        if let Err(err) = self.identity_store.store_on_any_disk(identity) {
+        if let Err(err) = self.identity.mark_outdated() {
             tracing::error!(%err, "failed to record that this copy is outdated");
         }
     }

@@ -114,12 +114,12 @@ fn take_checkpoint(shared: &PrimaryShared) -> bool {
         identity.last_sync = Some(humantime::format_rfc3339_millis(started).to_string());
     };
     if !both_flushed {
-        shared.advance_identity_revision();
+        shared.identity.advance_revision();
     } else if let Err(err) = shared.store_identity(record) {
         tracing::error!(%err, "failed to record the checkpoint");
     }
     // A rollback by one revision is not detected, and no further checkpoint may follow.
-    shared.advance_identity_revision();
+    shared.identity.advance_revision();
     let trimmed = committed.and_then(|()| {
         shared
             .directories

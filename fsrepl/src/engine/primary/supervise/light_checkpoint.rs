@@ -67,10 +67,9 @@ pub(super) fn take_light_checkpoint(shared: &PrimaryShared, _guard: &MutexGuard<
 }
 
 fn record_on_primary(shared: &PrimaryShared, record: CheckpointRecord) -> bool {
-    let store = &shared.identity_store;
-    match store.write_checkpoint(record) {
+    match shared.identity.write_checkpoint(record) {
         Ok(()) => {
-            store.publish_checkpoint(record, &mut shared.identity.lock());
+            shared.identity.publish_checkpoint(record);
             // The daemon passes the number on to the witness.
             shared.status.notify_watchers();
             true

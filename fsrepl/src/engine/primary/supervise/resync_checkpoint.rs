@@ -68,7 +68,7 @@ impl ResyncCheckpoint {
         shared
             .store_identity(|identity| identity.checkpoint = identity.checkpoint.max(self.number))
             .map_err(io::Error::other)?;
-        shared.advance_identity_revision();
+        shared.identity.advance_revision();
         directories()
             .try_for_each(|(directory, epoch)| directory.activity_log.clear_resync_epoch(epoch))
     }

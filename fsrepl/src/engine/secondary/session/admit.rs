@@ -440,7 +440,7 @@ impl Secondary {
         let is_short_of_space = self.is_short_of_space();
         let mut next = local
             .cloned()
-            .unwrap_or_else(|| self.identity_store.join(sender, &self.options.name, &boot));
+            .unwrap_or_else(|| self.identity.join(sender, &self.options.name, &boot));
         let previous = identity.as_ref().map_or(0, |local| local.session);
         next.session = match retried {
             Some(unused) => unused.recorded,
@@ -453,16 +453,16 @@ impl Secondary {
         } else {
             next.begin_receiving(boot);
         }
-        self.identity_store
-            .store(&next)
+        let replaced = local.cloned();
+        identity
+            .replace(next.clone())
             .map_err(|failure| record_failed(failure.without_hint()))?;
-        if let Some(previous) = local {
+        if let Some(previous) = &replaced {
             for meta_dir in meta_dirs {
                 renew_flush_record(meta_dir, previous, &next);
             }
         }
         let (session, node) = (next.session, next.node);
-        let stored = identity.insert(next);
         *self.unused_session.lock() = Some(UnusedSession {
             incarnation,
             reported,
@@ -472,8 +472,8 @@ impl Secondary {
             // Only a directory that awaits its first copy has content to move. Any other pending
             // move is left over from an admission that failed, and would empty a valid replica
             // without the activity log recording it.
-            if stored.directories[directory.index].state == MemberState::Current
-                && !stored.current.is_nil()
+            if next.directories[directory.index].state == MemberState::Current
+                && !next.current.is_nil()
             {
                 conflict_copy::cancel_pending_moves(&directory.meta_dir)
                     .map_err(|err| record_failed(err.to_string()))?;

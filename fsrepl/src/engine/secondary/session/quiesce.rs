@@ -74,7 +74,7 @@ impl Secondary {
                  if this node had crashed"
             );
         }
-        self.advance_identity_revision();
+        self.identity.advance_revision();
         Ok(())
     }
 

@@ -85,7 +85,7 @@ impl SessionObserver for Secondary {
                 ));
             }
         })?;
-        self.advance_identity_revision();
+        self.identity.advance_revision();
         // The daemon needs the number to recognise an older image of the primary.
         self.status.notify_watchers();
         Ok(())
@@ -98,11 +98,11 @@ impl SessionObserver for Secondary {
         // Without space, storing the identity would risk the reserve, which a takeover needs. The
         // number then becomes durable with the next full checkpoint or at the end of the session.
         // A crash before that makes this node look older than it is, which is safe.
-        let written = self.identity_store.write_checkpoint(record);
+        let written = self.identity.write_checkpoint(record);
         if written.is_err_and(|err| !err.is_out_of_space()) {
             self.update_identity(|identity| identity.checkpoint = record.advance(identity))?;
-        } else if let Some(identity) = &mut *self.identity.lock() {
-            self.identity_store.publish_checkpoint(record, identity);
+        } else {
+            self.identity.publish_checkpoint(record);
         }
         self.status.notify_watchers();
         Ok(())
@@ -119,14 +119,12 @@ impl SessionObserver for Secondary {
             identity.checkpoint = identity.checkpoint.max(number.into());
             identity.record_clean_close();
         })?;
-        self.advance_identity_revision();
+        self.identity.advance_revision();
         Ok(())
     }
 
     fn record_flush_failure(&self) {
-        if let Some(identity) = self.identity.lock().as_mut() {
-            self.identity_store.record_failed_flush(identity);
-        }
+        self.identity.record_failed_flush();
         self.status.notify_watchers();
     }
 }

@@ -202,7 +202,7 @@ fn outdated_state_is_persisted_although_one_disk_has_failed() {
 
         secondary.mark_local_data_outdated();
         assert_eq!(secondary.data_state(), DataState::Outdated);
-        secondary.advance_identity_revision();
+        secondary.identity.advance_revision();
 
         fs::remove_file(&meta_dir).unwrap();
         fs::rename(&saved, &meta_dir).unwrap();
