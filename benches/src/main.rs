@@ -95,6 +95,9 @@ fn run_in_sandbox(data: &Path, mut options: Options) -> Result<u8> {
     options.json = options.json.map(std::path::absolute).transpose()?;
     options.cache = options.cache.map(std::path::absolute).transpose()?;
     let binary = std::path::absolute(understudy_binary_path(&options)?)?;
+    if options.points.is_some() {
+        options.before = Some(binary.clone());
+    }
     let exe = std::env::current_exe()?;
     let mut needed = vec![binary.as_path(), exe.as_path()];
     needed.extend(options.json.as_deref());

@@ -125,6 +125,15 @@ pub enum FailureCase {
     SlowLink,
 }
 
+/// The nodes that have recovery points.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum PointHolders {
+    /// As before a switchover.
+    Secondary,
+    /// As after one.
+    Both,
+}
+
 /// The name of a [`Profile`] of the simulated disks.
 #[derive(Clone, Copy, Debug, Default, ValueEnum)]
 pub enum DiskKind {
@@ -205,6 +214,10 @@ pub struct Options {
     /// `fsync-before` and `volume-before`.
     #[arg(long)]
     pub before: Option<PathBuf>,
+    /// For `disk-*`, give these nodes a new recovery point before each measurement. The `before`
+    /// configurations then measure the same binary without points.
+    #[arg(long, value_enum, conflicts_with = "before")]
+    pub points: Option<PointHolders>,
 }
 
 impl Options {

@@ -6,13 +6,14 @@ use crate::disks::{
 };
 use crate::echo::{self, EchoClient, EchoServer};
 use crate::hosts::{Hosts, Relay, run_and_capture_stdout};
-use crate::options::{BenchConfig, DiskKind, Options, Regime};
+use crate::options::{BenchConfig, DiskKind, Options, PointHolders, Regime};
 use crate::process::{self, Server, Signal};
+use ::tests::cluster::control::send_control_request;
 use ::tests::slow_disk::Counters;
 use ::tests::tree::{Ignore, list_tree_differences};
 use anyhow::{Context, Result, bail, ensure};
 use rustix::mount::UnmountFlags;
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::Write;
@@ -715,6 +716,15 @@ impl PairConfig {
         self.nodes.map(|node| format!("{node}-state"))
     }
 
+    /// Returns the nodes that have recovery points. The `before` configurations have none.
+    fn point_holders(&self, rig: &Rig) -> Option<PointHolders> {
+        rig.options().points.filter(|_| self.transport.is_some())
+    }
+
+    fn point_args(&self, rig: &Rig) -> Option<&'static str> {
+        self.point_holders(rig).map(|_| "--recovery-points")
+    }
+
     /// Returns the arguments that select the transport.
     fn transport_args(&self) -> impl Iterator<Item = &'static str> {
         self.transport
@@ -897,6 +907,7 @@ impl Pair {
             .arg(rig.path_in_benchmark_dir("key"))
             .args(["--name", "bench", "--ack", config.ack, "--json"])
             .args(options)
+            .args(config.point_args(rig))
             .args(config.transport_args());
         if config.configuration.is_volume() {
             command
@@ -927,6 +938,37 @@ impl Pair {
         Ok(fs::create_dir(
             rig.path_in_benchmark_dir(DEFAULT_PAIR.replica),
         )?)
+    }
+
+    /// Makes the points that `--points` requests, after which every old block must be saved again.
+    pub fn make_points(&self, rig: &Rig) -> Result<()> {
+        let holders = match self.config.point_holders(rig) {
+            None => return Ok(()),
+            Some(PointHolders::Secondary) => &self.config.nodes[1..],
+            Some(PointHolders::Both) => &self.config.nodes[..],
+        };
+        let request = json!({ "cause": "request" });
+        for node in holders {
+            let run = rig.path_in_benchmark_dir(&format!("{node}-run"));
+            send_control_request(&run, "bench", "make-point", &request, READY_TIMEOUT)
+                .map_err(anyhow::Error::msg)?;
+        }
+        Ok(())
+    }
+
+    /// Fails if a node has given its points up, and has therefore stopped paying for them.
+    pub fn check_points(&self, rig: &Rig) -> Result<()> {
+        if self.config.point_holders(rig).is_none() {
+            return Ok(());
+        }
+        for node in self.config.nodes {
+            let run = rig.path_in_benchmark_dir(&format!("{node}-run"));
+            let list =
+                send_control_request(&run, "bench", "list-points", &json!({}), READY_TIMEOUT)
+                    .map_err(anyhow::Error::msg)?;
+            ensure!(list["loss"].is_null(), "{node} has lost points: {list}");
+        }
+        Ok(())
     }
 
     /// Returns the PID of the secondary's engine.
@@ -1208,6 +1250,7 @@ fn start_secondary(rig: &Rig, key: &Path, config: PairConfig) -> Result<Server> 
         .arg("--key")
         .arg(key)
         .args(["--name", "bench", "--json"])
+        .args(config.point_args(rig))
         .args(config.transport_args());
     let log = rig.log_path(config.nodes[1]);
     let server = rig

@@ -11,6 +11,9 @@ use serde_json::{Value, json};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
+/// The last line of a dry run.
+pub const DRY_RUN_NOTE: &str = "This was a dry run; nothing was changed.";
+
 /// The writer for the lines that report an engine's state changes on stdout. Lines are dropped if
 /// the reader has exited or stalled, which it can detect from their sequence numbers.
 static STATES: LossyWriter = LossyWriter::new(false);

@@ -700,6 +700,14 @@ pub const FUSE_SESSION_END_TIMEOUT: Duration = Duration::from_millis(200);
 pub const VIEW_MAX_RECORDS: usize = 4_000_000;
 /// Maximum time for which a view may delay one operation, such as the truncation of a large file.
 pub const VIEW_MAX_SAVE_TIME: Duration = Duration::from_secs(2);
+/// A truncation or a hole that erases this many bytes is saved before it takes any lock.
+pub const EARLY_SAVE_MIN_BYTES: u64 = 8 << 20;
+/// The longest time for which such an operation waits for that.
+pub const EARLY_SAVE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The time for which one request continues such a save. The secondary answers no other meanwhile.
+pub const EARLY_SAVE_STEP: Duration = Duration::from_millis(200);
+/// How far the old data is read ahead of sequential overwrites, in bytes.
+pub const VIEW_READ_AHEAD: u64 = 512 * 1024;
 /// A view saves shorter ranges without looking for holes, which would cost more than the copy.
 pub const VIEW_MIN_SPARSE_RANGE: u64 = 256 * 1024;
 /// A view is abandoned when less than the file system's size divided by this number is free, or

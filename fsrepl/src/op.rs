@@ -87,6 +87,9 @@ pub const STORE_FAILED: u32 = 1;
 pub const RECORDS_DIFFERENCES: u32 = 1;
 /// A bit in `aux` of an ANSWER: the secondary knows [`QueryRequest::Unchanged`].
 pub const REPORTS_UNCHANGED_PAGES: u32 = 2;
+/// A bit in `aux` of an ANSWER: the secondary keeps recovery points, and knows
+/// [`QueryRequest::SaveEarly`].
+pub const SAVES_EARLY: u32 = 4;
 /// For WRITE, more frames of the same operation follow. For SYNC_NAMES, more parts of the same
 /// directory follow, each as a separate operation.
 pub const MORE: u8 = 1;
@@ -395,6 +398,9 @@ pub enum QueryRequest {
     /// Asks whether the secondary's records prove that it has not changed the page of a file at
     /// this offset. It requires [`REPORTS_UNCHANGED_PAGES`].
     Unchanged(ObjectId, u64),
+    /// Lets the recovery points save a part of the range, from start to end, that an operation is
+    /// going to erase. It requires [`SAVES_EARLY`].
+    SaveEarly(ObjectId, u64, u64),
 }
 
 /// The regions of a directory in which a verify has found the copies to differ.
@@ -532,6 +538,8 @@ pub enum QueryResult {
     DifferencesRecorded(Result<(), String>),
     /// True if the page is unchanged, and the secondary knows of no difference or failed flush.
     Unchanged(bool),
+    /// The bytes of data that this request has saved, or `None` if nothing remains.
+    SavedEarly(Option<u64>),
 }
 
 /// All metadata of one object that must be equal on both replicas.

@@ -52,16 +52,18 @@ launch_system() {
     leftover=/run/systemd/nspawn/unix-export/$machine
     if mountpoint -q -- "$leftover"; then umount --lazy -- "$leftover"; fi
 
+    hook_options=$(prepare_package_hook) || exit
     case ${NODE_RESOLVER:-yes} in yes) resolver=replace-host ;; *) resolver=off ;; esac
 
     # Without that variable, /tmp would be a tmpfs. The network cannot be reconfigured, because a
     # system that shares it does not get CAP_NET_ADMIN.
     # shellcheck disable=SC2034 # read by launch
     LAUNCH_PROPERTIES="Delegate=yes TasksMax=infinity RestartForceExitStatus=$REBOOT_STATUS SuccessExitStatus=$REBOOT_STATUS"
+    # shellcheck disable=SC2086 # there may be no option, and none has a space
     launch system root env SYSTEMD_NSPAWN_TMPFS_TMP=0 systemd-nspawn --boot --directory="$ROOT" \
         --machine="$machine" --quiet --register=no --keep-unit --settings=no --console=read-only \
         --link-journal=no --resolv-conf="$resolver" --timezone=off --capability=CAP_IPC_LOCK \
-        --tmpfs=/dev/shm:mode=1777,nosuid,nodev --bind-ro="$DROP_INS:/run/systemd/system.attached"
+        --tmpfs=/dev/shm:mode=1777,nosuid,nodev --bind-ro="$DROP_INS:/run/systemd/system.attached" $hook_options
 }
 
 has_booted() {

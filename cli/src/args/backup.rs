@@ -119,8 +119,7 @@ Examples:
   Return only one directory:
     understudy rewind share --to '2h ago' --path /srv/share/sales
 
-The module needs `recovery_points = true`. Run a rewind on the node that has the point. The \
-application is stopped meanwhile, and that node becomes primary.";
+The application is stopped during a rewind, and the node that has the point becomes primary.";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = REWIND_EXAMPLES)]
@@ -134,6 +133,9 @@ pub struct RewindArgs {
     /// Rewind only this file or directory, given by its full path (repeatable)
     #[arg(long, value_name = "PATH", requires = "to")]
     pub path: Vec<PathBuf>,
+    /// Do not store the current content first, which needs less space but may lose it permanently
+    #[arg(long, requires = "to")]
+    pub no_preserve: bool,
     /// Make a recovery point now
     #[arg(long, conflicts_with = "to")]
     pub mark: bool,

@@ -265,6 +265,9 @@ pub struct PackageHookArgs {
     /// The package manager has finished
     #[arg(long)]
     pub finished: bool,
+    /// The package manager runs inside the system of this module, and not on the node
+    #[arg(long, value_name = "MODULE")]
+    pub inside: Option<String>,
 }
 
 const WAIT_EXAMPLES: &str = "\

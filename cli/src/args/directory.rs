@@ -108,6 +108,9 @@ pub struct MountArgs {
     /// Mount the file system layer without replication or activity log, for benchmarks
     #[arg(long, hide = true)]
     pub passthrough: bool,
+    /// Keep recovery points, for benchmarks
+    #[arg(long, hide = true)]
+    pub recovery_points: bool,
 }
 
 #[derive(Clone, Debug, Args)]
@@ -147,6 +150,9 @@ pub struct ReceiveArgs {
     /// Time without a response after which the primary is considered lost
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = parse_duration)]
     pub peer_timeout: Duration,
+    /// Keep recovery points, for benchmarks
+    #[arg(long, hide = true)]
+    pub recovery_points: bool,
 }
 
 #[derive(Clone, Debug, Args)]

@@ -1,6 +1,6 @@
 //! `understudy backup`: runs a command against a frozen view of the secondary.
 
-use super::rewind::{LocatedPoint, find_point};
+use super::rewind::find_point;
 use crate::args::{BackupArgs, Global};
 use crate::backup_output::OutputClient;
 use crate::render::format_local_time;
@@ -13,6 +13,8 @@ use cluster_api::Request;
 use cluster_api::backup::{
     BackupJob, BackupLocation, BackupOutput, BackupRequest, BackupStep, OutputRequest,
 };
+use cluster_core::failover::State;
+use cluster_ops::points::LocatedPoint;
 use fsrepl::engine::backup_command;
 use fsrepl::engine::backup_lock::BackupLock;
 use fsrepl_tools::backup::{BackupOptions, run_backup};
@@ -94,6 +96,14 @@ fn run_at_point(args: &BackupArgs, time: SystemTime, global: &Global) -> Result<
     let module = node::fetch_module_status(global, &args.module)?;
     let operation = format!("cannot back up {} as of that time", module.name);
     let LocatedPoint { node, point } = find_point(&module, time, &operation, global)?;
+    if module
+        .state_on_node(&node)
+        .is_some_and(|it| it.state == State::Stop)
+    {
+        let reason = format!("the point is on {node}, where the module is stopped");
+        let hint = format!("run `understudy start {} --node {node}`", module.name);
+        return Err(Failure::new(FailureKind::Refused, operation, reason, hint));
+    }
     if !global.json {
         stream::write_log_line(&format!(
             "understudy: the command runs on {node}, and sees the point {}",

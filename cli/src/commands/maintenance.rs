@@ -5,11 +5,12 @@ use super::rewind::mark_event;
 use crate::args::{Global, MaintenanceArgs, OperationOptions, PackageHookArgs, Switch};
 use crate::{node, output};
 use cluster_api::maintenance::{
-    Impact, ModuleMaintenance, NodeMaintenance, NodeMaintenanceRequest,
+    Impact, ModuleMaintenance, NodeMaintenance, NodeMaintenanceRequest, PackageRunResponse,
 };
 use cluster_api::status::{ModuleOnNode, ModuleStatus};
 use cluster_api::{CommandResponse, ModuleCommand, Request};
 use cluster_core::failover::State;
+use cluster_ops::points::Subject;
 use cluster_ops::wait::{Progress, Wait};
 use fsrepl::engine::options::EngineResult;
 use fsrepl::preserve::points::PointCause;
@@ -21,8 +22,10 @@ use std::time::Duration;
 const HOOK_TIMEOUT: Duration = Duration::from_secs(25);
 
 pub fn run_maintenance(args: &MaintenanceArgs, global: &Global) -> EngineResult {
-    if args.to == Switch::On && !args.pace.dry_run && args.node.is_none() {
-        mark_event(args.module.as_deref(), PointCause::Maintenance, global);
+    if args.to == Switch::On && !args.pace.dry_run {
+        let node = Subject::Node(args.node.as_deref());
+        let subject = args.module.as_deref().map_or(node, Subject::Module);
+        mark_event(subject, PointCause::Maintenance, global);
     }
     match &args.module {
         Some(module) => switch_module(module, args, global),
@@ -32,17 +35,24 @@ pub fn run_maintenance(args: &MaintenanceArgs, global: &Global) -> EngineResult 
 
 /// Notifies the daemon, if one is running.
 pub fn run_package_hook(args: &PackageHookArgs, global: &Global) -> EngineResult {
-    if !args.finished {
-        mark_event(None, PointCause::Packages, global);
+    if let Some(module) = &args.inside {
+        mark_event(Subject::Module(module), PointCause::Packages, global);
+        return Ok(());
     }
+
     let request = Request::PackageRun {
         pid: args.pid,
         is_finished: args.finished,
     };
-    match node::call_daemon::<Value>(global, &request, HOOK_TIMEOUT) {
-        Err(failure) if !node::is_daemon_down(&failure) => Err(failure),
-        _ => Ok(()),
+    let response: PackageRunResponse = match node::call_daemon(global, &request, HOOK_TIMEOUT) {
+        Err(failure) if node::is_daemon_down(&failure) => return Ok(()),
+        response => response?,
+    };
+    // A point within a run of apt would hold a half-upgraded state.
+    if !args.finished && !response.is_nested {
+        mark_event(Subject::Node(None), PointCause::Packages, global);
     }
+    Ok(())
 }
 
 fn format_verb(args: &MaintenanceArgs) -> &'static str {
@@ -217,7 +227,7 @@ fn switch_node(args: &MaintenanceArgs, global: &Global) -> EngineResult {
             "modules": modules,
         }));
     } else if changed && args.pace.dry_run {
-        output::print_line("This was a dry run; nothing was changed.");
+        output::print_line(output::DRY_RUN_NOTE);
     } else if changed && args.pace.no_wait {
         output::print_line(&format!("{}: {verb} requested", first.node));
     } else {

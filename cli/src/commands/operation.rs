@@ -5,7 +5,7 @@ use crate::{node, output};
 use cluster_api::Request;
 use cluster_api::operation::{CancelRequest, CancelResponse, Intent, OperationStatus};
 use cluster_ops::Directories;
-use cluster_ops::journal::{Event, Journal};
+use cluster_ops::journal::{Event, Journal, Page};
 use cluster_ops::lock::LOCK_TIMEOUT;
 use cluster_ops::wait::{Progress, Wait};
 use fsrepl::engine::control::decode_response;
@@ -23,6 +23,8 @@ use uuid::Uuid;
 
 /// The interval at which the journal is read.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(20);
+
+const STATUS_HINT: &str = "see `understudy status`";
 
 pub fn list_directories(global: &Global) -> Directories {
     Directories {
@@ -42,13 +44,11 @@ pub fn run_worker(args: &OperationWorkerArgs, global: &Global) -> EngineResult {
     })
 }
 
-/// Asks the daemon to perform `intent`, passes its events to `show`, and returns its result.
-///
-/// The first SIGINT or SIGTERM cancels the operation, and the second ends only this process.
+/// Asks the daemon to perform `intent`, and [follows](follow) it.
 pub fn perform<T: DeserializeOwned>(
     intent: Intent,
     global: &Global,
-    mut show: impl FnMut(&Event),
+    show: impl FnMut(&Event),
 ) -> Result<T, Failure> {
     let title = format!("cannot follow {}", intent.task.scope());
     let is_cancelled = handle_signals();
@@ -57,15 +57,36 @@ pub fn perform<T: DeserializeOwned>(
         &Request::BeginOperation(intent),
         node::REQUEST_TIMEOUT,
     )?;
+
     let journal = Journal::locate(&global.run, id);
-    let hint = "see `understudy status`";
     let mut events = journal
         .follow()
-        .map_err(|err| Failure::from_io(&title, &err, hint))?;
-    let (mut seen_at, mut has_sent_cancellation) = (Instant::now(), false);
+        .map_err(|err| Failure::from_io(&title, &err, STATUS_HINT))?;
+    let read = || Page {
+        has_worker: journal.has_worker(),
+        events: events.by_ref().collect(),
+    };
+    follow(id, &title, &is_cancelled, global, read, show)
+}
+
+/// Passes the events of the operation `id` to `show`, and returns its result. `read` returns the
+/// new ones.
+///
+/// The first SIGINT or SIGTERM cancels the operation, and the second ends only this process.
+pub fn follow<T: DeserializeOwned>(
+    id: Uuid,
+    title: &str,
+    is_cancelled: &AtomicBool,
+    global: &Global,
+    mut read: impl FnMut() -> Page,
+    mut show: impl FnMut(&Event),
+) -> Result<T, Failure> {
+    let mut seen_at = Instant::now();
+    let mut has_sent_cancellation = false;
     let mut bar = ProgressBar::hidden();
     loop {
-        for event in events.by_ref() {
+        let page = read();
+        for event in page.events {
             update_progress_bar(&mut bar, &event, global);
             show(&event);
             if let Some(result) = event.into_result() {
@@ -74,22 +95,28 @@ pub fn perform<T: DeserializeOwned>(
                 return decode_response("the daemon", result?);
             }
         }
+
         if is_cancelled.load(SeqCst) && !has_sent_cancellation {
             // This fails until the operation has its lock, and while the daemon restarts.
             has_sent_cancellation = send_cancellation(id, global).is_ok();
         }
-        if journal.has_worker() {
+        if page.has_worker {
             seen_at = Instant::now();
         } else if seen_at.elapsed() >= LOCK_TIMEOUT {
-            let reason = "its process has died, and the daemon has not started another";
-            return Err(Failure::new(FailureKind::Unreachable, title, reason, hint));
+            let reason = "its process has died, or its node does not respond";
+            return Err(Failure::new(
+                FailureKind::Unreachable,
+                title,
+                reason,
+                STATUS_HINT,
+            ));
         }
         std::thread::sleep(FOLLOW_INTERVAL);
     }
 }
 
 /// Returns a flag that the first SIGINT or SIGTERM sets.
-fn handle_signals() -> Arc<AtomicBool> {
+pub fn handle_signals() -> Arc<AtomicBool> {
     let is_cancelled = Arc::<AtomicBool>::default();
     // Without a handler, a signal ends only this process, and the operation continues.
     for signal in [SIGINT, SIGTERM] {

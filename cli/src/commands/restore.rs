@@ -8,7 +8,7 @@ use crate::{node, output};
 use cluster_api::Timestamp;
 use cluster_api::backup::{BackupSelection, RestoreAction, RestoreTask};
 use cluster_api::operation::{Intent, Task};
-use cluster_ops::restore::{Outcome, RewindOutcome, format_title};
+use cluster_ops::restore::{Description, Outcome, RewindOutcome, format_title};
 use fsrepl::engine::options::EngineResult;
 use fsrepl_tools::restore::rewind::Version;
 use fsrepl_types::report::{Failure, quote_path};
@@ -48,7 +48,7 @@ pub fn check_volume(args: &VolumeCheckArgs, global: &Global) -> EngineResult {
 }
 
 /// Plans, confirms and performs `action`. Returns `None` after a dry run.
-pub(super) fn perform(
+fn perform(
     name: &str,
     action: RestoreAction,
     options: &ApplyOptions,
@@ -59,36 +59,10 @@ pub(super) fn perform(
     node::fetch_module_status(global, name)?;
     let plan =
         cluster_ops::restore::plan(global, &operation::list_directories(global), name, &action)?;
-    if global.json {
-        output::print_json(&json!({
-            "event": "plan",
-            "module": name,
-            "dry_run": options.dry_run,
-            "steps": plan.steps,
-        }));
-    } else if !plan.steps.is_empty() {
-        output::print_line(&format!("Steps:\n  {}", plan.steps.join("\n  ")));
-    }
-    if options.dry_run {
-        if !global.json {
-            output::print_line("This was a dry run; nothing was changed.");
-        }
+    if !confirm_plan(name, &action, &plan, options, global)? {
         return Ok(None);
     }
-    let effect = match action {
-        RestoreAction::Discard => "the preserved files are deleted permanently",
-        RestoreAction::Check { .. } => "the application is stopped and a repair cannot be undone",
-        RestoreAction::From(ref selection) if selection.is_irreversible() => {
-            "the current data is deleted permanently"
-        }
-        _ => "the application is stopped and its files are replaced",
-    };
-    confirm(
-        &format_title(name, &action),
-        effect,
-        options.yes || plan.steps.is_empty(),
-        global,
-    )?;
+
     let intent = Intent {
         task: Task::Restore(RestoreTask {
             module: name.to_owned(),
@@ -101,6 +75,51 @@ pub(super) fn perform(
         operation::print_event(event, "", global)
     })
     .map(Some)
+}
+
+/// Shows `plan`, and asks. Returns false after a dry run.
+pub(super) fn confirm_plan(
+    name: &str,
+    action: &RestoreAction,
+    plan: &Description,
+    options: &ApplyOptions,
+    global: &Global,
+) -> Result<bool, Failure> {
+    if global.json {
+        output::print_json(&json!({
+            "event": "plan",
+            "module": name,
+            "dry_run": options.dry_run,
+            "steps": plan.steps,
+        }));
+    } else if !plan.steps.is_empty() {
+        output::print_line(&format!("Steps:\n  {}", plan.steps.join("\n  ")));
+    }
+    if options.dry_run {
+        if !global.json {
+            output::print_line(output::DRY_RUN_NOTE);
+        }
+        return Ok(false);
+    }
+
+    let effect = match action {
+        RestoreAction::Discard => "the preserved files are deleted permanently",
+        RestoreAction::Check { .. } => "the application is stopped and a repair cannot be undone",
+        RestoreAction::From(selection) if selection.is_irreversible() => {
+            "the current data is deleted permanently"
+        }
+        RestoreAction::Rewind(selection) if selection.no_preserve => {
+            "the application is stopped and the current data may be lost permanently"
+        }
+        _ => "the application is stopped and its files are replaced",
+    };
+    confirm(
+        &format_title(name, action),
+        effect,
+        options.yes || plan.steps.is_empty(),
+        global,
+    )?;
+    Ok(true)
 }
 
 fn select_action(args: &RestoreArgs) -> RestoreAction {
@@ -150,7 +169,7 @@ pub(super) fn print_outcome(name: &str, outcome: &Outcome, paths: &[PathBuf], gl
     }
     let location = match outcome.is_in_sync {
         true => "on both nodes",
-        false => "on this node; no secondary is in sync yet",
+        false => "on the primary; no secondary is in sync yet",
     };
     if let Some(rewind) = outcome.rewind {
         return output::print_line(&describe_rewind(name, rewind, paths, location));

@@ -73,13 +73,15 @@ pub enum Request {
     /// [`maintenance::NodeMaintenance`].
     NodeMaintenance(maintenance::NodeMaintenanceRequest),
     /// Reports that the package manager with this PID is about to run package scripts on this node,
-    /// or has finished.
+    /// or has finished. Returns [`maintenance::PackageRunResponse`].
     PackageRun {
         pid: u32,
         is_finished: bool,
     },
     /// Performs one step of a backup. The step determines the response.
     Backup(backup::BackupRequest),
+    /// Plans, begins or follows a rewind. The step determines the response.
+    Rewind(backup::RewindRequest),
     /// Looks for offline edits on the receiving node, or ends them. Sent between daemons.
     OfflineEdits(OfflineEditsRequest),
     /// Returns the [`status::ClusterStatus`] of one module or of all modules.
@@ -293,6 +295,7 @@ impl Request {
             | Request::NodeMaintenance(maintenance::NodeMaintenanceRequest { node, .. })
             | Request::Backup(backup::BackupRequest { node, .. })
             | Request::Support { node } => node.as_deref(),
+            Request::Rewind(request) => Some(&request.node),
             _ => None,
         }
     }

@@ -53,3 +53,12 @@ pub struct ModuleMaintenance {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }
+
+/// The response to [`crate::Request::PackageRun`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PackageRunResponse {
+    pub schema: u32,
+    /// True if another package manager was already running, as when apt runs dpkg.
+    pub is_nested: bool,
+}

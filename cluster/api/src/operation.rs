@@ -21,6 +21,7 @@ pub enum OperationKind {
     KeyRotation,
     NodeMaintenance,
     Restore,
+    Rewind,
     VolumeCheck,
     /// A repair from the secondary, which includes a switchover.
     Repair,
@@ -55,6 +56,7 @@ impl Scope {
     pub fn for_restore(module: &str, action: &RestoreAction) -> Scope {
         match action {
             RestoreAction::Check { .. } => Scope::for_module(OperationKind::VolumeCheck, module),
+            RestoreAction::Rewind(_) => Scope::for_module(OperationKind::Rewind, module),
             _ => Scope::for_module(OperationKind::Restore, module),
         }
     }
@@ -64,7 +66,7 @@ impl Scope {
     pub fn rewrites_data(&self) -> bool {
         matches!(
             self.kind,
-            OperationKind::Restore | OperationKind::VolumeCheck
+            OperationKind::Restore | OperationKind::Rewind | OperationKind::VolumeCheck
         )
     }
 
@@ -81,6 +83,7 @@ impl fmt::Display for Scope {
             OperationKind::KeyRotation => "a key rotation",
             OperationKind::NodeMaintenance => "a change of a node's maintenance",
             OperationKind::Restore => "a restore",
+            OperationKind::Rewind => "a rewind",
             OperationKind::VolumeCheck => "a volume check",
             OperationKind::Repair => "a repair",
             OperationKind::Protect => "the protection",

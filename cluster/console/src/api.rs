@@ -8,12 +8,14 @@ use crate::users::Role;
 use cluster::protect::discovery::Application;
 use cluster_api::events::Entry;
 use cluster_api::protect::ProtectionPlan;
-use cluster_api::{SupportBundle, status};
+use cluster_api::{SupportBundle, Timestamp, status};
 use cluster_config::settings::Setting;
+use fsrepl::preserve::points::PointCause;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 use std::sync::Arc;
+use uuid::Uuid;
 
 /// A request without parameters.
 #[derive(Debug, Deserialize, JsonSchema)]
@@ -270,6 +272,65 @@ pub struct ConflictCopyParam {
     /// The node that holds the copy.
     pub node: String,
     pub id: String,
+}
+
+/// The recovery points of a module on all reachable nodes.
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct RecoveryPointList {
+    pub schema: u32,
+    /// Oldest first.
+    pub points: Vec<RecoveryPoint>,
+    /// The nodes whose points are unknown.
+    pub unreachable: Vec<String>,
+}
+
+/// A state to which the data of a module can return.
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct RecoveryPoint {
+    pub id: Uuid,
+    /// When it was made (RFC 3339).
+    pub time: Timestamp,
+    /// The node that has it, and that a rewind makes the primary.
+    pub node: String,
+    pub cause: PointCause,
+}
+
+/// Returns all data of a module to a recovery point.
+#[derive(Debug, Deserialize, JsonSchema)]
+pub struct RewindCommand {
+    /// The ID of the point.
+    pub point: Uuid,
+    /// Returns the steps without changing anything.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// The plan of a rewind.
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct RewindPlan {
+    pub schema: u32,
+    pub steps: Vec<String>,
+    /// The ID of the operation, unless this was a dry run.
+    pub operation: Option<Uuid>,
+}
+
+/// Selects a rewind.
+#[derive(Debug, Deserialize, JsonSchema)]
+pub struct RewindParam {
+    /// The node that has the point.
+    pub node: String,
+    pub operation: Uuid,
+}
+
+/// The progress of a rewind.
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct RewindProgress {
+    pub schema: u32,
+    pub state: TaskState,
+    /// The steps that have begun, and any warnings.
+    pub steps: Vec<String>,
+    /// The reason why it has failed, with the next step.
+    pub error: Option<String>,
 }
 
 /// The data that a removed conflict copy contained.

@@ -47,6 +47,7 @@ const STATIC_FILES: &[(&str, &str)] = embed![
     "views/new-module.js",
     "views/protect.js",
     "views/overview.js",
+    "views/rewind.js",
     "views/settings.js",
     "views/setup.js",
     "views/storage.js",

@@ -72,6 +72,7 @@ pub fn describe_request(route: &str, parameters: &Parameters<'_>) -> Option<Stri
 
         "modules/{module}/{verb}" => parameters.describe_module_command(),
         "modules/{module}/conflicts" => format!("conflicts {} remove {HIDDEN}", quote("module")),
+        "modules/{module}/rewind" => format!("rewind {}", quote("module")),
         "modules" => format!(
             "module create {} --from {}",
             quote("name"),

@@ -42,6 +42,16 @@ impl Event {
     }
 }
 
+/// Some events of a journal, for a follower on another node.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Page {
+    pub events: Vec<Event>,
+    pub has_worker: bool,
+}
+
+/// The maximum number of events in a [`Page`].
+const PAGE_EVENTS: usize = 256;
+
 /// Returns the directory with the intents and journals of the operations that this
 /// node coordinates.
 pub fn locate_directory(run: &Path) -> PathBuf {
@@ -88,6 +98,14 @@ impl Journal {
     /// Returns true if a worker is running.
     pub fn has_worker(&self) -> bool {
         File::open(&self.path).is_ok_and(|file| file.try_lock_shared().is_err())
+    }
+
+    /// Returns the events after the first `skip`.
+    pub fn read_page(&self, skip: usize) -> io::Result<Page> {
+        // A worker writes its result before it exits, so this is checked first.
+        let has_worker = self.has_worker();
+        let events = self.follow()?.skip(skip).take(PAGE_EVENTS).collect();
+        Ok(Page { events, has_worker })
     }
 
     /// Returns a reader that begins with the first event.

@@ -9,6 +9,7 @@
 //! - [`goal`]: decides whether a start, stop or switchover has completed;
 //! - [`worker`]: the process in which an operation outlives the terminal and the daemon;
 //! - [`apply`], [`protect`], [`restore`] and [`repair`]: the operations that run in a worker;
+//! - [`points`]: the recovery points of both nodes, for the command line and the console;
 //! - [`key_rotation`] and [`maintenance`]: the operations that run in a thread of the daemon.
 
 pub mod apply;
@@ -18,6 +19,7 @@ pub mod key_rotation;
 pub mod lock;
 pub mod maintenance;
 mod operation;
+pub mod points;
 pub mod protect;
 pub mod repair;
 pub mod restore;

@@ -17,7 +17,8 @@ pub const SILENCE: Duration = Duration::from_secs(3);
 /// Returns true if `wanted` may begin while `running` holds a lock.
 pub fn may_overlap(running: &Scope, wanted: &Scope) -> bool {
     use OperationKind::{
-        Apply, Backup, Command, KeyRotation, NodeMaintenance, Protect, Repair, Restore, VolumeCheck,
+        Apply, Backup, Command, KeyRotation, NodeMaintenance, Protect, Repair, Restore, Rewind,
+        VolumeCheck,
     };
     if running
         .module
@@ -29,8 +30,8 @@ pub fn may_overlap(running: &Scope, wanted: &Scope) -> bool {
     match wanted.kind {
         // A backup fails by itself if its view is lost, but would accept partly restored files.
         Backup => !running.rewrites_data(),
-        Apply | KeyRotation | NodeMaintenance | Restore | VolumeCheck | Repair | Protect
-        | Command => false,
+        Apply | KeyRotation | NodeMaintenance | Restore | Rewind | VolumeCheck | Repair
+        | Protect | Command => false,
     }
 }
 

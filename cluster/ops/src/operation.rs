@@ -2,10 +2,10 @@
 
 use crate::journal::{Event, Journal};
 use crate::wait::{Clock, Progress, SystemClock, Wait};
-use cluster_api::Request;
 use cluster_api::codes::FailureCode;
 use cluster_api::operation::Scope;
 use cluster_api::step::{NodeReport, NodeStep, StepRequest};
+use cluster_api::{EngineRequest, EngineResponse, Request};
 use fsrepl::engine::control::{api as engine, call_engine, decode_response};
 use fsrepl_types::report::{Failure, FailureKind};
 use parking_lot::Mutex;
@@ -39,6 +39,26 @@ pub trait Daemon: Sync {
 
     fn clock(&self) -> &dyn Clock {
         &SystemClock
+    }
+}
+
+impl dyn Daemon + '_ {
+    /// Sends a request to the engine of `module` on `node`. `directory` selects one by name.
+    pub fn call_engine<A: DeserializeOwned>(
+        &self,
+        module: &str,
+        node: &str,
+        directory: Option<&str>,
+        request: engine::Request,
+    ) -> Result<A, Failure> {
+        let request = Request::Engine(EngineRequest {
+            module: module.to_owned(),
+            node: Some(node.to_owned()),
+            directory: directory.map(str::to_owned),
+            request,
+        });
+        let response: EngineResponse<A> = decode_response("the daemon", self.call(request)?)?;
+        Ok(response.answer)
     }
 }
 

@@ -8,7 +8,6 @@ use crate::steps::{Steps, Switchover, select};
 use crate::wait::Progress;
 use cluster_api::operation::RepairTask;
 use cluster_api::step::NodeReport;
-use cluster_api::{EngineRequest, EngineResponse, Request};
 use fsrepl::engine::control::api::{
     self as engine, VerifyPhase, VerifyRequest, VerifyStatus, VerifyStopped,
 };
@@ -88,13 +87,9 @@ impl Repair<'_> {
         node: &str,
         request: engine::Request,
     ) -> Result<A, Failure> {
-        let response: EngineResponse<A> = self.operation.call(Request::Engine(EngineRequest {
-            module: self.task.module.clone(),
-            node: Some(node.to_owned()),
-            directory: self.task.directory.clone(),
-            request,
-        }))?;
-        Ok(response.answer)
+        let directory = self.task.directory.as_deref();
+        let daemon = self.operation.daemon;
+        daemon.call_engine(&self.task.module, node, directory, request)
     }
 
     /// Runs a comparison or a repair on the primary `node`.

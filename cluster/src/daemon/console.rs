@@ -173,6 +173,11 @@ impl DaemonHandle {
         operator::protect::plan_protection(&self.node, request)
     }
 
+    /// Returns the connection that the operations use. It neither checks nor masks any text.
+    pub fn connect(&self) -> impl cluster_ops::Daemon {
+        LocalDaemon(&self.node)
+    }
+
     /// Starts an operation, and returns its ID.
     pub fn begin_operation(&self, intent: &Intent) -> Result<uuid::Uuid, Failure> {
         operator::coordinator::begin(&self.node, intent)

@@ -69,13 +69,15 @@ impl ReplicatedDir {
         drop(pattern);
         let length = range.end - range.start + plan.mark_ahead;
         let is_unmarked = |log: &Arc<ActivityLog>| !log.is_extent_active(id, range.start, length);
-        let may_block =
-            plan.starts_writeback || self.activity_log.as_ref().is_some_and(is_unmarked);
+        let may_block = plan.starts_writeback
+            || self.activity_log.as_ref().is_some_and(is_unmarked)
+            || self.objects.has_unsaved_content(&*file, &range);
         (plan, may_block)
     }
 
     /// Marks the regions of a write to `range` dirty before the write takes the object's lock, so
-    /// that concurrent writers of one file share a write of the activity log.
+    /// that concurrent writers of one file share a write of the activity log. It also reads the old
+    /// data that the recovery points will save.
     ///
     /// Nothing depends on the outcome. The write marks its regions again, and reports any error.
     pub fn prepare_write(&self, id: ObjectId, range: Range<u64>, plan: WritePlan) {
@@ -83,7 +85,10 @@ impl ReplicatedDir {
             && let Ok(file) = self.objects.get_or_open(id)
             && file.writable_fd().is_ok()
         {
-            let _ = log.begin_op().mark_write(id, range, plan.mark_ahead);
+            let _ = log
+                .begin_op()
+                .mark_write(id, range.clone(), plan.mark_ahead);
+            self.objects.load_unsaved_content(&*file, range);
         }
     }
 
@@ -349,6 +354,7 @@ impl ReplicatedDir {
         mode: i32,
         done: impl FnOnce(Sys<()>) + Send + 'static,
     ) {
+        self.save_before_erasure(id, compute_range_erased_by_fallocate(mode, offset, length));
         let guard = self.objects.locks.lock_one(id);
         let tracked = self.begin_op();
         let caller = caller.with_missing_ids_from_process();

@@ -92,6 +92,9 @@ impl ReplicatedDir {
         request: SetAttrRequest,
         done: impl FnOnce(Sys<Stat>) + Send + 'static,
     ) {
+        if let Some(size) = request.size {
+            self.save_before_erasure(id, size..u64::MAX);
+        }
         let guard = self.objects.locks.lock_one(id);
         let tracked = self.begin_op();
         match self.setattr_local(

@@ -5,6 +5,7 @@
 mod data;
 mod direct;
 mod dirs;
+mod early_save;
 mod exclude;
 mod exclusion_boundary;
 mod flush;

@@ -84,6 +84,8 @@ pub trait PeerCopy: Send + Sync {
     /// Evaluates `request` after all operations sent so far. Returns `None` if the session is not
     /// in sync, or ends before the response. A timeout counts as [`QueryResult::Unreadable`].
     fn query(&self, request: QueryRequest) -> Option<QueryResult>;
+    /// Returns true if the secondary has announced [`crate::op::SAVES_EARLY`].
+    fn saves_early(&self) -> bool;
 }
 
 /// A replicated directory on the primary, where the application runs.

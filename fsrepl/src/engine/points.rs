@@ -11,7 +11,7 @@ use crate::limits::{
     VIEW_START_TIMEOUT,
 };
 use crate::objects::Objects;
-use crate::preserve::points::{Pinned, Point, PointCause, PointDirectory, PointStore};
+use crate::preserve::points::{Pinned, Point, PointCause, PointDirectory, PointStore, RunFiles};
 use crate::wakeup::align_delay;
 use fsrepl_types::identity::Identity;
 use fsrepl_types::report::{Failure, FailureKind};
@@ -61,8 +61,8 @@ pub(super) fn open_store(
     let slot = directories.first().map(|(first, _)| first.slot.clone());
 
     let (directories, meta_dirs) = directories.into_iter().unzip();
-    let loss_file = dirs.run.join(format!("{name}.points-lost"));
-    let store = PointStore::open(directories, meta_dirs, identity, is_enabled, loss_file)?;
+    let files = RunFiles::locate(&dirs.run, name);
+    let store = PointStore::open(directories, meta_dirs, identity, is_enabled, files)?;
     if is_modified && let Some(writer) = slot.and_then(|slot| slot.get()) {
         writer.give_up(super::out_of_band::BYPASSED_POINTS);
     }
@@ -171,6 +171,8 @@ pub(super) fn freeze(
         Some(id) => {
             const OPERATION: &str = "cannot read the recovery point";
             wait_for_scan(host, OPERATION)?;
+            // Only the advance check of a rewind depends on this, and the rewind repeats that.
+            let _ = host.run_on_consistent_data(|(objects, _)| store.split_segment(objects));
             store.pin(id).map_err(|err| {
                 let hint = "see `understudy rewind` for the other points";
                 Failure::new(FailureKind::Refused, OPERATION, err.to_string(), hint)

@@ -52,9 +52,12 @@ pub trait SnapshotWriter: Send + Sync {
     /// This permits no change: the method that precedes the change flushes all staged state at
     /// once, or reports that it could not be saved.
     fn stage(&self, object: BorrowedFd<'_>, change: Change<'_>);
-    /// Returns true if a change of the bytes `from..to` of a file would make the
-    /// snapshot read some.
-    fn needs_content(&self, file: BorrowedFd<'_>, from: u64, to: u64) -> bool;
+    /// Like [`SnapshotWriter::stage`], for content that does not change yet. It does nothing once
+    /// the segment is closed.
+    fn stage_early(&self, file: BorrowedFd<'_>, from: u64, to: u64);
+    /// Returns the first offset that a change of the bytes `from..to` of a file would make the
+    /// snapshot read, if there is one.
+    fn find_unsaved(&self, file: BorrowedFd<'_>, from: u64, to: u64) -> Option<u64>;
     /// Saves the attributes of an object before they change.
     fn save_attributes(&self, object: BorrowedFd<'_>) -> Sys<()>;
     /// Saves the bytes `from..to` of a file before they change.
@@ -154,7 +157,7 @@ impl Objects {
             || [self.snapshot.get(), self.points.get()]
                 .iter()
                 .flatten()
-                .any(|writer| writer.needs_content(file.as_fd(), from, to))
+                .any(|writer| writer.find_unsaved(file.as_fd(), from, to).is_some())
     }
 
     /// Returns the names under which conflict copies may track `file`.

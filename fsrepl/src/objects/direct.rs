@@ -58,10 +58,10 @@ impl Objects {
         file: &'a OpenObject,
         range: &Range<u64>,
     ) -> Option<DirectImage<'a>> {
-        // Snapshots, conflict copies and the recovery from a failed flush use the page cache.
+        // Snapshots, conflict copies and the recovery from a failed flush use the page cache. The
+        // points only read through it, and the kernel drops those pages after each direct write.
         if file.kind != Kind::File
             || self.snapshot.is_set()
-            || self.points.is_set()
             || self.image_trackers.is_active()
             || self.disk_errors.has_failed_flush()
         {

@@ -35,6 +35,7 @@ pub use fd_cache::{DirEntry, OpenObject, ReaddirCursor};
 pub use flush::FlushTarget;
 pub use flush_state::{FlushKind, FlushTicket};
 pub use locks::{LockGuard, Locks};
+pub use point_hooks::ChangePause;
 pub use rewrite::RewriteTarget;
 pub use table::Table;
 pub use times::{Housekeeper, Times, now as times_now};

@@ -1,14 +1,17 @@
 //! The hooks of recovery points. They run in both roles, and none of them fails: a change that
 //! cannot be saved ends the points instead.
 
-use super::{Change, Objects, Retention, credentials};
+use super::{Change, Objects, Retention, SnapshotWriter, credentials};
 use crate::id::ObjectId;
-use crate::limits::VIEW_RELEASE_TIMEOUT;
-use crate::os::sys::Sys;
+use crate::io::page_cache;
+use crate::limits::{EARLY_SAVE_STEP, PREFETCH_WINDOW, VIEW_RELEASE_TIMEOUT};
+use crate::os::sys::{Sys, find_next_data};
 use parking_lot::MutexGuard;
 use rustix::fd::{AsFd, BorrowedFd};
 use rustix::fs::Stat;
 use std::ffi::CStr;
+use std::ops::Range;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Keeps every change from beginning, until it is dropped.
@@ -53,6 +56,51 @@ impl Objects {
             self.save_for_points(object.as_fd(), change);
         }
         Ok(())
+    }
+
+    /// Returns true if a write to `range` would make the points read the old data.
+    pub fn has_unsaved_content(&self, file: impl AsFd, range: &Range<u64>) -> bool {
+        let find = |points: Arc<dyn SnapshotWriter>| {
+            points.find_unsaved(file.as_fd(), range.start, range.end)
+        };
+        self.points.get().and_then(find).is_some()
+    }
+
+    /// Brings the data that a write to `range` will save into the page cache. Without this, writers
+    /// would wait for the disk one after another, under the locks.
+    pub fn load_unsaved_content(&self, file: impl AsFd, range: Range<u64>) {
+        if self.has_unsaved_content(&file, &range) {
+            page_cache::prefetch_data(&file, range.clone());
+            page_cache::wait_for_data(&file, range);
+        }
+    }
+
+    /// Saves content that is about to be erased, for a limited time and while other operations
+    /// continue. Returns the bytes of data that were read, or `None` if all of `range` is saved.
+    pub fn save_early(&self, id: ObjectId, range: Range<u64>) -> Option<u64> {
+        let points = self.points.get()?;
+        let file = self.get_or_open(id).ok()?;
+        credentials::switch_to_root();
+        // This postpones the next point, also while only the other node has something left to save.
+        points.stage_early(file.as_fd(), 0, 0);
+
+        let began = Instant::now();
+        let mut bytes = 0;
+        let mut at = range.start;
+        while began.elapsed() < EARLY_SAVE_STEP {
+            let from = points.find_unsaved(file.as_fd(), at, range.end)?;
+            let data = find_next_data(&*file, from).ok()?.unwrap_or(range.end);
+            at = data.saturating_add(PREFETCH_WINDOW).min(range.end);
+
+            page_cache::prefetch_data(&*file, at..at.saturating_add(4 * PREFETCH_WINDOW));
+            self.load_unsaved_content(&*file, data.min(at)..at);
+            points.stage_early(file.as_fd(), from, at);
+            bytes += at.saturating_sub(data);
+            if at == range.end {
+                return None;
+            }
+        }
+        Some(bytes)
     }
 
     /// Runs `remove`, which removes or replaces `name` in `dir`. `stat` describes the object with

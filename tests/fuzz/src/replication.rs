@@ -345,6 +345,10 @@ fn run_query(objects: &Objects, request: &QueryRequest) {
         &QueryRequest::Read(id, offset, length) => {
             drop(verify::build_read_response(objects, (id, offset, length)))
         }
+        &QueryRequest::SaveEarly(id, from, to) => {
+            // Without points, there is nothing to save.
+            assert_eq!(objects.save_early(id, from..to), None);
+        }
         QueryRequest::Marks(_) | QueryRequest::Created | QueryRequest::Preserve(_) => {}
     }
 }

@@ -212,7 +212,15 @@ fn measure_cold<T>(
 ) -> Result<(T, Vec<Counters>)> {
     // This check ends with a flush, so the secondary has applied all earlier writes.
     rig.check_engines_healthy(config)?;
-    measure_cold_without_checks(rig, config, |rig| work(rig))
+    if let Some(pair) = rig.find_pair(config) {
+        pair.make_points(rig)?;
+    }
+
+    let result = measure_cold_without_checks(rig, config, |rig| work(rig))?;
+    if let Some(pair) = rig.find_pair(config) {
+        pair.check_points(rig)?;
+    }
+    Ok(result)
 }
 
 /// Like [`measure_cold`], for a pair that need not be in sync.

@@ -160,6 +160,34 @@ pub struct RewindSelection {
     pub point: Point,
     /// The paths to rewind. If there are none, it is all directories and volumes.
     pub paths: Vec<PathBuf>,
+    /// True if the rewind may overwrite the current content without storing it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_preserve: bool,
+}
+
+/// One step of a rewind, for the node that has the point.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct RewindRequest {
+    pub module: String,
+    pub node: String,
+    pub step: RewindStep,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RewindStep {
+    /// Returns the steps, and changes nothing.
+    Plan(RewindSelection),
+    /// Starts the operation, and returns its ID.
+    Begin {
+        selection: RewindSelection,
+        /// The changes in the plan.
+        confirmed: Vec<String>,
+        /// The limit of each wait for the application.
+        timeout: Duration,
+    },
+    /// Returns the events of the operation `id` after the first `skip`.
+    Poll { id: Uuid, skip: usize },
 }
 
 /// The recovery points of a module on one node.

@@ -188,7 +188,7 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
         ),
         Case::Restoring => (
             ConditionCode::RestoreUnfinished,
-            "{module} is down for a restore.",
+            "{module} is down for a restore or a rewind.",
             "",
             None,
         ),

@@ -501,7 +501,7 @@ const SOURCES: &[TemplateSource] = &[
     ),
     template_source!(
         "system": "start" "stop" "probe" "enter" "check-system" "check-services"
-            "server.sh" "boot.sh" "create.sh" "node.sh" "prepare.sh" "node-units.txt"
+            "server.sh" "boot.sh" "create.sh" "node.sh" "packages.sh" "prepare.sh" "node-units.txt"
             + "lib.sh" "audit"
     ),
     template_source!("nfs": "start" "stop" "probe" "check-server" "server.sh" + "lib.sh" "audit"),

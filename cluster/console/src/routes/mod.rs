@@ -7,6 +7,7 @@ mod diagnostics;
 mod metrics;
 mod modules;
 mod nodes;
+mod rewind;
 mod storage;
 
 use crate::router::{ApiRouter, Call};
@@ -177,6 +178,27 @@ pub fn build_api_routes() -> ApiRouter<Console> {
             admin,
             "Permanently deletes a conflict copy",
             storage::remove_conflict_copy,
+        )
+        .add_route(
+            &Method::GET,
+            "/api/v1/modules/{module}/points",
+            viewer,
+            "Lists the recovery points on all nodes",
+            rewind::list_points,
+        )
+        .add_route(
+            &Method::POST,
+            "/api/v1/modules/{module}/rewind",
+            admin,
+            "Begins to return the data to a recovery point, or only returns the plan",
+            rewind::rewind,
+        )
+        .add_route(
+            &Method::GET,
+            "/api/v1/modules/{module}/rewind",
+            admin,
+            "Returns the progress of a rewind",
+            rewind::get_progress,
         )
         .add_route(
             &Method::POST,

@@ -2,6 +2,7 @@
 
 use super::ConsoleCall;
 use super::audit::log_command;
+use super::rewind::mark_maintenance;
 use crate::api::{
     ClientParam, ConflictCopyList, LagResponse, ModuleCommandParams, ModuleParam, NoParams,
     SourceParam, Verb,
@@ -19,6 +20,7 @@ use cluster_api::setup::{ModuleCheckResult, NewModule, Templates};
 use cluster_api::status::{ClusterStatus, ModuleStatus};
 use cluster_api::{self as api, Request, SCHEMA};
 use cluster_ops::goal::{CommandKind, Goal};
+use cluster_ops::points::Subject;
 use cluster_ops::wait::Wait;
 use fsrepl::engine::control::{self, api as engine};
 use fsrepl::engine::options::Ack;
@@ -239,6 +241,9 @@ pub async fn run_module_command(
         let before = kind.map(|_| fetch_status(daemon, &module)).transpose()?;
         if !command.dry_run {
             log_command(daemon, &module, &principal, &text, from);
+            if verb == Verb::Maintenance && command.on != Some(false) {
+                mark_maintenance(daemon, Subject::Module(&module));
+            }
         }
         let response: api::CommandResponse =
             control::decode_response("the daemon", daemon.execute(request)?)?;

@@ -2,6 +2,7 @@
 
 use super::ConsoleCall;
 use super::audit::log_command;
+use super::rewind::mark_maintenance;
 use crate::api::{MaintenanceCommand, NoParams, NodeParam};
 use crate::blocking::Workload;
 use crate::response::{HttpFailure, decode_response};
@@ -11,6 +12,7 @@ use cluster_api::Request;
 use cluster_api::health::acknowledgements::{AcknowledgeRequest, AcknowledgeResponse};
 use cluster_api::maintenance::{NodeMaintenance, NodeMaintenanceRequest};
 use cluster_api::operation::{CancelRequest, CancelResponse};
+use cluster_ops::points::Subject;
 
 pub async fn switch_maintenance(
     Call {
@@ -32,6 +34,9 @@ pub async fn switch_maintenance(
                 if module.nodes.contains(&member.id) {
                     log_command(daemon, &module.name, &principal, &command, from);
                 }
+            }
+            if input.on {
+                mark_maintenance(daemon, Subject::Node(Some(&node)));
             }
         }
         daemon.execute(Request::NodeMaintenance(NodeMaintenanceRequest {

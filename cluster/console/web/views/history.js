@@ -7,6 +7,7 @@ import { t, translateCode } from "../i18n.js";
 import { buildLink } from "../router.js";
 import { hasRole, state } from "../state.js";
 import { layOutTimeline } from "../timeline.js";
+import { recoveryPoints } from "./rewind.js";
 import { badge, card, prose, selectField, time } from "./widgets.js";
 
 const POLL_PAUSE_MS = 3000;
@@ -78,6 +79,8 @@ function timeline(records, seconds) {
     h("div", { class: "scale" }, ticks.map(({ left, label }) => place(h("small", {}, label), left))));
 }
 
+const listMirrors = () => (state.status?.modules ?? []).filter(({ kind }) => kind === "mirror").map(({ name }) => name);
+
 export function historyScreen() {
   /** @type {keyof typeof PERIODS} */
   let period = "day";
@@ -92,6 +95,7 @@ export function historyScreen() {
       ({ omitted }) => omitted > 0 && h("p", { class: "callout" }, t("records_omitted", { count: omitted })),
       ({ records }) => records.length > 0 && h("section", { class: "card" }, timeline(records, seconds)),
       ({ records }) => h("section", { class: "card" }, newestFirst(records.map(recordRow))))),
+    keyedRegion(() => listMirrors().join(" "), () => listMirrors().map(recoveryPoints)),
   ];
 }
 

@@ -8,6 +8,7 @@ import { findBackupStatus } from "../model.js";
 import { buildLink } from "../router.js";
 import { findModule, getDetails, hasRole, state } from "../state.js";
 import { HISTORY_PAUSE_MS, loadHistory } from "./chart.js";
+import { recoveryPoints } from "./rewind.js";
 import { lastBackup, moduleRegion } from "./summary.js";
 import { card, copyable, facts, newestFiles, spaceGauge, table, time } from "./widgets.js";
 
@@ -110,6 +111,7 @@ export function storageTab(module) {
   return [
     withPolling(HISTORY_PAUSE_MS, loadSpace, [moduleRegion(module, fileSystems), moduleRegion(module, volumes)]),
     moduleRegion(module, backups),
+    recoveryPoints(module),
     withPolling(CHECK_PAUSE_MS, loadNewestFiles, moduleRegion(module, conflictCopies)),
   ];
 }

@@ -28,7 +28,6 @@ use rewind::Attempt;
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use std::cell::RefCell;
 use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -38,6 +37,7 @@ use volume::Volume;
 const REQUESTED_SLOT: &str = "requested_slot";
 
 /// The steps of a restore, for the operator.
+#[derive(Debug, Serialize, Deserialize)]
 pub struct Description {
     /// All steps. There are none if nothing would be changed.
     pub steps: Vec<String>,
@@ -123,7 +123,13 @@ fn plan_changes(
     status: &ModuleStatus,
     action: &RestoreAction,
 ) -> Result<(Option<Plan>, Vec<String>), Failure> {
-    let journal = control.peek_journal();
+    // The daemon plans a rewind, and must not use the mounts.
+    let is_rewind = matches!(action, RestoreAction::Rewind(_));
+    let journal = if is_rewind {
+        None
+    } else {
+        control.peek_journal()
+    };
     let pending = journal
         .as_ref()
         .and_then(|journal| journal.pending.as_ref());
@@ -226,6 +232,7 @@ pub(crate) fn execute(
         is_changed: false,
         has_cancelled_copy: false,
         rewind: None,
+        has_run_rewind: false,
     };
     let result = if control.has_begun() {
         run.conclude()
@@ -241,6 +248,9 @@ pub(crate) fn execute(
             return run.discard(!changes.is_empty());
         }
         control.describe_preparation(&status)?;
+        if let RestoreAction::Rewind(selection) = &task.action {
+            rewind::check_in_advance(&control, &status, selection)?;
+        }
         run.mount(&status, plan.as_ref())
             .and_then(|()| run.change_data(plan))
     };
@@ -277,6 +287,9 @@ pub(crate) fn execute(
         Some(Attempt::Complete(outcome)) => Some(outcome),
         None => None,
     };
+    if operation.is_interrupted() {
+        operation.warn("the operation was interrupted too late to be cancelled".into());
+    }
     let is_in_sync = serving.map_err(|failure| {
         let name = &task.module;
         let mut hint = format!("see `understudy log {name}`");
@@ -393,6 +406,7 @@ struct Run<'a> {
     has_cancelled_copy: bool,
     /// The result of the rewind that is, or that ends, the requested change.
     rewind: Option<Attempt>,
+    has_run_rewind: bool,
 }
 
 impl Host for Run<'_> {
@@ -424,9 +438,8 @@ impl Run<'_> {
     /// Makes the files accessible here, after any repair, format or rewind of a volume.
     fn mount(&mut self, before: &ModuleStatus, plan: Option<&Plan>) -> EngineResult {
         let control = self.control;
-        let action = self.action;
         let has_volumes = !control.module.volume_devices().is_empty();
-        let state = match action {
+        let state = match self.action {
             RestoreAction::Check { .. } => Some(RestoreState::Unmounted),
             RestoreAction::From(BackupSelection {
                 reformat: Some(_), ..
@@ -436,16 +449,16 @@ impl Run<'_> {
             _ => Some(control.initial_state).filter(|state| state.is_unmounted()),
         };
 
-        let this = RefCell::new(self);
         let check = &|| plan.map_or(Ok(()), |plan| plan.check_source_is_complete(control));
-        let run = &|| this.borrow_mut().change_unmounted_volumes();
+        let run = &mut || self.change_unmounted_volumes();
         let work = state.map(|state| VolumeWork { state, check, run });
         control.mount_without_application(before, work)
     }
 
     fn change_unmounted_volumes(&mut self) -> EngineResult {
         let control = self.control;
-        self.settle_rewind(self.action)?;
+        // The stop of the application was the commit point.
+        self.run_rewind(|| Ok(()))?;
         match self.action {
             RestoreAction::Check { volume } => {
                 self.is_changed = Volume::find(control, volume)?.repair()?;
@@ -454,21 +467,15 @@ impl Run<'_> {
                 reformat: Some(volume),
                 ..
             }) => Volume::find(control, volume)?.format()?,
-            // The stop of the application was the commit point.
-            RestoreAction::Rewind(selection) => {
-                self.rewind = Some(rewind::perform(control, selection, || Ok(()))?);
-            }
             _ => {}
         }
         Ok(())
     }
 
-    /// Ends an interrupted rewind, which is all that `--resume` or `--undo` then does.
-    fn settle_rewind(&mut self, action: &RestoreAction) -> EngineResult {
-        if let Some(outcome) = rewind::settle(self.control, action)?
-            && matches!(action, RestoreAction::Resume | RestoreAction::Undo)
-        {
-            self.rewind = Some(Attempt::Complete(outcome));
+    /// Ends an interrupted rewind, and performs a requested one. Only the first call has an effect.
+    fn run_rewind(&mut self, commit: impl FnOnce() -> EngineResult) -> EngineResult {
+        if !std::mem::replace(&mut self.has_run_rewind, true) {
+            self.rewind = rewind::run(self.control, self.action, commit)?;
         }
         Ok(())
     }
@@ -500,12 +507,7 @@ impl Run<'_> {
         {
             return Err(cause);
         }
-        // The worker may have been undoing a rewind, also before another action.
-        let is_rewind = matches!(self.action, RestoreAction::Rewind(_));
-        self.settle_rewind(match is_rewind {
-            true => &RestoreAction::Resume,
-            false => self.action,
-        })?;
+        self.rewind = rewind::conclude(control, self.action)?;
         if self.rewind.is_some() {
             return Ok(None);
         }
@@ -547,12 +549,7 @@ impl Run<'_> {
         if matches!(self.action, RestoreAction::Check { .. }) {
             return self.conclude_check().map(|()| None);
         }
-        if self.rewind.is_none() {
-            self.settle_rewind(self.action)?;
-        }
-        if let (RestoreAction::Rewind(selection), None) = (self.action, &self.rewind) {
-            self.rewind = Some(rewind::perform(control, selection, || control.commit())?);
-        }
+        self.run_rewind(|| control.commit())?;
         match plan {
             _ if self.rewind.is_some() => Ok(None),
             Some(plan) if plan.no_preserve => self.overwrite(&plan).map(|()| None),

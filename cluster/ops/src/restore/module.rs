@@ -7,7 +7,7 @@ use crate::wait::Progress;
 use cluster_api::backup::RestoreState;
 use cluster_api::status::{ClusterStatus, ModuleOnNode, ModuleStatus};
 use cluster_api::step::NodeStep;
-use cluster_api::{CommandResponse, EngineRequest, EngineResponse, ModuleCommand, Request};
+use cluster_api::{CommandResponse, ModuleCommand, Request};
 use cluster_config::{Module, Problem, ReplicateConfig};
 use cluster_core::failover::{ReasonCode, State};
 use cluster_core::hold::RestoreParticipant;
@@ -33,7 +33,7 @@ pub struct VolumeWork<'a> {
     pub state: RestoreState,
     /// The last check, after the application has stopped and before anything is changed.
     pub check: &'a dyn Fn() -> EngineResult,
-    pub run: &'a dyn Fn() -> EngineResult,
+    pub run: &'a mut dyn FnMut() -> EngineResult,
 }
 
 /// The module that is being restored.
@@ -342,7 +342,7 @@ impl<'a> ModuleControl<'a> {
         self.start_as_primary(before)?;
         // This node may also have the state of an older operation, until it is the primary.
         let local = self.fetch_status()?.local.restore;
-        if let Some(work) = &work {
+        if let Some(work) = work {
             if local != state {
                 return Err(
                     self.refuse("this node is still catching up with an earlier restore", "")
@@ -556,9 +556,6 @@ impl<'a> ModuleControl<'a> {
                 is_in_sync && !peer.restore.is_in_progress()
             }))
         })?;
-        if operation.is_interrupted() {
-            operation.warn("the operation was interrupted too late to be cancelled".into());
-        }
         if is_unmanaged {
             let name = &self.module.name;
             operation.warn(format!(
@@ -597,6 +594,17 @@ impl<'a> ModuleControl<'a> {
         ))
     }
 
+    /// Returns the space of the file system that holds `table` on `node`.
+    pub fn query_free_space(
+        &self,
+        node: &str,
+        table: &ReplicateConfig,
+    ) -> Result<FreeSpace, Failure> {
+        let request = engine::Request::FreeSpace {};
+        let daemon = self.operation.daemon;
+        daemon.call_engine(&self.module.name, node, Some(&table.name), request)
+    }
+
     /// Returns the free space in bytes on each node on which a write to `root` allocates space that
     /// [`ModuleControl::measure_local_disk`] does not show. A node without an engine is omitted.
     pub fn measure_backing_space(&self, root: &Path) -> Vec<(String, u64)> {
@@ -613,14 +621,8 @@ impl<'a> ModuleControl<'a> {
             return Vec::new();
         };
         let measure = |node: &ModuleOnNode| {
-            let request = Request::Engine(EngineRequest {
-                module: self.module.name.clone(),
-                node: Some(node.node.clone()),
-                directory: Some(table.name.clone()),
-                request: engine::Request::FreeSpace {},
-            });
-            let response: EngineResponse<FreeSpace> = self.operation.call(request).ok()?;
-            Some((response.node, response.answer.bytes))
+            let space = self.query_free_space(&node.node, table).ok()?;
+            Some((node.node.clone(), space.bytes))
         };
         let is_hidden = |node: &&ModuleOnNode| {
             node.reachable && (node.node != status.node || table.volume.is_some())

@@ -2,12 +2,14 @@
 
 use super::module::ModuleControl;
 use crate::wait::Progress;
+use cluster_api::Timestamp;
 use cluster_api::backup::{RestoreAction, RewindSelection};
-use cluster_api::{EngineRequest, EngineResponse, Request, Timestamp};
+use cluster_api::status::ModuleStatus;
 use cluster_config::ReplicateConfig;
+use cluster_core::failover::State;
 use fsrepl::apply::Exclude;
 use fsrepl::engine::backup_lock::BackupLock;
-use fsrepl::engine::control::api::{self as engine, FreeSpace, FreezeResponse};
+use fsrepl::engine::control::api::{self as engine, FreezeResponse};
 use fsrepl::engine::control::call_engine;
 use fsrepl::engine::mount::private::open_superseded_directory;
 use fsrepl::engine::options::EngineResult;
@@ -15,7 +17,7 @@ use fsrepl::engine::points::POINTS_UNCHECKED;
 use fsrepl::limits::VIEW_START_TIMEOUT;
 use fsrepl::preserve::points::{Point, PointCause, PointList, compute_reserve};
 use fsrepl::preserve::snapshot::frozen::FrozenTree;
-use fsrepl_tools::restore::rewind::{Difference, Rewinder, Trees, Version};
+use fsrepl_tools::restore::rewind::{Difference, Options, Rewinder, Trees, Version};
 use fsrepl_tools::restore::{Host, Target};
 use fsrepl_types::report::{Failure, FailureKind, format_bytes};
 use rustix::io::Errno;
@@ -66,22 +68,6 @@ fn fail(control: &ModuleControl<'_>, err: &io::Error) -> Failure {
     interruption.unwrap_or_else(|| operation.fail(FailureKind::Failed, err.to_string(), ""))
 }
 
-fn call_engine_on<A: DeserializeOwned>(
-    control: &ModuleControl<'_>,
-    node: &str,
-    directory: Option<&str>,
-    request: engine::Request,
-) -> Result<A, Failure> {
-    let request = Request::Engine(EngineRequest {
-        module: control.module.name.clone(),
-        node: Some(node.to_owned()),
-        directory: directory.map(str::to_owned),
-        request,
-    });
-    let response: EngineResponse<A> = control.operation.call(request)?;
-    Ok(response.answer)
-}
-
 /// Returns the relative paths to rewind in each directory and image of the module.
 fn select_paths(
     control: &ModuleControl<'_>,
@@ -129,10 +115,12 @@ pub(super) fn describe(
     selection: &RewindSelection,
 ) -> Result<Vec<String>, Failure> {
     select_paths(control, selection)?;
-    let list: PointList = call_engine_on(control, node, None, engine::Request::ListPoints {})?;
+    let daemon = control.operation.daemon;
+    let request = engine::Request::ListPoints {};
+    let list: PointList = daemon.call_engine(&control.module.name, node, None, request)?;
     if !list.points.contains(&selection.point) {
         let hint = format!("see `understudy rewind {}`", control.module.name);
-        return Err(control.refuse("this node no longer has the point", &hint));
+        return Err(control.refuse(&format!("{node} no longer has the point"), &hint));
     }
 
     let mut subjects = Vec::from_iter(selection.paths.iter().map(|it| it.display().to_string()));
@@ -140,7 +128,12 @@ pub(super) fn describe(
         subjects.push("all directories and volumes".to_owned());
     }
     let time = Timestamp::from(selection.point.time());
-    let mut steps = vec!["keep the present state as a recovery point".to_owned()];
+    let mut steps = vec![match selection.no_preserve {
+        true => {
+            "keep the present state only if there is room; it may be lost permanently".to_owned()
+        }
+        false => "keep the present state as a recovery point".to_owned(),
+    }];
     steps.extend(subjects.iter().map(|it| format!("return {it} to {time}")));
     if !control.module.is_system() {
         steps.push("leave the programs as they are; no package is downgraded".to_owned());
@@ -154,9 +147,39 @@ fn open_rewinder(control: &ModuleControl<'_>) -> Result<Rewinder, Failure> {
     Rewinder::open(&directories).map_err(|err| fail(control, &err))
 }
 
-/// Ends an interrupted rewind, if there is one. `--resume` completes it, and any other action first
-/// undoes it. No volume may be mounted if one is pending.
-pub(super) fn settle(
+/// Ends an interrupted rewind, and then performs `action` if that is a rewind. This runs on the
+/// primary, with no volume mounted. `commit` ensures that the application stays stopped until the
+/// rewind has ended. Returns `None` if `action` has yet to be performed.
+///
+/// # Errors
+/// A rewind may be pending.
+pub(super) fn run(
+    control: &ModuleControl<'_>,
+    action: &RestoreAction,
+    commit: impl FnOnce() -> EngineResult,
+) -> Result<Option<Attempt>, Failure> {
+    let settled = settle(control, action)?;
+    match action {
+        RestoreAction::Rewind(selection) => perform(control, selection, commit).map(Some),
+        RestoreAction::Resume | RestoreAction::Undo => Ok(settled.map(Attempt::Complete)),
+        _ => Ok(None),
+    }
+}
+
+/// Like [`run`], after the worker of `action` has died. It begins nothing new.
+pub(super) fn conclude(
+    control: &ModuleControl<'_>,
+    action: &RestoreAction,
+) -> Result<Option<Attempt>, Failure> {
+    match action {
+        RestoreAction::Rewind(_) => run(control, &RestoreAction::Resume, || Ok(())),
+        _ => run(control, action, || Ok(())),
+    }
+}
+
+/// Ends an interrupted rewind, if there is one. `--resume` completes it, and any other action
+/// undoes it if possible.
+fn settle(
     control: &ModuleControl<'_>,
     action: &RestoreAction,
 ) -> Result<Option<RewindOutcome>, Failure> {
@@ -170,9 +193,14 @@ pub(super) fn settle(
         return rewinder.discard(host).map(|()| None).map_err(fail);
     }
 
-    let (version, step) = match action {
-        RestoreAction::Resume => (Version::Rewound, "completing the interrupted rewind"),
-        _ => (Version::Original, "undoing the interrupted rewind"),
+    let is_reversible = rewinder.is_reversible().map_err(fail)?;
+    if *action == RestoreAction::Undo && !is_reversible {
+        let reason = "the interrupted rewind had --no-preserve, so it can only be resumed";
+        return Err(control.refuse(reason, ""));
+    }
+    let (version, step) = match is_reversible && *action != RestoreAction::Resume {
+        true => (Version::Original, "undoing the interrupted rewind"),
+        false => (Version::Rewound, "completing the interrupted rewind"),
     };
     control.operation.begin_step(step, Value::Null);
     rewinder.finish(version, host).map_err(fail)?;
@@ -182,12 +210,7 @@ pub(super) fn settle(
     }))
 }
 
-/// Rewinds the data, on the primary and with no volume mounted. `commit` ensures that the
-/// application stays stopped until the rewind has ended.
-///
-/// # Errors
-/// The rewind may be pending.
-pub(super) fn perform(
+fn perform(
     control: &ModuleControl<'_>,
     selection: &RewindSelection,
     commit: impl FnOnce() -> EngineResult,
@@ -214,7 +237,7 @@ pub(super) fn perform(
     rewinder.finish(Version::Rewound, host).map_err(fail)?;
     Ok(Attempt::Complete(RewindOutcome {
         version: Version::Rewound,
-        previous: Some(previous),
+        previous: (!selection.no_preserve).then_some(previous),
     }))
 }
 
@@ -226,7 +249,6 @@ fn stage(
     host: &mut Flusher<'_>,
 ) -> Result<Point, Failure> {
     let fail = |err| fail(control, &err);
-    let paths = select_paths(control, selection)?;
     control
         .operation
         .begin_step("finding the changes", Value::Null);
@@ -235,26 +257,74 @@ fn stage(
     let cause = PointCause::Rewind;
     let previous: Point = call_local_engine(control, &engine::Request::MakePoint { cause })?;
     let view = pin(control, selection.point)?;
-    let trees = open_trees(&view, previous).map_err(fail)?;
+    let trees = open_trees(&view).map_err(fail)?;
+    let differences = compare(control, selection, &view, &trees)?;
 
-    let mut differences = Vec::new();
-    for ((trees, directory), paths) in trees.iter().zip(&view.directories).zip(&paths) {
-        let exclude = Exclude::new(&directory.exclude).map_err(|it| fail(io::Error::other(it)))?;
-        require_existence(control, trees, directory, paths)?;
-        let difference = Difference::find(trees, &exclude, paths, directory.volume.is_some());
-        differences.push(difference.map_err(fail)?);
-    }
-    let sizes = differences.iter().map(Difference::estimate_space);
-    let sizes = sizes.collect::<io::Result<Vec<u64>>>().map_err(fail)?;
-    require_space(control, sizes.iter().sum())?;
-
-    let step = "storing both versions of the changes";
-    control.operation.begin_step(step, Value::Null);
-    for (index, difference) in differences.iter().enumerate() {
-        host.total_bytes = sizes[index] / 2;
+    control
+        .operation
+        .begin_step("storing the changes", Value::Null);
+    for (index, (difference, size)) in differences.iter().enumerate() {
+        host.total_bytes = if selection.no_preserve {
+            *size
+        } else {
+            size / 2
+        };
         rewinder.stage(index, difference, host).map_err(fail)?;
     }
     Ok(previous)
+}
+
+/// Finds the obstacles to a rewind while the application is still running, if that is possible.
+pub(super) fn check_in_advance(
+    control: &ModuleControl<'_>,
+    status: &ModuleStatus,
+    selection: &RewindSelection,
+) -> EngineResult {
+    let local = status.state_on_node(&status.node);
+    if !local.is_some_and(|local| local.is_serving() || local.state == State::Second) {
+        return Ok(());
+    }
+    // A running backup has the only pin, until the stop of the module ends it.
+    let Ok(_lock) = BackupLock::acquire(control.run, &control.module.name) else {
+        return Ok(());
+    };
+
+    control
+        .operation
+        .begin_step("checking the changes", Value::Null);
+    let view = pin(control, selection.point)?;
+    let trees = open_trees(&view).map_err(|err| fail(control, &err))?;
+    compare(control, selection, &view, &trees).map(drop)
+}
+
+/// Returns what differs in each directory, with the space that it needs. Fails if the rewind could
+/// not be completed.
+fn compare<'a>(
+    control: &ModuleControl<'_>,
+    selection: &RewindSelection,
+    view: &FreezeResponse,
+    trees: &'a [Trees],
+) -> Result<Vec<(Difference<'a>, u64)>, Failure> {
+    let fail = |err| fail(control, &err);
+    let paths = select_paths(control, selection)?;
+
+    let mut differences = Vec::new();
+    for ((trees, directory), paths) in trees.iter().zip(&view.directories).zip(&paths) {
+        require_existence(control, trees, directory, paths)?;
+        let exclude = Exclude::new(&directory.exclude).map_err(|it| fail(io::Error::other(it)))?;
+        let options = Options {
+            keeps_sizes: directory.volume.is_some(),
+            is_reversible: !selection.no_preserve,
+        };
+
+        let difference = Difference::find(trees, &exclude, paths, options).map_err(fail)?;
+        difference.require_unlocked().map_err(fail)?;
+        let size = difference.estimate_space().map_err(fail)?;
+        differences.push((difference, size));
+    }
+
+    require_space(control, selection, differences.iter().map(|it| it.1).sum())?;
+    Ok(differences)
 }
 
 /// The daemon neither waits long enough for these requests, nor passes all of them on.
@@ -282,10 +352,9 @@ fn pin(control: &ModuleControl<'_>, point: Point) -> Result<FreezeResponse, Fail
     view.ok_or_else(|| control.refuse("the point cannot be read yet", "try again"))
 }
 
-fn open_trees(view: &FreezeResponse, previous: Point) -> io::Result<Vec<Trees>> {
-    let later = view.chain.skip_to(previous.id);
-    let later = later.ok_or_else(|| io::Error::other("the newest point was given up"))?;
-
+/// Opens the pinned point, and the state at which it was pinned.
+fn open_trees(view: &FreezeResponse) -> io::Result<Vec<Trees>> {
+    let later = view.chain.skip_to_open_segment();
     let mut trees = Vec::new();
     for (index, directory) in view.directories.iter().enumerate() {
         let root = open_superseded_directory(&directory.path).ok_or_else(|| {
@@ -318,17 +387,19 @@ fn require_existence(
 
 /// A lack of space during the copy would end the points, including the one that is being read. All
 /// directories may share one file system.
-fn require_space(control: &ModuleControl<'_>, needed: u64) -> EngineResult {
+fn require_space(
+    control: &ModuleControl<'_>,
+    selection: &RewindSelection,
+    needed: u64,
+) -> EngineResult {
     let status = control.fetch_status()?;
     for node in status.nodes.iter().filter(|node| node.reachable) {
         for table in &control.module.replicate {
-            let request = engine::Request::FreeSpace {};
-            let space: FreeSpace =
-                match call_engine_on(control, &node.node, Some(&table.name), request) {
-                    // A node without an engine receives only the result, in its resync.
-                    Err(failure) if failure.kind == FailureKind::Unreachable => continue,
-                    other => other?,
-                };
+            let space = match control.query_free_space(&node.node, table) {
+                // A node without an engine receives only the result, in its resync.
+                Err(failure) if failure.kind == FailureKind::Unreachable => continue,
+                other => other?,
+            };
             let available = space
                 .bytes
                 .saturating_sub(compute_reserve(space.total_bytes));
@@ -340,8 +411,13 @@ fn require_space(control: &ModuleControl<'_>, needed: u64) -> EngineResult {
                     node.node,
                     format_bytes(available)
                 );
-                let hint = "free some space, rewind less with --path, or copy the files out with \
-                            `understudy backup --at`";
+                let hint = match selection.no_preserve {
+                    true => "free some space, or rewind less with --path",
+                    false => {
+                        "free some space, rewind less with --path, or give up the present state \
+                         with --no-preserve"
+                    }
+                };
                 return Err(control.refuse(&reason, hint));
             }
         }

@@ -477,6 +477,10 @@ impl BulkChannel for BulkClient {
 }
 
 impl PeerCopy for BulkClient {
+    fn saves_early(&self) -> bool {
+        self.has_feature(op::SAVES_EARLY)
+    }
+
     fn query(&self, request: QueryRequest) -> Option<QueryResult> {
         let (primary, _) = self.connection.session.get()?;
         // The session is checked last, so that the number belongs to it and covers every change.

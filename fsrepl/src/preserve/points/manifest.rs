@@ -1,7 +1,7 @@
 //! The list of a replica's segments, of which every directory has a copy.
 //! `docs/internals/formats.md` describes the file.
 
-use super::Point;
+use super::{Point, read_clock_ms};
 use crate::os::durable;
 use crate::os::sys::fd_path;
 use crate::preserve::snapshot::segment::{SegmentSize, open_views_dir};
@@ -38,6 +38,19 @@ pub(super) struct Segment {
     pub began_ms: u64,
     /// Its size in each directory. It is empty while the segment is open.
     pub sizes: Vec<SegmentSize>,
+}
+
+impl Segment {
+    /// Returns a new segment that does not begin at a point.
+    pub fn continuation() -> Segment {
+        Segment {
+            id: Uuid::new_v4(),
+            point: None,
+            exclude: Vec::new(),
+            began_ms: read_clock_ms(),
+            sizes: Vec::new(),
+        }
+    }
 }
 
 impl Manifest {

@@ -21,15 +21,14 @@ mod startup;
 mod tests;
 
 use crate::os::durable::replace_without_flush;
-use crate::os::sys::stat_if_present;
 pub use compaction::compute_reserve;
 pub use pin::Pinned;
-use rustix::io::Errno;
+use schemars::JsonSchema;
 pub use startup::list_stored_points;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use crate::limits::POINT_PAUSE_TIMEOUT;
-use crate::objects::{DiskErrorLog, Objects, RESTORE_DIR, WriterSlot, credentials, times_now};
+use crate::objects::{ChangePause, DiskErrorLog, Objects, WriterSlot, credentials, times_now};
 use crate::preserve::snapshot::Snapshot;
 use crate::preserve::snapshot::segment::SegmentSize;
 use crate::preserve::snapshot::validity::{Validity, Wakeup};
@@ -42,13 +41,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use uuid::Uuid;
 
-/// The directory of a rewind in [`RESTORE_DIR`].
-pub const REWIND_AREA: &str = "rewind";
-/// The file in it that exists while the application's files may be a mixture of two states.
-pub const REWIND_PENDING: &str = "pending";
-
 /// The reason why a point was made.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum PointCause {
     Periodic,
@@ -104,6 +98,41 @@ pub struct PointDirectory {
     pub disk_errors: Arc<DiskErrorLog>,
 }
 
+/// The files of a [`PointStore`] in the run directory.
+pub struct RunFiles {
+    /// Passes the latest loss on to the next engine.
+    loss: PathBuf,
+    /// Exists while the application's files may be a mixture of two states.
+    hold: PathBuf,
+}
+
+impl RunFiles {
+    pub fn locate(run: &Path, name: &str) -> RunFiles {
+        RunFiles {
+            loss: run.join(format!("{name}.points-lost")),
+            hold: run.join(format!("{name}.points-held")),
+        }
+    }
+
+    /// Prevents new points while a restore or a rewind is unfinished, or permits them again.
+    pub fn set_hold(&self, is_on: bool) -> io::Result<()> {
+        if is_on {
+            return std::fs::write(&self.hold, "");
+        }
+        match std::fs::remove_file(&self.hold) {
+            Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(()),
+            other => other,
+        }
+    }
+
+    fn ensure_no_hold(&self) -> io::Result<()> {
+        match self.hold.try_exists()? {
+            true => Err(io::Error::other("a restore or a rewind is unfinished")),
+            false => Ok(()),
+        }
+    }
+}
+
 /// The points of a replica.
 pub struct PointStore {
     directories: Vec<PointDirectory>,
@@ -111,8 +140,7 @@ pub struct PointStore {
     /// False if the only points are those of running backups.
     is_enabled: bool,
     boot: String,
-    /// The file in the run directory that passes the latest loss on to the next engine.
-    loss_file: PathBuf,
+    files: RunFiles,
     /// Taken before the object locks.
     state: Mutex<State>,
     /// A copy of the state for those who must not wait for a disk. This is a leaf lock.
@@ -175,6 +203,14 @@ impl Chain {
     }
 }
 
+fn pause_changes<'a>(objects: &[&'a Objects]) -> io::Result<Vec<ChangePause<'a>>> {
+    let deadline = Instant::now() + POINT_PAUSE_TIMEOUT;
+    let pauses = objects.iter().map(|it| it.pause_changes(deadline));
+    pauses
+        .collect::<Option<_>>()
+        .ok_or_else(|| io::Error::other("a write has not completed in time"))
+}
+
 fn read_clock_ms() -> u64 {
     UNIX_EPOCH
         .elapsed()
@@ -198,12 +234,18 @@ impl PointStore {
         if !self.is_enabled || state.is_short_of_space || state.is_closed {
             return false;
         }
+        if self.files.ensure_no_hold().is_err() {
+            return false;
+        }
         let Some(chain) = &state.chain else {
             // A fault that has just ended the points would probably end the next one too.
             let is_recent = |loss: &PointLoss| is_younger(loss.time_ms, interval);
             return !state.loss.as_ref().is_some_and(is_recent);
         };
 
+        if chain.writers.iter().any(|it| it.expects_erasure()) {
+            return false;
+        }
         let is_listed = |segment: &Segment| {
             let point = segment.point;
             point.is_some_and(|point| point.cause != PointCause::Backup)
@@ -246,13 +288,10 @@ impl PointStore {
             return Err(io::Error::other(reason));
         }
 
-        let deadline = Instant::now() + POINT_PAUSE_TIMEOUT;
-        let pauses = objects.iter().map(|it| it.pause_changes(deadline));
-        let _pauses = pauses
-            .collect::<Option<Vec<_>>>()
-            .ok_or_else(|| io::Error::other("a write has not completed in time"))?;
-        if cause != PointCause::Backup && self.is_rewind_pending()? {
-            return Err(io::Error::other("a rewind is unfinished"));
+        let _pauses = pause_changes(objects)?;
+        // A rewind makes its point under its own hold, before it changes anything.
+        if !matches!(cause, PointCause::Backup | PointCause::Rewind) {
+            self.files.ensure_no_hold()?;
         }
 
         let point = Point {
@@ -282,16 +321,18 @@ impl PointStore {
         result.map(|()| point)
     }
 
-    fn is_rewind_pending(&self) -> io::Result<bool> {
-        let path = format!("{RESTORE_DIR}/{REWIND_AREA}/{REWIND_PENDING}");
-        for directory in &self.directories {
-            match stat_if_present(&directory.root, &path) {
-                Ok(None) | Err(Errno::NOTDIR) => {}
-                Ok(Some(_)) => return Ok(true),
-                Err(err) => return Err(err.into()),
-            }
-        }
-        Ok(false)
+    /// Begins a segment without a point, so that a reader of an older point can also see the
+    /// present state. The rules of [`Self::make_point`] apply.
+    pub fn split_segment(&self, objects: &[&Objects]) -> io::Result<()> {
+        credentials::switch_to_root();
+        let state = &mut *self.state.lock();
+        self.collect_ended_chain(state);
+        let Some(chain) = state.chain.as_mut().filter(|_| !state.is_closed) else {
+            return Ok(());
+        };
+
+        let _pauses = pause_changes(objects)?;
+        self.begin_segment(chain, Segment::continuation(), false)
     }
 
     fn create_chain(&self, segments: Vec<Segment>) -> Chain {
@@ -381,7 +422,7 @@ impl PointStore {
 
         if let Some(loss) = state.loss.as_ref().filter(|_| previous.loss != state.loss) {
             let content = serde_json::to_vec(loss).map_err(io::Error::from);
-            if let Err(err) = content.and_then(|it| replace_without_flush(&self.loss_file, &it)) {
+            if let Err(err) = content.and_then(|it| replace_without_flush(&self.files.loss, &it)) {
                 tracing::warn!(%err, "failed to record the loss of the recovery points");
             }
         }

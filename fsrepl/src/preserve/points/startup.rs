@@ -1,9 +1,7 @@
 //! Decides whether the points of an earlier engine are still valid, and continues them.
 
 use super::manifest::{Manifest, Segment};
-use super::{
-    Chain, Point, PointCause, PointDirectory, PointList, PointStore, State, read_clock_ms,
-};
+use super::{Chain, Point, PointCause, PointDirectory, PointList, PointStore, RunFiles, State};
 use crate::identity::{boot_id, cache_marker};
 use crate::preserve::snapshot::segment::{open_segment_log, recover_segment};
 use crate::preserve::snapshot::validity::remove_manifest_durably;
@@ -12,8 +10,6 @@ use fsrepl_types::report::DataState;
 use parking_lot::Mutex;
 use rustix::fd::{AsFd, OwnedFd};
 use std::io;
-use std::path::PathBuf;
-use uuid::Uuid;
 
 const LOST_CACHE: &str = "this node has lost power, or its disk has failed";
 
@@ -28,14 +24,14 @@ impl PointStore {
         meta_dirs: Vec<OwnedFd>,
         identity: Option<&Identity>,
         is_enabled: bool,
-        loss_file: PathBuf,
+        files: RunFiles,
     ) -> io::Result<PointStore> {
         let store = PointStore {
             directories,
             meta_dirs: meta_dirs.into(),
             is_enabled,
             boot: boot_id()?,
-            loss_file,
+            files,
             state: Mutex::default(),
             list: Mutex::default(),
             wakeup: Default::default(),
@@ -44,7 +40,7 @@ impl PointStore {
         let mut state = State::default();
         if is_enabled {
             // The file only prolongs a warning, so one that cannot be read is ignored.
-            let content = std::fs::read(&store.loss_file).ok();
+            let content = std::fs::read(&store.files.loss).ok();
             state.loss = content.and_then(|content| serde_json::from_slice(&content).ok());
 
             match store.resume_chain(identity) {
@@ -89,15 +85,8 @@ impl PointStore {
         }
 
         // A new segment needs no index of the old one, whose loading would delay a takeover.
-        let segment = Segment {
-            id: Uuid::new_v4(),
-            point: None,
-            exclude: Vec::new(),
-            began_ms: read_clock_ms(),
-            sizes: Vec::new(),
-        };
         let mut chain = self.create_chain(manifest.segments);
-        self.begin_segment(&mut chain, segment, true)?;
+        self.begin_segment(&mut chain, Segment::continuation(), true)?;
         Ok(Some(chain))
     }
 

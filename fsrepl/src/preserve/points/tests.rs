@@ -1,7 +1,7 @@
 //! Compares every point with a model of the tree at its time, while random operations change both
 //! replicas. The model is read through the standard library.
 
-use super::{PointCause, PointDirectory, PointStore};
+use super::{PointCause, PointDirectory, PointStore, RunFiles};
 use crate::apply::META_DIR;
 use crate::objects::Objects;
 use crate::preserve::snapshot::PinnedChain;
@@ -148,8 +148,11 @@ fn open_store(root: &Path, objects: &Objects) -> PointStore {
         disk_errors: objects.disk_errors.clone(),
     };
     let meta_dir = open_directory(&root.join(META_DIR));
-    let loss_file = root.with_extension("points-lost");
-    PointStore::open(vec![directory], vec![meta_dir], None, true, loss_file).unwrap()
+    let files = RunFiles::locate(
+        root.parent().unwrap(),
+        root.file_name().unwrap().to_str().unwrap(),
+    );
+    PointStore::open(vec![directory], vec![meta_dir], None, true, files).unwrap()
 }
 
 impl Node {

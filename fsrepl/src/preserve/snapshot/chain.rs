@@ -35,14 +35,12 @@ pub struct PinnedChain {
 }
 
 impl PinnedChain {
-    /// Returns the chain of a later point, which the same pin protects.
-    pub fn skip_to(&self, point: Uuid) -> Option<PinnedChain> {
-        let ids = self.closed.iter().map(|segment| segment.id);
-        let position = ids.chain([self.id]).position(|id| id == point)?;
-        Some(PinnedChain {
+    /// Returns the chain of the state at which the open segment began. The same pin protects it.
+    pub fn skip_to_open_segment(&self) -> PinnedChain {
+        PinnedChain {
             id: self.id,
-            closed: self.closed[position..].to_vec(),
-        })
+            closed: Vec::new(),
+        }
     }
 }
 

@@ -117,6 +117,8 @@ struct Inner {
     failure: Option<String>,
     /// True if a pre-resync snapshot is no longer the only consistent copy on this node.
     is_expendable: bool,
+    /// When content was last saved for an operation that had not begun.
+    saved_early_at: Option<std::time::Instant>,
 }
 
 /// The use of a snapshot, which determines what is saved and whether it is flushed.
@@ -379,6 +381,7 @@ impl Inner {
             supports_reflink: None,
             failure: None,
             is_expendable: false,
+            saved_early_at: None,
         }
     }
 

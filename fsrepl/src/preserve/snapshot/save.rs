@@ -9,9 +9,10 @@ use super::{Inner, OriginalFile, Purpose, Snapshot, hash_directory_entry};
 use crate::apply::read_xattrs;
 use crate::faults::inject_disk_fault_at;
 use crate::id::ObjectId;
+use crate::io::page_cache;
 use crate::limits::{
     SNAPSHOT_CLONE_MIN_BYTES, SNAPSHOT_MAX_RECORDS, VIEW_MAX_RECORDS, VIEW_MAX_SAVE_TIME,
-    VIEW_MIN_SPARSE_RANGE,
+    VIEW_MIN_SPARSE_RANGE, VIEW_READ_AHEAD,
 };
 use crate::objects::trees::{list_names, open_directory, open_file_or_dir};
 use crate::objects::{Change, Kind, Retention, SnapshotWriter};
@@ -232,6 +233,14 @@ impl Snapshot {
             return Ok(());
         }
         let (cloned, is_large) = (original.cloned, original.size >= SNAPSHOT_CLONE_MIN_BYTES);
+        let is_sequential = from > 0
+            && original
+                .saved
+                .find_missing_ranges(from - 1, from)
+                .is_empty();
+        if is_sequential && self.purpose == Purpose::Segment {
+            read_ahead(file, (missing[0].0, to));
+        }
         original.saved.add(from, to);
         if self.should_skip_save_for_fault_injection() {
             return Ok(());
@@ -328,19 +337,35 @@ impl SnapshotWriter for Snapshot {
         });
     }
 
-    fn needs_content(&self, file: BorrowedFd<'_>, from: u64, to: u64) -> bool {
-        let Ok(stat) = rustix::fs::fstat(file) else {
-            return false;
-        };
+    fn stage_early(&self, file: BorrowedFd<'_>, from: u64, to: u64) {
+        let mut inner = self.inner.lock();
+        if !self.is_active() || inner.failure.is_some() {
+            return;
+        }
+
+        inner.saved_early_at = Some(Instant::now());
+        if from < to
+            && let Err(err) = self.save_content(&mut inner, file, (from, to))
+        {
+            let _ = self.abandon(&mut inner, &err.to_string());
+        }
+    }
+
+    fn find_unsaved(&self, file: BorrowedFd<'_>, from: u64, to: u64) -> Option<u64> {
+        let stat = rustix::fs::fstat(file).ok()?;
         let inner = self.inner.lock();
-        let is_unsaved = |original: &OriginalFile| {
-            let blocks = original.find_affected_blocks(from, to);
-            let is_missing = |(from, to)| !original.saved.find_missing_ranges(from, to).is_empty();
-            !original.cloned && blocks.is_some_and(is_missing)
+        if !self.is_active() || inner.is_newly_created(stat.st_ino) {
+            return None;
+        }
+
+        let untouched = OriginalFile {
+            size: stat.st_size as u64,
+            ..OriginalFile::default()
         };
-        self.is_active()
-            && !inner.is_newly_created(stat.st_ino)
-            && inner.files.get(&stat.st_ino).is_none_or(is_unsaved)
+        let original = inner.files.get(&stat.st_ino).unwrap_or(&untouched);
+        let (from, to) = original.find_affected_blocks(from, to)?;
+        let missing = original.saved.find_missing_ranges(from, to);
+        missing.first().filter(|_| !original.cloned).map(|it| it.0)
     }
 
     fn save_attributes(&self, object: BorrowedFd<'_>) -> Sys<()> {
@@ -596,6 +621,15 @@ fn save_chunk(
         &chunk,
     )?;
     Ok(end)
+}
+
+/// Starts reading what follows `saved`, so that the commits of a log wait for no read. The kernel
+/// does not recognise a log among the other writes to a volume.
+fn read_ahead(file: BorrowedFd<'_>, (from, to): (u64, u64)) {
+    const STEP: u64 = VIEW_READ_AHEAD / 4;
+    if from / STEP != to / STEP {
+        page_cache::prefetch_data(file, to..to + VIEW_READ_AHEAD);
+    }
 }
 
 /// Bytes read and saved at a time.

@@ -6,7 +6,7 @@
 
 use super::log::{self, ObjectRef, UndoRecord};
 use super::{Inner, REMOVED_DIR, Snapshot, create_or_open_dir};
-use crate::limits::VIEW_TRUNCATE_STEP;
+use crate::limits::{VIEW_MAX_SAVE_TIME, VIEW_TRUNCATE_STEP};
 use crate::objects::trees::{open_directory, remove_tree};
 use crate::os::sys::{self, Sys};
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -63,6 +63,13 @@ pub fn open_segment_log(meta_dir: impl AsFd, id: Uuid) -> Sys<std::fs::File> {
 impl Snapshot {
     pub fn measure_segment(&self) -> SegmentSize {
         self.inner.lock().measure()
+    }
+
+    /// Returns true if an operation that this segment has saved in advance is probably still to
+    /// come. A new segment would have to save it again, and in a shorter time.
+    pub fn expects_erasure(&self) -> bool {
+        let saved_at = self.inner.lock().saved_early_at;
+        saved_at.is_some_and(|time| time.elapsed() < VIEW_MAX_SAVE_TIME)
     }
 
     /// Ends the segment, and directs its readers to `next`. A later change revokes the points.

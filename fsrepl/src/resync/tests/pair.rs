@@ -257,6 +257,7 @@ impl BulkChannel for TestBulkChannel<'_> {
             QueryRequest::Stats(ids) => QueryResult::Stats(digest::stat_files(objects, ids)),
             QueryRequest::PreserveModified { .. }
             | QueryRequest::Unchanged(..)
+            | QueryRequest::SaveEarly(..)
             | QueryRequest::RecordDifferences(_)
             | QueryRequest::PreserveDifferences(_) => {
                 return Err(io::Error::other("requires an engine").into());

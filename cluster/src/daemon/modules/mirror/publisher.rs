@@ -11,6 +11,7 @@ use crate::module::audit::DriftValues;
 use cluster_api::backup::RestoreState;
 use cluster_api::status::StopCause;
 use cluster_core::failover::{Machine, Phase, ReasonCode, Step};
+use fsrepl::preserve::points::RunFiles;
 use std::io;
 
 /// The state that only the module's log and status need.
@@ -20,6 +21,8 @@ pub(super) struct StatusPublisher {
     drift_values: DriftValues,
     /// The published restore state. A restore ends only when the application is managed again.
     restore: RestoreState,
+    /// `None` until the engine has been told.
+    holds_points: Option<bool>,
     last_published: Option<(Phase, ReasonCode, String)>,
     next_attempt: NextAttempt,
     stop_cause: Option<StopCause>,
@@ -32,6 +35,7 @@ impl StatusPublisher {
             jobs: JobSwitch::new(ctx),
             drift_values: DriftValues::new(),
             restore: RestoreState::None,
+            holds_points: None,
             last_published: None,
             next_attempt: NextAttempt::default(),
             stop_cause: None,
@@ -92,12 +96,27 @@ impl StatusPublisher {
         let now = ctx.node.time_since_daemon_start();
         status.next_attempt = self.next_attempt.convert(machine.next_attempt(), now);
         status.maintenance = machine.decision_inputs().is_in_maintenance;
+        let restore = ctx.status_store.desired_state(&ctx.module.name).restore;
+        // A restore changes no file until both nodes have published its state.
+        self.hold_points(ctx, restore.may_be_incomplete());
         if status.maintenance == maintenance.is_desired() {
-            self.restore = ctx.status_store.desired_state(&ctx.module.name).restore;
+            self.restore = restore;
         }
         status.restore = self.restore;
         status.stop_cause.clone_from(&self.stop_cause);
         status.drift_values = self.drift_values.clone();
+    }
+
+    /// Tells the engine whether a recovery point would hold a mixture of two states.
+    fn hold_points(&mut self, ctx: &ModuleContext, is_on: bool) {
+        if self.holds_points == Some(is_on) {
+            return;
+        }
+        let files = RunFiles::locate(&ctx.node.config.paths.run, &ctx.module.name);
+        match files.set_hold(is_on) {
+            Ok(()) => self.holds_points = Some(is_on),
+            Err(err) => tracing::warn!(%err, "failed to suspend or resume the recovery points"),
+        }
     }
 
     pub fn publish(&mut self, ctx: &ModuleContext, machine: &Machine, status: ModuleSnapshot) {

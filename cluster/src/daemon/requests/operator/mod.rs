@@ -21,6 +21,7 @@ mod offline_edits;
 pub mod protect;
 mod protect_choices;
 mod protect_system;
+mod rewind;
 pub mod settings;
 pub mod status;
 pub mod steps;
@@ -35,7 +36,7 @@ use crate::daemon::node::{LocalConfig, ModuleHandle, Node};
 use crate::net::{CallError, ErrorCode, Message};
 use cluster_api::codes::FailureCode;
 use cluster_api::keys::KeyKind;
-use cluster_api::maintenance::NodeMaintenanceRequest;
+use cluster_api::maintenance::{NodeMaintenanceRequest, PackageRunResponse};
 use cluster_api::operation::{CancelResponse, OperationKind, Scope};
 use cluster_api::{EngineRequest, EngineResponse, LogRequest, LogResponse, Pong, Request, SCHEMA};
 use cluster_core::NodeId;
@@ -110,8 +111,12 @@ pub fn dispatch_request(node: &Arc<Node>, mut request: Request) -> Result<Value,
             to_json(keys::rotate_key(node, KeyKind::Cluster, dry_run)?)
         }
         Request::PackageRun { pid, is_finished } => {
+            let is_nested = node.maintenance.has_package_run();
             maintenance::handle_package_run(node, pid, is_finished);
-            to_json(Confirmed { schema: SCHEMA })
+            to_json(PackageRunResponse {
+                schema: SCHEMA,
+                is_nested,
+            })
         }
         Request::Align(request) => to_json(align::align(node, &request)?),
         Request::PlanProtection(request) => to_json(protect::plan_protection(node, &request)?),
@@ -208,6 +213,7 @@ pub fn execute_request_locally(node: &Arc<Node>, request: Request) -> Result<Val
         Request::Reload {} => to_json(config::reload_config(node)?),
         Request::Step(request) => steps::perform_step(node, &request),
         Request::Backup(request) => backup::perform_step(node, &request),
+        Request::Rewind(request) => rewind::perform_step(node, request),
         Request::OfflineEdits(request) => offline_edits::perform_step(node, &request),
         Request::NodeMaintenance(request @ NodeMaintenanceRequest { on: None, .. }) => {
             to_json(maintenance::handle_node_request(node, &request)?)

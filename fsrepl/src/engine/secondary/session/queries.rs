@@ -1,6 +1,6 @@
 //! Answers the primary's queries on the bulk connection.
 
-use super::Secondary;
+use super::{Secondary, SecondaryDirectory};
 use crate::op::{self, Query, QueryRequest, QueryResponse, QueryResult, kind};
 use crate::replica::Hello;
 use crate::replica::secondary::Session;
@@ -57,7 +57,11 @@ impl Secondary {
         let mut reader = FrameReader::new(receiver, established.opener);
         let mut sealer = established.sealer;
         let mut out = Vec::new();
-        let features = op::RECORDS_DIFFERENCES | op::REPORTS_UNCHANGED_PAGES;
+
+        let mut features = op::RECORDS_DIFFERENCES | op::REPORTS_UNCHANGED_PAGES;
+        if self.points.is_enabled() {
+            features |= op::SAVES_EARLY;
+        }
         // Nothing is answered if another session has been admitted.
         let flushed = self.current.lock().as_ref().and_then(|it| it.flushed);
         loop {
@@ -78,77 +82,12 @@ impl Secondary {
                         "the directory index {index} in the primary's query is out of range"
                     )));
                 };
-                let objects = &session.directories()[index].objects;
-                let result = match &query.request {
-                    QueryRequest::Digests {
-                        block,
-                        ranges: chunks,
-                    } => {
-                        let direct = self.may_have_stale_pages();
-                        QueryResult::Digests(digest::compute_digests(
-                            objects, direct, *block, chunks,
-                        ))
-                    }
-                    QueryRequest::Stats(ids) => {
-                        QueryResult::Stats(digest::stat_files(objects, ids))
-                    }
-                    QueryRequest::Marks(from) => directory.build_dirty_regions_batch(*from),
-                    QueryRequest::Created => QueryResult::Created(
-                        session.take_created_objects_to_report_to_primary(index),
-                    ),
-                    QueryRequest::PreserveModified {
-                        request,
-                        unmodified,
-                    } => QueryResult::PreservedModified(
-                        self.save_conflict_copy_of_files_modified_on_primary(
-                            directory, &session, *request, unmodified,
-                        )
-                        .map_err(|err| err.to_string()),
-                    ),
-                    QueryRequest::Details(ids) => verify::build_details_response(objects, ids),
-                    QueryRequest::Entries { dir, after } => {
-                        verify::build_entries_response(objects, *dir, after)
-                    }
-                    QueryRequest::Blocks {
-                        direct,
-                        block,
-                        ranges: chunks,
-                    } => QueryResult::Blocks(digest::compute_digests(
-                        objects, *direct, *block, chunks,
-                    )),
-                    QueryRequest::Data(id, from) => {
-                        verify::build_data_response(objects, *id, *from)
-                    }
-                    &QueryRequest::Read(id, offset, length) => {
-                        verify::build_read_response(objects, (id, offset, length))
-                    }
-                    QueryRequest::Preserve(selection) => {
-                        let copy = crate::preserve::conflict_copy::save_selection_as_conflict_copy(
-                            objects,
-                            &directory.meta_dir,
-                            selection,
-                            Role::Secondary,
-                        );
-                        self.status.notify_watchers();
-                        QueryResult::Preserved(copy)
-                    }
-                    QueryRequest::RecordDifferences(known) => {
-                        let stored = directory.replace_differences(known.clone());
-                        QueryResult::DifferencesRecorded(stored.map_err(|err| err.to_string()))
-                    }
-                    QueryRequest::PreserveDifferences(known) => {
-                        let saved = self.save_reported_differences(directory, &session, known);
-                        QueryResult::DifferencesRecorded(saved.map_err(|err| err.to_string()))
-                    }
-                    &QueryRequest::Unchanged(id, offset) => QueryResult::Unchanged(
-                        !self.may_have_stale_pages()
-                            && directory.is_page_unchanged(objects, id, offset),
-                    ),
-                };
+
                 let response = QueryResponse {
                     number: query.number,
-                    result,
+                    result: self.answer_query(&session, directory, &query.request),
                 };
+
                 out.clear();
                 sealer
                     .seal(
@@ -162,10 +101,80 @@ impl Secondary {
                     .map_err(io::Error::other)?;
                 link.send_all(&out)?;
             }
+
             match reader.fill_buffer() {
                 Err(wire::WireError::Closed) => return Ok(()),
                 other => other.map_err(io::Error::other)?,
             };
+        }
+    }
+
+    fn answer_query(
+        &self,
+        session: &Session,
+        directory: &SecondaryDirectory,
+        request: &QueryRequest,
+    ) -> QueryResult {
+        let objects = &session.directories()[directory.index].objects;
+        match request {
+            QueryRequest::Digests {
+                block,
+                ranges: chunks,
+            } => {
+                let direct = self.may_have_stale_pages();
+                QueryResult::Digests(digest::compute_digests(objects, direct, *block, chunks))
+            }
+            QueryRequest::Stats(ids) => QueryResult::Stats(digest::stat_files(objects, ids)),
+            QueryRequest::Marks(from) => directory.build_dirty_regions_batch(*from),
+            QueryRequest::Created => QueryResult::Created(
+                session.take_created_objects_to_report_to_primary(directory.index),
+            ),
+            QueryRequest::PreserveModified {
+                request,
+                unmodified,
+            } => QueryResult::PreservedModified(
+                self.save_conflict_copy_of_files_modified_on_primary(
+                    directory, session, *request, unmodified,
+                )
+                .map_err(|err| err.to_string()),
+            ),
+            QueryRequest::Details(ids) => verify::build_details_response(objects, ids),
+            QueryRequest::Entries { dir, after } => {
+                verify::build_entries_response(objects, *dir, after)
+            }
+            QueryRequest::Blocks {
+                direct,
+                block,
+                ranges: chunks,
+            } => QueryResult::Blocks(digest::compute_digests(objects, *direct, *block, chunks)),
+            QueryRequest::Data(id, from) => verify::build_data_response(objects, *id, *from),
+            &QueryRequest::Read(id, offset, length) => {
+                verify::build_read_response(objects, (id, offset, length))
+            }
+            QueryRequest::Preserve(selection) => {
+                let copy = crate::preserve::conflict_copy::save_selection_as_conflict_copy(
+                    objects,
+                    &directory.meta_dir,
+                    selection,
+                    Role::Secondary,
+                );
+                self.status.notify_watchers();
+                QueryResult::Preserved(copy)
+            }
+            QueryRequest::RecordDifferences(known) => {
+                let stored = directory.replace_differences(known.clone());
+                QueryResult::DifferencesRecorded(stored.map_err(|err| err.to_string()))
+            }
+            QueryRequest::PreserveDifferences(known) => {
+                let saved = self.save_reported_differences(directory, session, known);
+                QueryResult::DifferencesRecorded(saved.map_err(|err| err.to_string()))
+            }
+            &QueryRequest::Unchanged(id, offset) => QueryResult::Unchanged(
+                !self.may_have_stale_pages() && directory.is_page_unchanged(objects, id, offset),
+            ),
+            &QueryRequest::SaveEarly(id, from, to) => {
+                QueryResult::SavedEarly(objects.save_early(id, from..to))
+            }
         }
     }
 

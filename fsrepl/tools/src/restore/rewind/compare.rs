@@ -67,11 +67,18 @@ pub(super) struct ChangedFile {
     pub is_renamed: bool,
 }
 
+#[derive(Clone, Copy)]
+pub struct Options {
+    /// True if files are not shortened, as for the image of a volume that has grown.
+    pub keeps_sizes: bool,
+    /// False if the copy omits the original content.
+    pub is_reversible: bool,
+}
+
 /// The differences of one directory. Parents precede their entries.
 pub struct Difference<'a> {
     pub(super) trees: &'a Trees,
-    /// True if files are not shortened, as for the image of a volume that has grown.
-    pub(super) keeps_sizes: bool,
+    pub(super) options: Options,
     /// The paths that lead to different objects, unless both are directories.
     pub(super) names: Vec<(PathBuf, Nodes)>,
     pub(super) directories: Vec<(PathBuf, Nodes)>,
@@ -94,11 +101,11 @@ impl<'a> Difference<'a> {
         trees: &'a Trees,
         exclude: &Exclude,
         paths: &[PathBuf],
-        keeps_sizes: bool,
+        options: Options,
     ) -> io::Result<Difference<'a>> {
         let mut difference = Difference {
             trees,
-            keeps_sizes,
+            options,
             names: Vec::new(),
             directories: Vec::new(),
             files: BTreeMap::new(),
@@ -231,7 +238,7 @@ impl<'a> Difference<'a> {
         let mut ranges = self.trees.rewound.list_changed_ranges(&rewound)?;
 
         let original_size = self.trees.original.stat(versions[0])?.st_size as u64;
-        if !self.keeps_sizes && original_size > rewound.size() {
+        if !self.options.keeps_sizes && original_size > rewound.size() {
             ranges.add(rewound.size(), original_size);
         }
         Ok(ranges)
@@ -262,6 +269,10 @@ impl<'a> Difference<'a> {
         let ranges = self.list_ranges([original, rewound])?;
         let changed: u64 = ranges.iter().map(|(from, to)| to - from).sum();
         let original_bytes = self.trees.original.stat(original)?.st_blocks as u64 * 512;
+        if !self.options.is_reversible {
+            // The points are given up before the file lacks space.
+            return Ok(changed.min(rewound_bytes) + rewound_bytes.saturating_sub(original_bytes));
+        }
         // Each version is in the copy, and also in the file or in the points.
         Ok(2 * changed.min(original_bytes) + 2 * changed.min(rewound_bytes))
     }

@@ -15,11 +15,11 @@
 //! to other ranges, so a point serves for that.
 
 mod compare;
+mod obstacles;
 mod patch;
 mod stage;
 
-pub use compare::{Difference, Trees};
-use fsrepl::preserve::points::{REWIND_AREA, REWIND_PENDING};
+pub use compare::{Difference, Options, Trees};
 
 use super::files::{add_path_to_error, create_work_area, open_work_area, remove_if_present};
 use super::{Host, RESTORE_DIR};
@@ -32,6 +32,11 @@ use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
+
+/// The directory of a rewind in [`RESTORE_DIR`].
+const REWIND_AREA: &str = "rewind";
+/// The file in it that exists while the application's files may be a mixture of two states.
+const REWIND_PENDING: &str = "pending";
 
 /// One of the two states between which a rewind changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -87,6 +92,17 @@ impl Rewinder {
             }
         }
         Ok(false)
+    }
+
+    /// Returns true if the copy of the pending rewind has the original version.
+    pub fn is_reversible(&self) -> io::Result<bool> {
+        for (path, _, area) in self.list_areas()? {
+            let patch = Patch::load(&area).map_err(add_path_to_error("rewind", path))?;
+            if !patch.is_reversible() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// Stores both versions of the directory with position `index`. No rewind may be pending.

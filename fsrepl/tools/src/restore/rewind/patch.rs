@@ -28,7 +28,8 @@ pub(super) const CHUNK_BYTES: usize = 1 << 20;
 #[derive(Serialize, Deserialize)]
 pub(super) struct Patch {
     schema: u32,
-    original: State,
+    /// `None` if the operator has waived it.
+    original: Option<State>,
     rewound: State,
 }
 
@@ -96,12 +97,16 @@ impl Metadata {
 }
 
 impl Patch {
-    pub fn new([original, rewound]: [State; 2]) -> Patch {
+    pub fn new([original, rewound]: [State; 2], is_reversible: bool) -> Patch {
         Patch {
             schema: SCHEMA,
-            original,
+            original: is_reversible.then_some(original),
             rewound,
         }
+    }
+
+    pub fn is_reversible(&self) -> bool {
+        self.original.is_some()
     }
 
     pub fn store(&self, area: &File) -> io::Result<()> {
@@ -120,7 +125,7 @@ impl Patch {
     /// Makes the tree at `root` equal to `version`. It may be any mixture of both versions.
     pub fn apply(&self, version: Version, root: &File, area: &File) -> io::Result<()> {
         let state = match version {
-            Version::Original => &self.original,
+            Version::Original => self.original.as_ref().ok_or(ErrorKind::NotFound)?,
             Version::Rewound => &self.rewound,
         };
         let tree = Tree {

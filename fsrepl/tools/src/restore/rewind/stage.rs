@@ -6,15 +6,11 @@ use super::patch::{
 };
 use crate::restore::Host;
 use crate::restore::files::{add_path_to_error, open_parent};
-use fsrepl::objects::trees::open_file_or_dir;
-use fsrepl::os::inode_flags::{LOCKING, get_flags};
-use fsrepl::os::sys::{fd_path, open_entry, to_cstring};
+use fsrepl::os::sys::{fd_path, open_entry};
 use fsrepl::preserve::snapshot::frozen::{FrozenFile, FrozenObject, FrozenTree};
 use fsrepl::ranges::{Range, RangeSet, split_range};
 use rustix::fd::AsFd;
 use rustix::fs::{AtFlags, FileType, Mode, linkat, mknodat, symlinkat};
-use rustix::io::Errno;
-use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::FileExt;
@@ -65,17 +61,6 @@ pub(super) fn store_versions(
         }
     }
 
-    // Many names share a parent, and each check is a request to the mount.
-    let mut changed = BTreeSet::new();
-    for (path, _) in &difference.names {
-        changed.insert(path.as_path());
-        changed.extend(path.parent());
-    }
-    changed.extend(difference.directories.iter().map(|(path, _)| &**path));
-    for path in changed {
-        require_unlocked(root, path)?;
-    }
-
     for (inode, file) in &difference.files {
         let path = file.path.as_deref().unwrap_or(Path::new("a deleted file"));
         stager
@@ -83,38 +68,8 @@ pub(super) fn store_versions(
             .map_err(add_path_to_error("preserve", path))?;
     }
 
-    for file in &states[0].files {
-        if let Place::Path(path) = &file.place {
-            require_unlocked(root, path.as_ref())?;
-        }
-    }
-
     stager.data.flush()?;
-    Patch::new(states).store(area)
-}
-
-/// Fails if `path` is immutable or append-only. Neither version could then be applied completely.
-fn require_unlocked(root: &File, path: &Path) -> io::Result<()> {
-    let read_flags = || -> io::Result<Option<u32>> {
-        if path.file_name().is_none() {
-            return Ok(get_flags(root));
-        }
-        let (dir, name) = open_parent(root, path)?;
-        Ok(open_file_or_dir(dir.as_fd(), &to_cstring(name)?)?.and_then(get_flags))
-    };
-
-    match read_flags() {
-        Ok(Some(flags)) if flags & LOCKING != 0 => Err(io::Error::other(format!(
-            "{} is immutable or append-only; run `chattr -ia` on it first",
-            Path::new(".").join(path).display()
-        ))),
-        Ok(_) => Ok(()),
-        // Only the rewound version has the path. A parent may now be another kind of object.
-        Err(err) => match Errno::from_io_error(&err) {
-            Some(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => Ok(()),
-            _ => Err(add_path_to_error("inspect", path)(err)),
-        },
-    }
+    Patch::new(states, difference.options.is_reversible).store(area)
 }
 
 fn describe(node: &Option<Node>) -> Entry {
@@ -217,9 +172,9 @@ impl Stager<'_> {
                 extents: Vec::new(),
                 metadata,
             };
-            if !ranges.is_empty() {
+            if !ranges.is_empty() && (side == 1 || self.difference.options.is_reversible) {
                 let file = trees[side].open_file(versions[side]).map_err(to_io_error)?;
-                state.size = (!self.difference.keeps_sizes).then_some(file.size());
+                state.size = (!self.difference.options.keeps_sizes).then_some(file.size());
                 state.extents = self.store_ranges(trees[side], &file, &ranges)?;
             }
             states[side].files.push(state);
