@@ -215,7 +215,8 @@ pub struct Options {
     #[arg(long)]
     pub before: Option<PathBuf>,
     /// For `disk-*`, give these nodes a new recovery point before each measurement. The `before`
-    /// configurations then measure the same binary without points.
+    /// configurations then measure the same binary without points. For `failover`, make a point
+    /// before each event.
     #[arg(long, value_enum, conflicts_with = "before")]
     pub points: Option<PointHolders>,
 }

@@ -125,6 +125,21 @@ fn cluster_with_a_tiebreaker_survives_faults() {
 }
 
 #[test]
+fn recovery_points_survive_faults() {
+    run_variant(AckMode::Memory, 2, "-points", |options| {
+        options.has_points = true
+    });
+}
+
+#[test]
+fn recovery_points_of_a_volume_survive_faults() {
+    run_variant(AckMode::Disk, 2, "-volume-points", |options| {
+        options.has_points = true;
+        options.needs_volume = true;
+    });
+}
+
+#[test]
 fn operations_survive_faults_with_ack_disk() {
     if COMMANDS.should_run() {
         run_variant(AckMode::Disk, 2, "-commands", |options| {

@@ -129,9 +129,10 @@ impl Load for Failover {
         ROUNDS[usize::from(quick)]
     }
 
-    fn prepare_data(&mut self, _: &mut Rig, _: BenchConfig) -> Result<()> {
-        self.lan = Some(TestCluster::new("lan")?);
-        self.fast = Some(TestCluster::new("fast")?);
+    fn prepare_data(&mut self, rig: &mut Rig, _: BenchConfig) -> Result<()> {
+        let has_points = rig.options().points.is_some();
+        self.lan = Some(TestCluster::new("lan", has_points)?);
+        self.fast = Some(TestCluster::new("fast", has_points)?);
         Ok(())
     }
 
@@ -185,6 +186,7 @@ pub struct TestCluster {
     pub primary: usize,
     /// The time from the start of the latest switchover until the pair could fail over again.
     pub rearm_time: Duration,
+    has_points: bool,
     lab: Arc<Lab>,
     rng: Rng,
     /// The number of client threads in all rounds so far. Each thread writes its own records
@@ -194,13 +196,14 @@ pub struct TestCluster {
 
 impl TestCluster {
     /// Starts a cluster and waits until it is in sync.
-    pub fn new(profile: &'static str) -> Result<TestCluster> {
+    pub fn new(profile: &'static str, has_points: bool) -> Result<TestCluster> {
         let lab = Lab::new(profile);
         // Allow one restart in place before failing over, so that both are measured.
         let setup = Setup {
             profile,
             witness: true,
             max_restarts: 1,
+            has_points,
             ..Setup::default()
         };
         let site = catch_panic(&lab, || Site::start_in_sync(&lab, setup))?;
@@ -209,6 +212,7 @@ impl TestCluster {
             site,
             primary: 0,
             rearm_time: Duration::ZERO,
+            has_points,
             lab,
             rng,
             threads: 0,
@@ -320,6 +324,9 @@ impl TestCluster {
     /// Triggers the event at a random time, and returns the measured interruption.
     pub fn trigger_and_measure_event(&mut self, event: Event, clients: &Clients) -> Duration {
         eprintln!("  {event:?}");
+        if self.has_points {
+            self.site.nodes[self.primary].run_cli(["rewind", tests::cluster::MODULE, "--mark"]);
+        }
         let elapsed = match event {
             Event::ApplicationRestarts => self.measure_application_restart(clients),
             Event::ApplicationMoves => self.measure_failover(clients, |cluster| {

@@ -16,6 +16,7 @@ mod reconnect;
 mod resources;
 mod resync;
 mod resync_first;
+mod rewind;
 mod separate_wal;
 mod sysbench;
 mod tree;
@@ -111,6 +112,7 @@ pub fn all_benchmarks() -> Vec<(&'static str, Box<dyn Load>)> {
         ("backup-pgbench", Box::new(backup::IdleView::default())),
         ("backup-files", Box::new(backup::ManyFiles)),
         ("jobs", Box::new(jobs::Jobs)),
+        ("rewind", Box::new(rewind::Rewind::default())),
         ("volume-memory", Box::new(volume_memory::VolumeMemory)),
         ("drbd", Box::new(drbd::Drbd::new(Kernel::Linux6_12))),
         ("linux-6.1", Box::new(drbd::Drbd::new(Kernel::Linux6_1))),

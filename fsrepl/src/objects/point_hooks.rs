@@ -84,6 +84,7 @@ impl Objects {
         // This postpones the next point, also while only the other node has something left to save.
         points.stage_early(file.as_fd(), 0, 0);
 
+        crate::faults::block_while_held("early-save");
         let began = Instant::now();
         let mut bytes = 0;
         let mut at = range.start;

@@ -61,6 +61,8 @@ pub struct Setup {
     pub transport: Option<&'static str>,
     /// The resync rate limit.
     pub resync_max_rate: Option<&'static str>,
+    /// True if the module keeps recovery points.
+    pub has_points: bool,
     /// The number of identical modules, each with its own directory, address and port.
     pub modules: usize,
 }
@@ -87,6 +89,7 @@ impl Setup {
         ack: "memory",
         transport: None,
         resync_max_rate: None,
+        has_points: false,
         modules: 1,
     };
 }
@@ -267,6 +270,9 @@ fn render_module_toml(setup: &Setup, layout: &Layout, number: usize) -> String {
     );
     if let Some(transport) = setup.transport {
         text += &format!("transport = \"{transport}\"\n");
+    }
+    if setup.has_points {
+        text += "recovery_points = true\n";
     }
     if setup.failback {
         text += "preferred_node = \"a\"\nfailback = true\n";

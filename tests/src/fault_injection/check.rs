@@ -161,6 +161,8 @@ pub enum Violation {
     Corrupt(String),
     /// The replicas differ although both nodes report that they are in sync.
     TreesDiffer(Vec<String>),
+    /// A listed recovery point cannot be read, or differs from the tree that it was made of.
+    WrongPoint(String),
     /// The pair did not return to service after all faults were healed.
     NotRecovered(String),
     /// `status --check` returned OK although the client had been unable to commit since `since`.

@@ -11,6 +11,7 @@ use super::client::Client;
 use super::commands::{Command, Operator, insert_commands, insert_opening};
 use super::fault::Fault;
 use super::moves::UNSUPPORTED_FAULTS;
+use super::points::PointChecker;
 use super::record::{Contents, read_backup_number};
 use super::rig::{Rig, Storage, poll_slowly};
 use super::schedule::{
@@ -40,6 +41,7 @@ const COMPARISON_TIMEOUT: Duration = Duration::from_secs(5);
 const REQUEST_INTERVAL: Duration = Duration::from_millis(30);
 /// The same for partial failures, of which many runs must be able to share two cores.
 const PARTIAL_FAILURE_REQUEST_INTERVAL: Duration = Duration::from_millis(150);
+const ROUNDS_PER_REWIND: u64 = 2;
 const MAX_REPORTED_VIOLATIONS: usize = 8;
 
 /// The party that decides when the nodes lose contact.
@@ -79,6 +81,10 @@ pub struct Options {
     pub has_commands: bool,
     /// The command with which each round begins.
     pub opening: Option<Command>,
+    /// Whether the module keeps recovery points, which are checked after each round.
+    pub has_points: bool,
+    /// Whether the last directory is a volume even without commands.
+    pub needs_volume: bool,
 }
 
 impl Options {
@@ -98,6 +104,8 @@ impl Options {
             has_partial_failures: false,
             has_commands: false,
             opening: None,
+            has_points: false,
+            needs_volume: false,
         }
     }
 
@@ -108,7 +116,7 @@ impl Options {
     }
 
     fn has_volume(&self) -> bool {
-        self.has_commands || self.opening == Some(Command::Overwrite)
+        self.needs_volume || self.has_commands || self.opening == Some(Command::Overwrite)
     }
 }
 
@@ -222,6 +230,16 @@ pub fn run_fault_rounds(lab: &Arc<Lab>, options: Options) {
         }
     }
     driver.log(format_args!("passed {}", driver.statistics));
+    if options.has_points {
+        let PointChecker {
+            comparisons,
+            rewinds,
+            ..
+        } = driver.points;
+        driver.log(format_args!(
+            "{comparisons} points compared, {rewinds} rewound and undone"
+        ));
+    }
 }
 
 /// A running cluster with its client. Between rounds, the pair is in sync and everything is
@@ -232,6 +250,7 @@ pub struct Driver {
     client: Client,
     pub rig: Rig,
     operator: Option<Operator>,
+    pub points: PointChecker,
     /// The number of the current round, or of the next one between rounds.
     round: u64,
     /// The records of the retained rounds that were present at the end of their round.
@@ -267,6 +286,7 @@ impl Driver {
                 Setup {
                     tiebreaker: arbiter == Arbiter::Tiebreaker,
                     has_manual_failover: arbiter == Arbiter::Operator,
+                    has_points: options.has_points,
                     ..Setup::DEFAULT
                 },
                 Storage {
@@ -284,6 +304,7 @@ impl Driver {
             client: Client::new(rig.site.open_hub_network(), request_interval),
             rig,
             operator: None,
+            points: PointChecker::default(),
             settled: Vec::new(),
             round_started_at: Duration::ZERO,
             samples: Vec::new(),
@@ -310,6 +331,9 @@ impl Driver {
     /// Performs `steps` under load, waits for recovery and returns the violations. After
     /// [`Violation::NotRecovered`], no further round can be run.
     pub fn run_fault_round(&mut self, steps: &[Step]) -> Vec<Violation> {
+        if self.options.has_points {
+            self.points.record(&self.rig);
+        }
         let primary = self.rig.site.nodes[self.rig.primary].name;
         self.log(format_args!("Primary is {primary}; schedule: {steps:?}"));
         let servers = [0, 1].map(|node| self.rig.site.application_address_on(node));
@@ -347,6 +371,12 @@ impl Driver {
         };
         if let Some(healed_at) = healed_at {
             violations.extend(self.check_availability(healed_at));
+        }
+        if self.options.has_points && violations.is_empty() {
+            violations = self.points.compare(&self.rig);
+            if violations.is_empty() && self.round.is_multiple_of(ROUNDS_PER_REWIND) {
+                violations.extend(self.points.rewind_and_undo(&mut self.rig));
+            }
         }
         self.fault_periods.clear();
         self.statistics.rounds += 1;

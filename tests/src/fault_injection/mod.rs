@@ -12,6 +12,7 @@
 //! | [`client`] | writes records to both nodes and logs the acknowledgements |
 //! | [`check`] | compares acknowledgements with what survived; no I/O |
 //! | [`availability`] | compares `status --check` with the client's commits; no I/O |
+//! | [`points`] | compares the recovery points with the trees that they were made of |
 //! | [`commands`] | the operations that run concurrently with the faults |
 //! | `moves` | moves of the module among three nodes |
 //! | [`driver`] | runs rounds and reports the result |
@@ -27,6 +28,7 @@ pub mod fault;
 pub mod loop_disk;
 mod moves;
 pub mod partial;
+pub mod points;
 pub mod record;
 pub mod rig;
 pub mod schedule;

@@ -5,7 +5,7 @@ use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use std::fs;
 use std::io::Write;
 use std::process::{Command, Stdio};
-use tests::cluster::{Setup, Site};
+use tests::cluster::{MODULE, Setup, Site};
 use tests::engine::poll_until_some;
 use tests::hosts::Host;
 use tests::lab::run_scenario;
@@ -131,6 +131,32 @@ fn assert_file_copy_resumes_on_other_node(
     assert_streams_and_acls_are_preserved(site);
 }
 
+/// A client replaces every file of the share with `garbage`, as ransomware does.
+fn assert_rewind_undoes_an_attack(site: &Site, garbage: &str) {
+    let names = ["letter", "copy0", "copy1"];
+    let run_client = |commands: &str| {
+        let output = smb_client_command(site, "smbclient", OWNER, &["-c", commands]).output();
+        let output = output.expect("run nsenter");
+        assert!(output.status.success(), "{commands}: {output:?}");
+        output.stdout
+    };
+    let read_all = || names.map(|name| run_client(&format!("get {name} -")));
+    let before = read_all();
+    let marked = site.nodes[0].run_cli(["rewind", MODULE, "--mark"]);
+    let time = marked.split_whitespace().last().expect("a time");
+
+    for name in names {
+        run_client(&format!(
+            "put {garbage} {name}; rename {name} {name}.locked"
+        ));
+    }
+    site.nodes[0].run_cli(["rewind", MODULE, "--to", time, "--yes"]);
+
+    assert!(read_all() == before, "a file differs after the rewind");
+    assert!(!String::from_utf8_lossy(&run_client("ls")).contains("locked"));
+    assert_streams_and_acls_are_preserved(site);
+}
+
 #[test]
 fn interrupted_copy_resumes_after_failover_and_switchover() {
     run_scenario("c-samba", SCENARIO_TIMEOUT, |lab| {
@@ -166,7 +192,7 @@ fn interrupted_copy_resumes_after_failover_and_switchover() {
         site.nodes[0].host.run(["mkdir", "/var/lib/samba/private"]);
         site.nodes[0].host.run(["chown", OWNER, &share]);
         let address = format!("address={}/24", site.virtual_address());
-        site.create_module_from_template(
+        site.create_module_from_edited_template(
             "samba",
             &[
                 format!("directory={share}"),
@@ -174,6 +200,7 @@ fn interrupted_copy_resumes_after_failover_and_switchover() {
                 address,
                 "strict=yes".to_owned(),
             ],
+            &[("\nack = ", "\nrecovery_points = true\nack = ")],
         );
         for user in [OWNER, DENIED] {
             site.nodes[0].host.run([
@@ -220,6 +247,7 @@ fn interrupted_copy_resumes_after_failover_and_switchover() {
             site.nodes[1].send_local_module_request("swap");
             site.wait_in_sync_with_primary(0);
         });
+        assert_rewind_undoes_an_attack(&site, &config);
         assert!(
             !site.nodes[1]
                 .logged_reason_codes()

@@ -57,6 +57,25 @@ fn a_split_brain_without_a_witness_is_detected() {
     });
 }
 
+#[test]
+fn change_that_no_point_has_saved_is_detected() {
+    run_scenario("faults-unsaved", LIMIT, |lab| {
+        let options = Options {
+            has_points: true,
+            ..Options::new(Memory, 0, 0)
+        };
+        let mut driver = Driver::start(lab, options);
+        let live = &driver.rig.record_paths(0)[0];
+        std::fs::write(live.join("witness"), "the content at the point").unwrap();
+        assert!(driver.run_fault_round(&[]).is_empty());
+        assert_eq!(driver.points.comparisons, 1);
+
+        let replica = &driver.rig.replica_paths(1)[0];
+        tests::files::corrupt_file_preserving_mtime(&replica.join("witness"), 3);
+        assert_reports!(driver.points.compare(&driver.rig), Violation::WrongPoint(_));
+    });
+}
+
 /// Runs with `ack = "memory"` but checks the guarantee of `ack = "disk"`, which must fail. This
 /// also shows that a simulated power cut really loses unflushed data.
 #[test]

@@ -6,6 +6,8 @@ mod applications;
 mod interruptions;
 #[path = "system/moved.rs"]
 mod moved;
+#[path = "system/rewind.rs"]
+mod rewind;
 #[path = "system/sources.rs"]
 mod sources;
 #[path = "system/speed.rs"]

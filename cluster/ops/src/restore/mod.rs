@@ -744,6 +744,7 @@ impl Run<'_> {
             operation.remember(REQUESTED_SLOT, &pending.outgoing)?;
         }
         control.set_state(RestoreState::Replacing)?;
+        fsrepl::faults::block_while_held("restore-replacing");
         restorer.replace_files(self).map_err(|err| match err {
             ReplaceError::Abandoned(err) => {
                 // This lets the application start again. Otherwise `--undo` does.

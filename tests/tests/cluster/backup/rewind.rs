@@ -1,8 +1,9 @@
 //! The procedures of `docs/rewind.md`.
 
-use super::{run, spawn, wait_until, with_witness};
+use super::{assert_succeeds, run, spawn, wait_until, with_witness};
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use std::sync::Arc;
+use tests::browser::Browser;
 use tests::cluster::{Node, REACTION_TIMEOUT, Setup, Site};
 use tests::files::corrupt_file_preserving_mtime;
 use tests::lab::{Lab, run_scenario};
@@ -36,13 +37,11 @@ cd $LAB
 "#;
 
 pub(super) fn start_with_points(lab: &Arc<Lab>, setup: Setup) -> Site {
-    let mut site = Site::create_without_starting(lab, setup);
-    site.keep_config_at_boot();
-    for node in &site.nodes {
-        node.edit_module(|text| format!("recovery_points = true\n{text}"));
-    }
-    site.perform_first_start();
-    site
+    let setup = Setup {
+        has_points: true,
+        ..setup
+    };
+    Site::start_in_sync(lab, setup)
 }
 
 fn run_steps(node: &Node, steps: &[&str]) -> String {
@@ -64,11 +63,11 @@ fn one_command_undoes_an_attack_after_a_switchover_and_a_failover() {
                 CREATE,
                 "mark good",
                 DAMAGE,
-                r#"understudy rewind ledger | grep "$(cat good.time)  b  on request"
+                r#"understudy rewind ledger | grep "$(cat good.time)  b  *on request"
                 understudy status ledger | grep 'rewind  *up to'
                 understudy backup ledger --at $(cat good.time) -- bash -c state | diff good -
                 understudy backup ledger --at $(cat good.time) -- test -e $DATA/tree/empty
-                fails 3 'run the command on b' understudy rewind ledger --to $(cat good.time) -y
+                understudy rewind ledger --to $(cat good.time) --dry-run | grep 'make b the primary'
                 fails 3 'its oldest point is' understudy rewind ledger --to yesterday -y
                 understudy swap ledger"#,
             ],
@@ -95,6 +94,8 @@ fn one_command_undoes_an_attack_after_a_switchover_and_a_failover() {
         site.power_on(0);
         site.wait_in_sync_with_primary(1);
 
+        // A refusal does not disturb the application.
+        let application = site.nodes[1].application_pid();
         run_steps(
             &site.nodes[1],
             &[r#"state > bad; time=$(cat good.time)
@@ -103,16 +104,22 @@ fn one_command_undoes_an_attack_after_a_switchover_and_a_failover() {
             understudy rewind ledger --to $time --dry-run | grep 'no package is downgraded'
             equals bad
 
+            for locked in 'i private.locked' 'a large' 'a sales' 'i README'; do
+                chattr +${locked% *} $DATA/tree/${locked#* }
+                fails 1 "${locked#* } is immutable" understudy rewind ledger --to $time -y
+                chattr -ia $DATA/tree/${locked#* }; equals bad
+            done"#],
+        );
+        assert_eq!(site.nodes[1].application_pid(), application);
+
+        run_steps(
+            &site.nodes[1],
+            &[r#"time=$(cat good.time)
             understudy rewind ledger --to $time --path $DATA/tree/sales/2026 -y > output
             [ "$(cat $DATA/tree/sales/2026/*)" = old ]; [ -e $DATA/tree/README ]
             eval "$(grep -o 'understudy rewind[^`]*' output) -y" | grep 'return .*/sales/2026 to'
             equals bad
 
-            for locked in 'i private.locked' 'a large' 'a sales' 'i README'; do
-                chattr +${locked% *} $DATA/tree/${locked#* }
-                fails 1 "${locked#* } is immutable" understudy rewind ledger --to $time -y
-                chattr -ia $DATA/tree/${locked#* }; equals bad
-            done
             understudy rewind ledger --to $time -y > output; equals good
             [ ! -e $DATA/.understudy-restore ]; understudy verify ledger
 
@@ -195,16 +202,17 @@ fn events_make_points_that_end_with_a_change_behind_the_engine() {
     run_scenario("c-rewind-events", SCENARIO_TIMEOUT, |lab| {
         let site = start_with_points(lab, Setup::DEFAULT);
         let [a, b] = &site.nodes;
-        wait_until(a, "understudy rewind ledger | grep 'b  periodic'");
+        wait_until(a, "understudy rewind ledger | grep 'b  *periodically'");
         run_steps(
             a,
             &[
                 CREATE,
                 "mark good
                 understudy maintenance on ledger; understudy maintenance off ledger
-                understudy package-hook $$; understudy package-hook $$ --finished
+                understudy package-hook $$; understudy package-hook $PPID
+                understudy package-hook $PPID --finished; understudy package-hook $$ --finished
                 understudy rewind ledger > points
-                grep 'before maintenance' points; grep 'before packages' points
+                grep 'before maintenance' points; [ $(grep -c 'before packages' points) = 1 ]
                 understudy stop ledger",
             ],
         );
@@ -259,14 +267,22 @@ fn points_are_given_up_before_the_replica_sees_a_full_disk() {
             dd if=/dev/urandom of=$DATA/tree/large bs=1M count=12 conv=notrunc,fsync; state > bad",
             ],
         );
+        let application = a.application_pid();
         run_steps(
-            b,
+            a,
             &[
-                "fails 3 'free some space' understudy rewind ledger --to $(cat good.time) -y
-            equals bad",
+                "fails 3 --no-preserve understudy rewind ledger --to $(cat good.time) -y; equals bad",
             ],
         );
+        assert_eq!(a.application_pid(), application);
+
+        // The command reaches the node that has the point.
+        run(
+            a,
+            "understudy rewind ledger --to $(cat good.time) --no-preserve -y",
+        );
         site.wait_in_sync_with_primary(1);
+        run_steps(b, &["equals good"]);
 
         // That node is now the primary, and its points are in the way of the application.
         let generation = b.module_status()["generation"].clone();
@@ -278,6 +294,80 @@ fn points_are_given_up_before_the_replica_sees_a_full_disk() {
         b.wait_phase("Prim", WORK_TIMEOUT);
         assert_eq!(b.module_status()["generation"], generation);
         run(b, "understudy verify ledger");
+    });
+}
+
+#[test]
+fn points_outlast_a_slow_truncation_that_delays_no_other_write() {
+    run_scenario("c-rewind-truncate", SCENARIO_TIMEOUT, |lab| {
+        let site = start_with_points(lab, Setup::DEFAULT);
+        let [a, b] = &site.nodes;
+        let create = "mkdir $DATA/tree; head -c 24M /dev/urandom > $DATA/tree/table; mark good";
+        run_steps(a, &[create]);
+
+        // The copy takes longer than any operation of the stream may.
+        let hold = b.path_of_file_that_blocks_flushes("early-save");
+        let hold = hold.display();
+        run(b, &format!("touch {hold}"));
+        let truncation = spawn(a, "truncate -s 0 $DATA/tree/table; rm $DATA/tree/table");
+        wait_until(b, &format!("[ -s {hold} ]"));
+        run(
+            a,
+            "echo other > $DATA/tree/other; timeout 5 $U sync ledger; [ -s $DATA/tree/table ]",
+        );
+        run(b, &format!("rm {hold}"));
+        assert_succeeds(truncation);
+
+        run(a, "understudy rewind ledger --to $(cat good.time) -y");
+        run_steps(b, &["equals good"]);
+    });
+}
+
+#[test]
+fn no_point_holds_a_partial_restore() {
+    run_scenario("c-rewind-restore", SCENARIO_TIMEOUT, |lab| {
+        let site = start_with_points(lab, Setup::DEFAULT);
+        let [a, _] = &site.nodes;
+        let copy = "mkdir -p copy$DATA; cp -a $DATA/tree copy$DATA";
+        run_steps(a, &[CREATE, copy, DAMAGE, "mark bad"]);
+
+        let hold = a.path_of_file_that_blocks_flushes("restore-replacing");
+        let hold = hold.display();
+        run(a, &format!("touch {hold}"));
+        let restore = spawn(
+            a,
+            "understudy restore ledger --from copy --path $DATA/tree -y",
+        );
+        wait_until(a, &format!("[ -s {hold} ]"));
+        run(
+            a,
+            &format!("fails 3 'is unfinished' understudy rewind ledger --mark; rm {hold}"),
+        );
+        assert_succeeds(restore);
+        run(a, "understudy rewind ledger --mark");
+    });
+}
+
+#[test]
+fn console_lists_the_points_and_rewinds_on_the_other_node() {
+    run_scenario("c-rewind-console", SCENARIO_TIMEOUT * 2, |lab| {
+        let site = start_with_points(lab, Setup::DEFAULT);
+        let [a, b] = &site.nodes;
+        run_steps(a, &[CREATE, "mark good", DAMAGE]);
+
+        let browser = Browser::open_as_root(&site, 0);
+        browser.click("//a[.='History']");
+        let button = "//tr[td='On request'][td='b']//button[.='Rewind to here']";
+        browser.expect_element(button);
+        browser.assert_accessible_and_fits_phone("points");
+        browser.click(button);
+        browser.expect_element("//dialog//li[.='make b the primary']");
+        browser.confirm("Rewind");
+        browser.expect_element("//dialog//*[@role='status'][.='Done']");
+        browser.assert_accessible_and_fits_phone("rewind");
+
+        run_steps(b, &["equals good"]);
+        wait_until(a, "understudy log | grep 'rewind ledger --to 2'");
     });
 }
 

@@ -1,0 +1,140 @@
+//! Records the application's tree at a recovery point of each round, and compares the listed
+//! points with those records.
+
+use super::check::Violation;
+use super::rig::{Rig, poll_slowly};
+use crate::cluster::MODULE;
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Describes the trees in its arguments, including their content.
+const LISTING: &str = r#"find "$@" -mindepth 1 \( -name '.understudy*' -o -name lost+found \) -prune \
+    -o -printf '%p %y %m\n' -type f -printf '%p %s %T@\n' -exec md5sum {} + | sort"#;
+/// The number of listed points that each round compares, beginning with the oldest.
+const MAX_COMPARISONS: usize = 4;
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+
+#[derive(Default)]
+pub struct PointChecker {
+    /// The tree at the time of each point.
+    models: BTreeMap<String, String>,
+    pub comparisons: u64,
+    pub rewinds: u64,
+}
+
+fn build_listing_command(rig: &Rig) -> Vec<String> {
+    let directories = rig.list_application_directories();
+    let shell = ["bash", "-o", "pipefail", "-c", LISTING, "-"].map(String::from);
+    let directories = directories.iter().map(|it| it.display().to_string());
+    shell.into_iter().chain(directories).collect()
+}
+
+fn list_live_tree(rig: &Rig, node: usize) -> String {
+    rig.site.nodes[node].host.run(build_listing_command(rig))
+}
+
+/// Returns the last line of a command that has succeeded.
+fn run_for_json(rig: &Rig, arguments: &[&str]) -> Result<Value, String> {
+    let node = &rig.site.nodes[rig.primary];
+    let (code, output) = node.try_run_cli(arguments.iter().chain(&["--json"]));
+    let last = output.lines().rfind(|line| line.starts_with('{'));
+    let parsed =
+        serde_json::from_str(&output).or_else(|_| serde_json::from_str(last.unwrap_or("")));
+    parsed.ok().filter(|_| code == Some(0)).ok_or(output)
+}
+
+fn list_points(rig: &Rig) -> Vec<String> {
+    let list = run_for_json(rig, &["rewind", MODULE]).expect("list the points");
+    let points = list["points"].as_array().expect("a list of points").iter();
+    points
+        .map(|point| point["time"].as_str().expect("a time").to_owned())
+        .collect()
+}
+
+fn describe_difference(expected: &str, found: &str) -> String {
+    let mut pairs = expected.lines().zip(found.lines());
+    match pairs.find(|(expected, found)| expected != found) {
+        Some((expected, found)) => format!("expected `{expected}`, but found `{found}`"),
+        None => "the number of files differs".to_owned(),
+    }
+}
+
+impl PointChecker {
+    /// Makes a point while no client is writing. A node may refuse, for example for lack of space.
+    pub fn record(&mut self, rig: &Rig) {
+        let model = list_live_tree(rig, rig.primary);
+        match run_for_json(rig, &["rewind", MODULE, "--mark"]) {
+            // A request that the client has abandoned may still have been in progress.
+            Ok(done) if list_live_tree(rig, rig.primary) == model => {
+                let time = done["point"]["time"].as_str().expect("a time");
+                self.models.insert(time.to_owned(), model);
+            }
+            Ok(_) => {}
+            Err(output) => eprintln!("    no point was made: {output}"),
+        }
+    }
+
+    /// Forgets the points that have been given up, and compares the others with their records.
+    pub fn compare(&mut self, rig: &Rig) -> Vec<Violation> {
+        let listed = list_points(rig);
+        self.models.retain(|time, _| listed.contains(time));
+
+        let mut violations = Vec::new();
+        let step = self.models.len().div_ceil(MAX_COMPARISONS).max(1);
+        for (time, model) in self.models.iter().step_by(step) {
+            match read_point(rig, time) {
+                Ok(None) => {}
+                Ok(Some(found)) if found == *model => self.comparisons += 1,
+                Ok(Some(found)) => {
+                    let difference = describe_difference(model, &found);
+                    violations.push(Violation::WrongPoint(format!("{time}: {difference}")));
+                }
+                Err(output) => violations.push(Violation::WrongPoint(format!("{time}: {output}"))),
+            }
+        }
+        violations
+    }
+
+    /// Rewinds to the oldest recorded point, and then undoes that. Either may change the primary.
+    pub fn rewind_and_undo(&mut self, rig: &mut Rig) -> Option<Violation> {
+        let (time, model) = self.models.first_key_value()?;
+        let present = list_live_tree(rig, rig.primary);
+
+        let result = rewind(rig, time, model).and_then(|previous| rewind(rig, &previous, &present));
+        self.rewinds += 1;
+        result.err().map(Violation::WrongPoint)
+    }
+}
+
+/// Returns the tree at a point, or `None` if the point has just been given up.
+fn read_point(rig: &Rig, time: &str) -> Result<Option<String>, String> {
+    let backup = ["backup", MODULE, "--json", "--at", time, "--"].map(String::from);
+    let arguments = [&backup[..], &build_listing_command(rig)].concat();
+
+    let mut error = String::new();
+    let attempt = || {
+        let (code, output) = rig.site.nodes[rig.primary].try_run_cli(&arguments);
+        // Without that point, the command reads an earlier one.
+        if !list_points(rig).iter().any(|listed| listed == time) {
+            return Some(None);
+        }
+        error.clone_from(&output);
+        (code == Some(0)).then_some(Some(output))
+    };
+    poll_slowly(RETRY_TIMEOUT, attempt).ok_or(error)
+}
+
+/// Requires that a rewind to `time` results in `model`. Returns the time of the point before it.
+fn rewind(rig: &mut Rig, time: &str, model: &str) -> Result<String, String> {
+    let done = run_for_json(rig, &["rewind", MODULE, "--to", time, "--yes"])?;
+    let primary = poll_slowly(RETRY_TIMEOUT, || rig.query_status().synchronised_primary());
+    rig.primary = primary.ok_or("the pair is not in sync after a rewind")?;
+
+    let found = list_live_tree(rig, rig.primary);
+    if found != model {
+        let difference = describe_difference(model, &found);
+        return Err(format!("after the rewind to {time}: {difference}"));
+    }
+    Ok(done["previous_point"].as_str().expect("a time").to_owned())
+}
