@@ -246,13 +246,12 @@ impl ReplicatedDir {
         let had_set_id = caller.is_some_and(|caller| caller.uid != 0) && file.has_set_id_bits();
         let data = &data[..self.peer_limits.limit_write(offset, data.len())?];
         let range = offset..offset + data.len() as u64;
-        tracked.mark_write(id, range, options.plan.mark_ahead)?;
+        let saved = tracked.mark_write(&file, range, options.plan.mark_ahead)?;
         let write_from = |start: usize| {
             let (rest, position) = (&data[start..], offset + start as u64);
             let write = || {
-                self.objects.retry_on_no_space(|| {
-                    rustix::io::retry_on_intr(|| rustix::io::pwrite(fd, rest, position))
-                })
+                self.objects
+                    .retry_on_no_space(|| rustix::io::retry_on_intr(|| saved.write(rest, position)))
             };
             self.retry_after_repair(
                 &file,
@@ -375,11 +374,11 @@ impl ReplicatedDir {
             }
             let extent = length.max(touched.saturating_sub(offset));
             let erased = compute_range_erased_by_fallocate(mode, offset, length);
-            tracked.mark_extent_dirty(id, offset, extent, erased)?;
+            let saved = tracked.mark_extent_dirty(&file, offset, extent, erased)?;
             let had_set_id = caller.uid != 0 && file.has_set_id_bits();
             let allocate = || {
                 self.objects
-                    .retry_on_no_space(|| self.objects.fallocate(fd, mode, offset, length))
+                    .retry_on_no_space(|| saved.fallocate(mode, offset, length))
             };
             self.retry_after_repair(
                 &file,

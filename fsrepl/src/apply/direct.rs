@@ -52,10 +52,13 @@ impl ReplicatedDir {
         let (id, plan, range) = (file.id, options.plan, offset..offset + data.len() as u64);
         let guard = self.objects.locks.lock_for_direct_write(id);
         let tracked = self.begin_op();
-        if let Err(err) = tracked.mark_write(id, range.clone(), plan.mark_ahead) {
-            tracked.report_failure(err);
-            return done(Err(err));
-        }
+        let saved = match tracked.mark_write(file, range.clone(), plan.mark_ahead) {
+            Ok(saved) => saved,
+            Err(err) => {
+                tracked.report_failure(err);
+                return done(Err(err));
+            }
+        };
         let is_durable = self
             .select_write_flush(file, options.requested_flush())
             .is_some();
@@ -76,7 +79,7 @@ impl ReplicatedDir {
             dir.complete_flush(local, outcome.data.map(drop));
         });
         // The write is in flight before it has a sequence number, so a checkpoint waits for it.
-        image.write(offset, data, is_durable, callback);
+        image.write(saved, offset, data, is_durable, callback);
         if plan.initializes_ahead {
             image.initialize_ahead(range.end);
         }

@@ -3,17 +3,15 @@
 use super::peer_limits::is_portable_xattr;
 use super::replicated_dir::{Caller, ReplicatedDir, TrackedOp};
 use crate::id::ObjectId;
-use crate::limits::XATTR_LIST;
-use crate::objects::{Kind, OpenObject, credentials, mtime};
+use crate::objects::attributes::list_xattr_names;
+use crate::objects::{Kind, OpenObject, SavedAttributes, credentials, mtime};
 use crate::op::{self, Bytes, Create, Flags, Op, SetAttr, Xattr, kind};
 use crate::os::inode_flags;
-use crate::os::selinux;
 use crate::os::sys::{self, Sys, to_cstring};
-use rustix::fd::{AsFd, BorrowedFd};
+use rustix::fd::AsFd;
 use rustix::fs::{AtFlags, Stat, Timespec, Timestamps};
 use rustix::io::Errno;
-use std::collections::BTreeMap;
-use std::ffi::{CString, OsStr};
+use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
@@ -173,7 +171,7 @@ impl ReplicatedDir {
         if request.mode.is_some() && object.kind == Kind::Symlink {
             return Err(Errno::OPNOTSUPP);
         }
-        if let Some(size) = request.size {
+        let saved = if let Some(size) = request.size {
             let fd = object.writable_fd()?;
             let old = rustix::fs::fstat(fd)?.st_size as u64;
             if size < old && self.objects.is_image(fd)? {
@@ -183,7 +181,12 @@ impl ReplicatedDir {
                 self.peer_limits.check_file_size(size)?;
             }
             let erased = old.min(size)..old;
-            tracked.mark_extent_dirty(id, erased.start, old.abs_diff(size).max(1), erased)?;
+            let saved = tracked.mark_extent_dirty(
+                &object,
+                erased.start,
+                old.abs_diff(size).max(1),
+                erased,
+            )?;
             // The new last page is repaired first. A truncation that fails on it may already have
             // changed the size, so that the secondary's file no longer matches.
             let edge = old.min(size);
@@ -196,38 +199,34 @@ impl ReplicatedDir {
                 caller.gid,
                 caller.pid,
                 &object,
-                || self.objects.truncate(fd, size),
+                || saved.truncate(size),
             )?;
             self.objects.times.take_pending_mtime(id);
+            saved.attributes()
         } else {
-            tracked.mark_attrs_dirty(id)?;
-        }
+            tracked.mark_object_dirty(&object)?
+        };
         // A request that sets no attribute is either chown(-1, -1) or the kernel clearing the
         // set-ID bits. Both have the same effect.
         let is_empty_request =
             request.mode.is_none() && request.size.is_none() && request.times.is_none();
         if is_empty_request || request.uid.is_some() || request.gid.is_some() {
-            chown_as_caller(caller, &object, request)?;
+            chown_as_caller(caller, &object, saved, request)?;
         }
         if let Some(mode) = request.mode {
             credentials::switch_to_root();
             self.objects.invalidate_cached_mode(id);
-            sys::chmod(object.as_fd(), mode & 0o7777)?;
+            saved.chmod(mode & 0o7777)?;
         }
         if let Some((last_access, last_modification)) = request.times {
             credentials::switch_to_root();
             if request.sets_mtime {
                 self.objects.times.take_pending_mtime(id);
             }
-            rustix::fs::utimensat(
-                &*object,
-                c"",
-                &Timestamps {
-                    last_access: self.peer_limits.clamp_time(last_access),
-                    last_modification: self.peer_limits.clamp_time(last_modification),
-                },
-                AtFlags::EMPTY_PATH,
-            )?;
+            saved.set_times(&Timestamps {
+                last_access: self.peer_limits.clamp_time(last_access),
+                last_modification: self.peer_limits.clamp_time(last_modification),
+            })?;
         }
         let mut stat = rustix::fs::statat(&*object, c"", AtFlags::EMPTY_PATH)?;
         self.objects
@@ -331,14 +330,14 @@ impl ReplicatedDir {
         } else {
             self.objects.open_for_metadata(id)?
         };
-        tracked.mark_attrs_dirty(id)?;
+        let saved = tracked.mark_object_dirty(&object)?;
         let path = to_cstring(name)?;
         if caller.uid != 0 && !is_portable_xattr(&path) {
             return Err(Errno::OPNOTSUPP);
         }
         let set = || match value {
-            Some(value) => sys::set_xattr(object.as_fd(), &path, value, flags),
-            None => sys::remove_xattr(object.as_fd(), &path),
+            Some(value) => saved.set_xattr(&path, value, flags),
+            None => saved.remove_xattr(&path),
         };
         credentials::switch_to_root();
         if let Some(value) = value {
@@ -382,6 +381,7 @@ impl ReplicatedDir {
     ) {
         if matches!(call, sys::GET_FLAGS | sys::GET_FSXATTR) {
             credentials::switch_to_root();
+            #[expect(clippy::disallowed_methods, reason = "these calls only read")]
             let queried = self
                 .objects
                 .get_or_open(id)
@@ -392,7 +392,7 @@ impl ReplicatedDir {
         let tracked = self.begin_op();
         let outcome = (|| {
             let object = self.objects.get_or_open(id)?;
-            tracked.mark_attrs_dirty(id)?;
+            let saved = tracked.mark_object_dirty(&object)?;
             // The timestamps of an immutable file cannot be set, so write the pending modification
             // time first.
             self.objects.write_mtime_locked(id)?;
@@ -402,7 +402,7 @@ impl ReplicatedDir {
                 return Err(Errno::OPNOTSUPP);
             }
             self.peer_limits.check_inode_flags(change.added)?;
-            sys::inode_flags_ioctl(object.as_fd(), call, &mut data)?;
+            saved.call_flag_ioctl(call, &mut data)?;
             object.invalidate_cached_flags();
             // The ioctl's argument includes flags that only this file system understands.
             let body = match inode_flags::get_flags(&object) {
@@ -445,12 +445,13 @@ impl ReplicatedDir {
 ///
 /// If the object has the set-GID bit but no group execute permission, whether the bit survives
 /// depends on the caller's groups. For such an object, the call runs with the caller's credentials.
-fn chown_as_caller(caller: Caller, object: &OpenObject, request: &SetAttrRequest) -> Sys<()> {
-    let (uid, gid) = (
-        request.uid.map(rustix::fs::Uid::from_raw),
-        request.gid.map(rustix::fs::Gid::from_raw),
-    );
-    let chown = || rustix::fs::chownat(object, c"", uid, gid, AtFlags::EMPTY_PATH);
+fn chown_as_caller(
+    caller: Caller,
+    object: &OpenObject,
+    saved: SavedAttributes<'_>,
+    request: &SetAttrRequest,
+) -> Sys<()> {
+    let chown = || saved.chown(request.uid, request.gid);
     credentials::switch_to_root();
     if caller.uid != 0
         && rustix::fs::statat(object, c"", AtFlags::EMPTY_PATH)?.st_mode & 0o2010 == 0o2000
@@ -463,125 +464,4 @@ fn chown_as_caller(caller: Caller, object: &OpenObject, request: &SetAttrRequest
         }
     }
     chown()
-}
-
-/// Returns the names of all extended attributes of an object, except the XFS ACL aliases (see
-/// [`sys::is_xfs_acl_alias`]).
-pub fn list_xattr_names(fd: BorrowedFd<'_>) -> Sys<Vec<CString>> {
-    // Most objects have none, so try a small buffer first. Zeroing a 64 KiB buffer for each object
-    // would dominate the cost.
-    let mut small_buffer = [0; 512];
-    let mut large_buffer = Vec::new();
-    let (names, length): (&[u8], usize) = match sys::list_xattr(fd, &mut small_buffer) {
-        Err(Errno::OPNOTSUPP) => (&small_buffer, 0),
-        Err(Errno::RANGE) => {
-            large_buffer.resize(XATTR_LIST, 0);
-            let length = sys::list_xattr(fd, &mut large_buffer)?;
-            (&large_buffer, length)
-        }
-        other => (&small_buffer, other?),
-    };
-    Ok(names[..length]
-        .split(|byte| *byte == 0)
-        .filter(|name| !name.is_empty() && !sys::is_xfs_acl_alias(name))
-        .filter_map(|name| CString::new(name).ok())
-        .collect())
-}
-
-/// Returns the names and values of all extended attributes of an object.
-pub fn read_xattrs(fd: BorrowedFd<'_>) -> Sys<Vec<(Bytes, Bytes)>> {
-    let names = list_xattr_names(fd)?;
-    if names.is_empty() {
-        return Ok(Vec::new());
-    }
-    let mut value = vec![0; 64 * 1024];
-    let mut xattrs = Vec::with_capacity(names.len());
-    for name in names {
-        let length = match sys::get_xattr(fd, &name, &mut value) {
-            Err(Errno::NODATA) => continue,
-            other => other?,
-        };
-        xattrs.push((
-            Bytes::from(name.as_bytes().to_vec()),
-            Bytes::from(value[..length].to_vec()),
-        ));
-    }
-    Ok(xattrs)
-}
-
-/// Sets an extended attribute that the primary has accepted.
-///
-/// Btrfs enlarges a value only within its current tree node, whose free space differs between the
-/// nodes. The attribute is then removed and created again.
-pub(super) fn replace_xattr(fd: BorrowedFd<'_>, name: &CString, value: &[u8]) -> Sys<()> {
-    let set = |value: &[u8]| sys::set_xattr(fd, name, value, 0);
-    match set(value) {
-        Err(Errno::NOSPC) => {}
-        other => return other,
-    }
-    let mut old = vec![0; crate::os::fs_limits::XATTR_VALUE_MAX];
-    let length = sys::get_xattr(fd, name, &mut old).map_err(|_| Errno::NOSPC)?;
-    sys::remove_xattr(fd, name)?;
-    // If the disk is really full, the outdated replica should keep its old value.
-    set(value).or_else(|err| set(&old[..length]).and(Err(err)))
-}
-
-/// Makes the extended attributes equal to `expected`. Returns true if any changed.
-pub(crate) fn update_xattrs(fd: BorrowedFd<'_>, expected: &[(Bytes, Bytes)]) -> Sys<bool> {
-    let to_name = |name: &[u8]| to_cstring(OsStr::from_bytes(name));
-    let mut actual = BTreeMap::from_iter(read_xattrs(fd)?);
-    let mut changes = Vec::new();
-    for (name, value) in expected {
-        let old = actual.remove(name);
-        if old.as_ref() != Some(value) {
-            // A new attribute needs space for its name, even if its value is empty.
-            let grows = old.is_none_or(|old| value.len() > old.len());
-            changes.push((grows, to_name(name)?, value));
-        }
-    }
-    // SELinux forbids the removal of a label, which a primary without SELinux would request.
-    if selinux::Label::read(fd).is_some() {
-        actual.retain(|name, _| name[..] != *selinux::ATTRIBUTE.to_bytes());
-    }
-    for name in actual.keys() {
-        sys::remove_xattr(fd, &to_name(name)?)?;
-    }
-    // Values that shrink come first. On ext4, all attributes share one block, so a value that has
-    // grown may fit only after another has released its space.
-    changes.sort_by_key(|(grows, ..)| *grows);
-    for (_, name, value) in &changes {
-        replace_xattr(fd, name, value)?;
-    }
-    Ok(!actual.is_empty() || !changes.is_empty())
-}
-
-pub(crate) fn chown(fd: impl AsFd, uid: u32, gid: u32) -> Sys<()> {
-    let (uid, gid) = (
-        rustix::fs::Uid::from_raw(uid),
-        rustix::fs::Gid::from_raw(gid),
-    );
-    rustix::fs::chownat(fd, c"", Some(uid), Some(gid), AtFlags::EMPTY_PATH)
-}
-
-/// Sets the owner and the permission bits, skipping those that already match, because each system
-/// call costs a file system journal entry. Returns true if anything was changed.
-pub(crate) fn update_owner_and_mode(
-    fd: BorrowedFd<'_>,
-    stat: &Stat,
-    uid: u32,
-    gid: u32,
-    mode: u32,
-) -> Sys<bool> {
-    let mut current_mode = stat.st_mode & 0o7777;
-    let owner_differs = (stat.st_uid, stat.st_gid) != (uid, gid);
-    if owner_differs {
-        chown(fd, uid, gid)?;
-        current_mode &= 0o1777; // chown may have cleared the set-ID bits.
-    }
-    let mode_differs =
-        Kind::from_mode(stat.st_mode) != Kind::Symlink && current_mode != mode & 0o7777;
-    if mode_differs {
-        sys::chmod(fd, mode & 0o7777)?;
-    }
-    Ok(owner_differs || mode_differs)
 }

@@ -2,10 +2,10 @@
 
 use super::META_DIR;
 use super::exclusion_boundary::BoundaryCrossing;
-use super::meta::{ObjectStat, build_create_message, chown, name_to_bytes};
+use super::meta::{ObjectStat, build_create_message, name_to_bytes};
 use super::replicated_dir::{Caller, Completion, ReplicatedDir, TrackedOp};
 use crate::id::{ObjectId, Seq};
-use crate::objects::{Entry, Kind, OpenObject, credentials, mtime};
+use crate::objects::{Entry, Kind, OpenObject, SavedAttributes, SavedEntry, credentials, mtime};
 use crate::op::{self, Name, Op, Rename, kind};
 use crate::os::inode_flags;
 use crate::os::sys::{self, Sys, to_cstring};
@@ -210,9 +210,9 @@ impl ReplicatedDir {
         let dir = self.objects.get_or_open(new.parent)?;
         let path = to_cstring(new.name)?;
         self.peer_limits.check_name(new.name, new.target)?;
-        tracked.mark_entry_dirty(new.parent, &path)?;
+        let entry = tracked.mark_entry_dirty(&dir, &path)?;
         let fd = self.objects.retry_on_no_space(|| {
-            create_as_caller(caller, &dir, new, || create_inode(&dir, &path, new))
+            create_as_caller(caller, &dir, new, || create_inode(entry, new))
         })?;
         dir.discard_buffered_dir_entries();
         let ((id, stat), is_excluded) =
@@ -314,13 +314,13 @@ impl ReplicatedDir {
         let is_excluded = self.is_excluded_entry((parent, name))?;
         self.peer_limits.check_new_link(object.as_fd())?;
         let path = to_cstring(name)?;
-        self.objects.snapshot_before_link(&*object)?;
-        tracked.mark_entry_dirty(parent, &path)?;
+        let saved = self.objects.snapshot_before_link(&*object)?;
+        let entry = tracked.mark_entry_dirty(&dir, &path)?;
         if !is_excluded && self.objects.table.is_excluded(id) {
             tracked.mark_regions_dirty(&self.plan_transfer_of_formerly_excluded_file(id)?.0)?;
         }
         credentials::switch_to_root();
-        rustix::fs::linkat(&*object, c"", &*dir, &*path, AtFlags::EMPTY_PATH)?;
+        entry.link(saved)?;
         dir.discard_buffered_dir_entries();
         if is_excluded {
             self.objects.excluded_names.insert(id, parent, name);
@@ -404,7 +404,7 @@ impl ReplicatedDir {
         let dir = self.objects.get_or_open(parent)?;
         let path = to_cstring(name)?;
         self.objects.check_ctime_by_id(id)?;
-        tracked.mark_entry_dirty(parent, &path)?;
+        let entry = tracked.mark_entry_dirty(&dir, &path)?;
         credentials::switch_to_root();
         let pin = open_path_fd(&dir, &path)?;
         let stat = rustix::fs::statat(&pin, c"", AtFlags::EMPTY_PATH)?;
@@ -417,7 +417,7 @@ impl ReplicatedDir {
             self.objects
                 .pin_inode_with_hard_link_if_low_on_fds(id, &pin)?;
         }
-        let unlink = || rustix::fs::unlinkat(&*dir, &*path, flags);
+        let unlink = |removal| entry.unlink(flags, removal);
         self.objects
             .remove_name(dir.as_fd(), &path, Some(&stat), unlink)
             .inspect_err(|_| self.objects.unpin_inode_after_failed_unlink(id))?;
@@ -590,8 +590,8 @@ impl ReplicatedDir {
         self.objects
             .check_entry_ctime(from_dir.as_fd(), &old_name)?;
         self.objects.check_entry_ctime(to_dir.as_fd(), &new_name)?;
-        tracked.mark_entry_dirty(from.0, &old_name)?;
-        tracked.mark_entry_dirty(to.0, &new_name)?;
+        let old_entry = tracked.mark_entry_dirty(&from_dir, &old_name)?;
+        let new_entry = tracked.mark_entry_dirty(&to_dir, &new_name)?;
         crossing.map_or(Ok(()), |crossing| {
             tracked.mark_regions_dirty(&crossing.dirty_keys)
         })?;
@@ -623,9 +623,9 @@ impl ReplicatedDir {
         let removed = overwritten.as_ref().map(|(_, stat, _)| stat);
         let renamed = self
             .objects
-            .remove_name(to_dir.as_fd(), &new_name, removed, || {
+            .remove_name(to_dir.as_fd(), &new_name, removed, |removal| {
                 let flags = RenameFlags::from_bits_retain(flags);
-                rustix::fs::renameat_with(&*from_dir, &*old_name, &*to_dir, &*new_name, flags)
+                old_entry.rename(new_entry, flags, removal)
             });
         if let (Err(_), Some((id, _, _))) = (renamed, &overwritten) {
             self.objects.unpin_inode_after_failed_unlink(*id);
@@ -887,36 +887,22 @@ pub(super) fn create_as_caller(
         caller.gid
     };
     let mode = rustix::fs::statat(&fd, c"", AtFlags::EMPTY_PATH)?.st_mode;
-    chown(&fd, caller.uid, gid)?;
+    let object = SavedAttributes::of_new_object(fd.as_fd());
+    object.chown(Some(caller.uid), Some(gid))?;
     if mode & 0o6000 != 0 && Kind::from_mode(mode) != Kind::Symlink {
-        sys::chmod(fd.as_fd(), mode & 0o7777)?;
+        object.chmod(mode & 0o7777)?;
     }
     Ok(fd)
 }
 
 /// Creates the object and returns a descriptor: read-write for a regular file, `O_PATH` otherwise.
-pub(crate) fn create_inode(dir: &OpenObject, path: &CStr, new: &NewObject<'_>) -> Sys<OwnedFd> {
-    let mode = Mode::from_raw_mode(new.mode & 0o7777);
-    match Kind::from_mode(new.mode) {
-        Kind::File => {
-            let flags =
-                OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-            return rustix::fs::openat(dir, path, flags, mode);
-        }
-        Kind::Directory => rustix::fs::mkdirat(dir, path, mode)?,
-        Kind::Symlink => {
-            rustix::fs::symlinkat(&*to_cstring(new.target.unwrap_or_default())?, dir, path)?
-        }
-        Kind::Special => rustix::fs::mknodat(
-            dir,
-            path,
-            rustix::fs::FileType::from_raw_mode(new.mode),
-            mode,
-            new.rdev,
-        )?,
+pub(crate) fn create_inode(entry: SavedEntry<'_>, new: &NewObject<'_>) -> Sys<OwnedFd> {
+    let target = to_cstring(new.target.unwrap_or_default())?;
+    if let Some(file) = entry.create(new.mode, new.rdev, &target)? {
+        return Ok(file);
     }
     credentials::switch_to_root();
-    open_path_fd(dir, path)
+    entry.open_path()
 }
 
 /// Removes the inherited ACL of a new object if it is a whiteout. A whiteout that a rename creates
@@ -925,6 +911,6 @@ pub(super) fn remove_acl_of_whiteout(fd: &OwnedFd, stat: &Stat) {
     if stat.st_mode == libc::S_IFCHR && stat.st_rdev == 0 {
         credentials::switch_to_root();
         // Usually there is no ACL. With mode 0, one that remains grants nothing.
-        let _ = sys::remove_xattr(fd.as_fd(), c"system.posix_acl_access");
+        let _ = SavedAttributes::of_new_object(fd.as_fd()).remove_xattr(c"system.posix_acl_access");
     }
 }

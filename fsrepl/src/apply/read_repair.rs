@@ -156,8 +156,8 @@ impl ReplicatedDir {
         target: RewriteTarget,
     ) -> Sys<()> {
         let tracked = self.begin_op();
-        let marked = tracked.mark_attrs_dirty(file.id);
-        let result = marked.and_then(|()| self.objects.rewrite_page(file, page, target));
+        let marked = tracked.mark_object_dirty(file);
+        let result = marked.and_then(|_| self.objects.rewrite_page(file, page, target));
         self.objects.log_rewrite(file.id, page.0, result);
         result
     }

@@ -5,12 +5,12 @@
 
 use super::META_DIR;
 use super::data::compute_range_erased_by_fallocate;
-use super::meta::{replace_xattr, update_owner_and_mode};
 use super::names::{NewObject, create_inode, open_path_fd, remove_acl_of_whiteout};
 use crate::id::{ObjectId, Timestamp};
 use crate::objects::{
-    Entry, Kind, MODIFIED_OUT_OF_BAND, Objects, OpenObject, RewriteTarget, credentials, set_mtime,
+    Entry, Kind, MODIFIED_OUT_OF_BAND, Objects, OpenObject, RewriteTarget, credentials,
 };
+use crate::objects::{SavedAttributes, SavedContent, SavedRemoval};
 use crate::op::{self, Create, Fallocate, Flags, Name, Rename, SetAttr, Xattr, kind};
 use crate::os::inode_flags;
 use crate::os::media::is_transfer_error;
@@ -117,9 +117,14 @@ pub(crate) fn with_range_context<T>(
 }
 
 /// Sets the size of `file`.
-pub(crate) fn truncate(objects: &Objects, file: &OpenObject, size: u64) -> Result<(), ApplyError> {
+pub(crate) fn truncate(
+    objects: &Objects,
+    saved: SavedContent<'_>,
+    size: u64,
+) -> Result<(), ApplyError> {
+    let file = saved.file();
     let old_size = with_context("truncate", rustix::fs::fstat(file))?.st_size as u64;
-    let result = file.writable_fd().and_then(|fd| objects.truncate(fd, size));
+    let result = saved.truncate(size);
     with_range_context(
         "truncate",
         (objects, file, old_size.min(size)..size),
@@ -176,14 +181,14 @@ pub fn apply_incoming_op(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSe
 fn apply_write(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
     let open_object = with_context("write", objects.get_or_open(op.object))?;
     let fd = with_context("write", open_object.writable_fd())?;
-    with_context(
+    let saved = with_context(
         "saving overwritten data",
-        objects.snapshot_before_write(&*open_object, op.offset, op.payload),
+        objects.snapshot_before_write(&open_object, op.offset, op.payload),
     )?;
     with_context("write", crate::faults::inject_disk_fault_at("apply-write"))?;
     let mut done = 0;
     while done < op.payload.len() {
-        match rustix::io::pwrite(fd, &op.payload[done..], op.offset + done as u64) {
+        match saved.write(&op.payload[done..], op.offset + done as u64) {
             Ok(0) => return with_context("write", Err(Errno::IO)),
             Ok(written) => done += written,
             Err(Errno::INTR) => {}
@@ -215,11 +220,11 @@ fn apply_rewrite(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, Apply
 fn apply_fallocate(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
     let length = decode_body::<Fallocate>(op)?.length;
     let open_object = with_context("fallocate", objects.get_or_open(op.object))?;
-    let fd = with_context("fallocate", open_object.writable_fd())?;
+    with_context("fallocate", open_object.writable_fd())?;
     let erased = compute_range_erased_by_fallocate(op.aux as i32, op.offset, length);
-    with_context(
+    let saved = with_context(
         "saving overwritten data",
-        objects.snapshot_before_content_change(&*open_object, erased.start, erased.end),
+        objects.snapshot_before_content_change(&open_object, erased.start, erased.end),
     )?;
     with_range_context(
         "fallocate",
@@ -228,7 +233,7 @@ fn apply_fallocate(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, App
             &open_object,
             op.offset..op.offset.saturating_add(length),
         ),
-        objects.fallocate(fd, op.aux as i32, op.offset, length),
+        saved.fallocate(op.aux as i32, op.offset, length),
     )?;
     if op.mtime != Timestamp::default() {
         objects.times.set_pending_mtime(op.object, op.mtime);
@@ -259,7 +264,7 @@ pub(crate) fn create_object(
         rdev: create.rdev,
         target,
     };
-    with_context(
+    let entry = with_context(
         "pre-resync snapshot",
         objects.snapshot_before_name_change(dir, &path),
     )?;
@@ -267,7 +272,7 @@ pub(crate) fn create_object(
         "create",
         crate::faults::inject_disk_fault_at("apply-create"),
     )?;
-    let created = match create_inode(dir, &path, &new) {
+    let created = match create_inode(entry, &new) {
         Err(Errno::EXIST) if whiteout_already_exists(objects, dir, &path, create) => {
             open_path_fd(dir, &path)
         }
@@ -279,7 +284,12 @@ pub(crate) fn create_object(
     remove_acl_of_whiteout(&fd, &stat);
     with_context(
         "create",
-        update_owner_and_mode(fd.as_fd(), &stat, create.uid, create.gid, create.mode),
+        SavedAttributes::of_new_object(fd.as_fd()).update_owner_and_mode(
+            &stat,
+            create.uid,
+            create.gid,
+            create.mode,
+        ),
     )?;
     let handle = with_context("create", sys::name_to_handle(fd.as_fd(), c""))?;
     objects
@@ -318,7 +328,7 @@ fn apply_create(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyE
         let object = with_context("create", objects.get_or_open(op.object))?;
         with_context(
             "set inode flags",
-            inode_flags::try_set_flags(object.as_fd(), op.aux),
+            SavedAttributes::of_new_object(object.as_fd()).set_flags(op.aux),
         )?;
     }
     objects.times.set_pending_mtime(op.object, op.mtime);
@@ -357,15 +367,12 @@ pub(crate) fn link_into_dir(
     path: &CString,
 ) -> Result<(), ApplyError> {
     let object = with_context("link", objects.open_for_metadata(id))?;
-    with_context("link", objects.snapshot_before_link(&*object))?;
-    with_context(
+    let saved = with_context("link", objects.snapshot_before_link(&*object))?;
+    let entry = with_context(
         "pre-resync snapshot",
         objects.snapshot_before_name_change(dir, path),
     )?;
-    with_context(
-        "link",
-        rustix::fs::linkat(&*object, c"", dir, &**path, AtFlags::EMPTY_PATH),
-    )
+    with_context("link", entry.link(saved))
 }
 
 fn apply_unlink(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
@@ -377,8 +384,8 @@ fn apply_unlink(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyE
         "unlink",
         rustix::fs::statat(&*dir, &*path, AtFlags::SYMLINK_NOFOLLOW),
     )?;
-    objects.remove_name(dir.as_fd(), &path, Some(&stat), || {
-        remove_entry(objects, &dir, &path, &stat, directory)
+    objects.remove_name(dir.as_fd(), &path, Some(&stat), |removal| {
+        remove_entry(objects, (&dir, &path), &stat, directory, removal)
     })?;
     if directory || stat.st_nlink <= 1 {
         objects.record_removal(op.object, stat.st_ino);
@@ -392,15 +399,17 @@ fn apply_unlink(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyE
 /// Removes a name. The pre-resync snapshot, if there is one, preserves the object first.
 fn remove_entry(
     objects: &Objects,
-    dir: &OpenObject,
-    path: &CString,
+    (dir, path): (&OpenObject, &CString),
     stat: &Stat,
     directory: bool,
+    removal: SavedRemoval,
 ) -> Result<(), ApplyError> {
+    // The calls below save it in the snapshot.
+    let entry = objects.save_entry_for_points(dir.as_fd(), path);
     if directory {
         return match with_context("unlink", objects.move_directory_to_snapshot(dir, path))? {
             true => Ok(()),
-            false => match rustix::fs::unlinkat(dir, &**path, AtFlags::REMOVEDIR) {
+            false => match entry.unlink(AtFlags::REMOVEDIR, removal) {
                 Err(Errno::NOTEMPTY | Errno::EXIST) => with_context(
                     "unlink",
                     objects.remove_dir_with_excluded_entries(dir, path),
@@ -413,28 +422,16 @@ fn remove_entry(
         "pre-resync snapshot",
         objects.snapshot_before_removal(dir, path, stat),
     )?;
-    with_context(
-        "unlink",
-        rustix::fs::unlinkat(dir, &**path, AtFlags::empty()),
-    )
+    with_context("unlink", entry.unlink(AtFlags::empty(), removal))
 }
 
-/// Saves both names and the `replaced` object in the pre-resync snapshot, if there is one.
-fn snapshot_before_rename(
+/// Saves the object that a rename replaces in the pre-resync snapshot, if there is one.
+fn snapshot_before_replacement(
     objects: &Objects,
     (from, old): (&OpenObject, &CString),
     (to, new): (&OpenObject, &CString),
-    replaced: Option<&Stat>,
+    stat: &Stat,
 ) -> Result<(), ApplyError> {
-    with_context(
-        "pre-resync snapshot",
-        objects.snapshot_before_name_change(from, old),
-    )?;
-    with_context(
-        "pre-resync snapshot",
-        objects.snapshot_before_name_change(to, new),
-    )?;
-    let Some(stat) = replaced else { return Ok(()) };
     if Kind::from_mode(stat.st_mode) != Kind::Directory {
         return with_context(
             "pre-resync snapshot",
@@ -474,9 +471,16 @@ fn apply_rename(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyE
     let flags = RenameFlags::from_bits_retain(rename.flags & 7);
     let replaces = !flags.intersects(RenameFlags::NOREPLACE | RenameFlags::EXCHANGE);
     let removed = replaced.as_ref().map(|(stat, _)| stat).filter(|_| replaces);
-    objects.remove_name(to.as_fd(), &new, removed, || {
-        snapshot_before_rename(objects, (&from, &old), (&to, &new), removed)?;
-        let try_rename = || rustix::fs::renameat_with(&*from, &*old, &*to, &*new, flags);
+    objects.remove_name(to.as_fd(), &new, removed, |removal| {
+        let saved = objects.snapshot_before_name_change(&*from, &old);
+        let old_entry = with_context("pre-resync snapshot", saved)?;
+        let saved = objects.snapshot_before_name_change(&*to, &new);
+        let new_entry = with_context("pre-resync snapshot", saved)?;
+        if let Some(stat) = removed {
+            snapshot_before_replacement(objects, (&from, &old), (&to, &new), stat)?;
+        }
+
+        let try_rename = || old_entry.rename(new_entry, flags, removal);
         let result = match try_rename() {
             Err(Errno::NOTEMPTY | Errno::EXIST) if replaces => objects
                 .remove_dir_with_excluded_entries(&*to, &new)
@@ -524,7 +528,7 @@ fn apply_setattr(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, Apply
             objects.open_for_metadata(op.object)
         },
     )?;
-    with_context(
+    let saved = with_context(
         "pre-resync snapshot",
         objects.snapshot_before_attribute_change(&*open_object),
     )?;
@@ -535,11 +539,11 @@ fn apply_setattr(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, Apply
         let current_size =
             with_context("truncate", rustix::fs::fstat(&*open_object))?.st_size as u64;
         if current_size != attr.size {
-            with_context(
+            let content = with_context(
                 "pre-resync snapshot",
-                objects.snapshot_before_resize(&*open_object, current_size, attr.size),
+                objects.snapshot_before_resize(&open_object, current_size, attr.size),
             )?;
-            truncate(objects, &open_object, attr.size)?;
+            truncate(objects, content, attr.size)?;
         }
     }
     if op.aux & op::ATTR_OWNER_MODE != 0 {
@@ -549,12 +553,12 @@ fn apply_setattr(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, Apply
         )?;
         with_context(
             "setattr",
-            update_owner_and_mode(open_object.as_fd(), &stat, attr.uid, attr.gid, attr.mode),
+            saved.update_owner_and_mode(&stat, attr.uid, attr.gid, attr.mode),
         )?;
     }
     if op.aux & op::ATTR_MTIME != 0 {
         objects.times.take_pending_mtime(op.object);
-        with_context("utimens", set_mtime(open_object.as_fd(), op.mtime))?;
+        with_context("utimens", saved.set_mtime(op.mtime))?;
     } else {
         objects.times.set_pending_mtime(op.object, op.mtime);
     }
@@ -581,14 +585,14 @@ fn apply_xattr(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyEr
     let xattr: Xattr = decode_body(op)?;
     let object = with_context("xattr", objects.open_for_metadata(op.object))?;
     let name = with_context("xattr", to_cstring(OsStr::from_bytes(&xattr.name)))?;
-    with_context(
+    let saved = with_context(
         "pre-resync snapshot",
         objects.snapshot_before_attribute_change(&*object),
     )?;
     if op.kind == kind::SETXATTR {
-        with_context("setxattr", replace_xattr(object.as_fd(), &name, op.payload))?;
+        with_context("setxattr", saved.replace_xattr(&name, op.payload))?;
     } else {
-        match sys::remove_xattr(object.as_fd(), &name) {
+        match saved.remove_xattr(&name) {
             // An ACL that is equivalent to the mode is not stored as an attribute, so there is
             // nothing to remove.
             Err(Errno::NODATA) => {}
@@ -602,7 +606,7 @@ fn apply_xattr(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyEr
         )?;
         with_context(
             "xattr",
-            update_owner_and_mode(object.as_fd(), &stat, stat.st_uid, stat.st_gid, xattr.mode),
+            saved.update_owner_and_mode(&stat, stat.st_uid, stat.st_gid, xattr.mode),
         )?;
     }
     objects_to_flush_for_attr_change(objects, op)
@@ -613,18 +617,16 @@ fn apply_inode_flags(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, A
     let _guard = objects.locks.lock_one(op.object);
     with_context("set inode flags", objects.write_mtime_locked(op.object))?;
     let open_object = with_context("set inode flags", objects.get_or_open(op.object))?;
-    with_context(
+    let saved = with_context(
         "pre-resync snapshot",
         objects.snapshot_before_attribute_change(&*open_object),
     )?;
     let (fd, mut data) = (open_object.as_fd(), flags.data.into_vec());
     let _flags_guard = inode_flags::lock_inode_flag_changes();
     let result = match (flags.call, data.first_chunk()) {
-        (Flags::REPLICATED, Some(bytes)) => {
-            inode_flags::try_set_flags(fd, u32::from_le_bytes(*bytes)).map(drop)
-        }
+        (Flags::REPLICATED, Some(bytes)) => saved.set_flags(u32::from_le_bytes(*bytes)).map(drop),
         (call, _) => inode_flags::prepare_flag_ioctl(fd, call, &mut data)
-            .and_then(|_| sys::inode_flags_ioctl(fd, call, &mut data)),
+            .and_then(|_| saved.call_flag_ioctl(call, &mut data)),
     };
     with_context("set inode flags", result)?;
     objects.close_cached_descriptor(op.object);

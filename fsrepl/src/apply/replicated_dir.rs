@@ -7,7 +7,7 @@ use super::{ChangeTracker, Exclude, META_DIR};
 use crate::activity_log::{self, ActivityLog, RegionKey};
 use crate::id::{IdSet, ObjectId, Seq};
 use crate::io::direct::WriteCounter;
-use crate::objects::{Change, Kind, Objects};
+use crate::objects::{Kind, Objects, OpenObject, SavedAttributes, SavedContent, SavedEntry};
 use crate::op::{Op, QueryRequest, QueryResult};
 use crate::os::sys::{self, Sys};
 use fsrepl_types::report::EngineReason;
@@ -136,7 +136,7 @@ pub(super) struct TrackedOp<'a> {
     pub is_error_counted: Cell<bool>,
 }
 
-impl TrackedOp<'_> {
+impl<'a> TrackedOp<'a> {
     fn mark_dirty_with(
         &self,
         mark_regions: impl FnOnce(&activity_log::LoggedOp<'_>) -> std::io::Result<()>,
@@ -159,36 +159,52 @@ impl TrackedOp<'_> {
     }
 
     /// `erased` is the part of the extent whose content changes.
-    pub(super) fn mark_extent_dirty(
+    pub(super) fn mark_extent_dirty<'f>(
         &self,
-        id: ObjectId,
+        file: &'f OpenObject,
         offset: u64,
         length: u64,
         erased: Range<u64>,
-    ) -> Sys<()> {
-        self.prepare_change(id, Change::Content(erased.start, erased.end))?;
-        self.mark_dirty_with(|op| op.mark_extent_dirty(id, offset, length))
+    ) -> Sys<SavedContent<'f>>
+    where
+        'a: 'f,
+    {
+        self.objects.check_ctime_by_id(file.id)?;
+        let saved = self.objects.save_content_for_points(file, erased);
+        self.mark_dirty_with(|op| op.mark_extent_dirty(file.id, offset, length))?;
+        Ok(saved)
     }
 
-    pub(super) fn mark_write(&self, id: ObjectId, range: Range<u64>, ahead: u64) -> Sys<()> {
-        self.prepare_change(id, Change::Content(range.start, range.end))?;
-        self.mark_dirty_with(|op| op.mark_write(id, range, ahead))
+    pub(super) fn mark_write<'f>(
+        &self,
+        file: &'f OpenObject,
+        range: Range<u64>,
+        ahead: u64,
+    ) -> Sys<SavedContent<'f>>
+    where
+        'a: 'f,
+    {
+        self.objects.check_ctime_by_id(file.id)?;
+        let saved = self.objects.save_content_for_points(file, range.clone());
+        self.mark_dirty_with(|op| op.mark_write(file.id, range, ahead))?;
+        Ok(saved)
     }
 
-    pub(super) fn mark_entry_dirty(&self, directory: ObjectId, name: &CStr) -> Sys<()> {
-        self.prepare_change(directory, Change::Entry(name))?;
-        self.mark_dirty_with(|op| op.mark_entries_dirty(directory))
+    pub(super) fn mark_entry_dirty<'f>(
+        &self,
+        dir: &'f OpenObject,
+        name: &'f CStr,
+    ) -> Sys<SavedEntry<'f>> {
+        self.objects.check_ctime_by_id(dir.id)?;
+        let saved = self.objects.save_entry_for_points(dir.as_fd(), name);
+        self.mark_dirty_with(|op| op.mark_entries_dirty(dir.id))?;
+        Ok(saved)
     }
 
     /// Marks a directory, which does not change, before one of its entries gets an ID.
     pub(super) fn mark_discovery(&self, directory: ObjectId) -> Sys<()> {
         self.objects.check_ctime_by_id(directory)?;
         self.mark_dirty_with(|op| op.mark_entries_dirty(directory))
-    }
-
-    fn prepare_change(&self, id: ObjectId, change: Change<'_>) -> Sys<()> {
-        self.objects.check_ctime_by_id(id)?;
-        self.objects.save_for_points_by_id(id, change)
     }
 
     pub(super) fn mark_regions_dirty(&self, keys: &[RegionKey]) -> Sys<()> {
@@ -199,9 +215,17 @@ impl TrackedOp<'_> {
         }
     }
 
+    pub(super) fn mark_object_dirty<'f>(&self, object: &'f OpenObject) -> Sys<SavedAttributes<'f>> {
+        self.objects.check_ctime_by_id(object.id)?;
+        let saved = self.objects.save_attributes_for_points(object.as_fd());
+        self.mark_dirty_with(|op| op.mark_attrs_dirty(object.id))?;
+        Ok(saved)
+    }
+
+    /// Like [`Self::mark_object_dirty`], for a side effect on an object that need not be open.
     pub(super) fn mark_attrs_dirty(&self, id: ObjectId) -> Sys<()> {
-        self.prepare_change(id, Change::Attributes)?;
-        self.mark_dirty_with(|op| op.mark_attrs_dirty(id))
+        let object = self.objects.open_for_metadata(id)?;
+        self.mark_object_dirty(&object).map(drop)
     }
 
     /// Reports that the system call failed. Most errors mean that nothing changed. After `EIO` the

@@ -14,7 +14,8 @@ use crate::objects::{OpenObject, credentials};
 use crate::op::{Name, Op, kind};
 use crate::os::inode_flags;
 use crate::os::sys::{Sys, to_cstring};
-use rustix::fs::{AtFlags, Mode, OFlags, Stat};
+use rustix::fd::AsFd;
+use rustix::fs::{Mode, OFlags, Stat};
 use rustix::io::Errno;
 use std::cell::Cell;
 use std::ffi::OsStr;
@@ -160,14 +161,14 @@ impl ReplicatedDir {
             self.objects.get_or_open(parent)?,
         );
         let (path, is_excluded) = (to_cstring(name)?, self.is_excluded_entry((parent, name))?);
-        tracked.mark_entry_dirty(parent, &path)?;
+        let saved = self.objects.save_attributes_for_points(file.as_fd());
+        let entry = tracked.mark_entry_dirty(&dir, &path)?;
         if !is_excluded {
             tracked.mark_regions_dirty(&self.plan_transfer_of_formerly_excluded_file(id)?.0)?;
         }
         credentials::switch_to_root();
-        self.objects.link_orphan(id, parent, is_excluded, || {
-            rustix::fs::linkat(&*file, c"", &*dir, &*path, AtFlags::EMPTY_PATH)
-        })?;
+        self.objects
+            .link_orphan(id, parent, is_excluded, || entry.link(saved))?;
         dir.discard_buffered_dir_entries();
         if is_excluded {
             self.objects.excluded_names.insert(id, parent, name);

@@ -8,7 +8,7 @@
 
 use super::image::{open_image, stat_image};
 use super::trees::{open_file_or_dir, walk_tree};
-use super::{Kind, Objects};
+use super::{Kind, Objects, OpenObject, SavedAttributes, SavedContent, SavedEntry};
 use crate::image_copy::{ImageChange, Subject};
 use crate::limits::VIEW_MAX_SAVE_TIME;
 use crate::os::inode_flags::{
@@ -18,6 +18,7 @@ use crate::os::sys::{Sys, to_errno};
 use rustix::fd::{AsFd, BorrowedFd};
 use rustix::fs::{AtFlags, OFlags, Stat, fstat, statat, unlinkat};
 use std::ffi::{CStr, CString};
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Instant;
@@ -126,27 +127,45 @@ impl Objects {
     }
 
     /// Must be called before the attributes of an object change.
-    pub fn snapshot_before_attribute_change(&self, object: impl AsFd) -> Sys<()> {
-        self.check_ctime(&object)?;
-        self.save_for_points(object.as_fd(), Change::Attributes);
-        self.with_snapshot(|writer| writer.save_attributes(object.as_fd()))
+    pub fn snapshot_before_attribute_change<'a>(
+        &self,
+        object: &'a impl AsFd,
+    ) -> Sys<SavedAttributes<'a>> {
+        self.check_ctime(object)?;
+        let saved = self.save_attributes_for_points(object.as_fd());
+        self.with_snapshot(|writer| writer.save_attributes(object.as_fd()))?;
+        Ok(saved)
     }
 
     /// Must be called before an object gets another name.
-    pub fn snapshot_before_link(&self, object: impl AsFd) -> Sys<()> {
-        self.check_ctime(&object)?;
+    pub fn snapshot_before_link<'a>(&self, object: &'a impl AsFd) -> Sys<SavedAttributes<'a>> {
+        self.check_ctime(object)?;
         // A rollback restores the link count by restoring the names.
-        self.save_for_points(object.as_fd(), Change::Attributes);
-        Ok(())
+        Ok(self.save_attributes_for_points(object.as_fd()))
     }
 
     /// Must be called before `data` is written to a file at `offset`.
-    pub fn snapshot_before_write(&self, file: impl AsFd, offset: u64, data: &[u8]) -> Sys<()> {
-        self.check_ctime(&file)?;
-        self.save_image_blocks(file.as_fd(), ImageChange::Write { offset, data })?;
-        let end = offset.saturating_add(data.len() as u64);
-        self.save_for_points(file.as_fd(), Change::Content(offset, end));
-        self.with_snapshot(|writer| writer.save_content(file.as_fd(), offset, end))
+    pub fn snapshot_before_write<'a>(
+        &'a self,
+        file: &'a OpenObject,
+        offset: u64,
+        data: &[u8],
+    ) -> Sys<SavedContent<'a>> {
+        let range = offset..offset.saturating_add(data.len() as u64);
+        self.save_content(file, range, ImageChange::Write { offset, data })
+    }
+
+    fn save_content<'a>(
+        &'a self,
+        file: &'a OpenObject,
+        range: Range<u64>,
+        change: ImageChange<'_>,
+    ) -> Sys<SavedContent<'a>> {
+        self.check_ctime(file)?;
+        self.save_image_blocks(file.as_fd(), change)?;
+        let saved = self.save_content_for_points(file, range.clone());
+        self.with_snapshot(|writer| writer.save_content(file.as_fd(), range.start, range.end))?;
+        Ok(saved)
     }
 
     /// Returns true if a write to the bytes `from..to` of a file may have to read them first.
@@ -213,7 +232,7 @@ impl Objects {
 
             let stat = statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
             if Kind::from_mode(stat.st_mode) == Kind::Directory {
-                return self.remove_name(dir, name, Some(&stat), || Ok(true));
+                return self.remove_name(dir, name, Some(&stat), |_| Ok(true));
             }
             let is_protected = protected.contains(&stat.st_ino);
             if is_protected || self.points.is_set() {
@@ -244,7 +263,7 @@ impl Objects {
             stat.st_nlink = 1;
         } else if stat.st_nlink > 1 {
             // A name that awaits its deletion would hide the removal of the last other one.
-            self.snapshot_before_name_change(dir, name)?;
+            self.snapshot_before_name_change(&dir, name)?;
             return retry_with_immutable_and_append_cleared(&fds, || {
                 unlinkat(dir, name, AtFlags::empty())
             });
@@ -255,7 +274,7 @@ impl Objects {
         self.forget_retained_file(stat.st_ino);
         self.save_for_points(dir, Change::Entry(name));
         let _unlocked = clear_immutable_and_append_flags(&fds)?;
-        self.remove_name(dir, name, Some(&stat), || Ok(()))
+        self.remove_name(dir, name, Some(&stat), |_| Ok(()))
     }
 
     /// Removes the ID of a file that a conflict copy or a point keeps alive, so that no resync
@@ -287,21 +306,36 @@ impl Objects {
     }
 
     /// Must be called before fallocate(2) or a truncation changes the bytes `from..to` of a file.
-    pub fn snapshot_before_content_change(&self, file: impl AsFd, from: u64, to: u64) -> Sys<()> {
-        self.check_ctime(&file)?;
-        self.save_image_blocks(file.as_fd(), ImageChange::Erase((from, to)))?;
-        self.save_for_points(file.as_fd(), Change::Content(from, to));
-        self.with_snapshot(|writer| writer.save_content(file.as_fd(), from, to))
+    pub fn snapshot_before_content_change<'a>(
+        &'a self,
+        file: &'a OpenObject,
+        from: u64,
+        to: u64,
+    ) -> Sys<SavedContent<'a>> {
+        self.save_content(file, from..to, ImageChange::Erase((from, to)))
     }
 
     /// Must be called before the size of a file changes. Saves the bytes that a truncation removes.
-    pub fn snapshot_before_resize(&self, file: impl AsFd, old_size: u64, new_size: u64) -> Sys<()> {
+    pub fn snapshot_before_resize<'a>(
+        &'a self,
+        file: &'a OpenObject,
+        old_size: u64,
+        new_size: u64,
+    ) -> Sys<SavedContent<'a>> {
         self.snapshot_before_content_change(file, new_size.min(old_size), old_size)
     }
 
     /// Must be called before a name is created or renamed.
-    pub fn snapshot_before_name_change(&self, dir: impl AsFd, name: &CStr) -> Sys<()> {
-        self.snapshot_before_name_changes(dir, std::iter::once(name))
+    pub fn snapshot_before_name_change<'a>(
+        &self,
+        dir: &'a impl AsFd,
+        name: &'a CStr,
+    ) -> Sys<SavedEntry<'a>> {
+        self.snapshot_before_name_changes(dir, std::iter::once(name))?;
+        Ok(SavedEntry {
+            dir: dir.as_fd(),
+            name,
+        })
     }
 
     /// Like [`Objects::snapshot_before_name_change`], for several names in one directory.
@@ -364,6 +398,6 @@ impl Objects {
                     & crate::os::inode_flags::LOCKING
                     != 0
             })
-            .try_for_each(|fd| self.snapshot_before_attribute_change(fd))
+            .try_for_each(|fd| self.snapshot_before_attribute_change(&fd).map(drop))
     }
 }

@@ -3,7 +3,7 @@
 //! Whatever is not eligible takes the buffered path of a directory, which gives the same result.
 
 use super::image::compute_range_to_initialize;
-use super::{Kind, Objects, OpenObject, credentials};
+use super::{Kind, Objects, OpenObject, SavedContent, credentials};
 use crate::io::direct::{Callback, DirectDescriptor, DirectQueue};
 use crate::limits::DIRECT_FREE_BYTES;
 use crate::os::free_space::measure_free_bytes;
@@ -25,7 +25,14 @@ impl DirectImage<'_> {
     }
 
     /// Starts a write. The caller holds [`super::Locks::lock_for_direct_write`].
-    pub fn write(&self, offset: u64, data: &[u8], is_durable: bool, callback: Callback) {
+    pub fn write(
+        &self,
+        _: SavedContent<'_>,
+        offset: u64,
+        data: &[u8],
+        is_durable: bool,
+        callback: Callback,
+    ) {
         credentials::switch_to_root();
         let transfer = Transfer::write(offset, data, is_durable);
         self.queue.write(self.fd, transfer, Some(callback));

@@ -192,7 +192,7 @@ impl Objects {
     }
 
     /// Performs ftruncate(2). A thick image is allocated first.
-    pub fn truncate(&self, file: BorrowedFd<'_>, size: u64) -> Sys<()> {
+    pub(super) fn truncate(&self, file: BorrowedFd<'_>, size: u64) -> Sys<()> {
         if self.is_thick_image(file)? {
             reserve_space(file, size)?;
         }
@@ -208,7 +208,13 @@ impl Objects {
     }
 
     /// Performs fallocate(2). In a thick image, a hole punch zeroes its range and releases nothing.
-    pub fn fallocate(&self, file: BorrowedFd<'_>, mode: i32, offset: u64, length: u64) -> Sys<()> {
+    pub(super) fn fallocate(
+        &self,
+        file: BorrowedFd<'_>,
+        mode: i32,
+        offset: u64,
+        length: u64,
+    ) -> Sys<()> {
         if !self.is_thick_image(file)? {
             return sys::fallocate(file, mode, offset, length);
         }

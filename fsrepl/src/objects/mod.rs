@@ -1,7 +1,9 @@
 //! Identifies and accesses the objects of a replica: IDs, file handles, cached descriptors, locks
 //! and pending modification times.
 
+pub mod attributes;
 mod cached_zeros;
+mod changes;
 mod copy_before_write;
 pub mod credentials;
 mod ctime_check;
@@ -25,6 +27,7 @@ mod unnamed;
 mod writer_slot;
 
 pub use cached_zeros::CachedZeros;
+pub use changes::{SavedAttributes, SavedContent, SavedEntry, SavedRemoval};
 pub use copy_before_write::{Change, Retention, SnapshotWriter};
 pub use ctime_check::MODIFIED_OUT_OF_BAND;
 pub use direct::DirectImage;

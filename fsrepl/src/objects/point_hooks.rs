@@ -1,11 +1,14 @@
 //! The hooks of recovery points. They run in both roles, and none of them fails: a change that
 //! cannot be saved ends the points instead.
 
-use super::{Change, Objects, Retention, SnapshotWriter, credentials};
+use super::{
+    Change, Objects, OpenObject, Retention, SavedAttributes, SavedContent, SavedEntry,
+    SavedRemoval, SnapshotWriter, credentials,
+};
 use crate::id::ObjectId;
 use crate::io::page_cache;
 use crate::limits::{EARLY_SAVE_STEP, PREFETCH_WINDOW, VIEW_RELEASE_TIMEOUT};
-use crate::os::sys::{Sys, find_next_data};
+use crate::os::sys::find_next_data;
 use parking_lot::MutexGuard;
 use rustix::fd::{AsFd, BorrowedFd};
 use rustix::fs::Stat;
@@ -43,19 +46,29 @@ impl Objects {
         }
     }
 
-    /// Like [`Self::save_for_points`], for an object that need not be open.
-    ///
-    /// # Errors
-    /// The object cannot be opened, so the change must not be made.
-    pub fn save_for_points_by_id(&self, id: ObjectId, change: Change<'_>) -> Sys<()> {
-        if self.points.is_set() {
-            let object = match change {
-                Change::Attributes => self.open_for_metadata(id)?,
-                Change::Content(..) | Change::Entry(_) => self.get_or_open(id)?,
-            };
-            self.save_for_points(object.as_fd(), change);
+    /// Saves the attributes of `object` for the points alone, which suffices on a primary.
+    pub fn save_attributes_for_points<'a>(&self, object: BorrowedFd<'a>) -> SavedAttributes<'a> {
+        self.save_for_points(object, Change::Attributes);
+        SavedAttributes(object)
+    }
+
+    /// Like [`Self::save_attributes_for_points`], for a range of a file.
+    pub fn save_content_for_points<'a>(
+        &'a self,
+        file: &'a OpenObject,
+        range: Range<u64>,
+    ) -> SavedContent<'a> {
+        self.save_for_points(file.as_fd(), Change::Content(range.start, range.end));
+        SavedContent {
+            objects: self,
+            file,
         }
-        Ok(())
+    }
+
+    /// Like [`Self::save_attributes_for_points`], for an entry of a directory.
+    pub fn save_entry_for_points<'a>(&self, dir: BorrowedFd<'a>, name: &'a CStr) -> SavedEntry<'a> {
+        self.save_for_points(dir, Change::Entry(name));
+        SavedEntry { dir, name }
     }
 
     /// Returns true if a write to `range` would make the points read the old data.
@@ -111,15 +124,15 @@ impl Objects {
         dir: BorrowedFd<'_>,
         name: &CStr,
         stat: Option<&Stat>,
-        remove: impl FnOnce() -> Result<T, E>,
+        remove: impl FnOnce(SavedRemoval) -> Result<T, E>,
     ) -> Result<T, E> {
         let Some((points, stat)) = self.points.get().zip(stat) else {
-            return remove();
+            return remove(SavedRemoval(()));
         };
         credentials::switch_to_root();
         let retention = points.retain(dir, name, stat);
 
-        let result = remove();
+        let result = remove(SavedRemoval(()));
         match (retention, &result) {
             (Retention::Linked, Err(_)) => points.release(stat),
             (Retention::Refused, Ok(_)) => points.give_up("a deleted file could not be kept"),

@@ -1,6 +1,6 @@
 //! Copies the attributes of an object, through descriptors only.
 
-use crate::apply::{read_xattrs, update_owner_and_mode};
+use crate::objects::attributes::{read_xattrs, update_owner_and_mode};
 use crate::op::Bytes;
 use crate::os::sys::{self, Sys};
 use rustix::fd::{AsFd, BorrowedFd};

@@ -478,7 +478,7 @@ fn file_that_a_killed_engine_was_deleting_keeps_its_link_count() {
     node.make_point(objects);
 
     let stat = || rustix::fs::lstat(pair.primary_root.join("file")).unwrap();
-    let die = || Ok::<(), ()>(());
+    let die = |_| Ok::<(), ()>(());
     objects
         .remove_name(objects.root(), c"file", Some(&stat()), die)
         .unwrap();

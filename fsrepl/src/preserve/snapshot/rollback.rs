@@ -18,10 +18,10 @@ use super::{
     CLONES_DIR, Consistency, DISPLACED_DIR, REMOVED_DIR, Stage, create_or_open_dir,
     open_snapshot_dir,
 };
-use crate::apply::{update_owner_and_mode, update_xattrs};
 use crate::faults::inject_disk_fault_at;
 use crate::id::Timestamp;
 use crate::identity::boot_id;
+use crate::objects::attributes::{update_owner_and_mode, update_xattrs};
 use crate::objects::trees::{
     find_parent_and_name, list_names, open_directory, open_file_or_dir, remove_tree, walk_tree,
 };

@@ -92,9 +92,9 @@ impl Applier<'_> {
             directory,
             concurrent: op.aux & !op::AWAITED,
         })?;
-        with_context(
+        let saved = with_context(
             "write",
-            objects.snapshot_before_write(&*file, op.offset, op.payload),
+            objects.snapshot_before_write(&file, op.offset, op.payload),
         )?;
         with_context("write", inject_disk_fault_at("apply-write"))?;
         let _guard = objects.locks.lock_for_direct_write(op.object);
@@ -104,7 +104,7 @@ impl Applier<'_> {
         session.order.lock().begin_write(seq, directory, is_awaited);
         session.flush_counters[directory].record_start();
         let callback = self.build_write_callback(seq, is_durable);
-        image.write(op.offset, op.payload, is_durable, callback);
+        image.write(saved, op.offset, op.payload, is_durable, callback);
         session.order.lock().record_submission(session.elapsed());
         if op.flags & op::INITIALIZE != 0 {
             image.initialize_ahead(range.end);

@@ -5,9 +5,8 @@ use super::{ResyncTarget, decode_body};
 use crate::apply::remote::{
     ApplyError, Incoming, InvalidOperation, truncate, with_context, with_range_context,
 };
-use crate::apply::{update_owner_and_mode, update_xattrs};
 use crate::id::ObjectId;
-use crate::objects::{Kind, Objects, mtime, set_mtime};
+use crate::objects::{Kind, Objects, mtime};
 use crate::op::SyncMeta;
 use crate::os::inode_flags;
 use rustix::fd::AsFd;
@@ -27,7 +26,7 @@ impl ResyncTarget {
             "opening a file or directory",
             objects.get_or_open(op.object),
         )?;
-        with_context(
+        let saved = with_context(
             "updating the pre-resync snapshot",
             objects.snapshot_before_attribute_change(&*object),
         )?;
@@ -42,9 +41,9 @@ impl ResyncTarget {
             && (size != stat.st_size as u64 || objects.has_blocks_beyond_end(object.as_fd(), &stat))
         {
             let fd = with_context("truncate", object.writable_fd())?;
-            with_context(
+            let content = with_context(
                 "updating the pre-resync snapshot",
-                objects.snapshot_before_resize(&*object, stat.st_size as u64, size),
+                objects.snapshot_before_resize(&object, stat.st_size as u64, size),
             )?;
             with_context(
                 "truncate",
@@ -54,18 +53,18 @@ impl ResyncTarget {
             with_range_context("truncate", (objects, &object, size..size), released)?;
             if size > stat.st_size as u64 && objects.has_blocks_beyond_end(fd, &stat) {
                 // Enlarging a file releases nothing.
-                truncate(objects, &object, stat.st_size as u64)?;
+                truncate(objects, content, stat.st_size as u64)?;
             }
-            truncate(objects, &object, size)?;
+            truncate(objects, content, size)?;
             was_truncated = true;
         }
         let owner_changed = with_context(
             "setting the owner and mode",
-            update_owner_and_mode(object.as_fd(), &stat, meta.uid, meta.gid, meta.mode),
+            saved.update_owner_and_mode(&stat, meta.uid, meta.gid, meta.mode),
         )?;
         let xattrs_changed = with_context(
             "setting an extended attribute",
-            update_xattrs(object.as_fd(), &meta.xattrs),
+            saved.update_xattrs(&meta.xattrs),
         )?;
         if xattrs_changed || owner_changed {
             // Setting an ACL changes the mode, and changing the owner may clear a set-ID bit, so
@@ -76,14 +75,14 @@ impl ResyncTarget {
             )?;
             with_context(
                 "setting the owner and mode",
-                update_owner_and_mode(object.as_fd(), &stat, meta.uid, meta.gid, meta.mode),
+                saved.update_owner_and_mode(&stat, meta.uid, meta.gid, meta.mode),
             )?;
         }
         // Write the modification time immediately instead of lazily: most resynchronised objects
         // are not modified again soon.
         objects.times.take_pending_mtime(op.object);
         if was_truncated || mtime(&stat) != op.mtime {
-            with_context("utimens", set_mtime(object.as_fd(), op.mtime))?;
+            with_context("utimens", saved.set_mtime(op.mtime))?;
             // The kernel silently clamps a time that the file system cannot store, which would
             // leave the replicas different. Every file system stores 32-bit times.
             if i32::try_from(op.mtime.sec).is_err() {
@@ -99,7 +98,7 @@ impl ResyncTarget {
         if let Some(expected) = meta
             .flags
             .filter(|_| matches!(object.kind, Kind::File | Kind::Directory))
-            && inode_flags::set_flags(&object, expected)
+            && saved.set_flags(expected) == Ok(true)
         {
             objects.close_cached_descriptor(op.object);
         }
@@ -126,14 +125,14 @@ impl ResyncTarget {
         if current & inode_flags::LOCKING == 0 {
             return Ok(());
         }
-        with_context(
+        let saved = with_context(
             "updating the pre-resync snapshot",
             objects.snapshot_before_attribute_change(&*object),
         )?;
         // Durably mark the object as dirty first, so that its attributes are resent after an
         // interruption.
         self.mark_dirty(std::iter::once((id, Kind::Special)))?;
-        if inode_flags::set_flags(&object, current & !inode_flags::LOCKING) {
+        if saved.set_flags(current & !inode_flags::LOCKING) == Ok(true) {
             objects.close_cached_descriptor(id);
             self.cleared_flags.lock().entry(id.0).or_insert(current);
         }
@@ -160,7 +159,9 @@ impl ResyncTarget {
                 "setting the modification time",
                 objects.write_mtime_locked(id),
             )?;
-            if inode_flags::set_flags(&object, current) {
+            // The snapshot has had the attributes since the flags were cleared.
+            let saved = objects.save_attributes_for_points(object.as_fd());
+            if saved.set_flags(current) == Ok(true) {
                 objects.close_cached_descriptor(id);
             }
         }

@@ -179,9 +179,10 @@ impl ResyncTarget {
                 let marked = log.begin_op().mark_extent_dirty(id, offset, PAGE_BYTES);
                 marked.map_err(|err| to_errno(&err))?;
             }
-            objects.snapshot_before_content_change(&*file, offset, offset + PAGE_BYTES)?;
+            let saved =
+                objects.snapshot_before_content_change(&file, offset, offset + PAGE_BYTES)?;
             let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
-            objects.fallocate(file.writable_fd()?, mode, offset, PAGE_BYTES)
+            saved.fallocate(mode, offset, PAGE_BYTES)
         };
         with_context(
             "discarding an unreadable page",
@@ -289,14 +290,15 @@ impl ResyncTarget {
                 "clearing the immutable and append-only flags",
                 open_file_or_dir(dir.as_fd(), &path),
             )? {
-                with_context(
-                    "updating the pre-resync snapshot",
-                    objects.snapshot_before_clearing_inode_flags([object.as_fd()]),
-                )?;
-                inode_flags::set_flags(
-                    object.as_fd(),
-                    inode_flags::get_flags(object.as_fd()).unwrap_or(0) & !inode_flags::LOCKING,
-                );
+                let flags = inode_flags::get_flags(object.as_fd()).unwrap_or(0);
+                if flags & inode_flags::LOCKING != 0 {
+                    let saved = with_context(
+                        "updating the pre-resync snapshot",
+                        objects.snapshot_before_attribute_change(&object),
+                    )?;
+                    // The operation reports a flag that remains.
+                    let _ = saved.set_flags(flags & !inode_flags::LOCKING);
+                }
             }
         }
         Ok(())
@@ -346,11 +348,10 @@ pub(super) fn release_gap(objects: &Objects, file: &OpenObject, offset: u64) -> 
     if offset <= size || fstatfs(file)?.f_type != libc::XFS_SUPER_MAGIC {
         return Ok(());
     }
-    objects.snapshot_before_attribute_change(file)?;
+    // Nothing is erased, because the range is beyond the end.
+    let saved = objects.snapshot_before_content_change(file, size, size)?;
     let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
     // A failure costs only space.
-    let _ = file
-        .writable_fd()
-        .and_then(|fd| objects.fallocate(fd, mode, size, offset - size));
+    let _ = saved.fallocate(mode, size, offset - size);
     Ok(())
 }

@@ -6,6 +6,9 @@
 //! had to be created, or that was matched only by name, is *pending*: it is reported to the
 //! primary, which then sends its entries or content.
 
+// See `objects/changes.rs`.
+#![deny(clippy::disallowed_methods)]
+
 mod attrs;
 mod disk_full;
 mod live;
@@ -26,7 +29,7 @@ use crate::id::ObjectId;
 use crate::objects::trees::{
     find_parent_and_name, list_names, open_directory, open_file_or_dir, remove_tree,
 };
-use crate::objects::{Entry, Kind, Objects, OpenObject, mtime, set_mtime};
+use crate::objects::{Entry, Kind, Objects, OpenObject, SavedEntry, mtime};
 use crate::op::{self, Create, Name, SyncNames, kind};
 use crate::os::inode_flags;
 use crate::os::inode_flags::retry_with_immutable_and_append_cleared;
@@ -162,6 +165,10 @@ fn id_of_entry(
 impl ResyncTarget {
     /// Begins a resync. Objects parked by an earlier resync are retained, because they may still be
     /// needed.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "it changes only the metadata directory"
+    )]
     pub fn new(
         objects: &Objects,
         meta_dir: &OwnedFd,
@@ -572,7 +579,7 @@ impl ResyncTarget {
                 .map(AsFd::as_fd)
                 .chain([dir.as_fd()])
                 .collect();
-            with_context(
+            let saved = with_context(
                 "updating the pre-resync snapshot",
                 objects.snapshot_before_name_change(dir, path),
             )?;
@@ -583,7 +590,7 @@ impl ResyncTarget {
             with_context(
                 "moving or linking a file or directory",
                 retry_with_immutable_and_append_cleared(&fds, || {
-                    rustix::fs::renameat(&self.parked, &*parked_as, dir, path)
+                    SavedEntry::outside_of_tree(self.parked.as_fd(), &parked_as).move_to(saved)
                 }),
             )?;
         } else {
@@ -592,15 +599,15 @@ impl ResyncTarget {
                 "moving or linking a file or directory",
                 objects.open_for_metadata(id),
             )?;
-            with_context(
+            let linked = with_context(
                 "moving or linking a file or directory",
                 objects.snapshot_before_link(&*object),
             )?;
-            with_context(
+            let saved = with_context(
                 "updating the pre-resync snapshot",
                 objects.snapshot_before_name_change(dir, path),
             )?;
-            let link = || rustix::fs::linkat(&*object, c"", dir, path, AtFlags::EMPTY_PATH);
+            let link = || saved.link(linked);
             match link() {
                 Err(Errno::PERM) => {
                     let opened = with_context(
@@ -663,16 +670,16 @@ impl ResyncTarget {
         if dir.as_raw_fd() == self.parked.as_raw_fd() {
             objects.check_subtree_ctimes(old_parent.as_fd(), &name)?;
         }
-        objects.snapshot_before_name_change(&old_parent, &name)?;
-        objects.snapshot_before_name_change(dir, path)?;
+        let from = objects.snapshot_before_name_change(&old_parent, &name)?;
+        let to = objects.snapshot_before_name_change(&dir, path)?;
         objects.snapshot_before_clearing_inode_flags([opened.as_fd(), old_parent.as_fd(), dir])?;
         // Preserve the old parent's modification time: if the name is excluded, the parent may
         // already have its final time.
         let _times_guard = objects.times.pause_mtime_writeback();
         let time = mtime(&rustix::fs::fstat(&old_parent)?);
         retry_with_immutable_and_append_cleared(&[opened.as_fd(), old_parent.as_fd(), dir], || {
-            rustix::fs::renameat(&old_parent, &*name, dir, path)?;
-            set_mtime(old_parent.as_fd(), time)
+            from.move_to(to)?;
+            from.dir_attributes().set_mtime(time)
         })
     }
 
@@ -760,6 +767,10 @@ impl ResyncTarget {
 
     /// Gives an entry of the parking directory a name without an object ID, because the ID in its
     /// current name belongs to another object.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "it changes only the metadata directory"
+    )]
     fn rename_outdated_entry_to_name_without_id(&mut self, parked_as: &CStr) -> Sys<()> {
         let other = self.next_name_for_entry_without_id();
         let entry = open_file_or_dir(self.parked.as_fd(), parked_as)?;
@@ -802,7 +813,7 @@ impl ResyncTarget {
             open_file_or_dir(dir.as_fd(), path),
         )?;
         let fds: Vec<_> = entry.iter().map(AsFd::as_fd).chain([dir.as_fd()]).collect();
-        with_context(
+        let saved = with_context(
             "updating the pre-resync snapshot",
             objects.snapshot_before_name_change(dir, path),
         )?;
@@ -812,20 +823,18 @@ impl ResyncTarget {
         )?;
         let mut moved = retry_with_immutable_and_append_cleared(&fds, || {
             crate::faults::inject_disk_fault_at("resync-park")?;
-            rustix::fs::renameat(dir, path, &self.parked, parked_as)
+            saved.move_to(SavedEntry::outside_of_tree(self.parked.as_fd(), parked_as))
         });
         if matches!(moved, Err(Errno::NOSPC | Errno::DQUOT)) {
             self.delete_outdated_files(objects)?;
             moved = retry_with_immutable_and_append_cleared(&fds, || {
-                rustix::fs::renameat(dir, path, &self.parked, parked_as)
+                saved.move_to(SavedEntry::outside_of_tree(self.parked.as_fd(), parked_as))
             });
         }
         with_context("moving an outdated file or directory aside", moved)?;
         // Renaming one hard link onto another link to the same inode does nothing, so the source
         // may still exist.
-        match retry_with_immutable_and_append_cleared(&fds, || {
-            rustix::fs::unlinkat(dir, path, AtFlags::empty())
-        }) {
+        match retry_with_immutable_and_append_cleared(&fds, || saved.unlink_duplicate()) {
             Err(Errno::NOENT) | Ok(()) => Ok(()),
             Err(err) => with_context("moving an outdated file or directory aside", Err(err)),
         }
@@ -971,6 +980,10 @@ impl ResyncTarget {
     }
 
     /// Creates a new parking directory and moves the old one into it as `old_name`.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "it changes only the metadata directory"
+    )]
     fn rotate_directory_for_outdated_files(&mut self, old_name: &CStr) -> Sys<()> {
         crate::faults::inject_disk_fault_at("resync-purge")?;
         rustix::fs::mkdirat(&self.meta_dir, PARKED_TEMP, Mode::RWXU)?;

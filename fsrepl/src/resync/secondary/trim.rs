@@ -8,6 +8,8 @@ use rustix::fd::AsFd;
 use rustix::fs::fstat;
 use rustix::io::Errno;
 
+const SAVING: &str = "updating the pre-resync snapshot";
+
 impl ResyncTarget {
     /// Handles SYNC_TRIM. A file that is missing or cannot be trimmed is skipped, because other
     /// files may still release space, and the content phase makes the same changes.
@@ -47,9 +49,8 @@ impl ResyncTarget {
         }
         self.clear_immutable_and_append_flags(objects, op.object)?;
         let file = with_context("opening a file", objects.get_or_open(op.object))?;
-        let fd = with_context("opening a file", file.writable_fd())?;
-        let snapshot = |saved| with_context("updating the pre-resync snapshot", saved);
-        snapshot(objects.snapshot_before_attribute_change(&*file))?;
+        with_context("opening a file", file.writable_fd())?;
+        with_context(SAVING, objects.snapshot_before_attribute_change(&*file))?;
         // The sizes may now become equal although the content differs. A comparison by size and
         // modification time must not skip the file, so make sure that the times differ.
         let outdated = Timestamp {
@@ -58,14 +59,20 @@ impl ResyncTarget {
         };
         objects.times.set_pending_mtime(op.object, outdated);
         if must_truncate {
-            snapshot(objects.snapshot_before_resize(&*file, old_size, size))?;
-            truncate(objects, &file, size)?;
+            let saved = with_context(
+                SAVING,
+                objects.snapshot_before_resize(&file, old_size, size),
+            )?;
+            truncate(objects, saved, size)?;
         }
         for (from, to) in holes {
             let to = to.min(size);
-            snapshot(objects.snapshot_before_content_change(&*file, from, to))?;
+            let saved = with_context(
+                SAVING,
+                objects.snapshot_before_content_change(&file, from, to),
+            )?;
             let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
-            let punched = objects.fallocate(fd, mode, from, to - from);
+            let punched = saved.fallocate(mode, from, to - from);
             with_range_context("fallocate", (objects, &file, from..to), punched)?;
         }
         Ok(())
