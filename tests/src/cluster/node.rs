@@ -324,7 +324,7 @@ impl Node {
         )
     }
 
-    fn build_command_line<S: AsRef<str>>(
+    pub fn build_command_line<S: AsRef<str>>(
         &self,
         arguments: impl IntoIterator<Item = S>,
     ) -> Vec<String> {

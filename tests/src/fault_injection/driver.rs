@@ -332,7 +332,7 @@ impl Driver {
     /// [`Violation::NotRecovered`], no further round can be run.
     pub fn run_fault_round(&mut self, steps: &[Step]) -> Vec<Violation> {
         if self.options.has_points {
-            self.points.record(&self.rig);
+            self.points.record(&mut self.rig);
         }
         let primary = self.rig.site.nodes[self.rig.primary].name;
         self.log(format_args!("Primary is {primary}; schedule: {steps:?}"));

@@ -30,8 +30,20 @@ fn build_listing_command(rig: &Rig) -> Vec<String> {
     shell.into_iter().chain(directories).collect()
 }
 
-fn list_live_tree(rig: &Rig, node: usize) -> String {
-    rig.site.nodes[node].host.run(build_listing_command(rig))
+/// Describes the primary's tree. A node with a damaged disk hands over right after a rewind, which
+/// interrupts an attempt.
+fn list_live_tree(rig: &mut Rig) -> String {
+    let attempt = || {
+        let primary = rig.query_status().synchronised_primary()?;
+        let output = rig.site.nodes[primary]
+            .host
+            .try_run(build_listing_command(rig));
+        let is_stable = rig.query_status().synchronised_primary() == Some(primary);
+        (is_stable && output.status.success()).then_some((primary, output.stdout))
+    };
+    let (primary, listing) = poll_slowly(RETRY_TIMEOUT, attempt).expect("a stable primary");
+    rig.primary = primary;
+    String::from_utf8_lossy(&listing).into_owned()
 }
 
 /// Returns the last line of a command that has succeeded.
@@ -62,11 +74,11 @@ fn describe_difference(expected: &str, found: &str) -> String {
 
 impl PointChecker {
     /// Makes a point while no client is writing. A node may refuse, for example for lack of space.
-    pub fn record(&mut self, rig: &Rig) {
-        let model = list_live_tree(rig, rig.primary);
+    pub fn record(&mut self, rig: &mut Rig) {
+        let model = list_live_tree(rig);
         match run_for_json(rig, &["rewind", MODULE, "--mark"]) {
             // A request that the client has abandoned may still have been in progress.
-            Ok(done) if list_live_tree(rig, rig.primary) == model => {
+            Ok(done) if list_live_tree(rig) == model => {
                 let time = done["point"]["time"].as_str().expect("a time");
                 self.models.insert(time.to_owned(), model);
             }
@@ -99,7 +111,7 @@ impl PointChecker {
     /// Rewinds to the oldest recorded point, and then undoes that. Either may change the primary.
     pub fn rewind_and_undo(&mut self, rig: &mut Rig) -> Option<Violation> {
         let (time, model) = self.models.first_key_value()?;
-        let present = list_live_tree(rig, rig.primary);
+        let present = list_live_tree(rig);
 
         let result = rewind(rig, time, model).and_then(|previous| rewind(rig, &previous, &present));
         self.rewinds += 1;
@@ -109,18 +121,21 @@ impl PointChecker {
 
 /// Returns the tree at a point, or `None` if the point has just been given up.
 fn read_point(rig: &Rig, time: &str) -> Result<Option<String>, String> {
-    let backup = ["backup", MODULE, "--json", "--at", time, "--"].map(String::from);
-    let arguments = [&backup[..], &build_listing_command(rig)].concat();
+    let node = &rig.site.nodes[rig.primary];
+    let mut command = node.build_command_line(["backup", MODULE, "--at", time]);
+    command.push("--".to_owned());
+    command.extend(build_listing_command(rig));
 
     let mut error = String::new();
     let attempt = || {
-        let (code, output) = rig.site.nodes[rig.primary].try_run_cli(&arguments);
+        let output = node.host.try_run(&command);
         // Without that point, the command reads an earlier one.
         if !list_points(rig).iter().any(|listed| listed == time) {
             return Some(None);
         }
-        error.clone_from(&output);
-        (code == Some(0)).then_some(Some(output))
+        error = String::from_utf8_lossy(&output.stderr).into_owned();
+        let listing = String::from_utf8_lossy(&output.stdout).into_owned();
+        output.status.success().then_some(Some(listing))
     };
     poll_slowly(RETRY_TIMEOUT, attempt).ok_or(error)
 }
@@ -128,10 +143,7 @@ fn read_point(rig: &Rig, time: &str) -> Result<Option<String>, String> {
 /// Requires that a rewind to `time` results in `model`. Returns the time of the point before it.
 fn rewind(rig: &mut Rig, time: &str, model: &str) -> Result<String, String> {
     let done = run_for_json(rig, &["rewind", MODULE, "--to", time, "--yes"])?;
-    let primary = poll_slowly(RETRY_TIMEOUT, || rig.query_status().synchronised_primary());
-    rig.primary = primary.ok_or("the pair is not in sync after a rewind")?;
-
-    let found = list_live_tree(rig, rig.primary);
+    let found = list_live_tree(rig);
     if found != model {
         let difference = describe_difference(model, &found);
         return Err(format!("after the rewind to {time}: {difference}"));

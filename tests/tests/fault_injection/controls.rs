@@ -65,7 +65,7 @@ fn change_that_no_point_has_saved_is_detected() {
             ..Options::new(Memory, 0, 0)
         };
         let mut driver = Driver::start(lab, options);
-        let live = &driver.rig.record_paths(0)[0];
+        let live = driver.rig.site.nodes[0].mounted_dir();
         std::fs::write(live.join("witness"), "the content at the point").unwrap();
         assert!(driver.run_fault_round(&[]).is_empty());
         assert_eq!(driver.points.comparisons, 1);

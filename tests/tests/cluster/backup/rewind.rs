@@ -41,7 +41,9 @@ pub(super) fn start_with_points(lab: &Arc<Lab>, setup: Setup) -> Site {
         has_points: true,
         ..setup
     };
-    Site::start_in_sync(lab, setup)
+    let mut site = Site::start_in_sync(lab, setup);
+    site.keep_config_at_boot();
+    site
 }
 
 fn run_steps(node: &Node, steps: &[&str]) -> String {
@@ -362,7 +364,7 @@ fn console_lists_the_points_and_rewinds_on_the_other_node() {
         browser.assert_accessible_and_fits_phone("points");
         browser.click(button);
         browser.expect_element("//dialog//li[.='make b the primary']");
-        browser.confirm("Rewind");
+        browser.click("//dialog//button[@id='confirm'][.='Rewind']");
         browser.expect_element("//dialog//*[@role='status'][.='Done']");
         browser.assert_accessible_and_fits_phone("rewind");
 
