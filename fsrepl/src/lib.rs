@@ -23,7 +23,7 @@ pub mod objects;
 pub mod op;
 pub mod os;
 pub mod panics;
-mod parallel;
+pub mod parallel;
 pub mod preserve;
 pub mod ranges;
 pub mod replica;

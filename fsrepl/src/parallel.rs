@@ -39,10 +39,7 @@ pub(crate) fn map_in_parallel<T: Sync, R: Send>(
 /// Like [`map_in_parallel`], for many items that may or may not wait for the disk, such as the
 /// inodes of a batch of files. The calling thread handles them alone while they are cached. Each
 /// item that blocks adds threads, up to [`OVERLAPPED_REQUESTS`].
-pub(crate) fn map_overlapped<T: Sync, R: Send>(
-    items: &[T],
-    operation: impl Fn(&T) -> R + Sync,
-) -> Vec<R> {
+pub fn map_overlapped<T: Sync, R: Send>(items: &[T], operation: impl Fn(&T) -> R + Sync) -> Vec<R> {
     let batch = OverlappedBatch {
         items,
         operation,

@@ -42,6 +42,8 @@ struct RewindCluster {
     lab: Arc<Lab>,
     files: u64,
     primary: usize,
+    /// Each round needs a client with records of its own.
+    rounds: usize,
 }
 
 fn locate_file(root: &Path, number: u64) -> PathBuf {
@@ -98,6 +100,7 @@ impl RewindCluster {
             lab,
             files,
             primary: 0,
+            rounds: 0,
         })
     }
 
@@ -135,8 +138,14 @@ impl RewindCluster {
         self.set_profile(Some(profile))?;
         let address = SocketAddr::from((self.site.virtual_address(), PORT));
         let timing = (CLIENT_TIMEOUT, Duration::from_millis(20));
-        let clients =
-            Clients::start_with_timing(self.site.hub.init_pid(), address, timing, 0, 1, 1);
+        let clients = Clients::start_with_timing(
+            self.site.hub.init_pid(),
+            address,
+            timing,
+            self.rounds,
+            1,
+            1,
+        );
         catch_panic(&self.lab, || clients.wait_for_acks(3, LIMIT))?;
         clients.reset_ack_timing_stats();
 
@@ -144,6 +153,7 @@ impl RewindCluster {
         catch_panic(&self.lab, || clients.wait_for_acks(3, LIMIT))?;
         let outage = clients.stats().longest_gap;
         clients.stop();
+        self.rounds += 1;
         self.set_profile(None)?;
 
         self.primary = 1 - self.primary;
@@ -158,6 +168,7 @@ impl RewindCluster {
                 "file {number} differs"
             );
         }
+        eprintln!("  {} files: {outage:.1?}", self.files);
         Ok(outage.as_secs_f64())
     }
 }

@@ -339,6 +339,21 @@ impl FrozenTree {
         })
     }
 
+    /// Starts the disk reads that [`Self::read`] needs for `from..to`, and does not wait for them.
+    pub fn prefetch(&self, file: &FrozenFile, (from, to): (u64, u64)) -> Result<(), ViewError> {
+        crate::io::page_cache::prefetch_data(&file.live, from..to);
+
+        let mut chain = self.catch_up()?;
+        let saved = chain.index.ranges_from(file.inode, from);
+        for (_, range) in Vec::from_iter(saved.take_while(|(start, _)| *start < to)) {
+            if let Some((at, start)) = range.data {
+                let log = chain.open_log(at.segment)?;
+                log.prefetch_record(at.offset, range.end - start);
+            }
+        }
+        Ok(())
+    }
+
     /// Returns up to `length` bytes at `offset`. The result is shorter only at the end of the file.
     pub fn read(
         &self,

@@ -610,6 +610,11 @@ impl LogReader {
         Ok(self.0.file.metadata()?.len())
     }
 
+    /// Starts reading the record at `at`, whose payload has about `length` bytes.
+    pub fn prefetch_record(&self, at: u64, length: u64) {
+        crate::io::page_cache::prefetch(&self.0.file, at..at + length + BLOCK as u64);
+    }
+
     /// Calls `visit` with the offset, the record and the payload length of each record in the first
     /// `length` bytes, all of which must be valid.
     pub fn visit_records(

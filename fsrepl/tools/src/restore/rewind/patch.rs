@@ -6,6 +6,7 @@ use crate::restore::files::{add_path_to_error, open_parent, open_subdirectory};
 use fsrepl::faults::block_while_held;
 use fsrepl::op::Bytes;
 use fsrepl::os::sys::{self, fd_path, open_entry, stat_if_present};
+use fsrepl::parallel::map_overlapped;
 use fsrepl::preserve::copy::Attributes;
 use fsrepl::ranges::Range;
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -144,13 +145,15 @@ impl Patch {
                 .map_err(failed("create", path))?;
         }
         block_while_held("rewind-names");
-        for file in &state.files {
+        // Each write waits for the other node, and the first one to a file also for both disks.
+        let results = map_overlapped(&state.files, |file| {
             let path = match &file.place {
                 Place::Path(path) => path.as_os_str(),
                 Place::Held(_) => "a renamed file".as_ref(),
             };
-            tree.write(file).map_err(failed("write", path))?;
-        }
+            tree.write(file).map_err(failed("write", path))
+        });
+        results.into_iter().collect::<io::Result<()>>()?;
         block_while_held("rewind-content");
         for (path, metadata) in state.directories.iter().rev() {
             tree.open(path.as_ref())

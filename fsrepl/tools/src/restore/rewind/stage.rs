@@ -18,6 +18,8 @@ use std::path::Path;
 
 /// Shorter ranges are copied without looking for holes, which would cost more.
 const MIN_SPARSE_RANGE: u64 = 256 << 10;
+/// The number of ranges that are read at once.
+const CONCURRENT_READS: usize = 64;
 
 struct Stager<'a> {
     difference: &'a Difference<'a>,
@@ -188,9 +190,18 @@ impl Stager<'_> {
         file: &FrozenFile,
         ranges: &RangeSet,
     ) -> io::Result<Vec<Extent>> {
-        let mut extents = Vec::new();
+        let mut parts = Vec::new();
         for (from, to) in ranges.iter().filter(|(from, _)| *from < file.size()) {
-            for (range, has_data) in split_at_holes(tree, file, (from, to.min(file.size())))? {
+            parts.extend(split_at_holes(tree, file, (from, to.min(file.size())))?);
+        }
+
+        let mut extents = Vec::new();
+        for batch in parts.chunks(CONCURRENT_READS) {
+            // Scattered pages would otherwise wait for the disk one after another.
+            for (range, _) in batch.iter().filter(|(_, has_data)| *has_data) {
+                tree.prefetch(file, *range).map_err(to_io_error)?;
+            }
+            for &(range, has_data) in batch {
                 extents.push(Extent {
                     range,
                     position: has_data.then_some(self.data_length),
