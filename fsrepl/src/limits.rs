@@ -706,6 +706,8 @@ pub const EARLY_SAVE_MIN_BYTES: u64 = 8 << 20;
 pub const EARLY_SAVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The time for which one request continues such a save. The secondary answers no other meanwhile.
 pub const EARLY_SAVE_STEP: Duration = Duration::from_millis(200);
+/// How long the primary waits for the response to such a request.
+pub const EARLY_SAVE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How far the old data is read ahead of sequential overwrites, in bytes.
 pub const VIEW_READ_AHEAD: u64 = 512 * 1024;
 /// A view saves shorter ranges without looking for holes, which would cost more than the copy.

@@ -19,8 +19,9 @@ for _ in \$(seq 600); do
 done
 echo "understudy: warning: the node has not confirmed a recovery point" >&2
 END
-    print_line "DPkg::Pre-Invoke { \"sh $POINT_MOUNT/hook || true\"; };" > "$APP_RUN/apt.conf" &&
-        chmod 644 "$APP_RUN/apt.conf" || fail "cannot write to $APP_RUN"
+    print_line "DPkg::Pre-Invoke { \"sh $POINT_MOUNT/hook || true\"; };" > "$APP_RUN/apt.conf" ||
+        fail "cannot write to $APP_RUN"
+    chmod 644 "$APP_RUN/apt.conf"
 
     # The result is moved into place, so that no link in the shared directory is followed.
     cat > "$APP_RUN/make-point" << 'END' || fail "cannot write to $APP_RUN"

@@ -14,6 +14,7 @@ use cluster_console::WebConsole;
 use fsrepl::engine::options::{
     DirectoryOptions, EngineResult, Listen, MountOptions, ReceiveOptions,
 };
+use fsrepl::preserve::points::PointSchedule;
 use fsrepl_types::report::{EngineEvent, Failure, FailureKind};
 use listenfd::ListenFd;
 use rustix::io::Errno;
@@ -57,7 +58,7 @@ fn build_mount_options(args: &MountArgs, global: &Global) -> Result<MountOptions
         alone: args.alone,
         low_latency: args.low_latency,
         keeps_throttling: false,
-        keeps_points: args.recovery_points,
+        points: select_schedule(args.recovery_points),
         transport: args.transport,
         idmap: args.idmap,
         peer_timeout: args.peer_timeout,
@@ -66,6 +67,13 @@ fn build_mount_options(args: &MountArgs, global: &Global) -> Result<MountOptions
         dirs: global.runtime_dirs(),
         clustered: None,
     })
+}
+
+fn select_schedule(has_points: bool) -> PointSchedule {
+    match has_points {
+        true => PointSchedule::Periodic,
+        false => PointSchedule::Off,
+    }
 }
 
 pub fn run_receive_command(args: &ReceiveArgs, global: &Global) -> EngineResult {
@@ -84,7 +92,7 @@ fn build_receive_options(args: &ReceiveArgs, global: &Global) -> Result<ReceiveO
         auth: engine::load_auth_keys(args.key.as_deref())?,
         discard_local: args.discard_local,
         keeps_throttling: false,
-        keeps_points: args.recovery_points,
+        points: select_schedule(args.recovery_points),
         transport: args.transport,
         peer_timeout: args.peer_timeout,
         snapshot_budget: args.snapshot_budget,

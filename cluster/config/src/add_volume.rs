@@ -51,7 +51,9 @@ impl VolumeAddition {
         let original = match fs::read_to_string(&file) {
             Err(err) if err.kind() == io::ErrorKind::NotFound => {
                 let nodes = Array::from_iter(nodes);
-                format!("schema = 1\nkind = \"mirror\"\nnodes = {nodes}\n")
+                format!(
+                    "schema = 1\nkind = \"mirror\"\nnodes = {nodes}\nrecovery_points = \"events\"\n"
+                )
             }
             result => result?,
         };

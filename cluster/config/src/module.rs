@@ -3,7 +3,7 @@
 use super::accounts::Account;
 use super::cluster::Cluster;
 use cluster_core::NodeId;
-use fsrepl::engine::options::{Ack, DirectoryOptions};
+use fsrepl::engine::options::{Ack, DirectoryOptions, PointSchedule};
 use fsrepl::os::sys::is_media_error;
 use fsrepl_types::volume::{IMAGE_FILE, VolumeOptions, device_path};
 use std::collections::{BTreeMap, BTreeSet};
@@ -68,8 +68,8 @@ pub struct Module {
     pub low_latency: bool,
     /// Whether the disks' writeback throttling stays as it is when it delays the application.
     pub keep_throttling: bool,
-    /// If true, the nodes keep earlier states of the data for `understudy rewind`.
-    pub recovery_points: bool,
+    /// The earlier states of the data that the nodes keep for `understudy rewind`.
+    pub recovery_points: PointSchedule,
     /// The preferred transport for the replication stream.
     pub transport: fsrepl_net::transport::Transport,
     /// Whether idmapped mounts of the directories are allowed.

@@ -141,7 +141,7 @@ fn build_primary_options(
 
         low_latency: spec.low_latency,
         keeps_throttling: spec.keeps_throttling,
-        keeps_points: spec.keeps_points,
+        points: spec.points,
         transport: spec.transport,
         idmap: spec.idmap,
         peer_timeout: spec.profile.degrade,
@@ -174,7 +174,7 @@ fn build_secondary_options(
         peer_timeout: spec.profile.degrade,
         snapshot_budget: spec.snapshot_budget,
         keeps_throttling: spec.keeps_throttling,
-        keeps_points: spec.keeps_points,
+        points: spec.points,
 
         dirs,
         clustered: Some(settings),

@@ -6,6 +6,7 @@ use cluster_config::{Cluster, Fence, Module, Network, Quorum, VirtualIp};
 use cluster_core::NodeId;
 use cluster_core::heartbeat::Profile;
 use fsrepl::engine::options::{Ack, DirectoryOptions};
+use fsrepl::preserve::points::PointSchedule;
 use fsrepl_types::report::{Failure, FailureKind};
 use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, SocketAddr};
@@ -55,9 +56,8 @@ pub struct EngineSpec {
     /// If true, the writeback throttling is not relaxed for the application's flushes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keeps_throttling: bool,
-    /// If true, the engine keeps recovery points.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub keeps_points: bool,
+    #[serde(default, skip_serializing_if = "PointSchedule::is_off")]
+    pub points: PointSchedule,
     /// The preferred transport for the replication stream.
     pub transport: fsrepl_net::transport::Transport,
     pub idmap: bool,
@@ -132,7 +132,7 @@ impl EngineSpec {
             ack: module.ack,
             low_latency: module.low_latency,
             keeps_throttling: module.keep_throttling,
-            keeps_points: module.recovery_points,
+            points: module.recovery_points,
             transport: module.transport,
             idmap: module.idmap,
             resync_max_rate: module.resync_max_rate,

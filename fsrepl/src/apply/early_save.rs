@@ -6,7 +6,6 @@
 use super::replicated_dir::ReplicatedDir;
 use crate::id::ObjectId;
 use crate::limits::{EARLY_SAVE_MIN_BYTES, EARLY_SAVE_TIMEOUT, VIEW_MAX_SAVE_TIME};
-use crate::op::{QueryRequest, QueryResult};
 use crate::parallel::map_in_parallel;
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -27,9 +26,7 @@ impl ReplicatedDir {
     /// Precedes an operation that erases `range`, which saves whatever is still missing then. The
     /// caller holds no lock.
     pub(super) fn save_before_erasure(&self, id: ObjectId, range: Range<u64>) {
-        let peer = self.peer_copy.lock().clone();
-        let peer = peer.filter(|peer| peer.saves_early());
-        if peer.is_none() && !self.objects.points.is_set() {
+        if range.end.saturating_sub(range.start) < EARLY_SAVE_MIN_BYTES {
             return;
         }
         let Ok(stat) = self.objects.stat(id) else {
@@ -42,16 +39,11 @@ impl ReplicatedDir {
             return;
         }
 
+        let peer = self.peer_copy.lock().clone();
         let peer = peer.filter(|_| !self.is_unreplicated(id));
         let save = |side: &Side| match side {
             Side::Local => self.objects.save_early(id, range.clone()),
-            Side::Peer => {
-                let request = QueryRequest::SaveEarly(id, range.start, range.end);
-                match peer.as_ref()?.query(request)? {
-                    QueryResult::SavedEarly(bytes) => bytes,
-                    _ => None,
-                }
-            }
+            Side::Peer => peer.as_ref()?.save_early(id, range.clone()),
         };
 
         let began = Instant::now();

@@ -84,8 +84,9 @@ pub trait PeerCopy: Send + Sync {
     /// Evaluates `request` after all operations sent so far. Returns `None` if the session is not
     /// in sync, or ends before the response. A timeout counts as [`QueryResult::Unreadable`].
     fn query(&self, request: QueryRequest) -> Option<QueryResult>;
-    /// Returns true if the secondary has announced [`crate::op::SAVES_EARLY`].
-    fn saves_early(&self) -> bool;
+    /// Runs [`Objects::save_early`] there, without waiting for earlier operations. Returns `None`
+    /// also if the secondary keeps no points, or does not respond in time.
+    fn save_early(&self, id: ObjectId, range: Range<u64>) -> Option<u64>;
 }
 
 /// A replicated directory on the primary, where the application runs.

@@ -1,6 +1,7 @@
 //! The options with which an engine is started.
 
 use crate::arbiter::Arbiter;
+pub use crate::preserve::points::PointSchedule;
 pub use crate::replica::Ack;
 
 pub use fsrepl_net::transport::Transport;
@@ -184,8 +185,7 @@ pub struct MountOptions {
     pub low_latency: bool,
     /// Whether the writeback throttling stays even while it holds back the application's flushes.
     pub keeps_throttling: bool,
-    /// Whether the replica has recovery points.
-    pub keeps_points: bool,
+    pub points: PointSchedule,
     /// The preferred transport for the replication stream.
     pub transport: Transport,
     /// Whether idmapped mounts of the directory are allowed.
@@ -272,8 +272,7 @@ pub struct ReceiveOptions {
     pub snapshot_budget: Option<u64>,
     /// Whether the writeback throttling stays even while it holds back the application's flushes.
     pub keeps_throttling: bool,
-    /// Whether the replica has recovery points.
-    pub keeps_points: bool,
+    pub points: PointSchedule,
     /// The state and run directories.
     pub dirs: RuntimeDirs,
     /// The cluster's current settings, if a cluster started this engine.

@@ -11,7 +11,9 @@ use crate::limits::{
     VIEW_START_TIMEOUT,
 };
 use crate::objects::Objects;
-use crate::preserve::points::{Pinned, Point, PointCause, PointDirectory, PointStore, RunFiles};
+use crate::preserve::points::{
+    Pinned, Point, PointCause, PointDirectory, PointSchedule, PointStore, RunFiles,
+};
 use crate::wakeup::align_delay;
 use fsrepl_types::identity::Identity;
 use fsrepl_types::report::{Failure, FailureKind};
@@ -25,7 +27,7 @@ use uuid::Uuid;
 pub const POINTS_UNCHECKED: &str = "points_unchecked";
 /// The next step for a module that keeps no points.
 pub const ENABLING_HINT: &str =
-    "set `recovery_points = true` in module.toml, and run `understudy config apply`";
+    "set `recovery_points = \"periodic\"` in module.toml, and run `understudy config apply`";
 /// The wait of a thread that has nothing to do until it is woken.
 const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
 
@@ -51,7 +53,7 @@ pub(super) trait PointHost: Send + Sync + 'static {
 pub(super) fn open_store(
     directories: Vec<(PointDirectory, OwnedFd)>,
     identity: Option<&Identity>,
-    is_enabled: bool,
+    schedule: PointSchedule,
     (name, dirs): (&str, &RuntimeDirs),
 ) -> io::Result<PointStore> {
     let mut is_modified = false;
@@ -62,7 +64,7 @@ pub(super) fn open_store(
 
     let (directories, meta_dirs) = directories.into_iter().unzip();
     let files = RunFiles::locate(&dirs.run, name);
-    let store = PointStore::open(directories, meta_dirs, identity, is_enabled, files)?;
+    let store = PointStore::open(directories, meta_dirs, identity, schedule, files)?;
     if is_modified && let Some(writer) = slot.and_then(|slot| slot.get()) {
         writer.give_up(super::out_of_band::BYPASSED_POINTS);
     }
@@ -86,13 +88,13 @@ pub(super) fn spawn_threads(host: &Arc<impl PointHost>) -> io::Result<()> {
     let host = host.clone();
     let compact = move || {
         let store = host.points();
-        let interval = match store.is_enabled() {
-            true => POINT_COMPACTION_INTERVAL,
-            false => IDLE_INTERVAL,
-        };
         loop {
             store.wakeup.compactor.clear();
             store.compact(host.makes_points());
+            let interval = match store.is_enabled() && store.is_saving() {
+                true => POINT_COMPACTION_INTERVAL,
+                false => IDLE_INTERVAL,
+            };
             store.wakeup.compactor.wait(align_delay(interval));
         }
     };
@@ -111,7 +113,7 @@ fn monitor(host: &impl PointHost) {
         }
         let is_saving = store.check_limits();
 
-        if store.is_enabled()
+        if store.is_periodic()
             && host.makes_points()
             && store.is_point_due(POINT_INTERVAL)
             && let Err(failure) = make_point(host, PointCause::Periodic)
@@ -129,7 +131,7 @@ fn monitor(host: &impl PointHost) {
 
         let interval = if store.is_pinned() {
             VIEW_CHECK_INTERVAL
-        } else if is_saving || store.is_enabled() {
+        } else if is_saving || store.is_periodic() {
             align_delay(POINT_CHECK_INTERVAL)
         } else {
             IDLE_INTERVAL

@@ -187,9 +187,17 @@ fn reply_xattr(size: u32, reply: ReplyXattr, get: impl FnOnce(&mut [u8]) -> Sys<
     }
 }
 
-fn apply_read_plan(file: &OpenObject, plan: ReadPlan) {
+fn apply_read_plan(bridge: &Bridge, file: &OpenObject, plan: ReadPlan) {
     page_cache::prefetch(file, plan.prefetch);
-    page_cache::evict(file, plan.evict);
+    // A database overwrites what it has read, and the kernel serialises the writes to one file. If
+    // the points had to read each old page again, those would wait for the disk one after another.
+    if !bridge
+        .replicated_dir
+        .objects
+        .has_unsaved_content(file, &plan.evict)
+    {
+        page_cache::evict(file, plan.evict);
+    }
 }
 
 /// Serves a read that waits for the disk. Without `file`, it also opens the file.
@@ -212,7 +220,7 @@ fn read_from_disk(
                 .plan_after_read(target.range(size), false);
             bridge.record_cached_zeros(target, &buffer[..length]);
             reply.data(&buffer[..length]);
-            apply_read_plan(&file, plan);
+            apply_read_plan(bridge, &file, plan);
         }
         Err(err) => reply.error(to_fuse_errno(err)),
     }
@@ -723,7 +731,9 @@ impl Filesystem for Device {
                 // A thread that stands by must not keep a deleted file open.
                 drop((span, open_file));
                 if !plan.is_empty() {
-                    return self.dispatch(request, ino, move |_| apply_read_plan(&file, plan));
+                    return self.dispatch(request, ino, move |bridge| {
+                        apply_read_plan(bridge, &file, plan)
+                    });
                 }
                 drop(file);
                 return self.poller.await_next_request(request.pid());

@@ -272,7 +272,7 @@ fn render_module_toml(setup: &Setup, layout: &Layout, number: usize) -> String {
         text += &format!("transport = \"{transport}\"\n");
     }
     if setup.has_points {
-        text += "recovery_points = true\n";
+        text += "recovery_points = \"periodic\"\n";
     }
     if setup.failback {
         text += "preferred_node = \"a\"\nfailback = true\n";

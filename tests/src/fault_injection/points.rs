@@ -9,7 +9,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Describes the trees in its arguments, including their content.
-const LISTING: &str = r#"find "$@" -mindepth 1 \( -name '.understudy*' -o -name lost+found \) -prune \
+const LISTING: &str = r#"find "$@" -mindepth 1 \
+    \( -name '.understudy*' -o -name lost+found \) -prune \
     -o -printf '%p %y %m\n' -type f -printf '%p %s %T@\n' -exec md5sum {} + | sort"#;
 /// The number of listed points that each round compares, beginning with the oldest.
 const MAX_COMPARISONS: usize = 4;

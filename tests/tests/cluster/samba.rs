@@ -192,7 +192,7 @@ fn interrupted_copy_resumes_after_failover_and_switchover() {
         site.nodes[0].host.run(["mkdir", "/var/lib/samba/private"]);
         site.nodes[0].host.run(["chown", OWNER, &share]);
         let address = format!("address={}/24", site.virtual_address());
-        site.create_module_from_edited_template(
+        site.create_module_from_template(
             "samba",
             &[
                 format!("directory={share}"),
@@ -200,7 +200,6 @@ fn interrupted_copy_resumes_after_failover_and_switchover() {
                 address,
                 "strict=yes".to_owned(),
             ],
-            &[("\nack = ", "\nrecovery_points = true\nack = ")],
         );
         for user in [OWNER, DENIED] {
             site.nodes[0].host.run([

@@ -15,7 +15,7 @@ use crate::{
 };
 use cluster_core::NodeId;
 use fsrepl::apply::Exclude;
-use fsrepl::engine::options::{Ack, Transport};
+use fsrepl::engine::options::{Ack, PointSchedule, Transport};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -272,7 +272,7 @@ struct MirrorKeys {
     snapshot_budget: Option<u64>,
     low_latency: bool,
     keep_throttling: bool,
-    recovery_points: bool,
+    recovery_points: PointSchedule,
     idmap: bool,
     transport: Transport,
     start_after_power_cut: bool,
@@ -323,7 +323,7 @@ fn read_mirror_settings(
             snapshot_budget: None,
             low_latency: false,
             keep_throttling: false,
-            recovery_points: false,
+            recovery_points: PointSchedule::Off,
             idmap: false,
             transport: Transport::default(),
             start_after_power_cut: false,
@@ -406,7 +406,10 @@ fn read_mirror_settings(
         flag("start_after_power_cut"),
     );
     let keep_throttling = flag("keep_throttling");
-    let recovery_points = flag("recovery_points");
+    let recovery_points = read_point_schedule(root).map(|schedule| match is_dataless {
+        true => PointSchedule::Off,
+        false => schedule,
+    });
     Some(MirrorKeys {
         preferred: preferred?,
         failback: failback?,
@@ -458,6 +461,17 @@ fn read_ack_mode(root: &Section<'_>) -> Option<Ack> {
         ("memory", Ack::Memory),
         ("disk", Ack::Disk),
         ("async", Ack::Async),
+    ])
+}
+
+fn read_point_schedule(root: &Section<'_>) -> Option<PointSchedule> {
+    let Some(value) = root.get("recovery_points") else {
+        return Some(PointSchedule::Off);
+    };
+    value.parse_keyword(&[
+        ("off", PointSchedule::Off),
+        ("events", PointSchedule::Events),
+        ("periodic", PointSchedule::Periodic),
     ])
 }
 

@@ -86,6 +86,7 @@ fn assert_valid_module(template: &Template, files: &[RenderedFile]) {
         "boot",
         "audit",
         "ack",
+        "recovery_points",
         "replicate",
         "volume",
         "virtual_ip",

@@ -57,6 +57,7 @@ export const MODULE_SECTIONS = [
       { key: "preferred_node", kinds: ["mirror"] },
       { key: "failback", kinds: ["mirror"], type: "boolean", fallback: "false" },
       { key: "ack", kinds: ["mirror"], options: ["memory", "disk", "fsync", "async"] },
+      { key: "recovery_points", kinds: ["mirror"], options: ["off", "events", "periodic"], fallback: "off" },
       { key: "resync_max_rate", kinds: ["mirror"], example: "100MiB/s" },
     ],
   },

@@ -270,7 +270,7 @@ fn compare_engine(found: &mut KeyChanges, node: &Node, files: &Files, module: &M
         ack,
         low_latency,
         keeps_throttling,
-        keeps_points,
+        points,
         transport,
         idmap,
         resync_max_rate,
@@ -312,12 +312,7 @@ fn compare_engine(found: &mut KeyChanges, node: &Node, files: &Files, module: &M
         &new.keeps_throttling,
         Switchover,
     );
-    found.compare(
-        "recovery_points",
-        keeps_points,
-        &new.keeps_points,
-        Switchover,
-    );
+    found.compare("recovery_points", points, &new.points, Switchover);
     found.compare("transport", transport, &new.transport, Switchover);
     found.compare("idmap", idmap, &new.idmap, Switchover);
     found.compare_optional(

@@ -148,6 +148,11 @@ pub fn build_plan(
     Ok(plan)
 }
 
+/// The effect of the recovery points that every new module has.
+pub(in crate::protect) const POINTS_EFFECT: &str = "Upgrades and maintenance begin with a recovery point for `understudy rewind`. For a day, \
+     deleted data then remains on disk and overwrites are slower, unless you set \
+     `recovery_points = \"off\"`.";
+
 /// Describes the lasting changes. `round_trip` was measured between the nodes.
 pub fn list_effects(facts: &Facts, options: &Options, round_trip: Duration) -> Vec<String> {
     let Options { name, values, .. } = options;
@@ -164,6 +169,7 @@ pub fn list_effects(facts: &Facts, options: &Options, round_trip: Duration) -> V
         "While the kernel's writeback throttling holds back its flushes, it is relaxed for all \
          users of that disk, unless you set `keep_throttling = true`."
             .into(),
+        POINTS_EFFECT.into(),
         format!(
             "Both nodes get the file modules/{name}/module.toml and, for each service, the \
              drop-in /etc/systemd/system/UNIT.d/understudy-guard-{name}.conf."

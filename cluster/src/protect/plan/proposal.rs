@@ -169,6 +169,7 @@ fn build_generic_module(options: &Options) -> DocumentMut {
     module["template"] = value("mirror");
     module["kind"] = value("mirror");
     module["nodes"] = build_list(&options.nodes);
+    module["recovery_points"] = value("events");
     module["application"] = Table::new().into();
     if let Some(address) = &options.address {
         push_table(&mut module, "virtual_ip", [("address", value(address))]);

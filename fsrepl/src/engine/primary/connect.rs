@@ -5,7 +5,9 @@ use crate::activity_log::DirtySet;
 use crate::apply::PeerCopy;
 use crate::engine::options::MountOptions;
 use crate::faults;
+use crate::id::ObjectId;
 use crate::id::Seq;
+use crate::limits::EARLY_SAVE_RESPONSE_TIMEOUT;
 use crate::limits::{
     ACTIVITY_LOG_SLOTS_MAX, CONNECT_TIMEOUT, DRAIN_POLL_INTERVAL, FAILURE_REPORT_TIMEOUT,
     FETCH_TIMEOUT, HANDSHAKE_TIMEOUT,
@@ -25,6 +27,7 @@ use std::collections::VecDeque;
 use std::fmt::Display;
 use std::io;
 use std::net::TcpStream;
+use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use uuid::Uuid;
@@ -477,8 +480,21 @@ impl BulkChannel for BulkClient {
 }
 
 impl PeerCopy for BulkClient {
-    fn saves_early(&self) -> bool {
-        self.has_feature(op::SAVES_EARLY)
+    fn save_early(&self, id: ObjectId, range: Range<u64>) -> Option<u64> {
+        if !self.has_feature(op::SAVES_EARLY) || !self.is_session_alive() {
+            return None;
+        }
+        let mut client = self.share(self.directory);
+        client.deadline = Some(Instant::now() + EARLY_SAVE_RESPONSE_TIMEOUT);
+
+        let request = QueryRequest::SaveEarly(id, range.start, range.end);
+        let sent = client.send(&Query { number: 0, request }, 0);
+        match sent.and_then(|()| client.receive()).map(|it| it.result) {
+            Ok(QueryResult::SavedEarly(bytes)) => return bytes,
+            Ok(_) | Err(BulkError::TimedOut | BulkError::SessionClosed) => {}
+            Err(err) => client.end_session(format!("a request to the secondary failed: {err}")),
+        }
+        None
     }
 
     fn query(&self, request: QueryRequest) -> Option<QueryResult> {

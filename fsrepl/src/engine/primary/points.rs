@@ -30,7 +30,7 @@ pub(super) fn open_store(
         described.push((description, directory.meta_dir.try_clone()?));
     }
     let replica = (&*options.name, &options.dirs);
-    points::open_store(described, Some(identity), options.keeps_points, replica)
+    points::open_store(described, Some(identity), options.points, replica)
 }
 
 impl PointHost for PrimaryShared {

@@ -136,7 +136,7 @@ impl Secondary {
         let described = directories.iter().map(|it| it.describe_for_points());
         let described = described.collect::<io::Result<_>>()?;
         let replica = (&*options.name, &options.dirs);
-        let points = open_store(described, identity.as_ref(), options.keeps_points, replica)?;
+        let points = open_store(described, identity.as_ref(), options.points, replica)?;
 
         let data = identity
             .as_ref()

@@ -165,7 +165,10 @@ impl PointStore {
             let now_ms = read_clock_ms();
             let chain = state.chain.as_mut()?;
             let (periods, positions) = chain.list_periods(makes_points, now_ms);
-            let expired = retention::list_expired(&periods, now_ms);
+            let expired = match self.is_periodic() {
+                true => retention::list_expired(&periods, now_ms),
+                false => retention::list_expired_events(&periods, now_ms),
+            };
             Some(chain.give_up(expired.into_iter().map(|index| positions[index])))
         });
 
@@ -212,11 +215,14 @@ impl PointStore {
             let pressure = self.assess_pressure(chain).ok()?;
             let (periods, positions) = chain.list_periods(true, read_clock_ms());
             let victims = retention::select_for_space(&periods, pressure);
-            let has_changed = chain.give_up(positions[victims].iter().copied());
+            let victims = &positions[victims];
+            let mut points = victims.iter().filter_map(|it| chain.segments[*it].point);
+            let is_promised = points.any(|point| self.schedule.promises(point));
+            let has_changed = chain.give_up(victims.iter().copied());
 
             state.is_short_of_space = pressure != Pressure::None;
             if has_changed {
-                state.record_loss("they need more than a third of the free space");
+                state.record_loss("they need more than a third of the free space", is_promised);
             }
             Some(has_changed)
         })

@@ -41,6 +41,33 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use uuid::Uuid;
 
+/// The points that a replica keeps, besides those of running backups.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum PointSchedule {
+    #[default]
+    Off,
+    /// Points are made only on request and before risky changes, and have a short life.
+    Events,
+    Periodic,
+}
+
+impl PointSchedule {
+    pub fn is_off(&self) -> bool {
+        *self == PointSchedule::Off
+    }
+
+    /// Returns true if the early loss of `point` is worth a warning. Without periodic points, that
+    /// applies only to those of which the operator was told.
+    fn promises(self, point: Point) -> bool {
+        match point.cause {
+            PointCause::Backup => false,
+            PointCause::Request | PointCause::Rewind => true,
+            _ => self == PointSchedule::Periodic,
+        }
+    }
+}
+
 /// The reason why a point was made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
@@ -137,8 +164,7 @@ impl RunFiles {
 pub struct PointStore {
     directories: Vec<PointDirectory>,
     meta_dirs: Arc<[OwnedFd]>,
-    /// False if the only points are those of running backups.
-    is_enabled: bool,
+    schedule: PointSchedule,
     boot: String,
     files: RunFiles,
     /// Taken before the object locks.
@@ -218,8 +244,18 @@ fn read_clock_ms() -> u64 {
 }
 
 impl PointStore {
+    /// Returns false if the only points are those of running backups.
     pub fn is_enabled(&self) -> bool {
-        self.is_enabled
+        !self.schedule.is_off()
+    }
+
+    pub fn is_periodic(&self) -> bool {
+        self.schedule == PointSchedule::Periodic
+    }
+
+    /// Returns true if changes are being saved, or the data of ended points has yet to be freed.
+    pub fn is_saving(&self) -> bool {
+        self.directories.iter().any(|it| it.slot.is_set())
     }
 
     /// Returns the points. This never waits for a disk.
@@ -231,7 +267,7 @@ impl PointStore {
     /// `interval`.
     pub fn is_point_due(&self, interval: Duration) -> bool {
         let state = self.state.lock();
-        if !self.is_enabled || state.is_short_of_space || state.is_closed {
+        if !self.is_periodic() || state.is_short_of_space || state.is_closed {
             return false;
         }
         if self.files.ensure_no_hold().is_err() {
@@ -381,7 +417,7 @@ impl PointStore {
         boot: Option<&str>,
         is_durable: bool,
     ) -> io::Result<()> {
-        if !self.is_enabled {
+        if !self.is_enabled() {
             return chain.validity.ensure_valid();
         }
         let manifest = Manifest {
@@ -405,7 +441,8 @@ impl PointStore {
 
         state.is_short_of_space = false;
         if chain.list_points().next().is_some() {
-            state.record_loss(reason);
+            let is_promised = chain.list_points().any(|it| self.schedule.promises(it));
+            state.record_loss(reason, is_promised);
         }
         self.wakeup.compactor.set();
     }
@@ -435,7 +472,7 @@ impl PointStore {
         state.is_closed = true;
         self.publish(&mut state);
         self.wakeup.wake_all();
-        let Some(chain) = state.chain.as_mut().filter(|_| self.is_enabled) else {
+        let Some(chain) = state.chain.as_mut().filter(|_| self.is_enabled()) else {
             return;
         };
 
@@ -467,7 +504,10 @@ impl PointStore {
 const FAILED_FLUSH: &str = "a flush of this node's disk has failed";
 
 impl State {
-    fn record_loss(&mut self, reason: &str) {
+    fn record_loss(&mut self, reason: &str, is_promised: bool) {
+        if !is_promised {
+            return tracing::info!(reason, "recovery points were given up");
+        }
         if self.loss.as_ref().is_none_or(|loss| loss.reason != reason) {
             tracing::warn!(reason, "recovery points were lost");
         }

@@ -128,7 +128,7 @@ impl PointStore {
     /// Interrupts a save that only a backup needs. This never blocks.
     pub fn interrupt_backup(&self, reason: &str) {
         // If a point is just being made, it has nothing to save yet.
-        if !self.is_enabled
+        if !self.is_enabled()
             && let Some(state) = self.state.try_lock()
             && let Some(chain) = &state.chain
         {

@@ -6,6 +6,8 @@ const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
 /// How long a point is kept after the next one was made.
 const LIFETIME_MS: u64 = 72 * HOUR_MS;
+/// How long a point is kept without periodic ones. Writes are slower for that long.
+const SHORT_LIFETIME_MS: u64 = 24 * HOUR_MS;
 /// The number of points that are kept for events.
 const MAX_EVENT_POINTS: usize = 100;
 /// The factor by which the rate of changes rises at the beginning of a mass overwrite.
@@ -46,6 +48,13 @@ pub(super) fn list_expired(periods: &[Period], now_ms: u64) -> Vec<usize> {
         }
     }
     expired
+}
+
+/// Like [`list_expired`], for a replica that makes no periodic points.
+pub(super) fn list_expired_events(periods: &[Period], now_ms: u64) -> Vec<usize> {
+    let surplus = periods.len().saturating_sub(MAX_EVENT_POINTS);
+    let is_old = |index: usize| now_ms.saturating_sub(periods[index].began_ms) > SHORT_LIFETIME_MS;
+    Vec::from_iter((0..periods.len()).filter(|&index| index < surplus || is_old(index)))
 }
 
 /// Returns the position of the last point before a mass overwrite: a sudden rise in the rate of
@@ -164,6 +173,17 @@ mod tests {
             period.cause = PointCause::Packages;
         }
         assert_eq!(list_expired(&periods, 10 * HOUR_MS), [0, 1]);
+    }
+
+    #[test]
+    fn without_periodic_points_even_the_last_one_ends_after_a_day() {
+        let periods = build_periods([(60, 1), (7 * 24 * 60, 1)]);
+        assert!(list_expired_events(&periods, 24 * HOUR_MS).is_empty());
+        assert_eq!(list_expired_events(&periods, 24 * HOUR_MS + 1), [0]);
+        assert_eq!(list_expired_events(&periods, 26 * HOUR_MS), [0, 1]);
+
+        let many = build_periods(vec![(1, 1); MAX_EVENT_POINTS + 1]);
+        assert_eq!(list_expired_events(&many, 2 * HOUR_MS), [0]);
     }
 
     /// Gives points up until `pressure` asks for no more, and returns the minutes of the others.

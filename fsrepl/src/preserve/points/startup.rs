@@ -1,7 +1,9 @@
 //! Decides whether the points of an earlier engine are still valid, and continues them.
 
 use super::manifest::{Manifest, Segment};
-use super::{Chain, Point, PointCause, PointDirectory, PointList, PointStore, RunFiles, State};
+use super::{
+    Chain, Point, PointCause, PointDirectory, PointList, PointSchedule, PointStore, RunFiles, State,
+};
 use crate::identity::{boot_id, cache_marker};
 use crate::preserve::snapshot::segment::{open_segment_log, recover_segment};
 use crate::preserve::snapshot::validity::remove_manifest_durably;
@@ -23,13 +25,13 @@ impl PointStore {
         directories: Vec<PointDirectory>,
         meta_dirs: Vec<OwnedFd>,
         identity: Option<&Identity>,
-        is_enabled: bool,
+        schedule: PointSchedule,
         files: RunFiles,
     ) -> io::Result<PointStore> {
         let store = PointStore {
             directories,
             meta_dirs: meta_dirs.into(),
-            is_enabled,
+            schedule,
             boot: boot_id()?,
             files,
             state: Mutex::default(),
@@ -38,14 +40,14 @@ impl PointStore {
         };
 
         let mut state = State::default();
-        if is_enabled {
+        if store.is_enabled() {
             // The file only prolongs a warning, so one that cannot be read is ignored.
             let content = std::fs::read(&store.files.loss).ok();
             state.loss = content.and_then(|content| serde_json::from_slice(&content).ok());
 
             match store.resume_chain(identity) {
                 Ok(chain) => state.chain = chain,
-                Err(err) => state.record_loss(&err.to_string()),
+                Err(err) => state.record_loss(&err.to_string(), store.has_stored_promise()),
             }
         }
         if state.chain.is_none() {
@@ -88,6 +90,15 @@ impl PointStore {
         let mut chain = self.create_chain(manifest.segments);
         self.begin_segment(&mut chain, Segment::continuation(), true)?;
         Ok(Some(chain))
+    }
+
+    /// Returns true unless the manifest proves that none of its points was promised.
+    fn has_stored_promise(&self) -> bool {
+        let Ok(Some(manifest)) = Manifest::load(&self.meta_dirs) else {
+            return true;
+        };
+        let mut points = manifest.segments.iter().filter_map(|it| it.point);
+        points.any(|point| self.schedule.promises(point))
     }
 
     /// Returns true if unflushed writes may have been lost without a reboot.

@@ -1,7 +1,7 @@
 //! Compares every point with a model of the tree at its time, while random operations change both
 //! replicas. The model is read through the standard library.
 
-use super::{PointCause, PointDirectory, PointStore, RunFiles};
+use super::{PointCause, PointDirectory, PointSchedule, PointStore, RunFiles};
 use crate::apply::META_DIR;
 use crate::objects::Objects;
 use crate::preserve::snapshot::PinnedChain;
@@ -152,7 +152,14 @@ fn open_store(root: &Path, objects: &Objects) -> PointStore {
         root.parent().unwrap(),
         root.file_name().unwrap().to_str().unwrap(),
     );
-    PointStore::open(vec![directory], vec![meta_dir], None, true, files).unwrap()
+    PointStore::open(
+        vec![directory],
+        vec![meta_dir],
+        None,
+        PointSchedule::Periodic,
+        files,
+    )
+    .unwrap()
 }
 
 impl Node {

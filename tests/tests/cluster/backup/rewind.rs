@@ -273,7 +273,8 @@ fn points_are_given_up_before_the_replica_sees_a_full_disk() {
         run_steps(
             a,
             &[
-                "fails 3 --no-preserve understudy rewind ledger --to $(cat good.time) -y; equals bad",
+                "fails 3 --no-preserve understudy rewind ledger --to $(cat good.time) -y
+                equals bad",
             ],
         );
         assert_eq!(a.application_pid(), application);

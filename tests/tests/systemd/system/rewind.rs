@@ -5,8 +5,10 @@ use super::{IMAGE, PROTECT, run_inside};
 
 /// Installs a package whose script makes the system unable to boot, and then ends it.
 const BREAK: &str = r#"mkdir -p /tmp/bad/DEBIAN; cd /tmp/bad
-printf 'Package: bad\nVersion: 1\nArchitecture: all\nMaintainer: none\nDescription: bad\n' > DEBIAN/control
-printf '#!/bin/sh\nrm /lib/systemd/systemd /srv/minutes\n' > DEBIAN/postinst; chmod 755 DEBIAN/postinst
+printf 'Package: bad\nVersion: 1\nArchitecture: all\nMaintainer: none\n' > DEBIAN/control
+echo 'Description: bad' >> DEBIAN/control
+printf '#!/bin/sh\nrm /lib/systemd/systemd /srv/minutes\n' > DEBIAN/postinst
+chmod 755 DEBIAN/postinst
 dpkg-deb --build . /tmp/bad.deb; apt-get install -yq /tmp/bad.deb < /dev/null; sync"#;
 
 #[test]
@@ -20,8 +22,8 @@ fn one_command_undoes_an_upgrade_that_has_caused_a_failover() {
         one.run_shell_command(&format!("{PROTECT} --no-test --set size=1500MiB"));
         one.run_shell_command(
             "set -e; file=/etc/understudy/modules/box/module.toml
-             sed -i '/^recovery_points/d; s/^max_restarts = .*/max_restarts = 0/' $file
-             sed -i '1i recovery_points = true' $file; understudy config apply --yes
+             sed -i 's/^max_restarts = .*/max_restarts = 0/' $file
+             understudy config apply --yes
              understudy swap box --to node1",
         );
         pair.wait_in_sync(0);

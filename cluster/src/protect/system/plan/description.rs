@@ -2,6 +2,7 @@
 
 use super::{Planner, join, join_paths};
 use crate::protect::plan::Options;
+use crate::protect::plan::POINTS_EFFECT;
 use crate::protect::system::units::{ObservedUnit, Placement};
 use cluster_api::protect::{PlanSection, ServerMove};
 use fsrepl_types::report::format_bytes;
@@ -71,6 +72,7 @@ impl Planner<'_> {
                 "{node} keeps the old data out of reach, until you run `understudy protect \
                  --system --discard` there."
             ),
+            POINTS_EFFECT.into(),
         ]
     }
 

@@ -20,7 +20,7 @@ impl Secondary {
     /// Stores the points for the next engine, once no operation is applied any more.
     pub fn close_points(&self) {
         // If the session does not end in time, its next change discards the points.
-        if self.points.is_enabled() {
+        if self.points.is_enabled() && self.points.is_saving() {
             let _ = self.close_session_permanently();
         }
         self.points.close();

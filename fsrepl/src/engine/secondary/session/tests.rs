@@ -88,7 +88,7 @@ impl TestReplica {
             peer_timeout: Duration::from_secs(1),
             snapshot_budget: None,
             keeps_throttling: true,
-            keeps_points: false,
+            points: Default::default(),
             dirs,
             clustered: None,
         };

@@ -104,7 +104,7 @@ pub(super) const SUITE: Suite = Suite {
         Case {
             keys: "module.recovery_points",
             class: Swap,
-            change: |rig| rig.set_module("recovery_points = true"),
+            change: |rig| rig.set_module("recovery_points = 'events'"),
             observe: |rig| drop(rig.run_on(0, "understudy rewind ledger --mark")),
         },
         Case {
