@@ -293,6 +293,8 @@ fn check_conflicting_ids(pair: &Pair) {
         "useradd --uid 2001 carl; install -o carl /dev/null /var/lib/postgresql/15/main/export",
     );
     one.run_shell_command("useradd --uid 2001 dora");
+    // One comparison finds the accounts, and a later one has the owners of the files.
+    two.wait_for_shell_command("understudy status | grep -F user:carl");
     wait_for_difference(two, "takeover_obstacle", "user:carl");
     let plan = two.run_shell_command("understudy align --accept user:carl --yes");
     assert!(plan.contains("cannot be accepted"), "{plan}");
