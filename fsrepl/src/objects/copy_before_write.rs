@@ -93,6 +93,8 @@ pub trait SnapshotWriter: Send + Sync {
     fn give_up(&self, reason: &str);
     /// Returns the reason why the snapshot refuses all further changes, if it does.
     fn failure(&self) -> Option<String>;
+    /// Returns true if the snapshot has exceeded a limit of its own, which no free space can raise.
+    fn is_over_limit(&self) -> bool;
     /// Lets the snapshot be abandoned instead of refusing a change. Returns false if it has already
     /// refused one.
     fn make_expendable(&self) -> bool;
@@ -109,6 +111,12 @@ impl Objects {
     /// Returns the writer of the active snapshot, if there is one.
     pub fn snapshot_writer(&self) -> Option<Arc<dyn SnapshotWriter>> {
         self.snapshot.get()
+    }
+
+    /// Returns true if the snapshot refuses changes with `ENOSPC`, however much space is free.
+    pub fn is_snapshot_over_limit(&self) -> bool {
+        self.snapshot_writer()
+            .is_some_and(|writer| writer.is_over_limit())
     }
 
     pub(super) fn with_snapshot<T: Default>(

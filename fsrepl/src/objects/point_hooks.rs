@@ -153,7 +153,7 @@ impl Objects {
     /// true if the operation should be repeated. `deadline` is `None` before the first call.
     pub fn free_space_of_points(&self, deadline: &mut Option<Instant>) -> bool {
         // The writer stays in its slot until its space has been freed.
-        if deadline.is_none() && !self.points.is_set() {
+        if deadline.is_none() && !self.points.is_set() || self.is_snapshot_over_limit() {
             return false;
         }
         let deadline = *deadline.get_or_insert_with(|| Instant::now() + VIEW_RELEASE_TIMEOUT);

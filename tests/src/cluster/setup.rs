@@ -61,6 +61,8 @@ pub struct Setup {
     pub transport: Option<&'static str>,
     /// The resync rate limit.
     pub resync_max_rate: Option<&'static str>,
+    /// The size limit of the pre-resync snapshot.
+    pub snapshot_budget: Option<&'static str>,
     /// True if the module keeps recovery points.
     pub has_points: bool,
     /// The number of identical modules, each with its own directory, address and port.
@@ -89,6 +91,7 @@ impl Setup {
         ack: "memory",
         transport: None,
         resync_max_rate: None,
+        snapshot_budget: None,
         has_points: false,
         modules: 1,
     };
@@ -268,6 +271,9 @@ fn render_module_toml(setup: &Setup, layout: &Layout, number: usize) -> String {
         "schema = 1\nkind = \"mirror\"\nnodes = [\"a\", \"b\"]\nack = \"{}\"\n{rate}",
         setup.ack
     );
+    if let Some(budget) = setup.snapshot_budget {
+        text += &format!("snapshot_budget = \"{budget}\"\n");
+    }
     if let Some(transport) = setup.transport {
         text += &format!("transport = \"{transport}\"\n");
     }

@@ -136,10 +136,9 @@ fn plan_changes(
     let is_in_progress = status.restore_state().is_in_progress();
     let is_pending = is_in_progress || pending.is_some();
     let unfinished = || {
-        control.refuse(
-            "a restore is unfinished",
-            "run the command with --resume or --undo first",
-        )
+        let name = &control.module.name;
+        let hint = format!("run `understudy restore {name}` with --resume or --undo first");
+        control.refuse("a restore is unfinished", &hint)
     };
     let is_irreversible =
         matches!(action, RestoreAction::From(selection) if selection.is_irreversible());
@@ -164,7 +163,7 @@ fn plan_changes(
         }
         RestoreAction::Check { volume } => vec![Volume::find(control, volume)?.describe_repair()],
         RestoreAction::Rewind(_) if is_pending => return Err(unfinished()),
-        RestoreAction::Rewind(selection) => rewind::describe(control, &status.node, selection)?,
+        RestoreAction::Rewind(selection) => rewind::describe(control, status, selection)?,
         RestoreAction::Discard if is_in_progress => return Err(unfinished()),
         RestoreAction::Discard
             if status
@@ -269,24 +268,24 @@ pub(crate) fn execute(
         _ => control.recover_from_failure(failure),
     })?;
     operation.ignore_interruption();
+    let rewind = match run.rewind {
+        Some(Attempt::Abandoned(failure)) => {
+            // The failure may have interrupted the change to the next state.
+            control.set_state(RestoreState::Preparing)?;
+            return Err(control.recover_from_failure(failure));
+        }
+        Some(Attempt::Complete(outcome)) => Some(outcome),
+        None => None,
+    };
     let mut preserved = Vec::from_iter(exchange.iter().flat_map(Exchange::list_preserved_paths));
     preserved.retain(|path| may_exist(path));
-    let is_changed = exchange.is_some() || run.is_changed || run.rewind.is_some();
+    let is_changed = exchange.is_some() || run.is_changed || rewind.is_some();
     let last = exchange.or_else(|| control.peek_journal()?.find_last_completed().cloned());
     control.set_state(match last {
         Some(_) => RestoreState::Undoable,
         None => RestoreState::None,
     })?;
     let serving = control.wait_until_serving();
-    let rewind = match run.rewind {
-        Some(Attempt::Abandoned(failure)) => {
-            let hint = [&failure.hint, "no file was changed"].join("; ");
-            let hint = hint.trim_start_matches("; ").to_owned();
-            return Err(Failure { hint, ..failure });
-        }
-        Some(Attempt::Complete(outcome)) => Some(outcome),
-        None => None,
-    };
     if operation.is_interrupted() {
         operation.warn("the operation was interrupted too late to be cancelled".into());
     }

@@ -111,10 +111,17 @@ fn select_paths(
 /// Checks `selection`, and returns the changes to the files.
 pub(super) fn describe(
     control: &ModuleControl<'_>,
-    node: &str,
+    status: &ModuleStatus,
     selection: &RewindSelection,
 ) -> Result<Vec<String>, Failure> {
     select_paths(control, selection)?;
+    let node = &status.node;
+    if status.local.node_maintenance {
+        let reason = format!("{node} has the point, but is in maintenance");
+        let hint = format!("run `understudy maintenance off --node {node}` first");
+        return Err(control.refuse(&reason, &hint));
+    }
+
     let daemon = control.operation.daemon;
     let request = engine::Request::ListPoints {};
     let list: PointList = daemon.call_engine(&control.module.name, node, None, request)?;
@@ -368,15 +375,21 @@ fn open_trees(view: &FreezeResponse) -> io::Result<Vec<Trees>> {
     Ok(trees)
 }
 
-/// A mistyped path must not pass for one that has not changed.
+/// A mistyped path, or one that leads through a link, must not pass for one that has not changed.
 fn require_existence(
     control: &ModuleControl<'_>,
     trees: &Trees,
     directory: &fsrepl::engine::options::DirectoryOptions,
     paths: &[PathBuf],
 ) -> EngineResult {
+    let fail = |err| fail(control, &err);
     for path in paths {
-        if !trees.has_path(path).map_err(|err| fail(control, &err))? {
+        if let Some(link) = trees.find_unchanged_link(path).map_err(fail)? {
+            let link = directory.path.join(link);
+            let reason = format!("{} is a symbolic link that has not changed", link.display());
+            return Err(control.refuse(&reason, "give the path to which it leads"));
+        }
+        if !trees.has_path(path).map_err(fail)? {
             let path = directory.path.join(path);
             let reason = format!("{} exists neither now nor at the point", path.display());
             return Err(control.refuse(&reason, "correct the path"));

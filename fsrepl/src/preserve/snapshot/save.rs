@@ -560,6 +560,12 @@ impl SnapshotWriter for Snapshot {
             .filter(|_| self.is_active())
     }
 
+    fn is_over_limit(&self) -> bool {
+        let inner = self.inner.lock();
+        let is_too_large = inner.used_bytes > inner.log.header().budget;
+        self.is_active() && (is_too_large || inner.records > SNAPSHOT_MAX_RECORDS)
+    }
+
     fn make_expendable(&self) -> bool {
         let mut inner = self.inner.lock();
         inner.is_expendable |= inner.failure.is_none();

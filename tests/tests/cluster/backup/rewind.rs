@@ -301,6 +301,65 @@ fn points_are_given_up_before_the_replica_sees_a_full_disk() {
 }
 
 #[test]
+fn refused_rewind_names_its_cause_and_leaves_a_stopped_module_stopped() {
+    run_scenario("c-rewind-refused", SCENARIO_TIMEOUT, |lab| {
+        let site = start_with_points(lab, with_witness());
+        run_steps(
+            &site.nodes[0],
+            &[
+                r#"mkdir -p $DATA/tree/real; echo good > $DATA/tree/real/file
+            ln -s real $DATA/tree/alias
+            time=$(understudy rewind ledger --mark | awk '{ print $NF }')
+            echo bad > $DATA/tree/real/file
+            for path in alias alias/ alias/file; do
+                fails 3 'tree/alias is a symbolic link'                     understudy rewind ledger --to $time --path $DATA/tree/$path -y
+            done
+
+            understudy maintenance on --node b
+            fails 3 'maintenance off --node b' understudy rewind ledger --to $time -y
+            understudy maintenance off --node b"#,
+                "echo $time > good.time",
+            ],
+        );
+
+        site.wait_in_sync_with_primary(0);
+        run(
+            &site.nodes[0],
+            r#"understudy stop ledger
+            fails 3 'neither now nor'                 understudy rewind ledger --to $(cat good.time) --path $DATA/typo -y"#,
+        );
+        for node in &site.nodes {
+            node.wait_phase("Stopped", REACTION_TIMEOUT);
+        }
+    });
+}
+
+#[test]
+fn points_outlast_a_resync_that_exceeds_the_limit_of_its_snapshot() {
+    run_scenario("c-rewind-budget", SCENARIO_TIMEOUT, |lab| {
+        let setup = Setup {
+            snapshot_budget: Some("1MiB"),
+            ..with_witness()
+        };
+        let site = start_with_points(lab, setup);
+        run_steps(
+            &site.nodes[0],
+            &[r#"head -c 8M /dev/urandom > $DATA/file; cp $DATA/file good
+            understudy rewind ledger --mark | awk '{ print $NF }' > good.time
+            understudy stop ledger --node b
+            dd if=/dev/urandom of=$DATA/file bs=1M count=8 conv=notrunc,fsync status=none
+            understudy start ledger --node b"#],
+        );
+
+        site.wait_in_sync_with_primary(0);
+        run(
+            &site.nodes[1],
+            "understudy backup ledger --at $(cat good.time) -- cmp good $DATA/file",
+        );
+    });
+}
+
+#[test]
 fn points_outlast_a_slow_truncation_that_delays_no_other_write() {
     run_scenario("c-rewind-truncate", SCENARIO_TIMEOUT, |lab| {
         let site = start_with_points(lab, Setup::DEFAULT);

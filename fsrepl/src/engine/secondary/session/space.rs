@@ -75,8 +75,11 @@ impl Secondary {
             .directories()
             .iter()
             .find_map(|directory| directory.objects.snapshot_writer()?.failure());
+        let mut directories = session.directories().iter();
+        let is_over_limit = directories.any(|directory| directory.objects.is_snapshot_over_limit());
+
         // The points make room first, and the next attempt shows whether that is enough.
-        if is_out_of_space && self.discard_points(snapshot::DISK_FULL) {
+        if is_out_of_space && !is_over_limit && self.discard_points(snapshot::DISK_FULL) {
             return;
         }
         match failure {
@@ -106,6 +109,10 @@ impl Secondary {
                 {
                     *self.shortage.lock() = None;
                     return Ok(());
+                }
+                // The space is measured again without the points.
+                Err(SpaceError::TooSmall { .. }) if self.discard_points(snapshot::DISK_FULL) => {
+                    return Err(self.record_obstacle(SpaceError::Unmeasured));
                 }
                 other => other.map_err(|err| self.record_obstacle(err))?,
             }

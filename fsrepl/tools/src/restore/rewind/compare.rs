@@ -28,23 +28,44 @@ impl Trees {
 
     /// Returns true if either version has the relative `path`.
     pub fn has_path(&self, path: &Path) -> io::Result<bool> {
-        let has_path = |tree| has_path(tree, path).map_err(to_io_error);
-        Ok(has_path(&self.original)? || has_path(&self.rewound)?)
+        Ok(self.look_up(path)?.iter().any(Option::is_some))
+    }
+
+    /// Returns the symbolic link at or above the relative `path` that both versions share. A rewind
+    /// of `path` would not follow it, and so would change nothing.
+    pub fn find_unchanged_link<'a>(&self, path: &'a Path) -> io::Result<Option<&'a Path>> {
+        for prefix in path.ancestors() {
+            if let [Some(original), Some(rewound)] = self.look_up(prefix)?
+                && original == rewound
+                && rewound.1 == FileType::Symlink
+            {
+                return Ok(Some(prefix));
+            }
+        }
+        Ok(None)
+    }
+
+    fn look_up(&self, path: &Path) -> io::Result<[Option<(u64, FileType)>; 2]> {
+        let look_up = |tree| look_up(tree, path).map_err(to_io_error);
+        Ok([look_up(&self.original)?, look_up(&self.rewound)?])
     }
 }
 
-fn has_path(tree: &FrozenTree, path: &Path) -> Result<bool, ViewError> {
+/// Returns the inode number and the type of the object at `path`, without following links.
+fn look_up(tree: &FrozenTree, path: &Path) -> Result<Option<(u64, FileType)>, ViewError> {
     let mut object = tree.root().clone();
+    let mut kind = FileType::Directory;
     for name in path {
-        if !FileType::from_raw_mode(tree.stat(&object)?.st_mode).is_dir() {
-            return Ok(false);
+        if !kind.is_dir() {
+            return Ok(None);
         }
         match tree.look_up(&object, &fsrepl::os::sys::to_cstring(name)?)? {
             Some(entry) => object = entry,
-            None => return Ok(false),
+            None => return Ok(None),
         }
+        kind = FileType::from_raw_mode(tree.stat(&object)?.st_mode);
     }
-    Ok(true)
+    Ok(Some((object.inode, kind)))
 }
 
 #[derive(Clone)]
