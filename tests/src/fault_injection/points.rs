@@ -114,8 +114,15 @@ impl PointChecker {
         let (time, model) = self.models.first_key_value()?;
         let present = list_live_tree(rig);
 
-        let result = rewind(rig, time, model).and_then(|previous| rewind(rig, &previous, &present));
-        self.rewinds += 1;
+        let result = match rewind(rig, &[time], model) {
+            Ok(done) => {
+                self.rewinds += 1;
+                let previous = done["previous_point"].as_str().expect("a time");
+                undo(rig, previous, &present)
+            }
+            Err(output) if lacks_room(&output) => require_tree(rig, &present, "a refusal"),
+            Err(output) => Err(output),
+        };
         result.err().map(Violation::WrongPoint)
     }
 }
@@ -141,13 +148,33 @@ fn read_point(rig: &Rig, time: &str) -> Result<Option<String>, String> {
     poll_slowly(RETRY_TIMEOUT, attempt).ok_or(error)
 }
 
-/// Requires that a rewind to `time` results in `model`. Returns the time of the point before it.
-fn rewind(rig: &mut Rig, time: &str, model: &str) -> Result<String, String> {
-    let done = run_for_json(rig, &["rewind", MODULE, "--to", time, "--yes"])?;
+/// Requires that a rewind to `target`, which is a time with any options, results in `model`.
+fn rewind(rig: &mut Rig, target: &[&str], model: &str) -> Result<Value, String> {
+    let arguments = [&["rewind", MODULE, "--yes", "--to"], target].concat();
+    let done = run_for_json(rig, &arguments)?;
+    require_tree(rig, model, &format!("the rewind to {}", target[0]))?;
+    Ok(done)
+}
+
+/// Returns to the point before a rewind. The disks are small, so that may need the waiver.
+fn undo(rig: &mut Rig, time: &str, model: &str) -> Result<(), String> {
+    match rewind(rig, &[time], model) {
+        Err(output) if lacks_room(&output) => {
+            rewind(rig, &[time, "--no-preserve"], model).map(drop)
+        }
+        result => result.map(drop),
+    }
+}
+
+fn lacks_room(output: &str) -> bool {
+    output.contains("give up the present state with --no-preserve")
+}
+
+fn require_tree(rig: &mut Rig, model: &str, event: &str) -> Result<(), String> {
     let found = list_live_tree(rig);
     if found != model {
         let difference = describe_difference(model, &found);
-        return Err(format!("after the rewind to {time}: {difference}"));
+        return Err(format!("after {event}: {difference}"));
     }
-    Ok(done["previous_point"].as_str().expect("a time").to_owned())
+    Ok(())
 }
