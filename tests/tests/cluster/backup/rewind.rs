@@ -312,7 +312,8 @@ fn refused_rewind_names_its_cause_and_leaves_a_stopped_module_stopped() {
             time=$(understudy rewind ledger --mark | awk '{ print $NF }')
             echo bad > $DATA/tree/real/file
             for path in alias alias/ alias/file; do
-                fails 3 'tree/alias is a symbolic link'                     understudy rewind ledger --to $time --path $DATA/tree/$path -y
+                fails 3 'tree/alias is a symbolic link' \
+                    understudy rewind ledger --to $time --path $DATA/tree/$path -y
             done
 
             understudy maintenance on --node b
@@ -326,7 +327,8 @@ fn refused_rewind_names_its_cause_and_leaves_a_stopped_module_stopped() {
         run(
             &site.nodes[0],
             r#"understudy stop ledger
-            fails 3 'neither now nor'                 understudy rewind ledger --to $(cat good.time) --path $DATA/typo -y"#,
+            fails 3 'neither now nor' \
+                understudy rewind ledger --to $(cat good.time) --path $DATA/typo -y"#,
         );
         for node in &site.nodes {
             node.wait_phase("Stopped", REACTION_TIMEOUT);
