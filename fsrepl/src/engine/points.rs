@@ -26,8 +26,8 @@ use uuid::Uuid;
 /// The reason code of a point that cannot be read until the engine has checked its data.
 pub const POINTS_UNCHECKED: &str = "points_unchecked";
 /// The next step for a module that keeps no points.
-pub const ENABLING_HINT: &str = "set `recovery_points` to \"events\" or \"periodic\" in module.toml, and run \
-     `understudy config apply`";
+pub const ENABLING_HINT: &str = "set `recovery_points` to \"events\" or \"periodic\" in \
+     module.toml, and run `understudy config apply`";
 /// The wait of a thread that has nothing to do until it is woken.
 const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
 

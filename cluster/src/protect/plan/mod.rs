@@ -149,9 +149,9 @@ pub fn build_plan(
 }
 
 /// The effect of the recovery points that every new module has.
-pub(in crate::protect) const POINTS_EFFECT: &str = "Upgrades and maintenance begin with a recovery point for `understudy rewind`. For a day, \
-     deleted data then remains on disk and overwrites are slower, unless you set \
-     `recovery_points = \"off\"`.";
+pub(in crate::protect) const POINTS_EFFECT: &str = "Upgrades and maintenance begin with a \
+     recovery point for `understudy rewind`. For a day, deleted data then remains on disk and \
+     overwrites are slower, unless you set `recovery_points = \"off\"`.";
 
 /// Describes the lasting changes. `round_trip` was measured between the nodes.
 pub fn list_effects(facts: &Facts, options: &Options, round_trip: Duration) -> Vec<String> {
