@@ -47,6 +47,12 @@ pub fn assess_for_pair(hosts: Hosts<'_>, difference: &Difference) -> Relevance {
 
 fn assess_with(hosts: Hosts<'_>, needs: &Needs, difference: &Difference) -> Relevance {
     match &difference.subject {
+        // The application has created it for a local file, which the scan leaves out.
+        Subject::File(path)
+            if is_lone_empty_directory(hosts, path) && is_parent_of_local_path(needs, path) =>
+        {
+            Relevance::EmptyDirectory
+        }
         // Packages leave such directories behind, and programs create them on demand.
         Subject::File(path) if is_lone_empty_directory(hosts, path) => {
             match assess_file(hosts, needs, path, difference.kind) {
@@ -71,6 +77,11 @@ fn assess_with(hosts: Hosts<'_>, needs: &Needs, difference: &Difference) -> Rele
         Subject::Locale(_) if needs.application.as_deref() == Some("postgresql") => Relevance::Used,
         _ => Relevance::Unknown,
     }
+}
+
+fn is_parent_of_local_path(needs: &Needs, path: &Path) -> bool {
+    let mut parents = needs.local_paths.iter().filter_map(|local| local.parent());
+    parents.any(|parent| parent.starts_with(path))
 }
 
 fn is_owning_user(needs: &Needs, name: &str) -> bool {

@@ -240,6 +240,25 @@ fn empty_directory_is_copied_with_its_parent_and_reported_if_it_is_needed() {
     assert!(pair.list_changes(&["/etc/ca"]).is_empty());
 }
 
+/// Regression test: k3s created `/etc/rancher/k3s` for its own kubeconfig, and that was drift.
+#[test]
+fn directory_with_only_local_files_is_no_drift() {
+    let mut pair = Pair::compared();
+    let local = Path::new("/etc/rancher/k3s/k3s.yaml");
+    pair.needs().files.insert("/etc/rancher".into());
+    pair.needs().local_paths.insert(local.into());
+    pair.hosts[1].needs = pair.hosts[0].needs.clone();
+    write(&mut pair.hosts[0], "/etc/rancher/k3s/k3s.yaml", "1");
+    pair.hosts[0].files.remove(local);
+
+    pair.report();
+    pair.now += GRACE_PERIOD;
+    assert!(pair.report().is_empty());
+
+    write(&mut pair.hosts[0], "/etc/rancher/k3s/config.yaml", "1");
+    assert_eq!(pair.report(), ["drift /etc/rancher/k3s/config.yaml"]);
+}
+
 /// Regression test: a mail user's account was locked on the standby, and that was accepted.
 #[test]
 fn password_of_an_owner_is_needed() {
