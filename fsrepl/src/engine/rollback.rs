@@ -7,6 +7,7 @@ use crate::faults::inject_disk_fault_at;
 use crate::id::ObjectId;
 use crate::identity::{boot_id, create_meta_dir};
 use crate::objects::{Objects, SnapshotWriter};
+use crate::os::reserve::DiskError;
 use crate::preserve::snapshot::{self, Consistency, RollbackReport, Snapshot, Stage, UndoHeader};
 use fsrepl_types::identity::Identity;
 use fsrepl_types::report::{DataState, Failure, FailureKind};
@@ -28,13 +29,6 @@ pub(super) enum ActivateError {
     NoSpace,
     #[error("failed to remove an unusable pre-resync snapshot: {0}; check the disk")]
     Discard(#[source] io::Error),
-}
-
-fn is_out_of_space(err: &io::Error) -> bool {
-    matches!(
-        err.kind(),
-        ErrorKind::StorageFull | ErrorKind::QuotaExceeded
-    )
 }
 
 /// Creates the pre-resync snapshots of all directories for a session with a primary of generation
@@ -94,7 +88,7 @@ pub(super) fn prepare_snapshots(
             consistency,
         };
         match snapshot::prepare_snapshot(meta_dir, header) {
-            Err(err) if is_out_of_space(&err) => {
+            Err(err) if err.is_out_of_space() => {
                 has_space = false;
                 snapshot::discard_snapshot(meta_dir)?;
             }
@@ -128,7 +122,7 @@ pub(super) fn activate_snapshot(
             discard_snapshot_in_background(meta_dir).map_err(ActivateError::Discard)?;
             None
         }
-        Err(err) if is_out_of_space(&err) => return Err(ActivateError::NoSpace),
+        Err(err) if err.is_out_of_space() => return Err(ActivateError::NoSpace),
         // Fail instead of discarding the snapshot: the error may be transient, and the snapshot may
         // become the only usable copy.
         Err(err) => return Err(ActivateError::Open(err)),

@@ -51,7 +51,10 @@ impl DiskError for Errno {
 
 impl DiskError for io::Error {
     fn is_out_of_space(&self) -> bool {
-        sys::to_errno(self).is_out_of_space()
+        matches!(
+            self.kind(),
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+        )
     }
 }
 

@@ -329,7 +329,7 @@ fn restore_is_one_outage_in_the_history() {
 #[test]
 fn restore_that_has_ended_cannot_be_resumed() {
     run_scenario("c-restore-ended", SCENARIO_TIMEOUT, |lab| {
-        let mut site = Site::start_in_sync(lab, with_witness());
+        let mut site = super::rewind::start_with_points(lab, with_witness());
         run(&site.nodes[0], &format!("{BACK_UP}; {ENLARGE_BACKUP}"));
         let pause = format!("{PAUSE_AT}; pause_at copying; understudy sync ledger");
         assert!(spawn(&site.nodes[0], &pause).wait().unwrap().success());
@@ -343,6 +343,12 @@ fn restore_that_has_ended_cannot_be_resumed() {
             survivor,
             "fails 1 'succeeded on b' understudy maintenance off ledger; echo new > $DATA/later
             fails 3 'has ended without replacing' understudy restore ledger --resume --yes
+
+            # A rewind neither needs the incomplete copy, nor hides it.
+            time=$(understudy rewind ledger --mark | awk '{ print $NF }'); echo bad > $DATA/later
+            understudy rewind ledger --to $time --yes
+            understudy status ledger --json > status || true; grep '\"undoable\"' status
+
             understudy restore ledger --undo --yes
             grep new $DATA/later; [ -z \"$(find $DATA/.understudy-restore -name 1 -type f)\" ]",
         );

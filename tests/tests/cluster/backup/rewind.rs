@@ -200,6 +200,27 @@ fn volume_is_rewound_and_an_interrupted_rewind_is_undone() {
 }
 
 #[test]
+fn volume_is_mounted_again_after_its_rewind_has_failed() {
+    run_scenario("c-rewind-abandoned", SCENARIO_TIMEOUT, |lab| {
+        let site = start_with_points(lab, with_witness());
+        site.move_directory_into_volume("--size 64MiB");
+        let [a, b] = &site.nodes;
+        run_steps(a, &[CREATE, "mark good", DAMAGE, "state > bad"]);
+
+        // The lock of a backup skips the early checks, and then refuses the stopped module's view.
+        run_steps(
+            b,
+            &[r#"exec 9>> $CONFIG/../run/ledger.backup; flock 9
+            fails 3 'no file was replaced' understudy rewind ledger --to $(cat good.time) -y 9>&-"#],
+        );
+        site.wait_in_sync_with_primary(1);
+        wait_until(b, "understudy status ledger --check");
+        run_steps(b, &["equals bad; understudy verify ledger"]);
+        assert!(b.application_pid().is_some());
+    });
+}
+
+#[test]
 fn events_make_points_that_end_with_a_change_behind_the_engine() {
     run_scenario("c-rewind-events", SCENARIO_TIMEOUT, |lab| {
         let site = start_with_points(lab, Setup::DEFAULT);
@@ -300,6 +321,99 @@ fn points_are_given_up_before_the_replica_sees_a_full_disk() {
     });
 }
 
+/// Defines `fill NAME PERCENT`, which creates a directory of files that take that share of the
+/// space in `free`. They are small, so a conflict copy takes them whole.
+const FILL: &str = r#"
+fill() {
+    mkdir $DATA/$1; head -c $(($(cat free) * $2 / 100))K /dev/urandom | split -b 512K - $DATA/$1/
+    understudy sync ledger
+}
+"#;
+
+/// Returns a pair in which the point of `b` keeps deleted files in 14 % of its free space.
+fn start_with_large_point(lab: &Arc<Lab>, setup: Setup) -> Site {
+    let setup = Setup {
+        small_disk: Some((1, 200)),
+        ..setup
+    };
+    let site = start_with_points(lab, setup);
+    let [a, b] = &site.nodes;
+    run(b, "df -k --output=avail $DATA | tail -n 1 > free");
+    run_steps(
+        a,
+        &[
+            FILL,
+            "head -c 4M /dev/urandom > $DATA/file; fill old 14
+            understudy rewind ledger --mark; rm -r $DATA/old; understudy sync ledger",
+        ],
+    );
+    site
+}
+
+fn assert_resync_has_taken_the_points(site: &Site) {
+    site.wait_in_sync_with_primary(0);
+    let [a, b] = &site.nodes;
+    wait_until(
+        b,
+        "understudy status ledger --json > status || true; grep 'needed their space' status",
+    );
+    run(a, "understudy verify ledger");
+}
+
+/// Regression test: the pair stayed without a secondary until the points had expired.
+#[test]
+fn points_are_given_up_for_a_conflict_copy() {
+    run_scenario("c-rewind-conflict", SCENARIO_TIMEOUT, |lab| {
+        let site = start_with_large_point(lab, Setup::DEFAULT);
+        site.set_network_cut(0, true);
+        for node in &site.nodes {
+            node.wait_phase("Alone", REACTION_TIMEOUT);
+        }
+
+        // A copy may use half of the free space, which is 26 % with the points and 33 % without.
+        run_steps(&site.nodes[0], &["echo newer > $DATA/other"]);
+        run_steps(
+            &site.nodes[1],
+            &[
+                FILL,
+                "fill unique 30; cat $DATA/unique/* | md5sum > unique
+                understudy rewind ledger | grep 'on request'",
+            ],
+        );
+        site.set_network_cut(0, false);
+
+        assert_resync_has_taken_the_points(&site);
+        run(
+            &site.nodes[1],
+            r#"understudy conflicts ledger --json > copies
+            id=$(grep -oP '"id": *"\K[^"]*' copies | tail -n 1)
+            understudy conflicts ledger export $id $LAB/export
+            cat $(find export -type d -name unique)/* | md5sum | diff unique -"#,
+        );
+    });
+}
+
+#[test]
+fn points_are_given_up_for_a_resync_that_would_not_fit() {
+    run_scenario("c-rewind-shortage", SCENARIO_TIMEOUT, |lab| {
+        let setup = Setup {
+            snapshot_budget: Some("1MiB"),
+            ..with_witness()
+        };
+        let site = start_with_large_point(lab, setup);
+        run_steps(
+            &site.nodes[0],
+            &[
+                FILL,
+                "understudy stop ledger --node b
+                dd if=/dev/urandom of=$DATA/file bs=1M count=4 conv=notrunc,fsync status=none
+                fill new 86; understudy start ledger --node b",
+            ],
+        );
+        assert_resync_has_taken_the_points(&site);
+    });
+}
+
 #[test]
 fn refused_rewind_names_its_cause_and_leaves_a_stopped_module_stopped() {
     run_scenario("c-rewind-refused", SCENARIO_TIMEOUT, |lab| {
@@ -318,6 +432,7 @@ fn refused_rewind_names_its_cause_and_leaves_a_stopped_module_stopped() {
 
             understudy maintenance on --node b
             fails 3 'maintenance off --node b' understudy rewind ledger --to $time -y
+            fails 3 'maintenance off --node b' understudy backup ledger --at $time -- true
             understudy maintenance off --node b"#,
                 "echo $time > good.time",
             ],

@@ -1,6 +1,7 @@
 //! The errors of the secondary's engine.
 
 use crate::engine::rollback::ActivateError;
+use crate::os::reserve::DiskError;
 use crate::replica::secondary::RecordError;
 use crate::resync::space::Shortfall;
 use rustix::io::Errno;
@@ -84,6 +85,20 @@ pub(super) enum ResyncBlocked {
     Record(#[from] RecordError),
 }
 
+impl ResyncBlocked {
+    /// Returns true if more free space could end the obstacle. [`ResyncBlocked::Space`] is the
+    /// result of an assessment, which has already freed what it could.
+    pub(super) fn is_out_of_space(&self) -> bool {
+        match self {
+            ResyncBlocked::Snapshot(ActivateError::NoSpace) => true,
+            ResyncBlocked::ConflictCopy(failure) => failure.err.is_out_of_space(),
+            ResyncBlocked::MoveContent(err) => err.is_out_of_space(),
+            ResyncBlocked::ReserveImage { err, .. } => err.is_out_of_space(),
+            _ => false,
+        }
+    }
+}
+
 /// The reason why a resync is not expected to fit.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SpaceError {
@@ -117,12 +132,12 @@ pub(super) struct ConflictCopyError {
 impl fmt::Display for ConflictCopyError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ConflictCopyError { module, path, err } = self;
-        let (cause, hint): (&dyn fmt::Display, _) = match err.kind() {
-            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => (
+        let (cause, hint): (&dyn fmt::Display, _) = match err.is_out_of_space() {
+            true => (
                 &"not enough free space (a conflict copy may use at most half of the free space)",
                 "free some space",
             ),
-            _ => (err, "repair the file system"),
+            false => (err, "repair the file system"),
         };
         write!(
             f,

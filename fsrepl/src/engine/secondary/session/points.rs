@@ -31,6 +31,11 @@ impl Secondary {
         let writer = self.directories.first().and_then(|it| it.points.get());
         writer.inspect(|writer| writer.give_up(reason)).is_some()
     }
+
+    /// Like [`Self::discard_points`], after replication has lacked space.
+    pub(super) fn discard_points_for_resync(&self) -> bool {
+        self.discard_points("replication needed their space")
+    }
 }
 
 impl PointHost for Secondary {

@@ -129,6 +129,7 @@ impl Secondary {
             QueryRequest::Created => QueryResult::Created(
                 session.take_created_objects_to_report_to_primary(directory.index),
             ),
+
             QueryRequest::PreserveModified {
                 request,
                 unmodified,
@@ -138,6 +139,7 @@ impl Secondary {
                 )
                 .map_err(|err| err.to_string()),
             ),
+
             QueryRequest::Details(ids) => verify::build_details_response(objects, ids),
             QueryRequest::Entries { dir, after } => {
                 verify::build_entries_response(objects, *dir, after)
@@ -151,6 +153,7 @@ impl Secondary {
             &QueryRequest::Read(id, offset, length) => {
                 verify::build_read_response(objects, (id, offset, length))
             }
+
             QueryRequest::Preserve(selection) => {
                 let copy = crate::preserve::conflict_copy::save_selection_as_conflict_copy(
                     objects,
@@ -169,6 +172,7 @@ impl Secondary {
                 let saved = self.save_reported_differences(directory, session, known);
                 QueryResult::DifferencesRecorded(saved.map_err(|err| err.to_string()))
             }
+
             &QueryRequest::Unchanged(id, offset) => QueryResult::Unchanged(
                 !self.may_have_stale_pages() && directory.is_page_unchanged(objects, id, offset),
             ),

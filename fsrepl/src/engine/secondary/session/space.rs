@@ -79,7 +79,7 @@ impl Secondary {
         let is_over_limit = directories.any(|directory| directory.objects.is_snapshot_over_limit());
 
         // The points make room first, and the next attempt shows whether that is enough.
-        if is_out_of_space && !is_over_limit && self.discard_points(snapshot::DISK_FULL) {
+        if is_out_of_space && !is_over_limit && self.discard_points_for_resync() {
             return;
         }
         match failure {
@@ -111,7 +111,7 @@ impl Secondary {
                     return Ok(());
                 }
                 // The space is measured again without the points.
-                Err(SpaceError::TooSmall { .. }) if self.discard_points(snapshot::DISK_FULL) => {
+                Err(SpaceError::TooSmall { .. }) if self.discard_points_for_resync() => {
                     return Err(self.record_obstacle(SpaceError::Unmeasured));
                 }
                 other => other.map_err(|err| self.record_obstacle(err))?,

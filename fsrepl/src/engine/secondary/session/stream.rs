@@ -114,6 +114,10 @@ impl Secondary {
                 ended
             }
             Err(err) => {
+                // The next attempt shows whether that has made enough room.
+                if err.is_out_of_space() {
+                    self.discard_points_for_resync();
+                }
                 let reason = err.to_string();
                 session.set_end_cause(reason.clone(), EngineReason::ResyncBlocked);
                 session.decline_session(reader, &reason)
