@@ -2,6 +2,7 @@
 //! metrics last.
 
 pub mod cluster;
+pub mod table;
 
 use crate::engine::api::{
     ConflictCopyInfo, DataAtRisk, PendingCopy, Resync, ResyncPhase, Status, VerifyStatus,

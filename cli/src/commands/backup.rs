@@ -96,12 +96,14 @@ fn run_at_point(args: &BackupArgs, time: SystemTime, global: &Global) -> Result<
     let module = node::fetch_module_status(global, &args.module)?;
     let operation = format!("cannot back up {} as of that time", module.name);
     let LocatedPoint { node, point } = find_point(&module, time, &operation, global)?;
-    if module
-        .state_on_node(&node)
-        .is_some_and(|it| it.state == State::Stop)
+    if let Some(member) = module.state_on_node(&node)
+        && member.state == State::Stop
     {
         let reason = format!("the point is on {node}, where the module is stopped");
-        let hint = format!("run `understudy start {} --node {node}`", module.name);
+        let hint = match member.node_maintenance {
+            true => format!("run `understudy maintenance off --node {node}`"),
+            false => format!("run `understudy start {} --node {node}`", module.name),
+        };
         return Err(Failure::new(FailureKind::Refused, operation, reason, hint));
     }
     if !global.json {

@@ -62,15 +62,18 @@ pub fn perform<T: DeserializeOwned>(
     let mut events = journal
         .follow()
         .map_err(|err| Failure::from_io(&title, &err, STATUS_HINT))?;
-    let read = || Page {
-        has_worker: journal.has_worker(),
-        events: events.by_ref().collect(),
+    let read = || {
+        Ok(Page {
+            has_worker: journal.has_worker(),
+            events: events.by_ref().collect(),
+        })
     };
-    follow(id, &title, &is_cancelled, global, read, show)
+    let interval = FOLLOW_INTERVAL;
+    follow(id, &title, &is_cancelled, global, interval, read, show)
 }
 
-/// Passes the events of the operation `id` to `show`, and returns its result. `read` returns the
-/// new ones.
+/// Passes the events of the operation `id` to `show`, and returns its result. `read` is called
+/// after each `interval`, and returns the new ones. It may fail while a daemon restarts.
 ///
 /// The first SIGINT or SIGTERM cancels the operation, and the second ends only this process.
 pub fn follow<T: DeserializeOwned>(
@@ -78,14 +81,18 @@ pub fn follow<T: DeserializeOwned>(
     title: &str,
     is_cancelled: &AtomicBool,
     global: &Global,
-    mut read: impl FnMut() -> Page,
+    interval: Duration,
+    mut read: impl FnMut() -> Result<Page, Failure>,
     mut show: impl FnMut(&Event),
 ) -> Result<T, Failure> {
     let mut seen_at = Instant::now();
     let mut has_sent_cancellation = false;
     let mut bar = ProgressBar::hidden();
     loop {
-        let page = read();
+        let (page, read_failure) = match read() {
+            Ok(page) => (page, None),
+            Err(failure) => (Page::default(), Some(failure)),
+        };
         for event in page.events {
             update_progress_bar(&mut bar, &event, global);
             show(&event);
@@ -103,7 +110,10 @@ pub fn follow<T: DeserializeOwned>(
         if page.has_worker {
             seen_at = Instant::now();
         } else if seen_at.elapsed() >= LOCK_TIMEOUT {
-            let reason = "its process has died, or its node does not respond";
+            let reason = match read_failure {
+                Some(failure) => failure.without_hint(),
+                None => "its process has died, and no daemon has replaced it".to_owned(),
+            };
             return Err(Failure::new(
                 FailureKind::Unreachable,
                 title,
@@ -111,7 +121,7 @@ pub fn follow<T: DeserializeOwned>(
                 STATUS_HINT,
             ));
         }
-        std::thread::sleep(FOLLOW_INTERVAL);
+        std::thread::sleep(interval);
     }
 }
 

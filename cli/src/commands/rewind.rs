@@ -3,6 +3,7 @@
 use super::{operation, restore};
 use crate::args::{Global, RewindArgs};
 use crate::render::format_local_time;
+use crate::render::table::render_plain_table;
 use crate::{node, output, stream};
 use cluster_api::Timestamp;
 use cluster_api::backup::{RestoreAction, RewindSelection};
@@ -85,18 +86,12 @@ fn print_points(module: &ModuleStatus, survey: &Survey, global: &Global) {
         });
     }
 
-    let mut rows = vec![("TIME".to_owned(), "NODE", "MADE")];
-    for LocatedPoint { node, point } in &survey.points {
-        rows.push((
-            format_local_time(point.time()),
-            node,
-            describe_cause(point.cause),
-        ));
-    }
-    let time_width = rows.iter().map(|row| row.0.len()).max().unwrap_or(0);
-    let node_width = rows.iter().map(|row| row.1.len()).max().unwrap_or(0);
-    for (time, node, cause) in rows {
-        output::print_line(&format!("{time:time_width$}  {node:node_width$}  {cause}"));
+    let to_row = |LocatedPoint { node, point }: &LocatedPoint| {
+        let cause = describe_cause(point.cause).to_owned();
+        [format_local_time(point.time()), node.clone(), cause]
+    };
+    for line in render_plain_table(["TIME", "NODE", "MADE"], survey.points.iter().map(to_row)) {
+        output::print_line(&line);
     }
 
     let sizes = survey.sizes.iter();
@@ -161,15 +156,13 @@ fn rewind(
     let id = client.begin(selection, &plan, args.options.timeout)?;
     let mut seen = 0;
     let read = || {
-        std::thread::sleep(POLL_PAUSE);
-        // A daemon may be restarting. A lasting failure counts as the loss of the worker.
-        let page = client.poll(id, seen).unwrap_or_default();
+        let page = client.poll(id, seen)?;
         seen += page.events.len();
-        page
+        Ok(page)
     };
     let show = |event: &_| operation::print_event(event, "", global);
     let title = format!("cannot follow the rewind of {name}");
-    let outcome = operation::follow(id, &title, &is_cancelled, global, read, show)?;
+    let outcome = operation::follow(id, &title, &is_cancelled, global, POLL_PAUSE, read, show)?;
     restore::print_outcome(name, &outcome, &args.path, global);
     Ok(())
 }

@@ -9,6 +9,7 @@ use crate::engine::api::{AddressedRequest, FreeSpace, GrowRequest, GrowResponse}
 use crate::engine::api::{Status, VolumeStatus};
 use crate::engine::{self, Request};
 use crate::render::format_bytes;
+use crate::render::table::render_plain_table;
 use crate::{node, output};
 use cluster_api::apply::{Purpose, Source};
 use cluster_api::status::ModuleStatus;
@@ -481,17 +482,7 @@ fn render_table(entries: &[VolumeEntry]) -> Vec<String> {
         "ACTIVE ON",
         "PATH",
     ];
-    let rows: Vec<_> = std::iter::once(header.map(str::to_owned))
-        .chain(entries.iter().map(to_row))
-        .collect();
-    let pad = |(column, cell): (usize, &String)| {
-        let width = rows.iter().map(|row| row[column].len()).max().unwrap_or(0);
-        format!("{cell:width$}  ")
-    };
-    rows.iter()
-        .map(|row| row.iter().enumerate().map(pad).collect::<String>())
-        .map(|line| line.trim_end().to_owned())
-        .collect()
+    render_plain_table(header, entries.iter().map(to_row))
 }
 
 /// The way to an engine: through the daemon to `node`, or directly to this node's engine.

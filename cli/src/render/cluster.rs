@@ -1,6 +1,7 @@
 //! Renders the cluster status as text: the `status` overview, event lines, changes between two
 //! polls, and the monitoring plugin line.
 
+use super::table::{paint, render_table};
 use super::{format_age, format_bytes, format_commit, format_count, format_resync_progress};
 use crate::engine::api::{ConflictCopyInfo, group_conflict_copies};
 use crate::model::{ClusterStatus, ModuleOnNode, ModuleStatus};
@@ -112,13 +113,6 @@ fn render_heading(status: &ClusterStatus) -> String {
     ))
 }
 
-fn paint(text: String, colour: Option<&str>) -> String {
-    match colour {
-        Some(colour) => format!("\x1b[{colour}m{text}\x1b[0m"),
-        None => text,
-    }
-}
-
 fn level_colour_code(level: Level) -> &'static str {
     match level {
         Level::Ok => "1",
@@ -172,39 +166,6 @@ pub fn wrap(text: &str, width: usize) -> Vec<String> {
         }
     }
     lines
-}
-
-/// Aligns `rows` below `headers`. Each row has a colour for its cell in column `coloured`.
-fn render_table<const N: usize>(
-    headers: [&str; N],
-    rows: &[([String; N], Option<&str>)],
-    coloured: usize,
-) -> Vec<String> {
-    let header = (headers.map(str::to_owned), None);
-    let all = || [&header].into_iter().chain(rows);
-    let widths: [usize; N] = std::array::from_fn(|column| {
-        all()
-            .map(|(cells, _)| cells[column].chars().count())
-            .max()
-            .unwrap_or(0)
-    });
-    let render = |(cells, colour): &([String; N], Option<&str>)| {
-        let pad = |(column, cell)| {
-            let width = if column + 1 == N {
-                0
-            } else {
-                widths[column] + 2
-            };
-            paint(
-                format!("{cell:<width$}"),
-                colour.filter(|_| column == coloured),
-            )
-        };
-        String::from_iter(cells.iter().enumerate().map(pad))
-            .trim_end()
-            .to_owned()
-    };
-    all().map(render).collect()
 }
 
 fn render_module_table(modules: &[ModuleStatus], colours: bool) -> Vec<String> {

@@ -19,7 +19,7 @@ use fsrepl::engine::control::decode_response;
 use fsrepl_types::report::{Failure, FailureKind, to_single_line};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde_json::{Value, json};
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -269,6 +269,17 @@ fn read_progress(daemon: &DaemonHandle, record: TaskRecord) -> Option<ConfigTask
     Some(task)
 }
 
+/// Returns the state of a task that has ended, and its error.
+pub fn summarize_result(result: &Result<Value, Failure>) -> (TaskState, Option<String>) {
+    match result {
+        Ok(_) => (TaskState::Done, None),
+        Err(failure) => (
+            TaskState::Failed,
+            Some(to_single_line(&failure.to_string())),
+        ),
+    }
+}
+
 fn summarize_task(record: TaskRecord, events: impl Iterator<Item = Event>) -> ConfigTask {
     let mut task = ConfigTask {
         module: record.module,
@@ -291,13 +302,7 @@ fn summarize_task(record: TaskRecord, events: impl Iterator<Item = Event>) -> Co
             Event::RollingBack { cause } => {
                 task.notes.push(format!("rolling back: {}", cause.reason))
             }
-            Event::Finished { result: Ok(_) } => task.state = TaskState::Done,
-            Event::Finished {
-                result: Err(failure),
-            } => {
-                task.state = TaskState::Failed;
-                task.error = Some(to_single_line(&failure.to_string()));
-            }
+            Event::Finished { result } => (task.state, task.error) = summarize_result(&result),
             Event::Started { .. } | Event::Progress { .. } | Event::Note { .. } => {}
         }
     }

@@ -5,8 +5,8 @@ use crate::limits::XATTR_LIST;
 use crate::op::Bytes;
 use crate::os::selinux;
 use crate::os::sys::{self, Sys, to_cstring};
-use rustix::fd::{AsFd, BorrowedFd};
-use rustix::fs::{AtFlags, Stat};
+use rustix::fd::BorrowedFd;
+use rustix::fs::{AtFlags, Gid, Stat, Uid};
 use rustix::io::Errno;
 use std::collections::BTreeMap;
 use std::ffi::{CString, OsStr};
@@ -102,12 +102,11 @@ pub(crate) fn update_xattrs(fd: BorrowedFd<'_>, expected: &[(Bytes, Bytes)]) -> 
     Ok(!actual.is_empty() || !changes.is_empty())
 }
 
-fn chown(fd: impl AsFd, uid: u32, gid: u32) -> Sys<()> {
-    let (uid, gid) = (
-        rustix::fs::Uid::from_raw(uid),
-        rustix::fs::Gid::from_raw(gid),
-    );
-    rustix::fs::chownat(fd, c"", Some(uid), Some(gid), AtFlags::EMPTY_PATH)
+/// Sets the IDs that are not `None`.
+pub(super) fn chown(fd: BorrowedFd<'_>, uid: Option<u32>, gid: Option<u32>) -> Sys<()> {
+    let uid = uid.map(Uid::from_raw);
+    let gid = gid.map(Gid::from_raw);
+    rustix::fs::chownat(fd, c"", uid, gid, AtFlags::EMPTY_PATH)
 }
 
 /// Sets the owner and the permission bits, skipping those that already match, because each system
@@ -122,7 +121,7 @@ pub(crate) fn update_owner_and_mode(
     let mut current_mode = stat.st_mode & 0o7777;
     let owner_differs = (stat.st_uid, stat.st_gid) != (uid, gid);
     if owner_differs {
-        chown(fd, uid, gid)?;
+        chown(fd, Some(uid), Some(gid))?;
         current_mode &= 0o1777; // chown may have cleared the set-ID bits.
     }
     let mode_differs =

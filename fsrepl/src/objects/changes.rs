@@ -2,14 +2,14 @@
 //! ([`super::copy_before_write`], [`super::point_hooks`]), so a change without its hook does not
 //! compile. `fsrepl/clippy.toml` keeps the code that applies operations from bypassing them.
 
-use super::attributes::{replace_xattr, update_owner_and_mode, update_xattrs};
+use super::attributes::{chown, replace_xattr, update_owner_and_mode, update_xattrs};
 use super::{Kind, Objects, OpenObject, set_mtime};
 use crate::id::Timestamp;
 use crate::op::Bytes;
 use crate::os::inode_flags;
 use crate::os::sys::{self, Sys};
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
-use rustix::fs::{AtFlags, FileType, Gid, Mode, OFlags, RenameFlags, Stat, Timestamps, Uid};
+use rustix::fs::{AtFlags, FileType, Mode, OFlags, RenameFlags, Stat, Timestamps};
 use std::ffi::{CStr, CString};
 
 /// An object whose attributes may change.
@@ -45,9 +45,7 @@ impl<'a> SavedAttributes<'a> {
     }
 
     pub fn chown(self, uid: Option<u32>, gid: Option<u32>) -> Sys<()> {
-        let uid = uid.map(Uid::from_raw);
-        let gid = gid.map(Gid::from_raw);
-        rustix::fs::chownat(self.0, c"", uid, gid, AtFlags::EMPTY_PATH)
+        chown(self.0, uid, gid)
     }
 
     /// See [`update_owner_and_mode`].

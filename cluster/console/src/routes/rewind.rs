@@ -7,6 +7,7 @@ use crate::api::{
     RewindPlan, RewindProgress, TaskState,
 };
 use crate::blocking::Workload;
+use crate::change::summarize_result;
 use crate::command_record::follow_command;
 use crate::limits;
 use crate::response::HttpFailure;
@@ -18,7 +19,7 @@ use cluster_ops::journal::Event;
 use cluster_ops::points::{self, LocatedPoint, RewindClient, Subject, Survey};
 use cluster_ops::wait::{Progress, Wait};
 use fsrepl::preserve::points::PointCause;
-use fsrepl_types::report::{Failure, FailureKind, to_single_line};
+use fsrepl_types::report::{Failure, FailureKind};
 use uuid::Uuid;
 
 fn survey_points(daemon: &DaemonHandle, name: &str) -> Result<Survey, Failure> {
@@ -168,12 +169,8 @@ fn read_progress(
             match event {
                 Event::Step { text, .. } => progress.steps.push(text),
                 Event::Warning { text } => progress.steps.push(format!("warning: {text}")),
-                Event::Finished { result: Ok(_) } => progress.state = TaskState::Done,
-                Event::Finished {
-                    result: Err(failure),
-                } => {
-                    progress.state = TaskState::Failed;
-                    progress.error = Some(to_single_line(&failure.to_string()));
+                Event::Finished { result } => {
+                    (progress.state, progress.error) = summarize_result(&result);
                 }
                 _ => {}
             }

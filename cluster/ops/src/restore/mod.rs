@@ -231,7 +231,6 @@ pub(crate) fn execute(
         is_changed: false,
         has_cancelled_copy: false,
         rewind: None,
-        has_run_rewind: false,
     };
     let result = if control.has_begun() {
         run.conclude()
@@ -280,10 +279,13 @@ pub(crate) fn execute(
     let mut preserved = Vec::from_iter(exchange.iter().flat_map(Exchange::list_preserved_paths));
     preserved.retain(|path| may_exist(path));
     let is_changed = exchange.is_some() || run.is_changed || rewind.is_some();
-    let last = exchange.or_else(|| control.peek_journal()?.find_last_completed().cloned());
-    control.set_state(match last {
-        Some(_) => RestoreState::Undoable,
-        None => RestoreState::None,
+    let journal = control.peek_journal();
+    let last = exchange.or_else(|| journal.as_ref()?.find_last_completed().cloned());
+    // A rewind leaves the incomplete copy of an earlier restore, which must still be reported.
+    let has_copy = journal.is_some_and(|journal| journal.pending.is_some());
+    control.set_state(match last.is_some() || has_copy {
+        true => RestoreState::Undoable,
+        false => RestoreState::None,
     })?;
     let serving = control.wait_until_serving();
     if operation.is_interrupted() {
@@ -330,11 +332,12 @@ pub(crate) fn execute(
 }
 
 fn refuse_reversal(control: &ModuleControl<'_>, is_redo: bool) -> Failure {
-    let reason = match is_redo {
-        true => "there is no undo to reverse",
-        false => "there is no restore to undo",
-    };
-    control.refuse(reason, "")
+    if is_redo {
+        return control.refuse("there is no undo to reverse", "");
+    }
+    let name = &control.module.name;
+    let hint = format!("to undo a rewind, choose a point of `understudy rewind {name}`");
+    control.refuse("there is no restore to undo", &hint)
 }
 
 /// A reversal copies nothing, but it writes its journal to every directory after the commit point.
@@ -405,7 +408,6 @@ struct Run<'a> {
     has_cancelled_copy: bool,
     /// The result of the rewind that is, or that ends, the requested change.
     rewind: Option<Attempt>,
-    has_run_rewind: bool,
 }
 
 impl Host for Run<'_> {
@@ -434,11 +436,11 @@ impl Run<'_> {
         interruption.unwrap_or_else(|| operation.fail(FailureKind::Failed, err.to_string(), hint))
     }
 
-    /// Makes the files accessible here, after any repair, format or rewind of a volume.
-    fn mount(&mut self, before: &ModuleStatus, plan: Option<&Plan>) -> EngineResult {
+    /// Returns the state of the module while its unmounted volumes are changed, if they are.
+    fn find_unmounted_state(&self) -> Option<RestoreState> {
         let control = self.control;
         let has_volumes = !control.module.volume_devices().is_empty();
-        let state = match self.action {
+        match self.action {
             RestoreAction::Check { .. } => Some(RestoreState::Unmounted),
             RestoreAction::From(BackupSelection {
                 reformat: Some(_), ..
@@ -446,8 +448,13 @@ impl Run<'_> {
             RestoreAction::Rewind(_) if has_volumes => Some(RestoreState::Unmounted),
             // An image that is partly rewound must not be mounted.
             _ => Some(control.initial_state).filter(|state| state.is_unmounted()),
-        };
+        }
+    }
 
+    /// Makes the files accessible here, after any repair, format or rewind of a volume.
+    fn mount(&mut self, before: &ModuleStatus, plan: Option<&Plan>) -> EngineResult {
+        let control = self.control;
+        let state = self.find_unmounted_state();
         let check = &|| plan.map_or(Ok(()), |plan| plan.check_source_is_complete(control));
         let run = &mut || self.change_unmounted_volumes();
         let work = state.map(|state| VolumeWork { state, check, run });
@@ -457,7 +464,7 @@ impl Run<'_> {
     fn change_unmounted_volumes(&mut self) -> EngineResult {
         let control = self.control;
         // The stop of the application was the commit point.
-        self.run_rewind(|| Ok(()))?;
+        self.rewind = rewind::run(control, self.action, || Ok(()))?;
         match self.action {
             RestoreAction::Check { volume } => {
                 self.is_changed = Volume::find(control, volume)?.repair()?;
@@ -467,14 +474,6 @@ impl Run<'_> {
                 ..
             }) => Volume::find(control, volume)?.format()?,
             _ => {}
-        }
-        Ok(())
-    }
-
-    /// Ends an interrupted rewind, and performs a requested one. Only the first call has an effect.
-    fn run_rewind(&mut self, commit: impl FnOnce() -> EngineResult) -> EngineResult {
-        if !std::mem::replace(&mut self.has_run_rewind, true) {
-            self.rewind = rewind::run(self.control, self.action, commit)?;
         }
         Ok(())
     }
@@ -548,7 +547,10 @@ impl Run<'_> {
         if matches!(self.action, RestoreAction::Check { .. }) {
             return self.conclude_check().map(|()| None);
         }
-        self.run_rewind(|| control.commit())?;
+        if self.find_unmounted_state().is_none() {
+            self.rewind = rewind::run(control, self.action, || control.commit())?;
+        }
+
         match plan {
             _ if self.rewind.is_some() => Ok(None),
             Some(plan) if plan.no_preserve => self.overwrite(&plan).map(|()| None),

@@ -207,10 +207,9 @@ impl<'a> ModuleControl<'a> {
     pub fn describe_preparation(&self, status: &ModuleStatus) -> Result<Vec<String>, Failure> {
         let (name, local) = (&self.module.name, &status.node);
         if status.local.node_maintenance {
-            return Err(self.refuse(
-                "this node is in maintenance",
-                "run the command on the other node",
-            ));
+            let reason = format!("{local} would become the primary, but is in maintenance");
+            let hint = format!("run `understudy maintenance off --node {local}` first");
+            return Err(self.refuse(&reason, &hint));
         }
         let mut steps = vec![format!("stop the application of {name}")];
         if status.is_mirror_before_first_sync() {

@@ -116,12 +116,6 @@ pub(super) fn describe(
 ) -> Result<Vec<String>, Failure> {
     select_paths(control, selection)?;
     let node = &status.node;
-    if status.local.node_maintenance {
-        let reason = format!("{node} has the point, but is in maintenance");
-        let hint = format!("run `understudy maintenance off --node {node}` first");
-        return Err(control.refuse(&reason, &hint));
-    }
-
     let daemon = control.operation.daemon;
     let request = engine::Request::ListPoints {};
     let list: PointList = daemon.call_engine(&control.module.name, node, None, request)?;
@@ -139,7 +133,8 @@ pub(super) fn describe(
         true => {
             "keep the present state only if there is room; it may be lost permanently".to_owned()
         }
-        false => "keep the present state as a recovery point".to_owned(),
+        false => "keep the present state as a recovery point; a return to it needs free space too"
+            .to_owned(),
     }];
     steps.extend(subjects.iter().map(|it| format!("return {it} to {time}")));
     if !control.module.is_system() {
