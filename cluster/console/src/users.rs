@@ -16,6 +16,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 
+/// The version of the users file.
+const SCHEMA: u64 = 1;
 /// The maximum number of users.
 const MAX_USERS: usize = 200;
 /// The maximum number of current and removed names. Removals are remembered forever.
@@ -119,6 +121,25 @@ pub struct Users {
     logged_out: BTreeMap<String, BTreeSet<SessionId>>,
 }
 
+/// The only key that the users files of all versions have.
+#[derive(Deserialize)]
+struct Version {
+    /// `None` in the files of 0.1.0, which have version 1.
+    schema: Option<u64>,
+}
+
+/// Fails if `text` is a users file of another version.
+fn check_version(text: &str) -> io::Result<()> {
+    match toml::from_str(text) {
+        Ok(Version {
+            schema: Some(schema),
+        }) if schema != SCHEMA => Err(io::Error::other(format!(
+            "{CONSOLE_USERS_FILE} has the unknown version {schema}; upgrade understudy"
+        ))),
+        _ => Ok(()),
+    }
+}
+
 /// The reason why the users cannot be changed.
 #[derive(Debug, thiserror::Error)]
 pub enum UserError {
@@ -150,22 +171,31 @@ impl Users {
     /// # Errors
     /// Fails if the file cannot be read or parsed.
     pub fn load(config: &Path) -> io::Result<Users> {
-        match std::fs::read_to_string(config.join(CONSOLE_USERS_FILE)) {
-            Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(Users::default()),
-            text => toml::from_str(&text?).map_err(io::Error::other),
-        }
+        let text = match std::fs::read_to_string(config.join(CONSOLE_USERS_FILE)) {
+            Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(Users::default()),
+            text => text?,
+        };
+        check_version(&text)?;
+        toml::from_str(&text).map_err(io::Error::other)
     }
 
     /// Writes the users file durably.
     ///
     /// # Errors
-    /// Fails if the file cannot be written.
+    /// Fails if the file cannot be written, or has another version, whose content would be lost.
     pub fn store(&self, config: &Path) -> io::Result<()> {
+        let path = config.join(CONSOLE_USERS_FILE);
+        // An unreadable file is replaced, which repairs it.
+        if let Ok(text) = std::fs::read_to_string(&path) {
+            check_version(&text)?;
+        }
+
         let users = toml::to_string(self).map_err(io::Error::other)?;
         let text = format!(
-            "# Console users, managed in the console. Passwords are Argon2 hashes.\n{users}"
+            "# Console users, managed in the console. Passwords are Argon2 hashes.\n\
+             schema = {SCHEMA}\n{users}"
         );
-        durable::replace_file(&config.join(CONSOLE_USERS_FILE), text.as_bytes())
+        durable::replace_file(&path, text.as_bytes())
     }
 
     /// Returns the user with this name.
@@ -368,6 +398,21 @@ mod tests {
         assert_eq!(merged.logged_out[LINK_USER].len(), MAX_LOGOUTS);
         assert!((0..count).all(|until| merged.is_revoked(LINK_USER, session(until))));
         assert!(!merged.is_revoked(LINK_USER, session(count)));
+    }
+
+    #[test]
+    fn file_of_a_later_version_is_neither_read_nor_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(CONSOLE_USERS_FILE);
+        sample_users().store(dir.path()).unwrap();
+        let text = std::fs::read_to_string(&path).unwrap();
+        let later = text.replace("\nschema = 1\n", "\nschema = 2\n");
+        std::fs::write(&path, &later).unwrap();
+
+        let err = Users::load(dir.path()).unwrap_err();
+        assert!(err.to_string().contains("version 2"), "{err}");
+        assert!(Users::default().store(dir.path()).is_err());
+        assert_eq!(std::fs::read_to_string(&path).unwrap(), later);
     }
 
     #[test]
