@@ -460,7 +460,7 @@ fn fuzz_state_files(input: &[u8]) -> bool {
 
     // A conflict copy may be the only copy of its data, so it must be listed in any case.
     scratch.write("conflicts/1/manifest.json", input);
-    let copies = fsrepl::preserve::conflict_copy::list_copies(open_dir(scratch.path()))
+    let copies = fsrepl::preserve::conflict_copy::list_copies_for_display(open_dir(scratch.path()))
         .expect("list the conflict copies");
     assert_eq!(copies.len(), 1);
 

@@ -33,12 +33,16 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 const RECORD_FILE: &str = "file.json";
+/// The version of a directory `blocks-N`.
+const SCHEMA: u64 = 1;
 /// An empty file with the owner, mode, modification time and extended attributes of the original.
 const ATTRIBUTES_FILE: &CStr = c"attributes";
 
 /// The description of a large file at the time of the copy.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct FileRecord {
+    /// `None` in the records of 0.1.0, which have version 1.
+    schema: Option<u64>,
     handle: (i32, Vec<u8>),
     size: u64,
     /// The names of the file, relative to the replicated directory. They need not be UTF-8.
@@ -47,8 +51,13 @@ struct FileRecord {
 
 impl FileRecord {
     fn load(blocks_dir: &OwnedFd) -> Sys<FileRecord> {
-        durable::read_json_at(blocks_dir, RECORD_FILE, IMAGE_COPY_STATE_BYTES)
-            .map_err(|err| to_errno(&err))
+        let record: FileRecord =
+            durable::read_json_at(blocks_dir, RECORD_FILE, IMAGE_COPY_STATE_BYTES)
+                .map_err(|err| to_errno(&err))?;
+        match record.schema {
+            None | Some(SCHEMA) => Ok(record),
+            Some(_) => Err(Errno::OPNOTSUPP),
+        }
     }
 
     /// Opens the live file, or returns `None` if it has been deleted.
@@ -117,6 +126,7 @@ impl LargeFiles {
         let handle = sys::name_to_handle(original.fd, c"")?;
         let (handle_type, handle_bytes) = handle.parts();
         let record = self.by_inode.entry(stat.st_ino).or_insert(FileRecord {
+            schema: Some(SCHEMA),
             handle: (handle_type, handle_bytes.to_vec()),
             size: stat.st_size as u64,
             paths: Vec::new(),
@@ -350,4 +360,22 @@ fn choose_mixed_name(
         }
     }
     Err(Errno::EXIST)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn record_of_a_later_version_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let load = |schema: &str| {
+            let text = format!(r#"{{{schema}"handle":[1,[]],"size":7,"paths":[]}}"#);
+            std::fs::write(dir.path().join(RECORD_FILE), text).unwrap();
+            FileRecord::load(&File::open(dir.path()).unwrap().into()).map(|record| record.size)
+        };
+        assert_eq!(load(""), Ok(7));
+        assert_eq!(load(r#""schema":1,"#), Ok(7));
+        assert_eq!(load(r#""schema":2,"#), Err(Errno::OPNOTSUPP));
+    }
 }

@@ -10,6 +10,7 @@ mod diverged;
 mod export_target;
 mod image;
 mod large_files;
+mod manifest;
 mod newest;
 mod selected;
 mod unrelated;
@@ -25,6 +26,7 @@ pub use image::{MIXED_IMAGE_FILE, open_saved_blocks};
 pub use large_files::{
     measure_large_files, measure_live_files, measure_space_demand, release_restored_files,
 };
+pub use manifest::{Manifest, MoveStage, list_copies, list_copies_for_display};
 pub use newest::{NewestFile, NewestFiles};
 pub use selected::save_matching_as_conflict_copy;
 pub use unrelated::{
@@ -32,22 +34,19 @@ pub use unrelated::{
     measure_tree, move_into_conflict_copy, record_pending_move_to_conflict_copy,
 };
 
-use crate::limits::{CONFLICT_COPY_SPACE_DIVISOR, MAX_MANIFEST_BYTES};
+use crate::limits::CONFLICT_COPY_SPACE_DIVISOR;
 use crate::objects::cursor::DirCursor;
 use crate::objects::trees::remove_tree;
 use crate::objects::{Kind, META_DIR, Objects};
-use crate::os::durable;
 use crate::os::free_space::measure_free_bytes;
 use crate::os::sys::Sys;
 use crate::preserve::copy::{self, Choice, CopyHooks, Original, TreeCopier};
+use manifest::{MANIFEST, SCHEMA, read_manifest};
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
-use rustix::fs::{AtFlags, Mode, OFlags, mkdirat, openat};
+use rustix::fs::{AtFlags, Mode, mkdirat};
 use rustix::io::Errno;
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
 use std::ffi::{CStr, CString};
-use std::fs::File;
-use std::io::{self, Read};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 use std::time::SystemTime;
@@ -56,9 +55,7 @@ use uuid::Uuid;
 const COPIES_DIR: &CStr = c"conflicts";
 /// Begins the name under which an untrusted metadata directory is stored in its successor.
 pub(crate) const SET_ASIDE_PREFIX: &str = "conflicts.";
-const MANIFEST: &CStr = c"manifest.json";
 const TREE: &CStr = c"tree";
-const SCHEMA: u64 = 1;
 
 /// A space limit for a copy, and the totals copied so far.
 #[derive(Clone, Debug)]
@@ -148,58 +145,6 @@ fn format_tree_path(path: &Path) -> String {
     format!("{prefix}{}", String::from_utf8_lossy(&bytes[omitted..]))
 }
 
-/// The description of a conflict copy, stored beside it as `manifest.json`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Manifest {
-    /// The version of this format.
-    pub schema: u64,
-    /// The name of the conflict copy.
-    pub id: String,
-    /// The creation time (RFC 3339).
-    pub time: String,
-    /// The reason for the copy, as text for the operator.
-    pub reason: String,
-    /// The generation whose data was replaced.
-    pub generation: Uuid,
-    /// The replication session whose resync was about to overwrite the copied data, if any.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub session: Option<u64>,
-    /// The number of files, links and device nodes in the copy.
-    pub files: u64,
-    /// The number of directories in the copy.
-    pub directories: u64,
-    /// The size of the copy in bytes.
-    pub bytes: u64,
-    /// The paths of directories in which entries were added, renamed or removed. They are listed
-    /// because a copy cannot represent a removal.
-    pub renamed_in: Vec<String>,
-    /// The most recently modified files, recorded once so that listing does not have to walk the
-    /// tree.
-    #[serde(default)]
-    pub newest_files: Vec<NewestFile>,
-    /// True if the copy holds the whole directory, not only the changed objects.
-    #[serde(default)]
-    pub whole: bool,
-    /// The progress of an unfinished move of the directory's content into this conflict copy. The
-    /// next replication session completes the move, unless [`cancel_pending_moves`] cancels it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub moving: Option<MoveStage>,
-    /// The size in bytes of a volume's image, if the copy holds saved blocks instead of the file.
-    /// `bytes` does not include them.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub image_size: Option<u64>,
-    /// The number of large files, if any, of which the copy holds saved blocks. `files` includes
-    /// their names, but `bytes` does not include the blocks.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub large_files: Option<usize>,
-    /// True if the only known cause of the copy is that both nodes lost unflushed writes.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub after_power_cut: bool,
-    /// True if the node had acknowledged writes alone, in a history that was then given up.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub after_split_brain: bool,
-}
-
 /// The fields of a [`Manifest`] that state where a conflict copy comes from.
 #[derive(Clone, Copy, Debug)]
 pub struct Provenance<'a> {
@@ -216,25 +161,6 @@ pub struct Provenance<'a> {
     pub after_split_brain: bool,
     /// Why the copy was made, for the operator.
     pub reason: &'a str,
-}
-
-/// The stages of moving a directory's content into a conflict copy.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum MoveStage {
-    /// The top-level entries are being moved.
-    Names,
-    /// The entries have been moved, and excluded files are being returned to the directory.
-    Excluded,
-    /// The move is complete, and the files and bytes in the conflict copy are being counted.
-    Counted,
-}
-
-impl MoveStage {
-    /// Returns true if files are still being moved into or out of the conflict copy.
-    pub fn is_moving_files(self) -> bool {
-        matches!(self, MoveStage::Names | MoveStage::Excluded)
-    }
 }
 
 /// A conflict copy under construction. It is durable and listed only after it has been finished.
@@ -413,21 +339,6 @@ impl CopyBuilder {
     }
 }
 
-impl Manifest {
-    /// Replaces the manifest atomically. It is durable when this returns.
-    fn store(&self, copies_dir: &OwnedFd) -> io::Result<()> {
-        let id = CString::new(self.id.as_str())?;
-        let copy_dir = copy::open_directory(copies_dir.as_fd(), &id)?;
-        durable::replace_file_at(
-            &copy_dir,
-            MANIFEST,
-            &serde_json::to_vec_pretty(self)?,
-            0o600,
-        )?;
-        Ok(rustix::fs::fsync(copies_dir)?)
-    }
-}
-
 /// Activates the conflict copies that save blocks. Must precede the first change of every session.
 pub fn resume_image_copies(objects: &Objects, meta_dir: &OwnedFd) -> io::Result<()> {
     let mut result = Ok(());
@@ -457,93 +368,6 @@ pub fn is_copy_protecting(meta_dir: &OwnedFd, id: &str) -> io::Result<bool> {
         }
     }
     Ok(true)
-}
-
-/// Returns the conflict copies of a replica, oldest first. A copy without a manifest is unfinished
-/// and is not listed.
-pub fn list_copies(meta_dir: impl AsFd) -> io::Result<Vec<Manifest>> {
-    list_copies_with(meta_dir, |_, err| Err(err))
-}
-
-/// Like [`list_copies`], but includes those whose manifest is unreadable. Such an entry does not
-/// say which blocks a resync must still save.
-pub fn list_copies_for_display(meta_dir: impl AsFd) -> io::Result<Vec<Manifest>> {
-    list_copies_with(&meta_dir, |id, err| {
-        Ok(Some(describe_damaged_copy(id, err.to_string())))
-    })
-    .or_else(|err| {
-        // A disk that has failed as a whole is reported elsewhere, and may have no copies.
-        copy::list_names(copy::open_directory(meta_dir.as_fd(), c".")?.as_fd())?;
-        let reason = format!("cannot list {META_DIR}/conflicts: {err}; check the disk");
-        Ok(vec![describe_damaged_copy(c"unknown", reason)])
-    })
-}
-
-fn list_copies_with(
-    meta_dir: impl AsFd,
-    on_error: fn(&CStr, io::Error) -> io::Result<Option<Manifest>>,
-) -> io::Result<Vec<Manifest>> {
-    let copies_dir = match copy::open_directory(meta_dir.as_fd(), COPIES_DIR) {
-        Err(Errno::NOENT) => return Ok(Vec::new()),
-        other => other?,
-    };
-    let mut manifests = Vec::new();
-    for id in copy::list_names(copies_dir.as_fd())? {
-        manifests.extend(read_manifest(&copies_dir, &id).or_else(|err| on_error(&id, err))?);
-    }
-    manifests.sort_by(|manifest_a: &Manifest, other| {
-        (&manifest_a.time, &manifest_a.id).cmp(&(&other.time, &other.id))
-    });
-    Ok(manifests)
-}
-
-fn read_manifest(copies_dir: &OwnedFd, id: &CStr) -> io::Result<Option<Manifest>> {
-    let copy_dir = copy::open_directory(copies_dir.as_fd(), id)?;
-    let file = match openat(
-        &copy_dir,
-        MANIFEST,
-        OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC,
-        Mode::empty(),
-    ) {
-        Err(Errno::NOENT) => return Ok(None),
-        other => File::from(other?),
-    };
-    let mut bytes = Vec::new();
-    if let Err(err) = file.take(MAX_MANIFEST_BYTES).read_to_end(&mut bytes) {
-        return Err(io::Error::other(format!(
-            "cannot read the manifest in {META_DIR}/conflicts/{}: {err}; check the disk",
-            id.to_string_lossy()
-        )));
-    }
-    // The tree may be the only copy of its data, so it is listed even if its manifest is corrupt.
-    Ok(Some(serde_json::from_slice(&bytes).unwrap_or_else(|err| {
-        describe_damaged_copy(
-            id,
-            format!("the manifest of the conflict copy is invalid: {err}"),
-        )
-    })))
-}
-
-fn describe_damaged_copy(id: &CStr, reason: String) -> Manifest {
-    Manifest {
-        schema: SCHEMA,
-        id: id.to_string_lossy().into_owned(),
-        time: String::new(),
-        reason,
-        generation: Uuid::nil(),
-        session: None,
-        files: 0,
-        directories: 0,
-        bytes: 0,
-        newest_files: Vec::new(),
-        renamed_in: Vec::new(),
-        whole: false,
-        moving: None,
-        image_size: None,
-        large_files: None,
-        after_power_cut: false,
-        after_split_brain: false,
-    }
 }
 
 /// The result of exporting a conflict copy.
@@ -597,7 +421,10 @@ pub fn remove_copy(meta_dir: impl AsFd, id: &str) -> io::Result<bool> {
         Err(Errno::NOENT) => return Ok(false),
         other => drop(other?),
     }
-    let moving = read_manifest(&copies_dir, &name)?.and_then(|manifest| manifest.moving);
+    let moving = match read_manifest(&copies_dir, &name) {
+        Err(err) if err.kind() == io::ErrorKind::InvalidData => None,
+        manifest => manifest?.and_then(|manifest| manifest.moving),
+    };
     if moving.is_some_and(MoveStage::is_moving_files) {
         return Err(Errno::BUSY.into());
     }
