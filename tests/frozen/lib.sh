@@ -69,6 +69,12 @@ start_cluster() {
     on b ip address add 192.0.2.3/24 dev eth0
     for node in a b; do on $node ip link set eth0 up; done
     "$2"
+    start_daemons "$1"
+}
+
+# Arguments: boot ID
+start_daemons() {
+    local node
     on b understudy --state /srv/witness witness --listen 192.0.2.3:7409 --keys /srv/witness-keys \
         > /run/work/witness.log 2>&1 &
     for node in a b; do
@@ -81,6 +87,12 @@ start_cluster() {
 wait_in_sync() {
     wait_until json_holds '[.modules[0].nodes[] | .state + .data] | sort == ["PRIMuptodate", "SECONDuptodate"]' \
         cli a status "$1" --json
+}
+
+# Lists the records of the history that have ended, as far as later observations cannot change them.
+list_history() {
+    cli a log --json -n 1000 |
+        jq -c 'select(.ended != null and .kind != "gap") | [.id, .began, .kind, .code, .modules, .user]' | sort
 }
 
 # Arguments: path of the API, further arguments of curl

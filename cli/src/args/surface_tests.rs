@@ -51,12 +51,30 @@ fn describe_command(command: &Command, path: &str, lines: &mut BTreeSet<String>)
     }
 }
 
-#[test]
-fn subcommands_and_options_match_recorded_list() {
+fn describe_command_line() -> BTreeSet<String> {
     let mut command = Cli::command();
     command.build();
-    let mut current = BTreeSet::new();
-    describe_command(&command, "understudy", &mut current);
+    let mut lines = BTreeSet::new();
+    describe_command(&command, "understudy", &mut lines);
+    lines
+}
+
+#[test]
+fn commands_and_options_of_releases_are_still_accepted() {
+    let current = describe_command_line();
+    let released = include_str!("../../../tests/frozen/0.1.0-2/command-line.txt");
+    for line in released.lines() {
+        let optional = line.replace(" required", "");
+        assert!(
+            current.contains(line) || current.contains(&optional),
+            "{line}"
+        );
+    }
+}
+
+#[test]
+fn subcommands_and_options_match_recorded_list() {
+    let current = describe_command_line();
     if std::env::var_os("UNDERSTUDY_BLESS").is_some() {
         let text: String = current.iter().map(|line| format!("{line}\n")).collect();
         fs::write(SNAPSHOT, text).expect("write the snapshot");

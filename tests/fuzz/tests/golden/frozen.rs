@@ -13,10 +13,16 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The directory of each release in `tests/frozen`, and its digest. Never change an entry.
-const RELEASES: &[(&str, &str)] = &[(
-    "0.1.0",
-    "a2b4a426ed173cfdf898882f8e9b3fb65360fa18b75ce59d449da392dd040405",
-)];
+const RELEASES: &[(&str, &str)] = &[
+    (
+        "0.1.0",
+        "a2b4a426ed173cfdf898882f8e9b3fb65360fa18b75ce59d449da392dd040405",
+    ),
+    (
+        "0.1.0-2",
+        "28fa91e0b6cb222fd3edf86486e808fa49c3b032e6f4f3c3f55546b2a74b18a3",
+    ),
+];
 
 /// The keys of the JSON files that no fixture contains, because they exist only in the run
 /// directory, with etcd, or after a disk fault. Keys may be added to a file, but not removed.
