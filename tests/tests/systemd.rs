@@ -48,6 +48,8 @@ mod routine_web;
 mod sandbox;
 #[path = "systemd/stale_redis.rs"]
 mod stale_redis;
+#[path = "systemd/stored_data.rs"]
+mod stored_data;
 #[path = "systemd/system.rs"]
 mod system;
 #[path = "systemd/takeover_probes.rs"]
@@ -115,6 +117,17 @@ fn rolling_upgrade_under_load_loses_no_write() {
         let scenario =
             move |lab: &Arc<Lab>, image: &Path| rolling_upgrade::run_scenario(lab, image, &release);
         run_with_timeout("systemd-rolling", "base", 2 * SCENARIO_TIMEOUT, scenario);
+    }
+}
+
+#[test]
+fn everything_that_a_release_has_stored_survives_an_upgrade_with_failovers() {
+    if SLOW.should_run()
+        && let Some(release) = testbed::find_released_package()
+    {
+        let scenario =
+            move |lab: &Arc<Lab>, image: &Path| stored_data::run_scenario(lab, image, &release);
+        run_with_timeout("systemd-stored", "base", 2 * SCENARIO_TIMEOUT, scenario);
     }
 }
 

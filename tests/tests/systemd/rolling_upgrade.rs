@@ -17,6 +17,7 @@ pub fn run_scenario(lab: &Arc<Lab>, image: &Path, release: &Path) {
     set_up_release(&pair, &witness, release);
 
     let [one, two] = &pair.nodes;
+    protect_postgresql(one);
     let client = pair.start_client();
     let check_service = |step: &str, primary: usize, switchovers: u32| {
         pair.wait_in_sync(primary);
@@ -61,7 +62,7 @@ pub fn run_scenario(lab: &Arc<Lab>, image: &Path, release: &Path) {
 }
 
 /// Follows the README of the release, whose commands may differ from those of today's.
-fn set_up_release(pair: &Pair, witness: &Machine, release: &Path) {
+pub fn set_up_release(pair: &Pair, witness: &Machine, release: &Path) {
     let [one, two] = &pair.nodes;
     let join = |machine: &Machine, options: &str| {
         let code = one.start_invitation(options);
@@ -75,16 +76,19 @@ fn set_up_release(pair: &Pair, witness: &Machine, release: &Path) {
 
     one.run_shell_command("understudy init --name demo --address 10.0.0.1");
     join(two, "");
+    join(witness, "--witness");
+}
+
+pub fn protect_postgresql(one: &Machine) {
     one.run_shell_command(
         "understudy protect postgresql --name pg --address 10.0.0.100 \
          --set clients=10.0.0.0/24 --yes",
     );
-    join(witness, "--witness");
 }
 
 /// Installs `package`, even if it has the version of the installed one, as it does between two
 /// releases. dpkg runs the same scripts as for a higher version.
-fn install(machine: &Machine, package: &Path) {
+pub fn install(machine: &Machine, package: &Path) {
     machine.copy_to_root(package, "understudy.deb");
     machine.run_shell_command("apt-get install -y --reinstall ./understudy.deb");
     machine.run_shell_command(
