@@ -52,7 +52,7 @@ pub struct Manifest {
     #[serde(default)]
     pub whole: bool,
     /// The progress of an unfinished move of the directory's content into this conflict copy. The
-    /// next replication session completes the move, unless [`cancel_pending_moves`] cancels it.
+    /// next replication session completes it, unless [`super::cancel_pending_moves`] cancels it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moving: Option<MoveStage>,
     /// The size in bytes of a volume's image, if the copy holds saved blocks instead of the file.
