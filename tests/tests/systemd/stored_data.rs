@@ -14,7 +14,7 @@ const MIRRORS: [&str; 3] = ["pg", "share", "vol"];
 const PASSWORD: &str = "from the release";
 const FARM_URL: &str = "http://10.0.0.101/";
 
-/// A container has no devtmpfs, in which the devices of volumes would appear.
+/// Installs the farm's server, and the loop devices, for which a container has no devtmpfs.
 const PREPARE_NODE: &str = r#"set -e
 echo 'c /dev/loop-control 0600 - - - 10:237' > /etc/tmpfiles.d/loop.conf
 seq 0 4095 | sed 's,.*,b /dev/loop& 0600 - - - 7:&,' >> /etc/tmpfiles.d/loop.conf
@@ -30,7 +30,13 @@ while (my $client = $server->accept) {
     print $client "HTTP/1.0 200 OK\r\n\r\nserved";
 }
 END
-chmod +x /usr/local/bin/serve"#;
+chmod +x /usr/local/bin/serve
+cat > /etc/systemd/system/serve.service << 'END'
+[Service]
+ExecStart=/usr/local/bin/serve
+ExecStartPost=/bin/sh -c 'until ss -Hltn sport = :80 | grep -q .; do sleep 0.1; done'
+END
+systemctl daemon-reload"#;
 
 const CREATE_SHARE: &str = "set -e
 understudy module create share --from mirror --set nodes=node1,node2 --set directory=/srv/share \
@@ -59,7 +65,7 @@ understudy restore share --from /var/tmp/backup --path /srv/share/note --yes
 
 understudy volume create vol data --size 128MiB --mount /srv/vol --nodes node1,node2
 understudy module create web --from farm --set nodes=node1,node2 --set address=10.0.0.101/24 \
-    --set command=/usr/local/bin/serve
+    --set unit=serve.service
 understudy config apply
 understudy promote vol --accept first
 understudy start web

@@ -211,7 +211,8 @@ fn volume_is_mounted_again_after_its_rewind_has_failed() {
         run_steps(
             b,
             &[r#"exec 9>> $CONFIG/../run/ledger.backup; flock 9
-            fails 3 'no file was replaced' understudy rewind ledger --to $(cat good.time) -y 9>&-"#],
+            time=$(cat good.time)
+            fails 3 'no file was replaced' understudy rewind ledger --to $time -y 9>&-"#],
         );
         site.wait_in_sync_with_primary(1);
         wait_until(b, "understudy status ledger --check");
