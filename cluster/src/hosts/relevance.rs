@@ -47,15 +47,11 @@ pub fn assess_for_pair(hosts: Hosts<'_>, difference: &Difference) -> Relevance {
 
 fn assess_with(hosts: Hosts<'_>, needs: &Needs, difference: &Difference) -> Relevance {
     match &difference.subject {
-        // The application has created it for a local file, which the scan leaves out.
-        Subject::File(path)
-            if is_lone_empty_directory(hosts, path) && is_parent_of_local_path(needs, path) =>
-        {
-            Relevance::EmptyDirectory
-        }
         // Packages leave such directories behind, and programs create them on demand.
         Subject::File(path) if is_lone_empty_directory(hosts, path) => {
             match assess_file(hosts, needs, path, difference.kind) {
+                // It may hold a local file, which the scan leaves out.
+                _ if is_parent_of_local_path(needs, path) => Relevance::EmptyDirectory,
                 Relevance::Used | Relevance::Declared => Relevance::Used,
                 Relevance::Exempt => Relevance::Exempt,
                 _ => Relevance::EmptyDirectory,

@@ -14,7 +14,7 @@ use super::record::{rebuild_state, ring_len};
 use super::set::SlotChange;
 use crate::id::ObjectId;
 use crate::limits;
-use crate::os::reserve::{disable_copy_on_write, retry_with_reserve};
+use crate::os::reserve::{DiskError, disable_copy_on_write, retry_with_reserve};
 use rustix::fs::{AtFlags, Mode, OFlags};
 use rustix::io::{Errno, ReadWriteFlags};
 use std::fs::File;
@@ -224,14 +224,7 @@ pub fn parse_log(blocks: &[Block]) -> Result<(Superblock, RebuiltState), LogLoad
 pub fn replace_log_file(dir: &impl LogDirectory, log: &mut RingLog) -> io::Result<()> {
     let blocks = log.build_initial_blocks();
     let disk = match create_and_rename(dir, &blocks) {
-        Err(err)
-            if matches!(
-                err.kind(),
-                io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
-            ) =>
-        {
-            overwrite_in_place(dir, &blocks, err)?
-        }
+        Err(err) if err.is_out_of_space() => overwrite_in_place(dir, &blocks, err)?,
         other => other?,
     };
     log.disk = Some(disk);

@@ -28,6 +28,7 @@ pub struct Manifest {
     pub id: String,
     /// The creation time (RFC 3339).
     pub time: String,
+
     /// The reason for the copy, as text for the operator.
     pub reason: String,
     /// The generation whose data was replaced.
@@ -35,6 +36,7 @@ pub struct Manifest {
     /// The replication session whose resync was about to overwrite the copied data, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub session: Option<u64>,
+
     /// The number of files, links and device nodes in the copy.
     pub files: u64,
     /// The number of directories in the copy.
@@ -51,6 +53,7 @@ pub struct Manifest {
     /// True if the copy holds the whole directory, not only the changed objects.
     #[serde(default)]
     pub whole: bool,
+
     /// The progress of an unfinished move of the directory's content into this conflict copy. The
     /// next replication session completes it, unless [`super::cancel_pending_moves`] cancels it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -63,6 +66,7 @@ pub struct Manifest {
     /// their names, but `bytes` does not include the blocks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub large_files: Option<usize>,
+
     /// True if the only known cause of the copy is that both nodes lost unflushed writes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub after_power_cut: bool,
@@ -133,6 +137,7 @@ fn list_copies_with(
         Err(Errno::NOENT) => return Ok(Vec::new()),
         other => other?,
     };
+
     let mut manifests = Vec::new();
     for id in copy::list_names(copies_dir.as_fd())? {
         manifests.extend(read_manifest(&copies_dir, &id).or_else(|err| on_error(&id, err))?);
@@ -154,15 +159,14 @@ pub(super) fn read_manifest(copies_dir: &OwnedFd, id: &CStr) -> io::Result<Optio
         Err(Errno::NOENT) => return Ok(None),
         other => File::from(other?),
     };
-    let mut bytes = Vec::new();
-    if let Err(err) = file.take(MAX_MANIFEST_BYTES).read_to_end(&mut bytes) {
-        return Err(io::Error::other(format!(
-            "cannot read the manifest in {META_DIR}/conflicts/{}: {err}; check the disk",
-            id.to_string_lossy()
-        )));
-    }
 
     let path = format!("{META_DIR}/conflicts/{}", id.to_string_lossy());
+    let mut bytes = Vec::new();
+    if let Err(err) = file.take(MAX_MANIFEST_BYTES).read_to_end(&mut bytes) {
+        let text = format!("cannot read the manifest in {path}: {err}; check the disk");
+        return Err(io::Error::other(text));
+    }
+
     if let Ok(Version { schema }) = serde_json::from_slice(&bytes)
         && schema != SCHEMA
     {
