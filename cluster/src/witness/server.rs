@@ -13,6 +13,7 @@ use crossbeam::channel::{RecvTimeoutError, Sender, bounded};
 use fsrepl::os::durable;
 use fsrepl_net::connection_limiter::LogRateLimiter;
 use fsrepl_net::wire::{Auth, Channel, Key, KeyRing};
+use fsrepl_types::format::Version;
 use fsrepl_types::report::{Failure, FailureKind};
 use parking_lot::{Mutex, RwLock};
 use rustix::fs::{FlockOperation, flock};
@@ -620,7 +621,7 @@ pub enum RecordError {
     Damaged(String),
     /// The file was written by a later version.
     #[error("the file has format version {0}, but this program supports only version {SCHEMA}")]
-    Newer(u32),
+    Newer(u64),
     /// An I/O error.
     #[error(transparent)]
     Io(#[from] io::Error),
@@ -788,14 +789,10 @@ fn decode_record(text: &str) -> Result<RecordFile, RecordError> {
     if blake3::hash(line.as_bytes()).to_hex().as_str() != checksum.blake3 {
         return Err(damaged("the checksum does not match"));
     }
-    #[derive(Deserialize)]
-    struct Schema {
-        schema: u32,
-    }
-    let schema: Schema =
+    let Version { schema } =
         serde_json::from_str(line).map_err(|err| RecordError::Damaged(err.to_string()))?;
-    if schema.schema != SCHEMA {
-        return Err(RecordError::Newer(schema.schema));
+    if schema != u64::from(SCHEMA) {
+        return Err(RecordError::Newer(schema));
     }
     serde_json::from_str(line).map_err(|err| RecordError::Damaged(err.to_string()))
 }

@@ -4,6 +4,7 @@ use super::{META_DIR, boot_id, cache_marker};
 use crate::limits::{IDENTITY_FILE, IDENTITY_HISTORY};
 use crate::os::reserve::{self, retry_with_reserve};
 use crate::os::resolved_dir::is_trusted;
+use fsrepl_types::format::Version;
 use fsrepl_types::identity::{Identity, Member};
 use fsrepl_types::report::{Failure, FailureKind};
 use rustix::fs::{Mode, OFlags, RenameFlags, fsync, mkdirat, openat, renameat, renameat_with};
@@ -214,11 +215,6 @@ struct IdentityFile<'a> {
 #[derive(Serialize, Deserialize)]
 struct Checksum {
     blake3: String,
-}
-
-#[derive(Deserialize)]
-struct Version {
-    schema: u64,
 }
 
 /// The fields of the metadata file that are stored in addition to those of `Identity`.

@@ -27,10 +27,10 @@ use rustix::fd::{AsFd, OwnedFd};
 use rustix::fs::{AtFlags, FlockOperation, Mode, OFlags, Stat, flock, openat, statat};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
-use std::ffi::CStr;
+use std::ffi::{CStr, CString};
 use std::fs::File;
 use std::io::Write;
-use store::BlockStore;
+use store::{BlockStore, MAP_EXTENSION};
 
 const CHANGED_STORE: &str = "changed";
 const BASE_STORE: &str = "base";
@@ -40,6 +40,11 @@ const PROTECTED_FILE: &str = "protected.json";
 const STAMP_FILE: &str = "stamp.json";
 /// A link to a large file that was removed from the tree while it had protected ranges.
 pub(crate) const RETAINED_FILE: &CStr = c"removed";
+
+/// Returns the name of a file that every directory with saved blocks has.
+pub(crate) fn format_marker_name() -> CString {
+    CString::new(format!("{CHANGED_STORE}.{MAP_EXTENSION}")).expect("a name without a NUL byte")
+}
 
 /// The inode number and the ctime of an image, which any modification changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -39,6 +39,9 @@ fn copy_range(source: impl AsFd, target: &File, range: Range) -> Sys<bool> {
     Ok(has_written)
 }
 
+/// The extension of the bitmap of a store.
+pub(super) const MAP_EXTENSION: &str = "map";
+
 /// A set of saved blocks. All ranges are aligned to [`BLOCK`].
 pub struct BlockStore {
     data: File,
@@ -62,7 +65,7 @@ impl BlockStore {
         };
         Ok(BlockStore {
             data: open("data")?,
-            map: open("map")?,
+            map: open(MAP_EXTENSION)?,
         })
     }
 
@@ -75,7 +78,7 @@ impl BlockStore {
 
     /// Removes the store `name` from `dir`, if it exists.
     pub fn remove(dir: impl AsFd, name: &str) -> Sys<()> {
-        for extension in ["map", "data"] {
+        for extension in [MAP_EXTENSION, "data"] {
             match unlinkat(&dir, format!("{name}.{extension}"), AtFlags::empty()) {
                 Err(Errno::NOENT) => {}
                 other => other?,

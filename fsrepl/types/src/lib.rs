@@ -3,6 +3,7 @@
 //!
 //! This crate performs no I/O, so that the decision core (`cluster-core`) can depend on it.
 
+pub mod format;
 pub mod identity;
 pub mod latency;
 pub mod limits;

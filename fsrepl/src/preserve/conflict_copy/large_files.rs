@@ -136,7 +136,7 @@ impl LargeFiles {
     }
 }
 
-fn format_blocks_dir_name(index: usize) -> CString {
+pub(super) fn format_blocks_dir_name(index: usize) -> CString {
     CString::new(format!("blocks-{index}")).expect("a generated name should contain no NUL byte")
 }
 

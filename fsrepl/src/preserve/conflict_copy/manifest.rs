@@ -1,10 +1,13 @@
 //! The manifests, which describe and list the conflict copies.
 
+use super::large_files::format_blocks_dir_name;
 use super::{COPIES_DIR, NewestFile};
+use crate::image_copy;
 use crate::limits::MAX_MANIFEST_BYTES;
 use crate::objects::META_DIR;
 use crate::os::durable;
 use crate::preserve::copy;
+use fsrepl_types::format::Version;
 use rustix::fd::{AsFd, OwnedFd};
 use rustix::fs::{Mode, OFlags, openat};
 use rustix::io::Errno;
@@ -189,16 +192,10 @@ pub(super) fn read_manifest(copies_dir: &OwnedFd, id: &CStr) -> io::Result<Optio
     }
 }
 
-/// The only key that the manifests of all versions have.
-#[derive(Deserialize)]
-struct Version {
-    schema: u64,
-}
-
 fn has_saved_blocks(copy_dir: &OwnedFd) -> io::Result<bool> {
     let names = copy::list_names(copy_dir.as_fd())?;
-    let is_store = |name: &CString| matches!(name.to_bytes(), b"blocks-0" | b"changed.map");
-    Ok(names.iter().any(is_store))
+    let stores = [format_blocks_dir_name(0), image_copy::format_marker_name()];
+    Ok(names.iter().any(|name| stores.contains(name)))
 }
 
 fn describe_damaged_copy(id: &CStr, reason: String) -> Manifest {
