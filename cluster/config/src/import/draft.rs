@@ -20,6 +20,7 @@ pub(super) struct Draft {
     pub(super) boot: &'static str,
     pub(super) ack: Option<&'static str>,
     pub(super) resync_max_rate: Option<String>,
+    recovery_points: Option<&'static str>,
     /// An empty list declares a mirror without data.
     pub(super) replicate: Option<Vec<Replicate>>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -111,6 +112,7 @@ impl Draft {
             boot: "last",
             ack: None,
             resync_max_rate: None,
+            recovery_points: None,
             replicate: None,
             virtual_ip: Vec::new(),
             load_balancing: Vec::new(),
@@ -137,6 +139,7 @@ impl Draft {
             .any(|other| last_component(&other.directory) == last_component(&replicate.directory));
         let name = taken.then(|| replicate.directory.trim_matches('/').replace('/', "-"));
         tables.push(Replicate { name, ..replicate });
+        self.recovery_points = Some("events");
     }
 
     /// Declares that the mirror has no data, and returns a note for the operator.

@@ -225,3 +225,11 @@ fn safekit_mirror_has_no_data_only_if_it_names_no_directory() {
         assert_eq!(module.contains("replicate = []"), is_dataless, "{module}");
     }
 }
+
+#[test]
+fn imported_directory_has_the_recovery_points_of_a_new_module() {
+    let text = "<safe><service mode='mirror'><rfs><replicated dir='/db'/></rfs></service></safe>";
+    let import = safekit::import_module("f", text, None, Vec::new(), &build_context()).unwrap();
+    let module = read_file(&import, "module.toml");
+    assert!(module.contains("recovery_points = \"events\""), "{module}");
+}
