@@ -652,13 +652,26 @@ fn read_webhook_body(value: &Value<'_>) -> Option<String> {
     Some(body.to_owned())
 }
 
+/// Accepts a faulty address that has a domain. As an error, it would disable the other channels too.
+fn read_faulty_address(value: &Value<'_>, text: &str) -> Option<String> {
+    if !text.contains('@') {
+        return None;
+    }
+
+    let hint = "check it for characters that mail servers reject, such as `_` in the domain";
+    value.report_mistake_in_secret("an address is invalid, so its mail is not sent", hint);
+    Some(text.to_owned())
+}
+
 /// Reads one string or a list. A string may have several addresses, separated by commas.
 fn read_recipients(value: &Value<'_>) -> Option<Vec<String>> {
     let split = |text: &str| {
         if text.parse::<Mailbox>().is_ok() {
             return Some(vec![text.to_owned()]);
         }
-        let mailboxes = text.parse::<Mailboxes>().ok()?;
+        let Ok(mailboxes) = text.parse::<Mailboxes>() else {
+            return read_faulty_address(value, text).map(|address| vec![address]);
+        };
         let addresses = Vec::from_iter(mailboxes.iter().map(Mailbox::to_string));
         (!addresses.is_empty()).then_some(addresses)
     };
@@ -678,6 +691,13 @@ fn read_recipients(value: &Value<'_>) -> Option<Vec<String>> {
     Some(recipients)
 }
 
+fn read_sender(value: &Value<'_>) -> Option<String> {
+    value.parse_with("a mail address", |text| match text.parse::<Mailbox>() {
+        Ok(_) => Some(text.to_owned()),
+        Err(_) => read_faulty_address(value, text),
+    })
+}
+
 fn read_mail(section: &Section<'_>) -> Option<Smtp> {
     let keys = "`mail_server`, `mail_from` and `mail_to` must be set together";
     let url = "smtps://HOST, or smtp://HOST for STARTTLS, with USER:PASSWORD@ before the host if \
@@ -685,12 +705,9 @@ fn read_mail(section: &Section<'_>) -> Option<Smtp> {
     let server = section
         .require_key_with_hint("mail_server", keys)
         .and_then(|value| load::read_url(&value, &["smtps://", "smtp://"], url));
-    let (address, is_address) = ("a mail address", |text: &str| {
-        text.parse::<Mailbox>().is_ok()
-    });
     let from = section
         .require_key_with_hint("mail_from", keys)
-        .and_then(|value| value.read_validated_text(address, is_address));
+        .and_then(|value| read_sender(&value));
     let to = section
         .require_key_with_hint("mail_to", keys)
         .and_then(|value| read_recipients(&value));

@@ -114,6 +114,11 @@ fn channel_that_cannot_work_is_named_without_its_secret() {
         (with_body("secret {Text}"), "{Text}"),
         (with_body(""), "empty"),
         (with_mail("smtps://mail", "[]"), "no recipient"),
+        (with_mail("smtps://mail", "'secret@db_1'"), "mail_to"),
+        (
+            "mail_server = 'smtps://mail'\nmail_from = 'u@db_1'\nmail_to = 'a@example.org'".into(),
+            "mail_from",
+        ),
         (
             with_mail("smtps://u:1#secret@mail", "'a@example.org'"),
             "`#`",
