@@ -155,11 +155,14 @@ check_domain() {
     done < "$APP_RUN/disks.$$"
     run_virsh dumpxml "$KVM_GUEST" > "$APP_RUN/domain.$$"
 
-    # A block commit writes to a backing file. Only a running guest lists all of them.
-    sed -n '/<backingStore type=/,/<\/disk>/p' "$APP_RUN/domain.$$" | list_source_files > "$APP_RUN/disks.$$"
-    while IFS= read -r backing_file; do
-        check_replicated "the backing file $backing_file" "$(dirname "$backing_file")"
-    done < "$APP_RUN/disks.$$"
+    # A block commit writes to a backing file. Only a running guest lists all of them. Most never
+    # change, so they must not prevent a start under STRICT.
+    if [ "$AUDITING" = yes ]; then
+        sed -n '/<backingStore type=/,/<\/disk>/p' "$APP_RUN/domain.$$" | list_source_files > "$APP_RUN/disks.$$"
+        while IFS= read -r backing_file; do
+            check_replicated "the backing file $backing_file" "$(dirname "$backing_file")"
+        done < "$APP_RUN/disks.$$"
+    fi
 
     domain_nvram=$(locate_nvram "$APP_RUN/domain.$$")
     # `audit_definition` has better advice for a file that is on its way into STATE.

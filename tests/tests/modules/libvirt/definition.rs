@@ -7,15 +7,15 @@ use tests::lab::run_scenario;
 const SNAPSHOT: &str = "virsh snapshot-create-as tiny update --disk-only";
 
 /// Runs `body` with an installed guest that has not been started.
-fn run_with_guest(name: &str, body: fn(&Rig<'_>, &Guest<'_>)) {
+fn run_with_guest(name: &str, body: fn(&mut Rig<'_>, &Guest<'_>)) {
     if !LIBVIRT.should_run() {
         return;
     }
     run_scenario(name, LIMIT, move |lab| {
         let host = lab.start_host("a");
-        let (rig, guest) = create_rig(&host, &lab.dir.join("data"));
+        let (mut rig, guest) = create_rig(&host, &lab.dir.join("data"));
         guest.install();
-        body(&rig, &guest);
+        body(&mut rig, &guest);
     });
 }
 
@@ -70,13 +70,17 @@ fn edit_takes_effect_unless_libvirt_has_changed_the_guest_too() {
 }
 
 /// Regression test: a block commit moved flushed data into that file while the status was OK.
+/// Most such files never change, so even `STRICT` does not prevent the start.
 #[test]
 fn unreplicated_backing_file_is_reported() {
     run_with_guest("libvirt-backing", |rig, guest| {
         guest.run(
             "mv disk.qcow2 ../base.qcow2
-             qemu-img create -f qcow2 -F qcow2 -b $(realpath ../base.qcow2) disk.qcow2",
+             qemu-img create -f qcow2 -F qcow2 -b $(realpath ../base.qcow2) disk.qcow2
+             base=\"<format type='qcow2'/><source file='$(realpath ../base.qcow2)'/>\"
+             sed -i \"s,</disk>,<backingStore type='file'>$base</backingStore>&,\" domain.xml",
         );
+        rig.set_variable("STRICT", "yes");
         boot(rig, guest, 1);
         rig.run_script("audit")
             .assert_contains("condition unreplicated_data the backing file");
