@@ -201,3 +201,20 @@ fn months_are_not_taken_for_minutes() {
     let args = ["swap", "db", "--timeout", "5M"];
     assert_command_fails(run.path(), &args, 2, "the unit M is ambiguous");
 }
+
+/// Regression test: the application ran again after the removal, but silently without its jobs.
+#[test]
+fn release_names_the_jobs_that_stay_inactive() {
+    let dir = tempfile::tempdir().unwrap();
+    let state = dir.path().to_str().unwrap();
+    let record = format!(r#"{{"schema":1,"jobs":["{state}/report","{state}/active"]}}"#);
+    std::fs::write(dir.path().join("shop.jobs"), record).unwrap();
+    std::fs::write(dir.path().join(".report.understudy"), "").unwrap();
+
+    let args = ["--config", state, "--state", state, "release"];
+    let output = run_understudy(dir.path(), &args);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{stderr}");
+    assert_eq!(stderr.lines().count(), 1, "{stderr}");
+    assert!(stderr.ends_with(&format!(".report.understudy to {state}/report\n")));
+}

@@ -9,8 +9,10 @@ use crate::engine::Request;
 use crate::engine::api::{Confirmed, PeerPagesResponse, Status, SyncResponse, UnreadableRange};
 use crate::replica::Replica;
 use crate::{engine, node, output, render};
+use cluster::module::jobs;
 use cluster::module::unit_guard::{DropIns, describe_detached_instance};
 use cluster_api::status::ModuleStatus;
+use cluster_config::jobs::to_parked_path;
 use fsrepl::engine::control::conflict_commands;
 use fsrepl::engine::control::estimate::Estimate;
 use fsrepl::engine::mount::has_engine_mount;
@@ -310,6 +312,8 @@ pub fn run_release_command(args: &ReleaseArgs, global: &Global) -> EngineResult 
         };
         print_release_result("released", message, record, global);
     }
+    report_parked_jobs(&global.state, is_selected);
+
     let Some(drop_ins) = drop_ins else {
         return Ok(());
     };
@@ -321,6 +325,26 @@ pub fn run_release_command(args: &ReleaseArgs, global: &Global) -> EngineResult 
             "remove /etc/systemd/system/*.d/understudy-guard-MODULE.conf manually",
         )
     })
+}
+
+/// Names the cron jobs that stay inactive. Only the operator knows which node will run them.
+fn report_parked_jobs(state: &Path, is_selected: impl Fn(&str) -> bool) {
+    let warn = |text: String| crate::stream::write_log_line(&format!("understudy: {text}"));
+    match jobs::list_parked(state, is_selected) {
+        Ok(jobs) => {
+            for job in jobs {
+                warn(format!(
+                    "a cron job stays inactive; if this node is to run it, rename {} to {}",
+                    to_parked_path(&job).display(),
+                    job.display()
+                ));
+            }
+        }
+        Err(err) => warn(format!(
+            "cannot list the inactive cron jobs: {err}; look for files named .NAME.understudy in \
+             cron's directories"
+        )),
+    }
 }
 
 /// Fails if a selected module or engine is running on this node. Otherwise returns the name of a

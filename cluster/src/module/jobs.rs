@@ -3,7 +3,7 @@
 //! A primary that loses power leaves its jobs active. The record lets `understudy-guard.service`
 //! park them before cron starts, without reading the configuration.
 
-use cluster_config::jobs::set_active;
+use cluster_config::jobs::{set_active, to_parked_path};
 use cluster_config::lookup::none_if_missing;
 use fsrepl::os::durable::replace_file;
 use fsrepl::os::process::ProcessIdentity;
@@ -64,18 +64,40 @@ pub fn switch(jobs: &[PathBuf], is_active: bool) -> io::Result<()> {
     result
 }
 
-/// Parks the recorded jobs of all modules.
-pub fn park_recorded(state: &Path) -> io::Result<()> {
-    let mut result = Ok(());
+/// Returns the record of each module.
+fn list_records(state: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut records = Vec::new();
     for entry in none_if_missing(fs::read_dir(state))?.into_iter().flatten() {
         let path = entry?.path();
         if path.extension().is_some_and(|end| end == RECORD_EXTENSION) {
-            result = read_record(&path)
-                .and_then(|jobs| switch(&jobs, false))
-                .and(result);
+            records.push(path);
         }
     }
+    Ok(records)
+}
+
+/// Parks the recorded jobs of all modules.
+pub fn park_recorded(state: &Path) -> io::Result<()> {
+    let mut result = Ok(());
+    for path in list_records(state)? {
+        result = read_record(&path)
+            .and_then(|jobs| switch(&jobs, false))
+            .and(result);
+    }
     result
+}
+
+/// Returns the recorded jobs of the selected modules that are parked.
+pub fn list_parked(state: &Path, is_selected: impl Fn(&str) -> bool) -> io::Result<Vec<PathBuf>> {
+    let mut jobs = Vec::new();
+    for path in list_records(state)? {
+        if is_selected(&path.file_stem().unwrap_or_default().to_string_lossy()) {
+            jobs.extend(read_record(&path)?);
+        }
+    }
+
+    jobs.retain(|job| to_parked_path(job).exists());
+    Ok(jobs)
 }
 
 fn read_record(path: &Path) -> io::Result<Vec<PathBuf>> {
