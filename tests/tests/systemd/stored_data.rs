@@ -14,10 +14,8 @@ const MIRRORS: [&str; 3] = ["pg", "share", "vol"];
 const PASSWORD: &str = "from the release";
 const FARM_URL: &str = "http://10.0.0.101/";
 
-/// Installs the farm's server, and the loop devices, for which a container has no devtmpfs.
+/// Creates the loop devices that were declared, and installs the farm's server.
 const PREPARE_NODE: &str = r#"set -e
-echo 'c /dev/loop-control 0600 - - - 10:237' > /etc/tmpfiles.d/loop.conf
-seq 0 4095 | sed 's,.*,b /dev/loop& 0600 - - - 7:&,' >> /etc/tmpfiles.d/loop.conf
 systemd-tmpfiles --create loop.conf
 mkdir /srv/share
 cat > /usr/local/bin/serve << 'END'
@@ -77,27 +75,74 @@ sync -f /srv/vol";
 const USE_DOCUMENTED_COMMANDS: &str = "set -ex
 understudy status
 understudy log pg
+understudy log --since 1h --lines 5
+understudy support /var/tmp/support.tar.gz
+understudy completions bash > /dev/null
+understudy man status > /dev/null
+understudy keygen /var/tmp/spare.key
+
 understudy config check
+understudy config diff
 understudy config apply
+understudy reload
 understudy module templates
+understudy module templates postgresql
+understudy key rotate
+understudy key rotate --witness
+
 understudy volume list
 understudy volume grow vol data --size 160MiB --dry-run
+understudy volume check vol data --yes
 understudy farm lookup 10.0.0.9 web
-understudy resync pg --estimate
+understudy drain web
+understudy undrain web
+
 understudy failover off pg
 understudy failover on pg
+understudy checks off pg
+understudy checks on pg
 understudy maintenance on pg
 understudy maintenance off pg
 understudy restart pg
+understudy reset pg
+understudy cancel
+understudy resync pg --estimate
+understudy resync pg
 understudy backup share -- cat /srv/share/note
-understudy key rotate
-understudy key rotate --witness
-for module in pg share vol; do understudy verify $module; done";
+
+understudy restore share --redo --yes
+grep restored /srv/share/note
+understudy restore share --discard --yes
+
+understudy stop share
+understudy unguard share
+echo edited > /srv/share/offline
+understudy guard share
+understudy start share --source node2
+understudy wait share --state PRIM
+grep edited /srv/share/offline
+for module in pg share vol; do understudy verify $module; done
+
+understudy conflicts
+understudy shutdown --dry-run
+understudy maintenance on --yes
+understudy maintenance off";
+
+/// The commands of that manual that take modules out of service, on the first node.
+const REMOVE_MODULES: &str = "set -ex
+understudy switchover pg --to node1 --yes
+understudy unprotect pg --yes
+runuser -u postgres -- psql -c 'SELECT 1'
+understudy module remove web --yes
+understudy module remove share --yes
+understudy release share --accept conflicts
+grep edited /srv/share/offline";
 
 pub fn run_scenario(lab: &Arc<Lab>, image: &Path, release: &Path) {
     let mut pair = Pair::set_up(lab, image, |_| false);
     let witness = pair.boot_machine(lab, 2);
     for node in &pair.nodes {
+        node.run_shell_command(include_str!("loop-devices.sh"));
         node.run_shell_command(PREPARE_NODE);
     }
     set_up_release(&pair, &witness, release);
@@ -142,6 +187,8 @@ pub fn run_scenario(lab: &Arc<Lab>, image: &Path, release: &Path) {
 
     two.run_shell_command("understudy restore share --undo --yes; grep original /srv/share/note");
     two.run_shell_command(USE_DOCUMENTED_COMMANDS);
+    wait_until_served_by(&pair, 0);
+    pair.nodes[0].run_shell_command(REMOVE_MODULES);
 }
 
 /// Cuts the power of both nodes during writes to a large file. Returns the digest of the version
