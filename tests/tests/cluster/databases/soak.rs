@@ -34,6 +34,27 @@ const MAX_LOG_SIZE: u64 = 1 << 20;
 /// The metadata of the replicated directory, relative to a node's directory.
 const META_DIR: &str = "disk/db/.understudy";
 
+/// The setting of `recovery_points`.
+#[derive(Clone, Copy, PartialEq)]
+enum Points {
+    /// The template's. No event occurs, so only the backups have views.
+    Events,
+    Periodic,
+}
+
+impl Points {
+    const fn disk_gib(self) -> u64 {
+        match self {
+            Points::Events => 16,
+            // Points expire after hours, so within one hour only their share of the disk limits them.
+            Points::Periodic => 4,
+        }
+    }
+}
+
+/// The documented share of a disk that the points may use, in KiB.
+const MAX_POINTS_KIB: u64 = (Points::Periodic.disk_gib() << 20) / 3;
+
 /// The way in which the samples of a resource are compared.
 #[derive(Clone, Copy)]
 struct Rule {
@@ -41,31 +62,43 @@ struct Rule {
     percentile: usize,
     /// The growth that is tolerated in addition to a tenth.
     slack: u64,
+    /// The value up to which the resource is meant to grow, and which it must never exceed.
+    limit: Option<u64>,
 }
 
 const MEMORY_KIB: Rule = Rule {
     percentile: 100,
     slack: 4096,
+    limit: None,
 };
 const DISK_KIB: Rule = Rule {
     percentile: 100,
     slack: 1024,
+    limit: None,
 };
 /// The run directory is in memory. Only the engine's logs and the samples of the last hour grow, up
 /// to their limits.
 const RUN_KIB: Rule = Rule {
     percentile: 100,
     slack: 16,
+    limit: None,
+};
+const POINTS_KIB: Rule = Rule {
+    percentile: 100,
+    slack: 0,
+    limit: Some(MAX_POINTS_KIB),
 };
 const DESCRIPTORS: Rule = Rule {
     percentile: 100,
     slack: 8,
+    limit: None,
 };
 /// Pools add threads during a burst of disk requests, and end them later. A peak therefore shows
 /// the load, whereas a leak raises the median.
 const THREADS: Rule = Rule {
     percentile: 50,
     slack: 8,
+    limit: None,
 };
 
 /// The samples of one resource.
@@ -85,11 +118,14 @@ impl Series {
         })
     }
 
-    /// Returns true unless the last third exceeds the earlier levels.
+    /// Returns true unless the last third exceeds the earlier levels, or a sample the limit.
     fn has_levelled_off(&self) -> bool {
         let [first, second, last] = self.find_levels();
         let earlier = first.max(second);
-        last <= earlier + earlier / 10 + self.rule.slack
+        match self.rule.limit {
+            Some(limit) => earlier.max(last) <= limit,
+            None => last <= earlier + earlier / 10 + self.rule.slack,
+        }
     }
 }
 
@@ -124,15 +160,22 @@ impl Resources {
         }
     }
 
-    fn sample_node(&mut self, node: &Node, has_lasting_engine: bool) {
+    fn sample_node(&mut self, node: &Node, points: Points, has_lasting_engine: bool) {
         let name = node.name;
-        wait_until_views_are_deleted(node);
+        match points {
+            Points::Events => wait_until_views_are_deleted(node),
+            Points::Periodic => {
+                let size = measure_points_kib(node);
+                self.record(format!("points of {name}, KiB"), POINTS_KIB, size);
+            }
+        }
+
         self.sample_process(&format!("daemon of {name}"), node.daemon_pid());
         if has_lasting_engine {
             self.sample_process(&format!("engine of {name}"), node.engine_pid());
         }
         for dir in [META_DIR, "state"] {
-            let size = measure_kib(node, dir, &[]);
+            let size = measure_kib(node, dir, &["--exclude=views"]);
             self.record(format!("{dir} of {name}, KiB"), DISK_KIB, size);
         }
         let total = measure_kib(node, "run", &[]);
@@ -171,6 +214,16 @@ fn measure_kib(node: &Node, dir: &str, options: &[&str]) -> u64 {
     let text = String::from_utf8_lossy(&output.stdout);
     let size = text.split_whitespace().next();
     size.and_then(|kib| kib.parse().ok()).expect(&text)
+}
+
+fn measure_points_kib(node: &Node) -> u64 {
+    let dir = format!("{META_DIR}/views");
+    let path = node.host.dir.join(&dir).display().to_string();
+    // The directory appears with the node's first point.
+    if !node.host.try_run(["test", "-d", &path]).status.success() {
+        return 0;
+    }
+    measure_kib(node, &dir, &[])
 }
 
 /// A view is deleted in the background after its backup. Its size depends on what the database
@@ -227,6 +280,14 @@ impl DatabaseCluster<'_> {
         crate::backup::run(&self.site.nodes[0], script);
     }
 
+    /// Reads all files of the oldest point. Losing all points would also limit their space.
+    fn read_oldest_point(&self) {
+        let script = r#"understudy rewind ledger --json | tee points.json
+            time=$(jq -er '.points | select(length > 1) | map(.time) | min' points.json)
+            understudy backup ledger --at "$time" -- sh -c 'tar -c "$UNDERSTUDY_BACKUP_PATHS" | wc -c'"#;
+        crate::backup::run(&self.site.nodes[0], script);
+    }
+
     /// Returns values that change with a failover, a restart, or the loss of the secondary.
     fn identify_service(&self, primary: usize) -> (String, String) {
         let started = self.run_sql(self.product.start_time_sql.expect("PostgreSQL has one"));
@@ -237,15 +298,30 @@ impl DatabaseCluster<'_> {
 
 #[test]
 fn backups_and_switchovers_on_cloud_disks_cause_no_failover_and_no_leak() {
+    run_soak("c-soak", Points::Events);
+}
+
+#[test]
+fn periodic_points_cause_no_leak_and_stay_within_their_share() {
+    run_soak("c-soak-points", Points::Periodic);
+}
+
+fn run_soak(name: &'static str, points: Points) {
     if !SUITE.should_run() {
         return;
     }
     let duration = BASE_DURATION * number_of_random_runs(1) as u32;
-    run_scenario("c-soak", duration + 4 * ROUND_TIMEOUT, move |lab| {
+    run_scenario(name, duration + 4 * ROUND_TIMEOUT, move |lab| {
         let product = postgresql_product();
-        let mut disks = [(); 2].map(|()| SlowDisk::create_with_ext4(16).expect("create a disk"));
+        let create_disk = |()| SlowDisk::create_with_ext4(points.disk_gib());
+        let mut disks = [(); 2]
+            .map(create_disk)
+            .map(|disk| disk.expect("create a disk"));
         let site = create_site(lab, product.on_boot, &disks);
-        let edits = [("max_wal_size=2GB", "max_wal_size=128MB")];
+        let mut edits = vec![("max_wal_size=2GB", "max_wal_size=128MB")];
+        if points == Points::Periodic {
+            edits.push(("points = \"events\"", "points = \"periodic\""));
+        }
         let cluster = DatabaseCluster::start_on(site, &product, &edits);
         (product.benchmark.expect("pgbench").prepare)(&cluster.site.hub, cluster.address);
         for disk in &mut disks {
@@ -265,7 +341,7 @@ fn backups_and_switchovers_on_cloud_disks_cause_no_failover_and_no_leak() {
                 cluster.back_up_under_load(&clients);
                 backups += 1;
                 for node in &cluster.site.nodes {
-                    resources.sample_node(node, is_last_round);
+                    resources.sample_node(node, points, is_last_round);
                 }
                 assert_eq!(cluster.identify_service(primary), service);
                 if !is_last_round || count >= MIN_SAMPLES && start.elapsed() >= duration {
@@ -286,6 +362,9 @@ fn backups_and_switchovers_on_cloud_disks_cause_no_failover_and_no_leak() {
             start.elapsed()
         );
         resources.assert_levelled_off();
+        if points == Points::Periodic {
+            cluster.read_oldest_point();
+        }
         for log in logs {
             let length = fs::metadata(&log).expect("stat the log").len();
             assert!(length < MAX_LOG_SIZE, "{} was not rotated", log.display());
@@ -317,6 +396,15 @@ fn control_leak_of_memory_or_disk_space_is_detected() {
         assert!(has_levelled_off(rule, |sample| base + leak * sample.min(15)));
         assert!(has_levelled_off(rule, |sample| base + leak * (sample % 12)));
     }
+}
+
+#[test]
+fn control_points_beyond_their_share_are_detected() {
+    let growth = |sample| MAX_POINTS_KIB / 20 * sample;
+    assert!(!has_levelled_off(POINTS_KIB, growth));
+    assert!(has_levelled_off(POINTS_KIB, |sample| growth(
+        sample.min(20)
+    )));
 }
 
 #[test]
