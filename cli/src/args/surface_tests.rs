@@ -62,8 +62,11 @@ fn describe_command_line() -> BTreeSet<String> {
 #[test]
 fn commands_and_options_of_releases_are_still_accepted() {
     let current = describe_command_line();
-    let released = include_str!("../../../tests/frozen/0.1.0-2/command-line.txt");
-    for line in released.lines() {
+    let releases = [
+        include_str!("../../../tests/frozen/0.1.0-2/command-line.txt"),
+        include_str!("../../../tests/frozen/0.2.0/command-line.txt"),
+    ];
+    for line in releases.iter().flat_map(|release| release.lines()) {
         let optional = line.replace(" required", "");
         assert!(
             current.contains(line) || current.contains(&optional),

@@ -22,10 +22,15 @@ const RELEASES: &[(&str, &str)] = &[
         "0.1.0-2",
         "28fa91e0b6cb222fd3edf86486e808fa49c3b032e6f4f3c3f55546b2a74b18a3",
     ),
+    (
+        "0.2.0",
+        "ee56bc8ba0faa2c7221223d97b6b2821b949c9d175b40841eeff4a7abdfed369",
+    ),
 ];
 
 /// The keys of the JSON files that no fixture contains, because they exist only in the run
-/// directory, with etcd, or after a disk fault. Keys may be added to a file, but not removed.
+/// directory, on real hosts, with etcd, or after a disk fault. Keys may be added to a file, but not
+/// removed.
 const FILE_KEYS: &[(&str, &str)] = &[
     ("operation lock", "operation pins_lease held stopped"),
     ("deferred outdate record", "schema yielded_to"),
@@ -39,6 +44,10 @@ const FILE_KEYS: &[(&str, &str)] = &[
     ),
     ("fencing state", "schema boot attempt error"),
     ("held addresses", "version boot_id addresses"),
+    ("host differences", "schema peers"),
+    ("host difference", "subject fingerprint standing"),
+    ("job record", "schema jobs"),
+    ("move of a server", "schema module text server is_settled"),
     ("neighbour record", "schema interfaces faults"),
     ("peer limits", "schema limits"),
 ];
