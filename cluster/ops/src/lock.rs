@@ -60,7 +60,7 @@ impl Lock {
         self.held.contains(module) || self.forbids_start(module)
     }
 
-    /// Returns true if the operation is a restore or a volume check of `module`.
+    /// Returns true if the operation is a restore, a rewind or a volume check of `module`.
     pub fn rewrites(&self, module: &str) -> bool {
         self.operation.scope.rewrites_data() && self.operation.scope.includes(module)
     }

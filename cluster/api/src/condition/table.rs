@@ -491,7 +491,8 @@ conditions! {
         "The daemon could not read a [file in its state \
          directory](repair.md#unreadable-records-of-the-daemon).",
         "Check that disk. Remove the file if it stays unreadable, and run `systemctl restart \
-         understudy` on {node}. \"Bad sectors\" in the manual lists what is then forgotten.";
+         understudy` on {node}. \"Unreadable records of the daemon\" in the manual lists what is \
+         then forgotten.";
     CopiesUnverified: Warning, Prompt,
         "the copies are not known to be equal",
         "The copies have not been [compared](repair.md#automatic-verification) since a container \
@@ -674,7 +675,8 @@ conditions! {
         "If this lasts more than a minute, see `understudy log {module}`.";
     RestoreUnfinished: Critical, Prompt,
         "the module is down for a restore",
-        "A restore or a volume check is running or was interrupted, so the application is stopped.",
+        "A restore, a rewind or a volume check is running or was interrupted, so the application \
+         is stopped.",
         "If the restore was interrupted, run `understudy restore {module}` with --resume or \
          --undo. If it had --reformat or --no-preserve, repeat it instead.";
     ModuleNotLoaded: Critical, Prompt,
