@@ -163,6 +163,16 @@ fn interrupt_rewind(site: &mut Site, step: &str, script: &str) {
 }
 
 #[test]
+fn plan_that_turns_points_off_names_their_deletion() {
+    run_scenario("c-rewind-off", SCENARIO_TIMEOUT, |lab| {
+        let site = start_with_points(lab, with_witness());
+        let script = "sed -i /^recovery_points/d $CONFIG/modules/ledger/module.toml
+            understudy config apply --dry-run 2>&1 | grep 'points of ledger will be deleted'";
+        run(&site.nodes[0], script);
+    });
+}
+
+#[test]
 fn interrupted_rewind_is_resumed_on_the_other_node() {
     run_scenario("c-rewind-resume", SCENARIO_TIMEOUT, |lab| {
         let mut site = start_with_points(lab, with_witness());

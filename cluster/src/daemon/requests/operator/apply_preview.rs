@@ -90,6 +90,7 @@ pub fn preview_config(
         if module.nodes.contains(&node.config.local_id) {
             add_mount_parents(&mut preview, &module);
             add_new_mount_points(&mut preview, node, &module);
+            warn_of_deleted_points(&mut preview, node, &module);
         }
         module.resolve_volume_directories(&node.config.paths.state);
         let removed = storage_changes::list_removed(node, &module);
@@ -133,6 +134,15 @@ fn add_new_mount_points(preview: &mut NodePreview, node: &Node, module: &Module)
     let mut paths = module.application_directories();
     paths.retain(|path| !existing.contains(path));
     preview.new_mount_points.extend(paths);
+}
+
+fn warn_of_deleted_points(preview: &mut NodePreview, node: &Node, module: &Module) {
+    let loaded = node.modules.get(&module.name);
+    let keeps_points = loaded.is_some_and(|handle| !handle.module.recovery_points.is_off());
+    if keeps_points && module.recovery_points.is_off() {
+        let warning = format!("the recovery points of {} will be deleted", module.name);
+        preview.warnings.push(warning);
+    }
 }
 
 fn add_mount_parents(preview: &mut NodePreview, module: &Module) {
