@@ -12,6 +12,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_OUTPUT_BYTES: usize = 8 * 1024 * 1024;
 /// The number of a directory's unknown entries whose package is looked up.
 const MAX_LOOKUPS: usize = 5;
+/// All packages share these directories, and their tools add indexes and links.
+const DOCUMENTATION: &[&str] = &["/usr/share/doc", "/usr/share/info", "/usr/share/man"];
 
 /// Returns the output of the first of `commands` that succeeds with `argument`.
 fn query(commands: [&[&str]; 2], argument: &OsStr) -> Option<String> {
@@ -67,6 +69,7 @@ pub(super) fn find_extended_directories(facts: &Facts) -> BTreeSet<PathBuf> {
     let packaged = BTreeSet::from_iter(facts.packages.values().flatten());
     let is_candidate = |path: &&PathBuf| {
         path.starts_with("/usr/share")
+            && !DOCUMENTATION.iter().any(|dir| path.starts_with(dir))
             && packaged.contains(path)
             && facts.find_foreign_mount(path).is_none()
     };
