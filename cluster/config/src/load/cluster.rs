@@ -652,7 +652,7 @@ fn read_webhook_body(value: &Value<'_>) -> Option<String> {
     Some(body.to_owned())
 }
 
-/// Accepts a faulty address that has a domain. As an error, it would disable the other channels too.
+/// Accepts a faulty address that has a domain. An error would also disable the other channels.
 fn read_faulty_address(value: &Value<'_>, text: &str) -> Option<String> {
     if !text.contains('@') {
         return None;

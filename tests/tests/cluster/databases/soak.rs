@@ -46,7 +46,7 @@ impl Points {
     const fn disk_gib(self) -> u64 {
         match self {
             Points::Events => 16,
-            // Points expire after hours, so within one hour only their share of the disk limits them.
+            // Points expire after hours. Until then, only their share of the disk limits them.
             Points::Periodic => 4,
         }
     }
@@ -284,7 +284,8 @@ impl DatabaseCluster<'_> {
     fn read_oldest_point(&self) {
         let script = r#"understudy rewind ledger --json | tee points.json
             time=$(jq -er '.points | select(length > 1) | map(.time) | min' points.json)
-            understudy backup ledger --at "$time" -- sh -c 'tar -c "$UNDERSTUDY_BACKUP_PATHS" | wc -c'"#;
+            understudy backup ledger --at "$time" -- \
+                sh -c 'tar -c "$UNDERSTUDY_BACKUP_PATHS" | wc -c'"#;
         crate::backup::run(&self.site.nodes[0], script);
     }
 
