@@ -5,6 +5,7 @@
 //! by its handle, because a resync may rename it.
 
 use super::image::{find_dirty_ranges, open_copy_dir, reassemble_file};
+use super::manifest::format_blocks_dir_name;
 use super::{CopyBuilder, Manifest, list_copies};
 use crate::activity_log::DirtySet;
 use crate::apply::remote::validate_path_component;
@@ -134,10 +135,6 @@ impl LargeFiles {
         record.paths.push(path.to_vec());
         Ok(true)
     }
-}
-
-pub(super) fn format_blocks_dir_name(index: usize) -> CString {
-    CString::new(format!("blocks-{index}")).expect("a generated name should contain no NUL byte")
 }
 
 fn create_file(dir: &OwnedFd, name: &CStr) -> Sys<File> {

@@ -1,6 +1,5 @@
 //! The manifests, which describe and list the conflict copies.
 
-use super::large_files::format_blocks_dir_name;
 use super::{COPIES_DIR, NewestFile};
 use crate::image_copy;
 use crate::limits::MAX_MANIFEST_BYTES;
@@ -190,6 +189,11 @@ pub(super) fn read_manifest(copies_dir: &OwnedFd, id: &CStr) -> io::Result<Optio
             Ok(Some(describe_damaged_copy(id, reason)))
         }
     }
+}
+
+/// Returns the name of the directory for the saved blocks of one of [`Manifest::large_files`].
+pub(super) fn format_blocks_dir_name(index: usize) -> CString {
+    CString::new(format!("blocks-{index}")).expect("a generated name should contain no NUL byte")
 }
 
 fn has_saved_blocks(copy_dir: &OwnedFd) -> io::Result<bool> {
