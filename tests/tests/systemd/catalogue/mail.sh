@@ -4,7 +4,8 @@ arguments='postfix dovecot --name mail'
 answers='--directory /var/mail --directory /home'
 set_up() {
     useradd -m -u 1500 alice
-    echo alice:secret | chpasswd
+    # A random salt would give each node another hash, which is reported as drift.
+    usermod -p "$(openssl passwd -6 -salt example secret)" alice
     postconf -e mydestination=example.test myhostname=mail.example.test inet_protocols=ipv4
     echo 'disable_plaintext_auth = no' > /etc/dovecot/local.conf
     systemctl enable --now postfix dovecot
