@@ -47,7 +47,7 @@ impl Points {
         match self {
             Points::Events => 16,
             // Points expire after hours. Until then, only their share of the disk limits them.
-            Points::Periodic => 4,
+            Points::Periodic => 1,
         }
     }
 }
@@ -285,7 +285,7 @@ impl DatabaseCluster<'_> {
         let script = r#"understudy rewind ledger --json | tee points.json
             time=$(jq -er '.points | select(length > 1) | map(.time) | min' points.json)
             understudy backup ledger --at "$time" -- \
-                sh -c 'tar -c "$UNDERSTUDY_BACKUP_PATHS" | wc -c'"#;
+                sh -c 'tar -c "$UNDERSTUDY_BACKUP_PATHS"' | wc -c"#;
         crate::backup::run(&self.site.nodes[0], script);
     }
 
