@@ -314,10 +314,8 @@ fn run_soak(name: &'static str, points: Points) {
     let duration = BASE_DURATION * number_of_random_runs(1) as u32;
     run_scenario(name, duration + 4 * ROUND_TIMEOUT, move |lab| {
         let product = postgresql_product();
-        let create_disk = |()| SlowDisk::create_with_ext4(points.disk_gib());
-        let mut disks = [(); 2]
-            .map(create_disk)
-            .map(|disk| disk.expect("create a disk"));
+        let gib = points.disk_gib();
+        let mut disks = [(); 2].map(|()| SlowDisk::create_with_ext4(gib).expect("create a disk"));
         let site = create_site(lab, product.on_boot, &disks);
         let mut edits = vec![("max_wal_size=2GB", "max_wal_size=128MB")];
         if points == Points::Periodic {
