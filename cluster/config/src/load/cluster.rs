@@ -659,7 +659,7 @@ fn read_faulty_address(value: &Value<'_>, text: &str) -> Option<String> {
     }
 
     let hint = "check it for characters that mail servers reject, such as `_` in the domain";
-    value.report_mistake_in_secret("an address is invalid, so its mail is not sent", hint);
+    value.report_mistake_in_secret("an address is invalid, so no mail is sent", hint);
     Some(text.to_owned())
 }
 
