@@ -6,9 +6,10 @@
 
 use super::products::postgresql_product;
 use super::{DatabaseCluster, ROUND_TIMEOUT, WAIT_TIMEOUT, WITH_WITNESS};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::Write;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -43,6 +44,13 @@ enum Points {
 }
 
 impl Points {
+    const fn setting(self) -> &'static str {
+        match self {
+            Points::Events => r#"points = "events""#,
+            Points::Periodic => r#"points = "periodic""#,
+        }
+    }
+
     const fn disk_gib(self) -> u64 {
         match self {
             Points::Events => 16,
@@ -93,6 +101,12 @@ const DESCRIPTORS: Rule = Rule {
     slack: 8,
     limit: None,
 };
+/// An engine keeps each file open that the database has used, up to the size of its cache.
+const CACHED_FILES: Rule = Rule {
+    percentile: 100,
+    slack: 0,
+    limit: Some(8192),
+};
 /// Pools add threads during a burst of disk requests, and end them later. A peak therefore shows
 /// the load, whereas a leak raises the median.
 const THREADS: Rule = Rule {
@@ -139,7 +153,7 @@ impl Resources {
         series.values.push(value);
     }
 
-    fn sample_process(&mut self, name: &str, pid: Option<i32>) {
+    fn sample_process(&mut self, name: &str, pid: Option<i32>, node: &Node) {
         let dir = Path::new("/proc").join(pid.expect(name).to_string());
         let status = fs::read_to_string(dir.join("status")).expect("read the status");
         let mut words = status
@@ -151,13 +165,14 @@ impl Resources {
             MEMORY_KIB,
             memory.expect(&status),
         );
-        for (label, entry, rule) in [
-            ("descriptors", "fd", DESCRIPTORS),
-            ("threads", "task", THREADS),
-        ] {
-            let count = fs::read_dir(dir.join(entry)).expect("list /proc").count();
-            self.record(format!("{name}, {label}"), rule, count as u64);
-        }
+
+        let threads = fs::read_dir(dir.join("task")).expect("list /proc").count();
+        self.record(format!("{name}, threads"), THREADS, threads as u64);
+
+        let open = list_open_files(&dir);
+        let (cached, others) = count_descriptors(&open, &list_replicated_files(node));
+        self.record(format!("{name}, cached files"), CACHED_FILES, cached);
+        self.record(format!("{name}, other descriptors"), DESCRIPTORS, others);
     }
 
     fn sample_node(&mut self, node: &Node, points: Points, has_lasting_engine: bool) {
@@ -170,9 +185,9 @@ impl Resources {
             }
         }
 
-        self.sample_process(&format!("daemon of {name}"), node.daemon_pid());
+        self.sample_process(&format!("daemon of {name}"), node.daemon_pid(), node);
         if has_lasting_engine {
-            self.sample_process(&format!("engine of {name}"), node.engine_pid());
+            self.sample_process(&format!("engine of {name}"), node.engine_pid(), node);
         }
         for dir in [META_DIR, "state"] {
             let size = measure_kib(node, dir, &["--exclude=views"]);
@@ -204,6 +219,34 @@ impl Resources {
             );
         }
     }
+}
+
+/// Returns `DEVICE:INODE` for each descriptor of the process whose directory in `/proc` is `dir`.
+fn list_open_files(dir: &Path) -> Vec<String> {
+    let entries = fs::read_dir(dir.join("fd")).expect("list /proc");
+    // A descriptor may be closed meanwhile.
+    let files = entries.filter_map(|entry| fs::metadata(entry.ok()?.path()).ok());
+    Vec::from_iter(files.map(|file| format!("{}:{}", file.dev(), file.ino())))
+}
+
+/// Returns `DEVICE:INODE` for each file and directory of the database.
+fn list_replicated_files(node: &Node) -> BTreeSet<String> {
+    let script = format!(
+        r"cd {} && find disk/db -path {META_DIR} -prune -o -printf '%D:%i\n'",
+        node.host.dir.display()
+    );
+    // A file may disappear meanwhile, which makes `find` fail after it has printed the others.
+    let output = node.host.try_run(["sh", "-c", &script]);
+    let text = String::from_utf8_lossy(&output.stdout);
+    assert!(!text.is_empty(), "{output:?}");
+    text.lines().map(str::to_owned).collect()
+}
+
+/// Returns the number of replicated files that are open, and that of all other descriptors. The
+/// latter include those of deleted files, and each further one of the same file.
+fn count_descriptors(open: &[String], replicated: &BTreeSet<String>) -> (u64, u64) {
+    let cached = BTreeSet::from_iter(open.iter().filter(|file| replicated.contains(*file)));
+    (cached.len() as u64, (open.len() - cached.len()) as u64)
 }
 
 /// Returns the size of `dir`, which is relative to the node's directory. `options` are for `du`.
@@ -317,10 +360,10 @@ fn run_soak(name: &'static str, points: Points) {
         let gib = points.disk_gib();
         let mut disks = [(); 2].map(|()| SlowDisk::create_with_ext4(gib).expect("create a disk"));
         let site = create_site(lab, product.on_boot, &disks);
-        let mut edits = vec![("max_wal_size=2GB", "max_wal_size=128MB")];
-        if points == Points::Periodic {
-            edits.push(("points = \"events\"", "points = \"periodic\""));
-        }
+        let edits = [
+            ("max_wal_size=2GB", "max_wal_size=128MB"),
+            (Points::Events.setting(), points.setting()),
+        ];
         let cluster = DatabaseCluster::start_on(site, &product, &edits);
         (product.benchmark.expect("pgbench").prepare)(&cluster.site.hub, cluster.address);
         for disk in &mut disks {
@@ -385,6 +428,13 @@ fn control_steady_growth_is_detected() {
         assert!(!has_levelled_off(rule, |sample| 40 + 2 * sample));
         assert!(has_levelled_off(rule, warm_up));
     }
+}
+
+#[test]
+fn control_deleted_and_repeatedly_opened_files_do_not_count_as_cached() {
+    let replicated = BTreeSet::from(["table", "index", "unused"].map(String::from));
+    let open = ["table", "index", "table", "deleted", "socket"].map(String::from);
+    assert_eq!(count_descriptors(&open, &replicated), (2, 3));
 }
 
 #[test]
