@@ -143,7 +143,7 @@ check_sql() {
     pg_error=$(run_query "$pg_query" 2>&1 > /dev/null)
     case $? in
         0) return ;;
-        124 | 137) fail "PostgreSQL did not respond to '$pg_query' within $CHECK_SECONDS s" ;;
+        124 | 137) fail "PostgreSQL did not respond to the check query within $CHECK_SECONDS s" ;;
         # The connection has failed.
         2)
             if is_refused_login "$pg_error"; then

@@ -366,7 +366,7 @@ check_sql() {
     my_output=$(run_query "$my_query" 2>&1)
     case $? in
         0) exit 0 ;;
-        124 | 137) fail "$PRODUCT did not respond to '$my_query' within $CHECK_SECONDS s" ;;
+        124 | 137) fail "$PRODUCT did not respond to the check query within $CHECK_SECONDS s" ;;
     esac
 
     my_error=$(print_line "$my_output" | grep '^ERROR' | tail -n 1)

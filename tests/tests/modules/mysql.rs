@@ -147,7 +147,7 @@ fn hung_server_fails_check(mut database: Database<'_>) {
         .rig
         .run_script("check-sql")
         .assert_failure()
-        .assert_contains("did not respond to 'SELECT 1' within 1 s");
+        .assert_contains("did not respond to the check query within 1 s");
     database.rig.force_stop().assert_success();
     database.rig.assert_not_running(process);
     database.rig.set_variable("CHECK_SECONDS", "4");

@@ -211,7 +211,7 @@ fn hung_server_fails_check_and_can_be_killed() {
             .rig
             .run_script("check-sql")
             .assert_failure()
-            .assert_contains("did not respond to 'SELECT 1' within 1 s");
+            .assert_contains("did not respond to the check query within 1 s");
         database.rig.force_stop().assert_success();
         database.rig.assert_not_running("postgres");
         database.rig.run_script("start").assert_success();

@@ -40,7 +40,7 @@ fn hung_mysql_is_detected_forced_to_stop_and_restarted() {
             assert_ne!(find_server(), hung);
             let log = primary.run_cli(["log", MODULE]);
             for expected in [
-                "MySQL did not respond to 'SELECT 1'",
+                "MySQL did not respond to the check query",
                 "forcing MySQL to stop",
             ] {
                 assert!(log.contains(expected), "`{expected}` is missing:\n{log}");
