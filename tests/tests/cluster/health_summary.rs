@@ -16,24 +16,22 @@ fn query_health_summary(site: &Site, index: usize) -> Value {
 /// and output of `status --check`.
 fn wait_for_health_code(site: &Site, index: usize, code: &str) -> (Option<i32>, String) {
     let node = &site.nodes[index];
+    let read_screen = || node.try_run_cli(["status", MODULE]).1;
+    // The text can change between two requests while the code stays the same.
     node.wait_for_status(
-        &format!("reporting the health code {code}"),
+        &format!("reporting the health code {code}, with the same text on the screen"),
         WORK_TIMEOUT,
-        |status| status["summary"]["code"] == code,
+        |status| {
+            let summary = &status["summary"];
+            summary["code"] == code
+                && read_screen().contains(summary["situation"].as_str().expect("summary text"))
+        },
     );
-    let screen = node.try_run_cli(["status", MODULE]).1;
+    let screen = read_screen();
     let check = node.try_run_cli(["status", "--check"]);
     eprintln!(
         "---- {code}, on {}\n{screen}$ understudy status --check\n{}",
         node.name, check.1
-    );
-    assert!(
-        screen.contains(
-            query_health_summary(site, index)["situation"]
-                .as_str()
-                .expect("summary text")
-        ),
-        "{screen}"
     );
     check
 }
