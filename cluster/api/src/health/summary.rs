@@ -526,10 +526,11 @@ impl MessageRenderer<'_> {
             .unwrap_or_default();
         // Split brain is ruled out if the peer is reachable, or if a witness allows only one node
         // to continue.
-        let no_split_brain = matches!(
+        let has_arbiter = matches!(
             self.quorum.kind.known(),
             Some(QuorumBackend::Witness | QuorumBackend::Etcd)
-        ) || self.peer.is_none_or(|peer| peer.reachable);
+        );
+        let no_split_brain = has_arbiter || self.peer.is_none_or(|peer| peer.reachable);
         let all = &self.module.nodes;
         // Acknowledged but unflushed writes are lost if both nodes lose power.
         let is_intact = |node_status: &ModuleOnNode| {
@@ -562,11 +563,15 @@ impl MessageRenderer<'_> {
             .and_then(|seconds| Duration::try_from_secs_f64(seconds + 1.0).ok())
             .unwrap_or(ASSUMED_START_DURATION);
         let later = |(kept, began): (Timestamp, Timestamp)| kept.age(began.into()) <= outage;
+        // The files that a new server has brought along belong to no generation. Neither do those
+        // of a node that has lost its identity, so the start must have been proven to be lossless.
+        let is_proven = has_arbiter && service.had_all_acked_writes == Some(true);
         let new_copies: Vec<_> = self
             .module
             .conflict_copies
             .iter()
             .filter(|tree| tree.time.parse().ok().zip(service.since).is_some_and(later))
+            .filter(|copy| !(is_proven && copy.generation.is_nil()))
             .collect();
         let lost = if new_copies.iter().any(|copy| !copy.after_power_cut) {
             messages::CONFLICT_COPY_CREATED

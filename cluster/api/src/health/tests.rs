@@ -271,6 +271,7 @@ fn unreachable_peer_is_reported_with_the_outage() {
 fn summary_reports_conflict_copy_as_possible_data_loss() {
     let mut module = make_healthy_status();
     module["conflict_copies"] = json!([{ "node": "node2", "time": "2026-11-23T17:42:00Z" }]);
+    module["conflict_copies"][0]["generation"] = json!(uuid::Uuid::from_u128(1));
     assert_eq!(
         evaluate_status_json(&module).data_loss,
         "No acknowledged writes were lost.",
@@ -285,6 +286,19 @@ fn summary_reports_conflict_copy_as_possible_data_loss() {
         "{}",
         evaluate_status_json(&module)
     );
+}
+
+/// Regression test: the files of a replacement server made a lossless failover look like a loss.
+#[test]
+fn files_of_a_new_server_are_no_data_loss_after_a_proven_failover() {
+    let mut module = make_healthy_status();
+    module["conflict_copies"] = json!([{ "node": "node2", "time": "2026-11-23T17:44:30Z" }]);
+    let statement = evaluate_status_json(&module).data_loss;
+    assert_eq!(statement, "No acknowledged writes were lost.");
+
+    module["nodes"][0]["service"]["had_all_acked_writes"] = json!(false);
+    let statement = evaluate_status_json(&module).data_loss;
+    assert!(statement.contains("conflict copy"), "{statement}");
 }
 
 /// Regression test: with node 1 stopped for maintenance and the application failing too often on
