@@ -196,6 +196,21 @@ fn forced_promotion_is_named_and_has_only_an_upper_limit_of_the_outage() {
     assert!(texts[0].contains(expected), "{texts:?}");
 }
 
+/// Regression test: the record stated a short outage while the application was still down.
+#[test]
+fn failover_within_a_restore_states_no_outage() {
+    for is_for_restore in [false, true] {
+        let mut status = build_mirror_status("a", false, true);
+        let service = status.modules[0].nodes[0].service.as_mut().unwrap();
+        service.is_for_restore = is_for_restore;
+        service.downtime_seconds = Some(13.4);
+
+        let texts = describe_statuses(&[status]);
+        assert!(texts[0].contains("db moved from b to a."), "{texts:?}");
+        assert_eq!(texts[0].contains("Outage"), !is_for_restore, "{texts:?}");
+    }
+}
+
 /// Regression test: a stop with a later start on the other node counted as a switchover.
 #[test]
 fn start_is_named_after_the_end_of_the_previous_service() {

@@ -134,7 +134,8 @@ fn build_start_record(
         modules: vec![module.name.clone()],
         code: Some(code.to_string()),
         previous_node: is_move.then(|| peer.node.clone()),
-        outage_seconds: service.downtime_seconds,
+        // The application stays down after a move within a restore.
+        outage_seconds: service.downtime_seconds.filter(|_| !service.is_for_restore),
         ..Record::new(kind, &primary.node, began, &cause)
     });
     let may_lack_data = service.has_moved || may_have_moved || record.possible_loss.is_some();
