@@ -233,8 +233,8 @@ conditions! {
         "recovery points were lost",
         "A node has [given up recovery points](rewind.md#when-points-are-lost) within the last \
          day, before their time.",
-        "Remove the cause, such as a lack of space. `understudy rewind {module}` lists the \
-         remaining points.";
+        "If the cause remains, such as a lack of space, remove it. `understudy rewind {module}` \
+         lists the remaining points.";
     StrayWrites: Advisory, Prompt,
         "files were written outside the replica",
         "A program has written files to a [scratch layer](maintenance.md#scratch-layers), to a \

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use rustix::fd::{AsFd, OwnedFd};
 use std::io;
 
-const LOST_CACHE: &str = "this node has lost power, or its disk has failed";
+const LOST_CACHE: &str = "the node had a power cut or a disk failure";
 
 impl PointStore {
     /// Opens the points of a replica, before its data changes. `meta_dirs` has an element for each
