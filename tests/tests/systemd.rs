@@ -24,6 +24,8 @@ mod catalogue;
 mod coming_from;
 #[path = "systemd/confined.rs"]
 mod confined;
+#[path = "systemd/conflict_instance.rs"]
+mod conflict_instance;
 #[path = "systemd/console_unit.rs"]
 mod console_unit;
 #[path = "systemd/hosts.rs"]
@@ -201,6 +203,17 @@ fn cron_runs_the_jobs_of_a_module_only_on_its_primary() {
 fn certbot_renews_on_either_node() {
     if SLOW.should_run() {
         run_with_image("systemd-certbot", "jobs", hosts::jobs::renew_certificate);
+    }
+}
+
+#[test]
+fn postgresql_on_a_conflict_copy_does_not_disturb_the_live_one() {
+    if SLOW.should_run() {
+        run_with_image(
+            "systemd-pg-copy",
+            "base",
+            conflict_instance::inspect_beside_the_live_database,
+        );
     }
 }
 

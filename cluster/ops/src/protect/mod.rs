@@ -609,7 +609,7 @@ impl<'a> Run<'a> {
             path.display()
         );
         let hint = format!(
-            "export or remove them; see `understudy conflicts {}`",
+            "export what you need, and remove them; see `understudy conflicts {}`",
             self.module
         );
         Err(self.operation.fail(FailureKind::Refused, reason, &hint))

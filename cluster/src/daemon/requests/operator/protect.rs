@@ -259,7 +259,8 @@ pub fn plan_unprotection(node: &Arc<Node>, name: &str) -> Result<UnprotectTask, 
     // the stop.
     let copies = super::status::local_conflict_copies(&node.config, &handle);
     if !copies.conflict_copies.is_empty() {
-        let hint = format!("export or remove them; see `understudy conflicts {name}`");
+        let hint =
+            format!("export what you need, and remove them; see `understudy conflicts {name}`");
         return refuse(
             format!("{} holds conflict copies that would be lost", node.name()),
             &hint,
