@@ -162,6 +162,36 @@ fn rejected_recipient_is_named_and_stops_no_other() {
 }
 
 #[test]
+fn invalid_recipient_is_named_and_stops_no_other() {
+    for recipients in [
+        "['ops@db_1', 'last@example.org']",
+        "'ops@db_1, last@example.org'",
+    ] {
+        let temp = tempfile::tempdir().unwrap();
+        let home = temp.path();
+        let (port, session) = spawn_tls_server(&create_cluster(home), 1, serve_smtp_session);
+        let file = home.join("cluster.toml");
+        let notify = format!(
+            "[notify]\n\
+             mail_server = 'smtps://localhost:{port}'\n\
+             mail_from = 'understudy@example.org'\n\
+             mail_to = {recipients}\n"
+        );
+        fs::write(&file, fs::read_to_string(&file).unwrap() + &notify).unwrap();
+
+        let output = run_understudy(home, &["notify", "test"]);
+        let report = String::from_utf8_lossy(&output.stdout);
+        assert_eq!(output.status.code(), Some(1));
+        assert!(report.starts_with("mail: not sent to ops@db_1"), "{report}");
+        assert!(!report.contains("last@"), "{report}");
+
+        let session = session.join().unwrap();
+        assert!(session.contains("RCPT TO:<last@example.org>"), "{session}");
+        assert!(!session.contains("db_1"), "{session}");
+    }
+}
+
+#[test]
 fn webhook_and_mail_are_delivered_over_tls() {
     let temp = tempfile::tempdir().unwrap();
     let home = temp.path();

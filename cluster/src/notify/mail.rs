@@ -37,8 +37,9 @@ pub(super) fn send(
         .envelope(envelope)
         .message_id(Some(message_id))
         .header(ContentType::TEXT_PLAIN);
-    for to in &mail.to {
-        message = message.to(parse_mailbox(to)?);
+    // An invalid address fails its own delivery above, and must not fail that of the others.
+    for to in mail.to.iter().filter_map(|to| to.parse().ok()) {
+        message = message.to(to);
     }
     let [.., (_, title), (_, text)] = notification.template_variables();
     let text = format!(

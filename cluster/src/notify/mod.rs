@@ -123,6 +123,7 @@ impl DeliveryError {
     fn is_permanent(&self) -> bool {
         match self {
             DeliveryError::Smtp(err) => mail::refuses_message(err),
+            DeliveryError::MailAddress { .. } => true,
             DeliveryError::HttpStatus(status) => webhook::refuses_content(*status),
             _ => false,
         }
@@ -330,6 +331,11 @@ pub fn send_test_notification(
             (Channel::Mail(..), Ok(())) => {}
             (Channel::Mail(_, to), Err(DeliveryError::Smtp(err))) if err.status().is_some() => {
                 refusals.push(format!("not sent to {to}: {err}"));
+            }
+            (Channel::Mail(_, to), Err(DeliveryError::MailAddress { address, source }))
+                if address == *to =>
+            {
+                refusals.push(format!("not sent to {to}: {source}"));
             }
             // Without an answer, the further recipients would only wait as long.
             (Channel::Mail(..), Err(err)) => {

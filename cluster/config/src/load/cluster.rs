@@ -652,14 +652,17 @@ fn read_webhook_body(value: &Value<'_>) -> Option<String> {
     Some(body.to_owned())
 }
 
-/// Accepts a faulty address that has a domain. An error would also disable the other channels.
-fn read_faulty_address(value: &Value<'_>, text: &str) -> Option<String> {
+/// Reads one address. A faulty one with a domain is only a mistake, because an error would also
+/// disable the other channels. `effect` says what the mistake causes.
+fn read_address(value: &Value<'_>, text: &str, effect: &str) -> Option<String> {
     if !text.contains('@') {
         return None;
     }
 
-    let hint = "check it for characters that mail servers reject, such as `_` in the domain";
-    value.report_mistake_in_secret("an address is invalid, so no mail is sent", hint);
+    if let Err(err) = text.parse::<Mailbox>() {
+        let hint = "check it for characters that mail servers reject, such as `_` in the domain";
+        value.report_mistake_in_secret(&format!("an address is invalid ({err}), {effect}"), hint);
+    }
     Some(text.to_owned())
 }
 
@@ -670,7 +673,14 @@ fn read_recipients(value: &Value<'_>) -> Option<Vec<String>> {
             return Some(vec![text.to_owned()]);
         }
         let Ok(mailboxes) = text.parse::<Mailboxes>() else {
-            return read_faulty_address(value, text).map(|address| vec![address]);
+            // The valid addresses beside a faulty one must still get their mail.
+            let parts = Vec::from_iter(text.split(',').map(str::trim));
+            let is_list = parts.iter().all(|part| part.contains('@'));
+            let parts = if is_list { parts } else { vec![text] };
+            return parts
+                .into_iter()
+                .map(|part| read_address(value, part, "and gets no mail"))
+                .collect();
         };
         let addresses = Vec::from_iter(mailboxes.iter().map(Mailbox::to_string));
         (!addresses.is_empty()).then_some(addresses)
@@ -692,9 +702,8 @@ fn read_recipients(value: &Value<'_>) -> Option<Vec<String>> {
 }
 
 fn read_sender(value: &Value<'_>) -> Option<String> {
-    value.parse_with("a mail address", |text| match text.parse::<Mailbox>() {
-        Ok(_) => Some(text.to_owned()),
-        Err(_) => read_faulty_address(value, text),
+    value.parse_with("a mail address", |text| {
+        read_address(value, text, "so no mail is sent")
     })
 }
 
