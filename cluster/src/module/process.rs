@@ -96,6 +96,26 @@ impl CommandSpec {
         output: &fs::File,
         record: impl FnOnce(ProcessIdentity) -> io::Result<()>,
     ) -> io::Result<Process> {
+        self.spawn_before_exit(&RUNNING_COMMANDS, output, record)
+    }
+
+    /// Makes the termination of `commands` wait for the start, but not kill the process. A child at
+    /// the gate has the daemon's sockets and locks, and would not notice that the daemon has
+    /// executed itself again.
+    fn spawn_before_exit(
+        &self,
+        commands: &RunningCommands,
+        output: &fs::File,
+        record: impl FnOnce(ProcessIdentity) -> io::Result<()>,
+    ) -> io::Result<Process> {
+        commands.track(|_| self.spawn_through_gate(output, record))
+    }
+
+    fn spawn_through_gate(
+        &self,
+        output: &fs::File,
+        record: impl FnOnce(ProcessIdentity) -> io::Result<()>,
+    ) -> io::Result<Process> {
         // The program may print a secret that was added to `.env` a moment ago.
         try_refresh_secrets();
 
@@ -521,6 +541,35 @@ mod tests {
     }
 
     const LONG: Duration = Duration::from_secs(60);
+
+    /// Regression test: a child at the gate kept the ports of a restarted daemon for 30 s.
+    #[test]
+    fn exit_waits_for_a_child_at_the_gate_and_spares_it() {
+        static COMMANDS: RunningCommands = RunningCommands::new();
+        let (at_gate, arrivals) = std::sync::mpsc::channel();
+        let (terminated, terminations) = std::sync::mpsc::channel();
+        // The thread never ends, like that of an exiting daemon.
+        std::thread::spawn(move || {
+            let record = |child| {
+                at_gate.send(child).unwrap();
+                let limit = limits::COMMAND_EXIT_GRACE / 10;
+                match terminations.recv_timeout(limit) {
+                    Ok(()) => Err(io::Error::other("the daemon has not waited")),
+                    Err(_) => Ok(()),
+                }
+            };
+            let output = tempfile::tempfile().unwrap();
+            CommandSpec::new(["sleep", "60"]).spawn_before_exit(&COMMANDS, &output, record)
+        });
+
+        let child: ProcessIdentity = arrivals.recv().unwrap();
+        COMMANDS.terminate_all();
+        let program = fs::read_link(format!("/proc/{}/exe", child.pid));
+        let _ = terminated.send(());
+        kill_process_tree(child);
+
+        assert_ne!(program.unwrap(), std::env::current_exe().unwrap());
+    }
 
     #[test]
     fn a_timeout_kills_descendants_in_other_sessions() {
