@@ -4,10 +4,14 @@ use super::compare::{Difference, Hosts, Kind, has_id_conflict, is_lone_empty_dir
 use super::places;
 use cluster_api::hosts::{FileEntry, Inventory, Needs, Subject, is_below_any};
 use cluster_config::accounts::{Account, AccountKind};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// The words in the names of an application's packages that its server does not load.
 const AUXILIARY_PACKAGES: &[&str] = &["client", "dbgsym", "dev", "devel", "doc", "docs"];
+/// The number of equal names that make two directories the settings of two instances.
+const MIN_COMMON_FILES: usize = 3;
+/// The number of names that are examined for that.
+const MAX_INSTANCE_FILES: usize = 100;
 
 /// The variants are in the order of their importance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -112,7 +116,22 @@ fn assess_file(hosts: Hosts<'_>, needs: &Needs, path: &Path, kind: Kind) -> Rele
 pub fn is_used(inventory: &Inventory, needs: &Needs, path: &Path) -> bool {
     // Nearly every program reads files such as /etc/hosts, which may differ on purpose.
     let is_read = needs.used_files.contains(path) && !places::is_sensitive(path);
-    is_read || is_owned(inventory, needs, path)
+    is_read || is_owned(inventory, needs, path) && !is_in_other_instance(inventory, needs, path)
+}
+
+/// Returns true if `path` is among the settings of another instance of the application, which has
+/// the same accounts. Their directory has the depth and the file names of one in `DRIFT_FILES`.
+fn is_in_other_instance(inventory: &Inventory, needs: &Needs, path: &Path) -> bool {
+    needs.files.iter().any(|declared| {
+        let depth = declared.components().count();
+        let other = PathBuf::from_iter(path.components().take(depth));
+        let names = inventory.files.range(declared.clone()..);
+        let names = names.map_while(|(file, _)| file.strip_prefix(declared).ok());
+        let common = names.take(MAX_INSTANCE_FILES).filter(|name| {
+            *name != Path::new("") && inventory.files.contains_key(&other.join(name))
+        });
+        other != *declared && common.count() >= MIN_COMMON_FILES
+    })
 }
 
 /// Returns true if one of the application's accounts owns a file, or is in its group.

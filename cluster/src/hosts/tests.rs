@@ -274,6 +274,32 @@ fn password_of_an_owner_is_needed() {
     assert_eq!(pair.report(), ["drift password:anna"]);
 }
 
+/// Regression test: `protect` asked to align the settings of an independent PostgreSQL cluster.
+#[test]
+fn owned_files_of_another_instance_are_not_needed() {
+    let mut pair = Pair::new();
+    pair.needs().users.insert("postgres".into());
+    pair.needs().files.insert("/etc/pg/15/shop".into());
+    for (host, digest) in pair.hosts.iter_mut().zip(["1", "2"]) {
+        for (directory, names, digest) in [
+            ("15/shop", &["main", "hba", "ident"][..], "equal"),
+            ("15/scratch", &["main", "hba", "ident", "extra"], digest),
+            ("16/main", &["main", "hba", "ident"], digest),
+            ("15/keys", &["main"], digest),
+        ] {
+            for name in names {
+                let path = format!("/etc/pg/{directory}/{name}");
+                write(host, &path, digest);
+                entry(host, &path).access.user = "postgres".into();
+            }
+        }
+    }
+    assert_eq!(pair.report(), ["drift /etc/pg/15/keys/main"]);
+
+    pair.needs().used_files.insert("/etc/pg/16/main/hba".into());
+    assert!(pair.report().contains(&"drift /etc/pg/16/main/hba".into()));
+}
+
 /// Regression test: `align` on the unpatched node restored withdrawn authorities.
 #[test]
 fn older_trust_store_is_not_copied() {
