@@ -46,6 +46,10 @@ fn plan_client_network(browser: &Browser<'_>) {
     browser.expect_text("/24 → 192.0.2.0/24");
     browser.expect_element("//dialog//p[contains(., 'variables.PG_CLIENTS')][count(code)=1]");
     browser.click("//dialog//button[.='Cancel']");
+
+    // The form returns, so that the entries are not lost.
+    browser.expect_element("//dialog//button[.='Review the plan']");
+    browser.click("//dialog//button[.='Cancel']");
 }
 
 fn switch_over_to_a(site: &Site, browser: &Browser<'_>) {

@@ -187,7 +187,7 @@ fn wait_for_warning(primary: &Node, warning: &str) {
         let status = primary.run_cli(["status", "--json"]);
         status
             .split('"')
-            .filter(|text| text.contains("reverts them") || text.contains("differ"))
+            .filter(|text| text.contains("reverts them") || text.contains("(other content)"))
             .any(|text| text.contains(warning))
     });
 }

@@ -37,7 +37,7 @@ fn console_deletes_a_conflict_copy_schedules_backups_and_shows_volumes() {
         browser.click("//button[.='Schedule backups']");
         browser.fill_field("Schedule", "*/5 * * * * *");
         browser.click("//textarea");
-        browser.send_keys("/bin/true");
+        browser.send_keys("/bin/sh\n-c\nls -R $UNDERSTUDY_BACKUP_PATHS");
         browser.click("//button[.='Review the plan']");
         browser.confirm("Apply");
         browser.expect_applied_change();

@@ -105,7 +105,7 @@ pub(super) const SUITE: Suite = Suite {
             keys: "module.recovery_points",
             class: Swap,
             change: |rig| rig.set_module("recovery_points = 'events'"),
-            observe: |rig| drop(rig.run_on(0, "understudy rewind ledger --mark")),
+            observe: |rig| drop(rig.run_cli("rewind ledger --mark")),
         },
         Case {
             keys: "module.idmap",
