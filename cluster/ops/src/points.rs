@@ -51,6 +51,11 @@ pub fn survey_points(daemon: &dyn Daemon, module: &ModuleStatus) -> Survey {
                 }
                 survey.sizes.push((node, list.bytes));
             }
+            // The engine does not know the request.
+            Err(failure) if failure.kind == FailureKind::Usage => {
+                let reason = "its engine has an earlier version; complete the upgrade";
+                survey.missing.push((node, reason.to_owned()));
+            }
             Err(failure) => survey.missing.push((node, failure.without_hint())),
         }
     }

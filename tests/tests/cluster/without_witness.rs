@@ -275,3 +275,62 @@ fn lease_stays_with_the_primary_while_one_node_runs_0_1_0() {
         site.stop_and_assert_no_data_loss(0, clients, None);
     });
 }
+
+/// Regression test: the old primary was OK, and stated that the secondary would take over.
+#[test]
+fn node_with_0_1_0_reports_that_the_failover_has_become_manual() {
+    if !MIXED_VERSIONS.should_run() {
+        return;
+    }
+    let Some(released) = testbed::find_released_program() else {
+        return;
+    };
+    run_scenario("c-status-mixed", SCENARIO_TIMEOUT, move |lab| {
+        let mut site = Site::create_without_starting(lab, DEFAULT);
+        site.nodes[0].program = released;
+        site.perform_first_start();
+        let old = &site.nodes[0];
+
+        for (primary, code) in ["failover_off", "peer_not_ready"].into_iter().enumerate() {
+            old.wait_for_status(code, REACTION_TIMEOUT, |status| {
+                status["summary"]["code"] == code
+            });
+            let (_, screen) = old.try_run_cli(["status", MODULE]);
+            assert!(!screen.contains("takes over if"), "{screen}");
+
+            site.nodes[1].run_cli(["swap", MODULE]);
+            site.wait_in_sync_with_primary(1 - primary);
+        }
+    });
+}
+
+/// Regression test: the messages named only an unknown request and an unknown key.
+#[test]
+fn features_that_0_1_0_lacks_ask_for_the_upgrade() {
+    if !MIXED_VERSIONS.should_run() {
+        return;
+    }
+    let Some(released) = testbed::find_released_program() else {
+        return;
+    };
+    run_scenario("c-features-mixed", SCENARIO_TIMEOUT, move |lab| {
+        let mut site = Site::create_without_starting(lab, DEFAULT);
+        site.nodes[0].program = released;
+        site.perform_first_start();
+        let new = &site.nodes[1];
+
+        let (_, output) = new.try_run_cli(["rewind", MODULE]);
+        assert!(output.contains("complete the upgrade"), "{output}");
+
+        let file = format!("config/modules/{MODULE}/module.toml");
+        let file = new.host.dir.join(file);
+        let settings = std::fs::read_to_string(&file).unwrap();
+        std::fs::write(&file, format!("recovery_points = 'events'\n{settings}")).unwrap();
+        let (code, output) = new.try_run_cli(["config", "apply", "--yes"]);
+        assert_eq!(code, Some(2), "{output}");
+        assert!(output.contains("a runs understudy 0.1.0"), "{output}");
+
+        std::fs::write(&file, format!("resync_max_rate = '90MB/s'\n{settings}")).unwrap();
+        new.run_cli(["config", "apply", "--yes"]);
+    });
+}

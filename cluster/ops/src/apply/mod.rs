@@ -12,11 +12,13 @@ mod run;
 use crate::journal::Event;
 use crate::operation::{Daemon, Operation};
 use crate::steps::Steps;
+use cluster_api::Request;
 use cluster_api::apply::{
     ApplyTask, Consent, History, NodePreview, Purpose, RemovedStorage, Source, Target,
 };
 use cluster_api::codes::FailureCode;
 use cluster_api::operation::{OperationKind, Scope};
+use cluster_api::status::ClusterStatus;
 use cluster_api::step::{NodeReport, NodeStep};
 use cluster_config::topology::TopologyEdit;
 use fsrepl_types::report::{Failure, FailureKind};
@@ -401,7 +403,8 @@ impl<'a> Coordinator<'a> {
                 }
             }
             if self.purpose != Purpose::CatchUp {
-                let preview = preview(node, &self.target)?;
+                let preview = preview(node, &self.target)
+                    .map_err(|failure| name_other_version(operation, node, failure))?;
                 survey.previews.push((node.clone(), preview));
             }
         }
@@ -434,5 +437,31 @@ fn describe_cause(failure: &Failure) -> String {
     match failure.operation == OPERATION {
         true => failure.reason.clone(),
         false => failure.without_hint(),
+    }
+}
+
+/// Replaces the hint of `failure`, with which `node` has rejected files that are valid here, if
+/// that node runs another version. It may not know a key that a template has added.
+fn name_other_version(operation: &Operation<'_>, node: &str, failure: Failure) -> Failure {
+    if failure.kind != FailureKind::Usage {
+        return failure;
+    }
+    let Ok(status) = operation.call::<ClusterStatus>(Request::Status { module: None }) else {
+        return failure;
+    };
+
+    let find_version = |name: &str| {
+        let member = status.nodes.iter().find(|member| member.node == name);
+        member?.version.as_deref()
+    };
+    match (find_version(&status.node), find_version(node)) {
+        (Some(own), Some(other)) if own != other => Failure {
+            hint: format!(
+                "{node} runs understudy {other}, and this node {own}; complete the upgrade, and \
+                 repeat the command"
+            ),
+            ..failure
+        },
+        _ => failure,
     }
 }

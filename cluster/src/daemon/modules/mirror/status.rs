@@ -16,6 +16,7 @@ use cluster_config::{Module, ModuleKind};
 use cluster_core::controller::Controller;
 use cluster_core::failover::{FailedComponent, Machine, Phase, Readiness, ReasonCode, State};
 use cluster_core::heartbeat::Presence;
+use cluster_core::quorum::QuorumKind;
 use fsrepl::engine::control::api::EngineView;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -96,6 +97,7 @@ impl Mirror {
         found.extend(self.engine.view().and_then(|it| find_lost_points(ctx, it)));
         found.extend(self.maintenance.find_unfinished_upgrade());
         found.extend(self.engine.find_incomplete_upgrade(ctx));
+        found.extend(correct_status_of_old_peer(ctx, &self.controller));
         found
     }
 }
@@ -108,6 +110,31 @@ fn describe_points(view: &EngineView) -> Option<RecoveryPoints> {
     Some(RecoveryPoints {
         oldest: view.points.as_ref()?.oldest_ms.map(to_timestamp),
     })
+}
+
+/// Returns a condition for a primary with version 0.1.0, if no quorum is configured. That version
+/// would go on stating that this node takes over, but it shows the conditions of this node.
+fn correct_status_of_old_peer(ctx: &ModuleContext, controller: &Controller) -> Option<Condition> {
+    let machine = controller.failover_state_machine();
+    let policy = &machine.decision_inputs().policy;
+    if machine.phase() != Phase::Second || policy.kind != QuorumKind::Operator || !policy.failover {
+        return None;
+    }
+    if ctx.status_store.remote_status(ctx.peer)?.version != "0.1.0" {
+        return None;
+    }
+
+    let text = format!(
+        "Since its upgrade, {} takes over {} only by command, because no quorum is configured.",
+        ctx.node.name(),
+        ctx.module.name
+    );
+    let next_step = format!(
+        "Upgrade {}, and add a witness with `understudy invite --witness`.",
+        ctx.peer_name()
+    );
+    let condition = ctx.build_condition(ConditionCode::FailoverOff, text);
+    Some(condition.with_item("upgrade").with_next_step(next_step))
 }
 
 fn find_lost_points(ctx: &ModuleContext, view: &EngineView) -> Option<Condition> {
