@@ -5,6 +5,7 @@ use crate::operation::Daemon;
 use crate::restore::Description;
 use cluster_api::Request;
 use cluster_api::backup::{RewindRequest, RewindSelection, RewindStep};
+use cluster_api::codes::FailureCode;
 use cluster_api::status::{ClusterStatus, ModuleOnNode, ModuleStatus};
 use cluster_core::failover::State;
 use fsrepl::engine::control::{api as engine, decode_response};
@@ -51,8 +52,7 @@ pub fn survey_points(daemon: &dyn Daemon, module: &ModuleStatus) -> Survey {
                 }
                 survey.sizes.push((node, list.bytes));
             }
-            // The engine does not know the request.
-            Err(failure) if failure.kind == FailureKind::Usage => {
+            Err(failure) if is_unknown_request(&failure) => {
                 let reason = "its engine has an earlier version; complete the upgrade";
                 survey.missing.push((node, reason.to_owned()));
             }
@@ -62,6 +62,11 @@ pub fn survey_points(daemon: &dyn Daemon, module: &ModuleStatus) -> Survey {
 
     survey.points.sort_by_key(|located| located.point.time_ms);
     survey
+}
+
+/// Returns true if a request without arguments has failed because its receiver does not know it.
+fn is_unknown_request(failure: &Failure) -> bool {
+    failure.kind == FailureKind::Usage && !failure.has_code(FailureCode::UnknownModule)
 }
 
 /// Returns true if a running engine of `module` keeps points.
