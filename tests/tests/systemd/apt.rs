@@ -59,9 +59,9 @@ const NEW_UNITS: [&str; 5] = [
 
 pub fn check_test_dependency_installation(lab: &Arc<Lab>, image: &Path) {
     let mut machine = Machine {
-        name: "server",
+        name: "node1",
         image: image.to_owned(),
-        host: lab.start_host("server"),
+        host: lab.start_host("node1"),
         container: None,
     };
     machine.power_on();
