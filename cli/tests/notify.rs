@@ -132,19 +132,28 @@ fn create_cluster(home: &Path) -> Arc<ServerConfig> {
     config
 }
 
-#[test]
-fn rejected_recipient_is_named_and_stops_no_other() {
-    let temp = tempfile::tempdir().unwrap();
-    let home = temp.path();
-    let (port, sessions) = spawn_tls_server(&create_cluster(home), 3, serve_smtp_session);
+/// Adds a mail channel to the server at `port`. `recipients` is a TOML value.
+fn configure_mail(home: &Path, port: u16, recipients: &str) {
     let file = home.join("cluster.toml");
     let notify = format!(
         "[notify]\n\
          mail_server = 'smtps://localhost:{port}'\n\
          mail_from = 'understudy@example.org'\n\
-         mail_to = ['first@example.org', 'gone@example.org', 'last@example.org']\n"
+         mail_to = {recipients}\n"
     );
     fs::write(&file, fs::read_to_string(&file).unwrap() + &notify).unwrap();
+}
+
+#[test]
+fn rejected_recipient_is_named_and_stops_no_other() {
+    let temp = tempfile::tempdir().unwrap();
+    let home = temp.path();
+    let (port, sessions) = spawn_tls_server(&create_cluster(home), 3, serve_smtp_session);
+    configure_mail(
+        home,
+        port,
+        "['first@example.org', 'gone@example.org', 'last@example.org']",
+    );
 
     let output = run_understudy(home, &["notify", "test"]);
     let report = String::from_utf8_lossy(&output.stdout);
@@ -170,14 +179,7 @@ fn invalid_recipient_is_named_and_stops_no_other() {
         let temp = tempfile::tempdir().unwrap();
         let home = temp.path();
         let (port, session) = spawn_tls_server(&create_cluster(home), 1, serve_smtp_session);
-        let file = home.join("cluster.toml");
-        let notify = format!(
-            "[notify]\n\
-             mail_server = 'smtps://localhost:{port}'\n\
-             mail_from = 'understudy@example.org'\n\
-             mail_to = {recipients}\n"
-        );
-        fs::write(&file, fs::read_to_string(&file).unwrap() + &notify).unwrap();
+        configure_mail(home, port, recipients);
 
         let output = run_understudy(home, &["notify", "test"]);
         let report = String::from_utf8_lossy(&output.stdout);
