@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::SCENARIO_TIMEOUT;
+use serde_json::{Value, json};
 use tests::lab::run_scenario;
 
 const PROMOTE: &str = "promote ledger --accept first";
@@ -214,6 +215,86 @@ fn fail_and_repeat_move(directories: usize) {
             b"later"
         );
         stop_and_check_images(&site, "disk", "ext4");
+    });
+}
+
+/// Sends a step to `node` in place of the coordinator of a `config apply`.
+fn send_step(node: &Node, step: Value) -> Result<Value, String> {
+    let request = json!({ "id": "00000000-0000-4000-8000-000000000001", "step": step });
+    node.send_daemon_request_with_timeout("step", &request, REACTION_TIMEOUT)
+}
+
+/// Performs the move of the directory into a volume until the primary has loaded the new files.
+fn load_volume_on_primary(site: &Site) {
+    for node in site.nodes.iter().rev() {
+        let lock = json!({
+            "action": "lock",
+            "scope": { "kind": "apply" },
+            "coordinator": "",
+            "pins_lease": false,
+        });
+        let stop = json!({ "action": "stop", "module": "ledger", "is_everywhere": true });
+        send_step(node, lock).unwrap();
+        send_step(node, stop).unwrap();
+    }
+    for node in &site.nodes {
+        node.wait_state("STOP", REACTION_TIMEOUT);
+    }
+
+    let a = &site.nodes[0];
+    let dir = a.data[0].display();
+    run(
+        a,
+        &format!("volume create ledger disk --size 16MiB --from {dir}"),
+    );
+    send_step(a, json!({ "action": "reload" })).unwrap();
+}
+
+fn release_locks(site: &Site) {
+    for node in &site.nodes {
+        send_step(node, json!({ "action": "unlock" })).unwrap();
+    }
+}
+
+fn restore_previous_files(node: &Node) -> Result<Value, String> {
+    let target = json!({ "source": "last_applied" });
+    send_step(node, json!({ "action": "install", "target": target }))
+}
+
+/// Regression test: the end of the lock started the module with the volume, which no file named
+/// any more. The secondary could not replicate, and `config apply` was refused on both nodes.
+#[test]
+fn move_is_not_committed_after_its_rollback_has_lost_the_coordinator() {
+    run_scenario("v-lost-rollback", SCENARIO_TIMEOUT, |lab| {
+        let (site, original) = start_site(lab, 1);
+        let a = &site.nodes[0];
+        load_volume_on_primary(&site);
+
+        restore_previous_files(a).unwrap();
+        release_locks(&site);
+
+        site.wait_in_sync_with_primary(site.wait_for_primary());
+        assert_eq!(fs::read_to_string(module_file(a)).unwrap(), original);
+        assert!(!image_path(a, "disk").exists());
+    });
+}
+
+/// The operator may start the module while the coordinator is paused.
+#[test]
+fn late_rollback_keeps_the_files_of_a_committed_move() {
+    run_scenario("v-late-rollback", SCENARIO_TIMEOUT, |lab| {
+        let (site, _) = start_site(lab, 1);
+        let a = &site.nodes[0];
+        load_volume_on_primary(&site);
+        send_step(a, json!({ "action": "start", "module": "ledger" })).unwrap();
+
+        let refusal = restore_previous_files(a).unwrap_err();
+        assert!(refusal.contains("volume disk"), "{refusal}");
+        release_locks(&site);
+
+        a.wait_phase("Alone", REACTION_TIMEOUT);
+        run(a, "config apply --yes");
+        site.wait_in_sync_with_primary(0);
     });
 }
 

@@ -7,6 +7,7 @@ use super::{
 };
 use crate::daemon::config::session_renewal::has_current_session;
 use crate::daemon::mailbox::{ModuleMessage, PeerStatus};
+use crate::daemon::modules::registry;
 use crate::daemon::node::Node;
 use crate::daemon::requests::operator;
 use crate::net::heartbeats::HeartbeatService;
@@ -14,14 +15,15 @@ use crate::protect::client::run_client;
 use cluster_api::apply::{NodeRevision, Source, Target};
 use cluster_api::step::{CheckReport, ModuleReport, NodeReport, NodeStep, StepRequest};
 use cluster_api::{ConfigFiles, ModuleCommand, Request};
-use cluster_config::Module;
 use cluster_config::push::{FileImage, compute_revision, install_validated_config};
 use cluster_config::topology::TopologyError;
+use cluster_config::{Module, load_module};
 use cluster_core::failover::{Accept, Command, Phase, Readiness, ReasonCode, State};
 use cluster_ops::lock::Lock;
 use crossbeam::channel::bounded;
 use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use uuid::Uuid;
@@ -125,6 +127,9 @@ pub fn perform_step(node: &Arc<Node>, request: &StepRequest) -> Result<Value, Fa
         } => locks::acquire(node, id, scope, coordinator, *pins_lease)?,
         NodeStep::Unlock => locks::release(node, id),
         _ if !has_lock => return Err(locks::build_lost_lock_failure(node)),
+        NodeStep::Install { target } if target.source == Source::LastApplied => {
+            return Ok(json!(restore_files(node, &request.files)?));
+        }
         NodeStep::Install { .. } => return Ok(json!(install_files(node, &request.files)?)),
         NodeStep::Stop {
             module,
@@ -220,6 +225,38 @@ fn install_files(node: &Node, files: &[FileImage]) -> Result<Vec<String>, Failur
         true => install_notes::list_withheld_files(&node.config.dir),
         false => install_notes::list_restricted_files(&node.config.dir, files),
     })
+}
+
+/// Installs the `files` of a rollback. A start with the loaded settings would commit the storage
+/// that they remove. The coordinator may be paused or lost, so this step itself checks that no
+/// start has occurred, and unloads that storage.
+fn restore_files(node: &Arc<Node>, files: &[FileImage]) -> Result<Vec<String>, Failure> {
+    let operation = format!("cannot restore the configuration on {}", node.name());
+    let removed = preview_config(node, files, false)?.removed_storage;
+    let is_started = |module: &str| {
+        let status = node.status_store.local_module_status(module);
+        status.is_some_and(|status| status.state != State::Stop)
+    };
+    if let Some(storage) = removed
+        .iter()
+        .find(|it| it.is_used || is_started(&it.module))
+    {
+        let reason = format!(
+            "{} was started with {}",
+            storage.module, storage.description
+        );
+        let hint = "run `understudy config apply` on that node";
+        return Err(build_refusal_failure(operation, reason, hint));
+    }
+
+    let notes = install_files(node, files)?;
+    for name in BTreeSet::from_iter(removed.iter().map(|storage| &storage.module)) {
+        // If the files need a new daemon, the plan restarts it.
+        if let Ok(module) = load_module(&node.config.dir, name, &node.config.cluster) {
+            registry::reload_module(node, &operator::find_module(node, name)?, module);
+        }
+    }
+    Ok(notes)
 }
 
 /// Stops a module without changing its desired state, so that it starts again after a reboot.
