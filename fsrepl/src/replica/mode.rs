@@ -170,7 +170,8 @@ pub fn describe_mtu_black_hole(peer: &str) -> Reason {
 /// Returns a network path problem if the TCP statistics show one. `mtu_stall_at` is the number of
 /// bytes that TCP had acknowledged when the secondary reported that only small packets arrive.
 pub fn diagnose_network_path(flow: TcpSendStats, mtu_stall_at: Option<u64>) -> Option<Reason> {
-    if !flow.has_unacked || flow.retransmits == 0 {
+    // The count outlasts a reset, which discards the unacknowledged data.
+    if flow.retransmits == 0 {
         return None;
     }
     if mtu_stall_at == Some(flow.bytes_acked) {
@@ -306,6 +307,11 @@ mod tests {
             code(flow(false, 0), Some(500)),
             None,
             "all data has arrived"
+        );
+        assert_eq!(
+            code(flow(false, 2), None),
+            Some(EngineReason::PathStalled),
+            "the secondary has reset the connection"
         );
     }
 }

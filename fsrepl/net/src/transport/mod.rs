@@ -264,6 +264,13 @@ impl Link {
         let _ = self.stream.shutdown(Shutdown::Both);
     }
 
+    /// Makes the link send a reset when it is dropped. Unlike the end of the stream, a reset is
+    /// sent even while TCP waits for acknowledgements.
+    pub fn reset_on_drop(&self) -> io::Result<()> {
+        rustix::net::sockopt::set_socket_linger(&self.stream, Some(Duration::ZERO))?;
+        Ok(())
+    }
+
     /// Returns the `events` (and error conditions) that occur within `timeout`.
     fn poll(&self, events: PollFlags, timeout: Duration) -> io::Result<PollFlags> {
         let timeout = Timespec::try_from(timeout).map_err(io::Error::other)?;

@@ -78,6 +78,13 @@ fn monitor_session(
                     "the primary has been silent for {:.1} s",
                     silence.as_secs_f32()
                 );
+                // If only the primary's packets are lost, it has heard this node for longer. It
+                // must learn of the end now, or this node may ask the arbiter first.
+                if !session.is_sent_data_tcp_acked()
+                    && let Err(err) = session.link().reset_on_drop()
+                {
+                    tracing::warn!(%err, "failed to reset the connection to the primary");
+                }
                 return session.close_with_reason(reason, EngineReason::PrimaryTimeout);
             }
         }
