@@ -4,14 +4,12 @@ use super::compare::{Difference, Hosts, Kind, has_id_conflict, is_lone_empty_dir
 use super::places;
 use cluster_api::hosts::{FileEntry, Inventory, Needs, Subject, is_below_any};
 use cluster_config::accounts::{Account, AccountKind};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 /// The words in the names of an application's packages that its server does not load.
 const AUXILIARY_PACKAGES: &[&str] = &["client", "dbgsym", "dev", "devel", "doc", "docs"];
-/// The number of equal names that make two directories the settings of two instances.
-const MIN_COMMON_FILES: usize = 3;
-/// The number of names that are examined for that.
-const MAX_INSTANCE_FILES: usize = 100;
+/// Debian keeps the settings of each PostgreSQL cluster in `VERSION/NAME` below this directory.
+const POSTGRESQL_SETTINGS: &str = "/etc/postgresql";
 
 /// The variants are in the order of their importance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -116,21 +114,21 @@ fn assess_file(hosts: Hosts<'_>, needs: &Needs, path: &Path, kind: Kind) -> Rele
 pub fn is_used(inventory: &Inventory, needs: &Needs, path: &Path) -> bool {
     // Nearly every program reads files such as /etc/hosts, which may differ on purpose.
     let is_read = needs.used_files.contains(path) && !places::is_sensitive(path);
-    is_read || is_owned(inventory, needs, path) && !is_in_other_instance(inventory, needs, path)
+    is_read || is_owned(inventory, needs, path) && !is_in_other_cluster(inventory, needs, path)
 }
 
-/// Returns true if `path` is among the settings of another instance of the application, which has
-/// the same accounts. Their directory has the depth and the file names of one in `DRIFT_FILES`.
-fn is_in_other_instance(inventory: &Inventory, needs: &Needs, path: &Path) -> bool {
-    needs.files.iter().any(|declared| {
-        let depth = declared.components().count();
-        let other = PathBuf::from_iter(path.components().take(depth));
-        let names = inventory.files.range(declared.clone()..);
-        let names = names.map_while(|(file, _)| file.strip_prefix(declared).ok());
-        let common = names.take(MAX_INSTANCE_FILES).filter(|name| {
-            *name != Path::new("") && inventory.files.contains_key(&other.join(name))
-        });
-        other != *declared && common.count() >= MIN_COMMON_FILES
+/// Returns true if `path` is among the settings of a PostgreSQL cluster, and `DRIFT_FILES` names
+/// only other clusters. They all have the same account.
+fn is_in_other_cluster(inventory: &Inventory, needs: &Needs, path: &Path) -> bool {
+    let find_cluster = |path: &Path| {
+        let below = path.strip_prefix(POSTGRESQL_SETTINGS).ok()?;
+        let directory = path.ancestors().nth(below.iter().count().checked_sub(2)?)?;
+        let settings = directory.join("postgresql.conf");
+        inventory.files.contains_key(&settings).then_some(settings)
+    };
+    find_cluster(path).is_some_and(|cluster| {
+        let declared = Vec::from_iter(needs.files.iter().filter_map(|file| find_cluster(file)));
+        !declared.is_empty() && !declared.contains(&cluster)
     })
 }
 

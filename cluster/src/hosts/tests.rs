@@ -276,28 +276,34 @@ fn password_of_an_owner_is_needed() {
 
 /// Regression test: `protect` asked to align the settings of an independent PostgreSQL cluster.
 #[test]
-fn owned_files_of_another_instance_are_not_needed() {
+fn only_owned_files_of_another_postgresql_cluster_are_not_needed() {
     let mut pair = Pair::new();
     pair.needs().users.insert("postgres".into());
-    pair.needs().files.insert("/etc/pg/15/shop".into());
     for (host, digest) in pair.hosts.iter_mut().zip(["1", "2"]) {
-        for (directory, names, digest) in [
-            ("15/shop", &["main", "hba", "ident"][..], "equal"),
-            ("15/scratch", &["main", "hba", "ident", "extra"], digest),
-            ("16/main", &["main", "hba", "ident"], digest),
-            ("15/keys", &["main"], digest),
+        for (path, digest) in [
+            ("/etc/postgresql/15/shop/postgresql.conf", "equal"),
+            ("/etc/postgresql/15/keys/server.key", digest),
+            ("/etc/postgresql/16/main/postgresql.conf", "equal"),
+            ("/etc/postgresql/16/main/conf.d/port.conf", digest),
+            ("/etc/saved/15/shop/postgresql.conf", digest),
         ] {
-            for name in names {
-                let path = format!("/etc/pg/{directory}/{name}");
-                write(host, &path, digest);
-                entry(host, &path).access.user = "postgres".into();
-            }
+            write(host, path, digest);
+            entry(host, path).access.user = "postgres".into();
         }
     }
-    assert_eq!(pair.report(), ["drift /etc/pg/15/keys/main"]);
+    let all = [
+        "drift /etc/postgresql/15/keys/server.key",
+        "drift /etc/postgresql/16/main/conf.d/port.conf",
+        "drift /etc/saved/15/shop/postgresql.conf",
+    ];
+    assert_eq!(pair.report(), all);
 
-    pair.needs().used_files.insert("/etc/pg/16/main/hba".into());
-    assert!(pair.report().contains(&"drift /etc/pg/16/main/hba".into()));
+    pair.needs().files.insert("/etc/postgresql/15/shop".into());
+    assert_eq!(pair.report(), [all[0], all[2]]);
+
+    let included = "/etc/postgresql/16/main/conf.d/port.conf";
+    pair.needs().used_files.insert(included.into());
+    assert_eq!(pair.report(), all);
 }
 
 /// Regression test: `align` on the unpatched node restored withdrawn authorities.
