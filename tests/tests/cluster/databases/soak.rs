@@ -153,7 +153,8 @@ impl Resources {
         series.values.push(value);
     }
 
-    fn sample_process(&mut self, name: &str, pid: Option<i32>, node: &Node) {
+    /// `cacheable` has the files that the process may keep open, as [`list_open_files`] names them.
+    fn sample_process(&mut self, name: &str, pid: Option<i32>, cacheable: &BTreeSet<String>) {
         let dir = Path::new("/proc").join(pid.expect(name).to_string());
         let status = fs::read_to_string(dir.join("status")).expect("read the status");
         let mut words = status
@@ -169,8 +170,7 @@ impl Resources {
         let threads = fs::read_dir(dir.join("task")).expect("list /proc").count();
         self.record(format!("{name}, threads"), THREADS, threads as u64);
 
-        let open = list_open_files(&dir);
-        let (cached, others) = count_descriptors(&open, &list_replicated_files(node));
+        let (cached, others) = count_descriptors(&list_open_files(&dir), cacheable);
         self.record(format!("{name}, cached files"), CACHED_FILES, cached);
         self.record(format!("{name}, other descriptors"), DESCRIPTORS, others);
     }
@@ -185,9 +185,14 @@ impl Resources {
             }
         }
 
-        self.sample_process(&format!("daemon of {name}"), node.daemon_pid(), node);
+        self.sample_process(
+            &format!("daemon of {name}"),
+            node.daemon_pid(),
+            &BTreeSet::new(),
+        );
         if has_lasting_engine {
-            self.sample_process(&format!("engine of {name}"), node.engine_pid(), node);
+            let files = list_replicated_files(node);
+            self.sample_process(&format!("engine of {name}"), node.engine_pid(), &files);
         }
         for dir in [META_DIR, "state"] {
             let size = measure_kib(node, dir, &["--exclude=views"]);
