@@ -35,6 +35,7 @@ pub mod hosts;
 pub mod lab;
 pub mod ledger;
 pub mod machines;
+pub mod manual;
 pub mod mapping;
 pub mod model;
 pub mod mysql;

@@ -146,9 +146,6 @@ fn btrfs_subvolume_is_refused_or_named_until_it_is_replaced() {
 /// Runs the commands of the manual for the subvolume at `path`.
 fn replace_subvolume(node: &Node, path: &str) {
     let manual = include_str!("../../../docs/guarantees.md");
-    let (_, section) = manual
-        .split_once("## Btrfs subvolumes")
-        .expect("the section exists");
-    let commands = section.split("```").nth(1).expect("it has commands");
+    let commands = tests::manual::list_code_blocks(manual, "Btrfs subvolumes")[0];
     run(node, &commands.replace("/srv/data/sub", path));
 }

@@ -247,18 +247,24 @@ fn status_and_promote_describe_two_primaries() {
     });
 }
 
-#[test]
-fn lease_stays_with_the_primary_while_one_node_runs_0_1_0() {
+fn run_with_primary_of_0_1_0(name: &'static str, scenario: fn(Site)) {
     if !MIXED_VERSIONS.should_run() {
         return;
     }
     let Some(released) = testbed::find_released_program() else {
         return;
     };
-    run_scenario("c-lease-mixed", SCENARIO_TIMEOUT, move |lab| {
+    run_scenario(name, SCENARIO_TIMEOUT, move |lab| {
         let mut site = Site::create_without_starting(lab, DEFAULT);
         site.nodes[0].program = released;
         site.perform_first_start();
+        scenario(site);
+    });
+}
+
+#[test]
+fn lease_stays_with_the_primary_while_one_node_runs_0_1_0() {
+    run_with_primary_of_0_1_0("c-lease-mixed", |site| {
         let clients = site.start_clients("c-lease-mixed");
 
         for (primary, name) in ["a", "b"].into_iter().enumerate() {
@@ -279,16 +285,7 @@ fn lease_stays_with_the_primary_while_one_node_runs_0_1_0() {
 /// Regression test: the old primary was OK, and stated that the secondary would take over.
 #[test]
 fn node_with_0_1_0_reports_that_the_failover_has_become_manual() {
-    if !MIXED_VERSIONS.should_run() {
-        return;
-    }
-    let Some(released) = testbed::find_released_program() else {
-        return;
-    };
-    run_scenario("c-status-mixed", SCENARIO_TIMEOUT, move |lab| {
-        let mut site = Site::create_without_starting(lab, DEFAULT);
-        site.nodes[0].program = released;
-        site.perform_first_start();
+    run_with_primary_of_0_1_0("c-status-mixed", |site| {
         let old = &site.nodes[0];
 
         for (primary, code) in ["failover_off", "peer_not_ready"].into_iter().enumerate() {
@@ -307,23 +304,13 @@ fn node_with_0_1_0_reports_that_the_failover_has_become_manual() {
 /// Regression test: the messages named only an unknown request and an unknown key.
 #[test]
 fn features_that_0_1_0_lacks_ask_for_the_upgrade() {
-    if !MIXED_VERSIONS.should_run() {
-        return;
-    }
-    let Some(released) = testbed::find_released_program() else {
-        return;
-    };
-    run_scenario("c-features-mixed", SCENARIO_TIMEOUT, move |lab| {
-        let mut site = Site::create_without_starting(lab, DEFAULT);
-        site.nodes[0].program = released;
-        site.perform_first_start();
+    run_with_primary_of_0_1_0("c-features-mixed", |site| {
         let new = &site.nodes[1];
 
         let (_, output) = new.try_run_cli(["rewind", MODULE]);
         assert!(output.contains("complete the upgrade"), "{output}");
 
-        let file = format!("config/modules/{MODULE}/module.toml");
-        let file = new.host.dir.join(file);
+        let file = new.config_file(&format!("modules/{MODULE}/module.toml"));
         let settings = std::fs::read_to_string(&file).unwrap();
         std::fs::write(&file, format!("recovery_points = 'events'\n{settings}")).unwrap();
         let (code, output) = new.try_run_cli(["config", "apply", "--yes"]);

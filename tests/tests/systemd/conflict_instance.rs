@@ -4,18 +4,12 @@ use super::Pair;
 use std::path::Path;
 use std::sync::Arc;
 use tests::lab::Lab;
+use tests::manual::list_code_blocks;
 
 const FIND_COPY: &str =
     r#"id=$(understudy conflicts pg --json | grep -oP '"id": *"\K[^"]*' | head -n 1)"#;
 const QUERY_COPY: &str = "runuser -u postgres -- psql -h /tmp -p 5499 -Atc";
 const PRINT_LIVE_PID: &str = "cat /run/postgresql/15-main.pid";
-
-/// Returns the commands of one block of the section, counted from 0.
-fn read_commands(block: usize) -> &'static str {
-    let manual = include_str!("../../../docs/recovery.md");
-    let (_, section) = manual.split_once("### Recovering data\n").unwrap();
-    section.split("```").nth(2 * block + 1).unwrap().trim()
-}
 
 /// Regression test: the instance took over the PID file of the live one, and deleted it.
 pub fn inspect_beside_the_live_database(lab: &Arc<Lab>, image: &Path) {
@@ -26,11 +20,12 @@ pub fn inspect_beside_the_live_database(lab: &Arc<Lab>, image: &Path) {
     two.run_shell_command("psql -U postgres -h 10.0.0.100 -c 'CREATE TABLE orders ()'");
     let live_pid = two.run_shell_command(PRINT_LIVE_PID);
 
-    let export = read_commands(0).replace("db export ID", "pg export $id");
+    let commands = list_code_blocks(include_str!("../../../docs/recovery.md"), "Recovering data");
+    let export = commands[0].replace("db export ID", "pg export $id");
     two.run_shell_command(&format!("{FIND_COPY}\n{export}"));
     // A copy of a production database has its settings, and must not write to its archive.
     two.run_shell_command("echo 'archive_mode = on' >> /srv/old/postgresql.auto.conf");
-    let start = read_commands(1);
+    let start = commands[1];
     two.run_shell_command(&format!("systemd-run --unit old --uid postgres {start}"));
 
     two.wait_for_shell_command(&format!("{QUERY_COPY} 'SELECT 1'"));

@@ -18,6 +18,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
+use tests::manual::list_code_blocks;
 
 const IMAGE: &str = "system";
 const PROTECT: &str = "understudy protect --system --name box --address 10.0.0.100 --yes";
@@ -62,9 +63,7 @@ fn install_database_and_web_server(machine: &Machine) {
 
 /// Returns the first commands below `heading` in the manual, for a system called `box`.
 fn read_manual_commands(heading: &str) -> String {
-    let manual = fs::read_to_string(format!("{SCRIPTS}/../../../../docs/systems.md")).unwrap();
-    let (_, section) = manual.split_once(&format!("## {heading}\n")).unwrap();
-    let commands = section.split("```").nth(1).unwrap();
+    let commands = list_code_blocks(include_str!("../../../docs/systems.md"), heading)[0];
     format!("set -e\n{}", commands.replace("office", "box"))
 }
 
