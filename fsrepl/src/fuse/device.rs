@@ -392,6 +392,7 @@ impl Filesystem for Device {
     }
 
     fn destroy(&self) {
+        crate::faults::inject_fault_at("destroy");
         // `fuser` waits only for its own threads. Flushes and large links are not awaited: they can
         // take any time, and the activity log refuses a clean close while an operation is open.
         self.dispatcher.wait_for_requests();

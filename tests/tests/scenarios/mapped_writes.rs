@@ -328,3 +328,28 @@ fn killed_engine_that_cannot_exit_releases_its_users() {
         assert!(writer.join().expect("no panic").is_err());
     });
 }
+
+/// Regression test: without a helper, the engine itself waited for the end of its file system. If
+/// it died then, it could not exit, and kept its lock until the next reboot.
+#[test]
+fn engine_without_a_helper_exits_after_a_crash_in_the_unmount() {
+    run_scenario("crash-in-unmount", LIMIT, |lab| {
+        let mut pair = Pair::create_without_starting(lab);
+        let command = pair.primary_engine_command().args(["--alone"]);
+        pair.primary = Some(command.env("UNDERSTUDY_TEST_FAIL", "destroy:1").spawn());
+        pair.primary().wait_ready();
+        // The last delay outlasts the unmount.
+        for delay in ["100ms", "200ms", "400ms", "800ms", "1.6s", "3.2s"] {
+            send_signal(wait_for_writeback_helpers(&pair.a, 1)[0], Signal::KILL);
+            wait_for_primary_log_text(&pair, &format!("helper process in {delay}"));
+        }
+
+        let mut primary = pair.primary.take().expect("the primary is running");
+        send_signal(primary.pid(), Signal::TERM);
+        assert!(!primary.wait_exit(DEFAULT_TIMEOUT).success());
+        assert!(primary.stderr().contains("fault point triggered"));
+
+        pair.start();
+        pair.stop_and_compare();
+    });
+}

@@ -79,10 +79,22 @@ impl Writeback {
 
     /// Releases the mount and lets the periodic helper exit. Does not wait for it.
     pub(crate) fn stop(&self) {
-        let active = self.0.lock().take();
-        // Close the mount after releasing the lock, because closing the last mount shuts the file
-        // system down.
-        drop(active);
+        let Some(active) = self.0.lock().take() else {
+            return;
+        };
+
+        // Closing the last mount waits for the engine, so a helper must be the last to do that.
+        // Until its input ends, this one only holds the mount.
+        let substitute = active.periodic_helper.is_none().then(|| {
+            let mount = active.mount.try_clone()?;
+            spawn_helper(helper::ONCE, Stdio::piped(), mount)
+        });
+        if let Some(Err(err)) = &substitute {
+            tracing::warn!(%err, "failed to leave the end of the unmount to a helper");
+        }
+
+        drop(active.mount);
+        drop((active.periodic_helper, substitute));
     }
 
     /// Returns true if `pid` is the process that calls `syncfs` periodically.
