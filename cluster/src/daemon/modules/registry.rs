@@ -322,7 +322,8 @@ pub fn leave_farms(node: &Node, names: &[String]) {
     }
 }
 
-fn is_stopped(node: &Node, name: &str) -> bool {
+/// Returns true if the module `name` is stopped on this node, or has no status.
+pub fn is_stopped(node: &Node, name: &str) -> bool {
     node.status_store
         .local_module_status(name)
         .is_none_or(|status| status.state == State::Stop)

@@ -233,13 +233,9 @@ fn install_files(node: &Node, files: &[FileImage]) -> Result<Vec<String>, Failur
 fn restore_files(node: &Arc<Node>, files: &[FileImage]) -> Result<Vec<String>, Failure> {
     let operation = format!("cannot restore the configuration on {}", node.name());
     let removed = preview_config(node, files, false)?.removed_storage;
-    let is_started = |module: &str| {
-        let status = node.status_store.local_module_status(module);
-        status.is_some_and(|status| status.state != State::Stop)
-    };
     if let Some(storage) = removed
         .iter()
-        .find(|it| it.is_used || is_started(&it.module))
+        .find(|it| it.is_used || !registry::is_stopped(node, &it.module))
     {
         let reason = format!(
             "{} was started with {}",
