@@ -93,6 +93,7 @@ mod snapshot_after_reboot;
 mod snapshot_restore;
 mod stale_instance;
 mod state_directory_full;
+mod steps;
 mod stuck_daemon;
 mod swap;
 mod swap_fails;

@@ -462,9 +462,7 @@ fn repeating_an_interrupted_undo_reverses_only_one_restore() {
                 json!({ "action": "record_restore", "module": "ledger", "state": "replacing" }),
                 json!({ "action": "unlock" }),
             ] {
-                let request = json!({ "id": "00000000-0000-4000-8000-000000000001", "step": step });
-                node.send_daemon_request_with_timeout("step", &request, REACTION_TIMEOUT)
-                    .expect("set the state of the restore");
+                crate::steps::send_step(node, step).expect("set the state of the restore");
             }
         }
         run(

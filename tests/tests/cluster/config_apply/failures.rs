@@ -256,11 +256,7 @@ fn end_of_the_lock_does_not_start_a_module_that_the_files_no_longer_list() {
     run_scenario("c-apply-unlisted", SCENARIO_TIMEOUT, |lab| {
         let site = Site::start_in_sync(lab, with_witness());
         let b = &site.nodes[1];
-        let send = |step: Value| {
-            let request = json!({ "id": "00000000-0000-4000-8000-000000000001", "step": step });
-            b.send_daemon_request("step", &request)
-                .expect("perform a step")
-        };
+        let send = |step: Value| crate::steps::send_step(b, step).expect("perform a step");
         send(json!({
             "action": "lock",
             "scope": { "kind": "apply" },

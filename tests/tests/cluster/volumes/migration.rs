@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::SCENARIO_TIMEOUT;
+use crate::steps::send_step;
 use serde_json::{Value, json};
 use tests::lab::run_scenario;
 
@@ -216,12 +217,6 @@ fn fail_and_repeat_move(directories: usize) {
         );
         stop_and_check_images(&site, "disk", "ext4");
     });
-}
-
-/// Sends a step to `node` in place of the coordinator of a `config apply`.
-fn send_step(node: &Node, step: Value) -> Result<Value, String> {
-    let request = json!({ "id": "00000000-0000-4000-8000-000000000001", "step": step });
-    node.send_daemon_request_with_timeout("step", &request, REACTION_TIMEOUT)
 }
 
 /// Performs the move of the directory into a volume until the primary has loaded the new files.
